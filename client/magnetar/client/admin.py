@@ -66,7 +66,7 @@ from magnetar.client._transport.bootstrap import Brokers
 from magnetar.client.errors import InvalidArgument, MagnetarError, OrderRefused
 from magnetar.client.message import readable_key, to_microseconds
 from magnetar.client.message_id import MessageId
-from magnetar.client.positions import LATEST, Position, SubscriptionType, shard_of, start_position
+from magnetar.client.positions import LATEST, Position, SubscriptionType, parsed_id, shard_of, start_position
 from magnetar.v1 import admin_pb2, metadata_pb2, repair_pb2
 from magnetar.wire.slots import SLOTS, slot_of
 
@@ -453,13 +453,14 @@ class Subscriptions(AdminCalls):
             request.shard_id, request.first_offset = last.shard_id, last.first_offset + last.messages[-1].index + 1
         return found
 
-    async def locate(self, id: MessageId) -> MessageLocation:
+    async def locate(self, id: MessageId | str) -> MessageLocation:
         """Returns a message's topic and the message's state in each subscription, except Kafka consumer groups.
 
         Raises:
             TopicNotFound: No topic has the message's shard.
             InvalidArgument: The shard does not contain the message yet.
         """
+        id = parsed_id(id)
         request = admin_pb2.LocateMessageRequest(shard_id=id.shard, offset=start_position(id).offset)
         return message_location(id, await self._ask("LocateMessage", request, admin_pb2.LocateMessageResponse))
 
@@ -469,8 +470,8 @@ class Subscriptions(AdminCalls):
         subscription: str,
         *,
         count: int | None = None,
-        until: datetime | None = None,
-        id: MessageId | None = None,
+        until: datetime | str | None = None,
+        id: MessageId | str | None = None,
         dry_run: bool = False,
     ) -> int:
         """Acknowledges messages so that no consumer has to process them. The change is stored when the call returns.
@@ -497,7 +498,7 @@ class Subscriptions(AdminCalls):
         if until is not None:
             request.before_us = to_microseconds(until)
         elif id is not None:
-            request.shard_id, request.offset = id.shard, start_position(id).offset
+            request.shard_id, request.offset = parsed_id(id).shard, start_position(id).offset
         elif count is not None:
             request.count = _checked_number("count", count)
             if not dry_run:

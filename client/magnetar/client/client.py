@@ -6,7 +6,6 @@ import asyncio
 import re
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import AsyncExitStack
-from datetime import timedelta
 from types import TracebackType
 from typing import Self
 
@@ -14,6 +13,7 @@ from magnetar.client import consumer as consumers
 from magnetar.client._admin.results import SubscriptionDescription
 from magnetar.client._core.dead_letters import DeadLetter
 from magnetar.client._core.lifetime import Lifetime, OnlyAsync, checked_timeout
+from magnetar.client._core.text_forms import Duration
 from magnetar.client._fetcher.assignment_task import OnShards, is_awaited
 from magnetar.client._fetcher.nacks import Backoff
 from magnetar.client._producer.batching import Batching
@@ -222,7 +222,7 @@ class Client(OnlyAsync):
         key_ordered: bool = False,
         redelivery: Backoff = Backoff(),
         dead_letter: DeadLetter | None = None,
-        ack_timeout: float | timedelta | None = None,
+        ack_timeout: Duration | None = None,
         prefetch: int | None = None,
         start: Start = LATEST,
         create: bool = True,
@@ -287,6 +287,7 @@ class Client(OnlyAsync):
         stop: Edge | None = None,
         by_time: bool = False,
         shards: Iterable[int] | None = None,
+        create: bool | None = None,
         prefetch: int | None = None,
         schema: SchemaLike | None = None,
         timeout: float | None = None,
@@ -302,12 +303,14 @@ class Client(OnlyAsync):
                 a shard that may have more messages but sends none for one second.
             shards: The only shards to read; their child shards are not read. None reads all shards. This is useful for
                 sampling a few messages from a large topic.
+            create: Whether to create the topic if it does not exist. By default a reader with `stop` does not, and a
+                reader without `stop` does, with a DeprecationWarning.
             prefetch: The approximate number of messages to buffer in the client. None buffers up to 32 MiB.
             schema: See `stream_consumer`.
             timeout: See `stream_consumer`.
 
         Returns:
-            A reader that is not open yet. Entering it raises TopicNotFound if the topic does not exist.
+            A reader that is not open yet. Entering it raises TopicNotFound if the topic is missing and is not created.
 
         Raises:
             InvalidArgument: An argument is invalid.
@@ -321,6 +324,7 @@ class Client(OnlyAsync):
             start=start,
             stop=stop,
             by_time=by_time,
+            create=create,
             shards=None if shards is None else frozenset(shards),
             prefetch=prefetch,
         )

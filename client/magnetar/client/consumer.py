@@ -10,7 +10,6 @@ import secrets
 import signal
 import time
 from collections.abc import AsyncIterator, Callable, Coroutine, Mapping, Sequence
-from datetime import timedelta
 from functools import partial
 from threading import get_ident
 from types import TracebackType
@@ -21,13 +20,15 @@ from magnetar.client._consumer.multi_topic import consumer_of_topics
 from magnetar.client._consumer.publish_order_task import OrderedTopic
 from magnetar.client._consumer.receive_queue import ReceiveQueue, chunk_for
 from magnetar.client._consumer.start_offsets import check_message, check_offsets, first_in_each
+from magnetar.client._consumer.stop_signals import STOP_SIGNALS, calling_on
 from magnetar.client._consumer.topic_consumer import FIRST_EPOCH, TopicConsumer, TopicSettings
-from magnetar.client._consumer.worker_task import STOP_SIGNALS, Handler, WorkerTask, calling_on
+from magnetar.client._consumer.worker_task import Handler, WorkerTask
 from magnetar.client._consumer.yield_budget import YieldBudget
 from magnetar.client._core.completion import Completion
 from magnetar.client._core.dead_letters import DeadLetter, reason_of
 from magnetar.client._core.lifetime import Lifetime, OnlyAsync
 from magnetar.client._core.names import checked_name, full_topic
+from magnetar.client._core.text_forms import Duration
 from magnetar.client._fetcher.ack_timeout_fetcher import AckTimeoutFetcher
 from magnetar.client._fetcher.assignment_task import OnShards
 from magnetar.client._fetcher.dead_letter_producer import DeadLetters
@@ -61,6 +62,8 @@ from magnetar.client.positions import (
     ShardPosition,
     Start,
     first_offsets,
+    parsed_id,
+    parsed_position,
     shard_of,
     start_of_subscription,
     start_position,
@@ -70,6 +73,9 @@ from magnetar.v1 import metadata_pb2
 
 MARK_BYTES = 16
 """Length of the random id that identifies a seek."""
+
+NACKED = "the application nacked it on its last attempt"
+"""The reason of a dead letter that `nack` caused."""
 
 PREFETCH_MAX = 1_000_000
 ADAPTIVE_PREFETCH_MAX = 1000
@@ -83,7 +89,7 @@ class Receiver(OnlyAsync):
 
     def __init__(self, lifetime: Lifetime, core: ConsumerCore, timeout_s: float, start: Start) -> None:
         self.topic = core.topic
-        self._start = start
+        self._start = parsed_position(start)
         self._lifetime = lifetime
         self._time_slice = lifetime.time_slice
         self._yield_budget: YieldBudget[Message] = YieldBudget(lifetime.time_slice.strides)
@@ -294,7 +300,7 @@ class Consumer(Receiver):
         super().__init__(lifetime, core, timeout_s, start)
         self.subscription = core.subscription
 
-    def ack(self, messages: Message | MessageBatch | MessageId) -> Acknowledgement:
+    def ack(self, messages: Message | MessageBatch | MessageId | str) -> Acknowledgement:
         """Acknowledges messages, so that they are not redelivered.
 
         A stream consumer acknowledges the message and all earlier messages in its shard and in that shard's ancestors
@@ -321,8 +327,8 @@ class Consumer(Receiver):
             return Acknowledgement(self._source(batch).ack(batch, messages.index))
         if isinstance(messages, MessageBatch):
             return Acknowledgement(self._source(messages).ack_batch(messages))
-        if isinstance(messages, MessageId):
-            return Acknowledgement(self._ack_up_to(messages))
+        if isinstance(messages, MessageId | str):
+            return Acknowledgement(self._ack_up_to(parsed_id(messages)))
         raise InvalidArgument(
             f"ack() takes a Message, a MessageBatch or a MessageId (type=`{type(messages).__name__}`)"
         )
@@ -424,7 +430,7 @@ class StreamConsumer(Consumer):
     `Client.stream_consumer`, and use it with `async with`.
     """
 
-    def ack_up_to(self, message: Message | MessageBatch | MessageId) -> Acknowledgement:
+    def ack_up_to(self, message: Message | MessageBatch | MessageId | str) -> Acknowledgement:
         """Acknowledges this message and all earlier messages in its shard. This is a more explicit name for `ack`."""
         return self.ack(message)
 
@@ -487,8 +493,8 @@ class QueueConsumer(Consumer):
                 are handled one after another.
             grace: Seconds that handlers have to finish after the stop. After that, or on a second signal, they are
                 cancelled and their messages go to other consumers. A thread cannot be cancelled.
-            stop_on: The stop signals. Their previous handlers are restored on return. Only the main thread receives
-                signals.
+            stop_on: The stop signals. Handlers that the program installed earlier are called too, and are restored on
+                return. Only the main thread receives signals.
 
         Raises:
             InvalidArgument: An argument is invalid.
@@ -505,7 +511,7 @@ class QueueConsumer(Consumer):
         self.stop()
         await super().close()
 
-    def nack(self, messages: Message | MessageBatch, delay: float | timedelta | None = None) -> Acknowledgement:
+    def nack(self, messages: Message | MessageBatch, delay: Duration | None = None) -> Acknowledgement:
         """Negatively acknowledges messages, so that they are redelivered to this or another consumer after a delay.
 
         Args:
@@ -525,8 +531,8 @@ class QueueConsumer(Consumer):
         if not isinstance(messages, Message | MessageBatch):
             raise InvalidArgument(f"nack() takes a Message or a MessageBatch (type=`{type(messages).__name__}`)")
         if isinstance(messages, Message):
-            return Acknowledgement(self._source(messages.batch).nack(messages.batch, messages.index, delay_s))
-        return Acknowledgement(self._queue_source(messages).nack_batch(messages, delay_s))
+            return Acknowledgement(self._source(messages.batch).nack(messages.batch, messages.index, delay_s, NACKED))
+        return Acknowledgement(self._queue_source(messages).nack_batch(messages, delay_s, NACKED))
 
     def dead_letter(self, message: Message, reason: str | BaseException = "") -> Acknowledgement:
         """Moves a message to the consumer's dead letter topic, so that it is not redelivered.
@@ -643,7 +649,7 @@ def queue_consumer(
     key_ordered: bool,
     redelivery: Backoff,
     dead_letter: DeadLetter | None,
-    ack_timeout: float | timedelta | None,
+    ack_timeout: Duration | None,
     producing: LinkContext[ProduceStream],
     prefetch: int | None,
     start: Start,
@@ -697,19 +703,22 @@ def reader(
     by_time: bool,
     shards: frozenset[int] | None,
     prefetch: int | None,
+    create: bool | None,
 ) -> Reader:
     """Builds a reader. Raises InvalidArgument for invalid options."""
     if prefetch is not None and not 1 <= prefetch <= PREFETCH_MAX:
         raise InvalidArgument(f"prefetch must be 1 to {PREFETCH_MAX} (prefetch=`{prefetch}`)")
-    if stop is not None and stop is not LATEST:
+    if create is None and stop is not None:
+        create = False
+    if stop is not None and parsed_position(stop) is not LATEST:
         raise InvalidArgument(f"stop must be None or LATEST (stop=`{stop}`)")
     position = start_position(EARLIEST if isinstance(start, Mapping) else start)
-    settings = TopicSettings(cluster, ReaderFetcher, position, create=False, prefetch=prefetch, only=shards)
+    settings = TopicSettings(cluster, ReaderFetcher, position, create=create, prefetch=prefetch, only=shards)
     core: SingleTopic
     if by_time:
-        core = OrderedTopic(lifetime, full_topic(topic), settings, stop_at_end=stop is LATEST)
+        core = OrderedTopic(lifetime, full_topic(topic), settings, stop_at_end=stop is not None)
     else:
-        core = SingleTopic(lifetime, full_topic(topic), ReceiveQueue(), settings, stop_at_end=stop is LATEST)
+        core = SingleTopic(lifetime, full_topic(topic), ReceiveQueue(), settings, stop_at_end=stop is not None)
     return Reader(lifetime, core, cluster.timeout_s, start)
 
 

@@ -14,6 +14,7 @@ from types import TracebackType
 from typing import TYPE_CHECKING, Any, NoReturn, Protocol, Self
 
 from magnetar.client._core.dead_letters import reason_of
+from magnetar.client._core.text_forms import Duration, seconds_of, time_of
 from magnetar.client.errors import InvalidArgument, MagnetarError
 from magnetar.client.message_id import MessageId
 from magnetar.wire import selection
@@ -49,13 +50,17 @@ _FIRST_US = (datetime.min.replace(tzinfo=UTC) - _EPOCH) // _MICROSECOND
 _LAST_US = (datetime.max.replace(tzinfo=UTC) - _EPOCH) // _MICROSECOND
 
 
-def to_microseconds(time: datetime) -> int:
+def to_microseconds(time: datetime | str) -> int:
     """Converts a time to microseconds since 1970, UTC.
 
     Raises:
         InvalidArgument: The time has no timezone, or is outside the years 1 to 9999 in UTC, so that consumers could not
             read it.
     """
+    if isinstance(time, str):
+        if (parsed := time_of(time)) is None:
+            raise InvalidArgument(f"a time must be a datetime or a text such as 2026-12-20 13:00 (time=`{time}`)")
+        time = parsed
     if not isinstance(time, datetime):
         raise InvalidArgument(f"a time must be a datetime (type=`{type(time).__name__}`)")
     if time.utcoffset() is None:
@@ -218,7 +223,7 @@ class Message:
     def __reduce__(self) -> tuple[object, ...]:
         return Message, (self.copy().batch, 0, self.payload)
 
-    def extend(self, seconds: float | timedelta) -> None:
+    def extend(self, seconds: Duration) -> None:
         """Sets a new deadline for redelivery of this message, replacing the consumer's `ack_timeout`.
 
         This method can be called from any thread. It does nothing if the deadline has already passed.
@@ -707,10 +712,10 @@ def unpickled_one(
     )
 
 
-def time_in_s(what: str, time: float | timedelta) -> float:
+def time_in_s(what: str, time: Duration) -> float:
     """Converts a message's processing time limit to seconds. Raises InvalidArgument if it is out of range."""
-    seconds = time.total_seconds() if isinstance(time, timedelta) else time
-    if not isinstance(seconds, int | float) or not 0.0 < seconds <= TAKEN_S_MAX:
+    seconds = seconds_of(time)
+    if seconds is None or not 0.0 < seconds <= TAKEN_S_MAX:
         raise InvalidArgument(
             f"{what} takes seconds or a timedelta, above 0 and up to {TAKEN_S_MAX:.0f} seconds (time=`{time}`)"
         )

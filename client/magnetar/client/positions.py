@@ -3,15 +3,19 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
+from contextlib import suppress
 from dataclasses import dataclass
 from datetime import datetime
 from enum import Enum
-from typing import Final, Literal, NamedTuple, TypeAlias
+from typing import Final, Literal, NamedTuple, TypeAlias, TypeVar
 
+from magnetar.client._core.text_forms import time_of
 from magnetar.client.errors import InvalidArgument
 from magnetar.client.message import Message, to_microseconds
 from magnetar.client.message_id import MessageId
 from magnetar.v1 import metadata_pb2
+
+T = TypeVar("T")
 
 
 class Edge(Enum):
@@ -33,6 +37,10 @@ class After:
     """The position just after a message. Delivery starts with the next message in the same shard."""
 
     message: MessageId
+
+    def __init__(self, message: MessageId | str) -> None:
+        """Takes a message id or its text. Raises InvalidArgument if the text is malformed."""
+        object.__setattr__(self, "message", parsed_id(message))
 
 
 class ShardPosition(NamedTuple):
@@ -61,9 +69,9 @@ class ReceivedShard(NamedTuple):
     finished: bool
 
 
-Position: TypeAlias = Edge | MessageId | After | datetime
+Position: TypeAlias = Edge | MessageId | After | datetime | str
 """EARLIEST, LATEST, a timezone-aware publish time, or a message id. Seeking to a message id redelivers that message and
-moves only the cursor of its shard.
+moves only the cursor of its shard. Each can also be text: "earliest", "latest", "2026-12-20 13:00" (UTC) or "7:88123".
 """
 
 Start: TypeAlias = Position | Mapping[int, int]
@@ -74,6 +82,27 @@ listed starts at its first message.
 SubscriptionType: TypeAlias = Literal["stream", "queue"]
 
 
+def parsed_id(id: MessageId | str) -> MessageId:
+    """Returns the id, parsing it if it is text. Raises InvalidArgument if the text is malformed."""
+    return MessageId.parse(id.strip()) if isinstance(id, str) else id
+
+
+def parsed_position(position: T | str) -> T | Edge | MessageId | datetime:
+    """Returns the position, parsing it if it is text. Raises InvalidArgument if the text is not a position."""
+    if not isinstance(position, str):
+        return position
+    with suppress(ValueError):
+        return Edge(position.strip())
+    with suppress(InvalidArgument):
+        return parsed_id(position)
+    if (time := time_of(position)) is None:
+        raise InvalidArgument(
+            "a position must be EARLIEST, LATEST, a time such as 2026-12-20 13:00, or a message id such as 7:88123 "
+            f"(position=`{position}`)"
+        )
+    return time
+
+
 def position_before(message: Message) -> ShardPosition:
     """Returns the position of an application that has not yet received this message."""
     return ShardPosition(message.id.offset or 0, at_end=False)
@@ -81,6 +110,7 @@ def position_before(message: Message) -> ShardPosition:
 
 def start_position(position: Position) -> metadata_pb2.StartPosition:
     """Converts a position to its wire format. Raises InvalidArgument if the position is invalid."""
+    position = parsed_position(position)
     match position:
         case Edge():
             return metadata_pb2.StartPosition(earliest=position is EARLIEST)
@@ -95,11 +125,13 @@ def start_position(position: Position) -> metadata_pb2.StartPosition:
 
 def shard_of(position: Position) -> int | None:
     """Returns the shard id if the position refers to a message, and None otherwise."""
+    position = parsed_position(position)
     return _place(position)[0] if isinstance(position, MessageId | After) else None
 
 
 def first_offsets(start: Start) -> dict[int, int] | None:
     """Returns the first offset of each shard, or None if the start has no offsets. May raise InvalidArgument."""
+    start = parsed_position(start)
     if isinstance(start, MessageId | After):
         return dict([_place(start)])
     if not isinstance(start, Mapping):

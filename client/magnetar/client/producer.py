@@ -12,7 +12,7 @@ from __future__ import annotations
 import asyncio
 from array import array
 from collections.abc import Iterable, Iterator, Mapping, Sequence
-from datetime import datetime, timedelta
+from datetime import datetime
 from functools import partial
 from itertools import groupby
 from threading import get_ident
@@ -21,6 +21,7 @@ from typing import Literal, Self, TypeAlias
 
 from magnetar.client._core.lifetime import Lifetime, OnlyAsync
 from magnetar.client._core.names import checked_name, full_topic
+from magnetar.client._core.text_forms import Duration
 from magnetar.client._producer.batching import (
     MESSAGE_OVERHEAD,
     Batch,
@@ -325,12 +326,12 @@ class Producer(OnlyAsync):
         properties: Mapping[str, str] | None = None,
         event_time: datetime | None = None,
         sequence: int | None = None,
-        deliver_at: datetime | None = None,
-        deliver_after: timedelta | None = None,
+        deliver_at: datetime | str | None = None,
+        deliver_after: Duration | None = None,
     ) -> MessageId:
         """Sends one message and waits until it is durable. If `max_pending_bytes` is reached, waits for capacity first.
 
-        Sequence numbers must increase, and if one message under a producer name has a sequence number, all must. A
+        Sequence numbers must increase, and once a message has one, all later messages must have one too. A
         message whose sequence number is already stored is not stored again. Its id has no offset if more than 16
         batches have followed it in its shard. If a message with a sequence number fails, the producer stops: open a new
         producer with the same name, and resend from the first unconfirmed message.
@@ -345,7 +346,7 @@ class Producer(OnlyAsync):
             deliver_at: The timezone-aware time at which consumers receive the message, at most 366 days ahead. Until
                 then the message waits in another topic (`orders.later` for `orders`), and the returned id refers to
                 that topic.
-            deliver_after: Like `deliver_at`, but relative to now.
+            deliver_after: Like `deliver_at`, but relative to now: a timedelta, seconds, or a text such as "36h".
 
         Returns:
             The message id.
@@ -370,6 +371,8 @@ class Producer(OnlyAsync):
                     event_time=event_time,
                     sequence=sequence,
                 )
+        if sequence is not None and self._numbering is None and self._router.has_counted():
+            await self._router.drain()  # See `_lowest_sequence`.
         try:
             receipt = self.send_nowait(
                 payload, key=key, properties=properties, event_time=event_time, sequence=sequence
@@ -418,6 +421,8 @@ class Producer(OnlyAsync):
             raise
         if self._numbering is not None and sequence is None:
             raise InvalidArgument("this producer numbers its messages: pass sequence=, the number of the first one")
+        if sequence is not None and self._numbering is None and self._router.has_counted():
+            await self._router.drain()  # See `_lowest_sequence`.
         spans: list[Span] = []
         order = array("Q")
         failure: MagnetarError | None = None
@@ -519,7 +524,7 @@ class Producer(OnlyAsync):
         payload, key, slot, properties, event_time_us, sequence = message
         if sequence is not None or self._numbering is not None:
             try:
-                self._number(sequence)
+                self._number(sequence, cost)
             except InvalidArgument:
                 self._router.release_capacity(cost)
                 raise
@@ -547,19 +552,32 @@ class Producer(OnlyAsync):
                 self._numbering.cancelled(sequence)
             raise
 
-    def _number(self, sequence: int | None, count: int = 1) -> None:
+    def _number(self, sequence: int | None, cost: int, count: int = 1) -> None:
         """Records that `count` messages are sent, numbered from `sequence`. May raise InvalidArgument."""
         if self._numbering is None:
             if not self.name:
                 raise InvalidArgument("sequence= needs a producer with a name: producer(topic, name=...)")
-            if self._router.has_counted():
-                raise InvalidArgument(
-                    "this producer has sent messages without a sequence: pass sequence= with every message of the name"
-                )
-            self._numbering, self._checks_each = Numbering(), True
+            self._numbering, self._checks_each = Numbering(self._lowest_sequence(sequence or 0, cost)), True
         if sequence is None:
             raise InvalidArgument("this producer numbers its messages: pass sequence= with each")
         self._numbering.send(sequence, count)
+
+    def _lowest_sequence(self, first: int, cost: int) -> int:
+        """Returns the lowest sequence that the application may use. Raises InvalidArgument if `first` is unsafe.
+
+        The library numbers messages that have no sequence, and their numbers are final only once they are confirmed. A
+        broker would discard a message with one of these numbers as a duplicate.
+        """
+        if not self._router.has_counted():
+            return 0
+        if self._router.pending > cost:
+            raise InvalidArgument("earlier messages without a sequence are not confirmed yet: call flush() first")
+        if first < self._router.next_sequence:
+            raise InvalidArgument(
+                "this producer has sent messages without a sequence, so this one could be taken for a duplicate: use a "
+                f"higher sequence (sequence=`{first}` lowest_sequence=`{self._router.next_sequence}`)"
+            )
+        return first
 
     async def _enqueue_many(
         self, chunks: Iterable[_Chunk], spans: list[Span], order: array[int], sequence: int | None
@@ -604,7 +622,7 @@ class Producer(OnlyAsync):
     ) -> list[Span]:
         """Adds messages with consecutive sequences. Adjacent messages for the same shard share batches."""
         try:
-            self._number(sequence, len(payloads))
+            self._number(sequence, cost, len(payloads))
         except InvalidArgument:
             self._router.release_capacity(cost)
             raise

@@ -21,7 +21,7 @@ from collections import deque
 from collections.abc import AsyncIterator, Callable, Coroutine, Iterable, Iterator, Mapping, Sequence
 from concurrent.futures import Future
 from contextlib import suppress
-from datetime import datetime, timedelta
+from datetime import datetime
 from functools import partial, wraps
 from types import TracebackType
 from typing import Any, Concatenate, Generic, NoReturn, ParamSpec, Self, TypeVar
@@ -32,10 +32,12 @@ from magnetar.client import consumer as aio_consumer
 from magnetar.client import producer as aio_producer
 from magnetar.client._admin import access as aio_access
 from magnetar.client._admin import rebalance
-from magnetar.client._consumer.worker_task import STOP_SIGNALS, Handler, WorkerTask, calling_on
+from magnetar.client._consumer.stop_signals import STOP_SIGNALS, calling_on
+from magnetar.client._consumer.worker_task import Handler, WorkerTask
 from magnetar.client._core import forks
 from magnetar.client._core.dead_letters import DeadLetter
 from magnetar.client._core.portal import Portal, Watched
+from magnetar.client._core.text_forms import Duration
 from magnetar.client._fetcher.assignment_task import OnShards, in_waiting_thread
 from magnetar.client._fetcher.nacks import Backoff
 from magnetar.client._producer.batching import Batching
@@ -574,7 +576,7 @@ class _Consumer(_Receiver[ConsumerT]):
         """The name of the subscription."""
         return self._inner.subscription
 
-    def ack(self, messages: Message | MessageBatch | MessageId) -> Future[None]:
+    def ack(self, messages: Message | MessageBatch | MessageId | str) -> Future[None]:
         """Acknowledges messages, so that they are not redelivered. See `magnetar.client.StreamConsumer.ack`.
 
         Returns:
@@ -607,7 +609,7 @@ class _Consumer(_Receiver[ConsumerT]):
 class StreamConsumer(_Consumer[aio_consumer.StreamConsumer]):
     """A consumer of a stream subscription. See `magnetar.client.StreamConsumer`."""
 
-    def ack_up_to(self, message: Message | MessageBatch | MessageId) -> Future[None]:
+    def ack_up_to(self, message: Message | MessageBatch | MessageId | str) -> Future[None]:
         """Acknowledges this message and all earlier messages in its shard. This is a more explicit name for `ack`."""
         return self.ack(message)
 
@@ -641,7 +643,7 @@ class QueueConsumer(_Consumer[aio_consumer.QueueConsumer]):
         with calling_on(stop_on, lambda: portal.post(worker.signalled)):
             portal.run(worker.run())
 
-    def nack(self, messages: Message | MessageBatch, delay: float | timedelta | None = None) -> Future[None]:
+    def nack(self, messages: Message | MessageBatch, delay: Duration | None = None) -> Future[None]:
         """Nacks messages, so that they are redelivered after the delay. See `magnetar.client.QueueConsumer.nack`.
 
         Returns:
@@ -779,7 +781,7 @@ class Client(_OnlyBlocking):
         key_ordered: bool = False,
         redelivery: Backoff = Backoff(),
         dead_letter: DeadLetter | None = None,
-        ack_timeout: float | timedelta | None = None,
+        ack_timeout: Duration | None = None,
         prefetch: int | None = None,
         start: Start = LATEST,
         create: bool = True,
@@ -811,6 +813,7 @@ class Client(_OnlyBlocking):
         stop: Edge | None = None,
         by_time: bool = False,
         shards: Iterable[int] | None = None,
+        create: bool | None = None,
         prefetch: int | None = None,
         schema: SchemaLike | None = None,
         timeout: float | None = None,
@@ -821,6 +824,7 @@ class Client(_OnlyBlocking):
             start=start,
             stop=stop,
             by_time=by_time,
+            create=create,
             shards=shards,
             prefetch=prefetch,
             schema=schema,

@@ -57,7 +57,9 @@ async def print_topic(
 
     stdout = Stdout()
     left = count
-    async with client.reader(topic, start=start, stop=None if follow else LATEST, schema=schema_for(shape)) as reader:
+    async with client.reader(
+        topic, start=start, stop=None if follow else LATEST, create=False, schema=schema_for(shape)
+    ) as reader:
         batches = reader.batches()
         while (batch := await stdout.while_read(anext(batches, None))) is not None:
             floor = (floors or {}).get(batch.shard, 0)

@@ -12,6 +12,7 @@ from dataclasses import dataclass, field, fields
 from datetime import timedelta
 from typing import Any, TypedDict
 
+from magnetar.client._core.text_forms import seconds_of
 from magnetar.client._transport.admin_calls import AdminCalls
 from magnetar.client.errors import InvalidArgument, OrderRefused
 from magnetar.v1 import admin_pb2, metadata_pb2
@@ -82,8 +83,8 @@ def _number(part: str, wire_name: str, least: int, end: int) -> dict[str, _Sent]
 
 def _time(part: str, wire_name: str) -> dict[str, _Sent]:
     def encode(name: str, value: float | timedelta) -> int:
-        seconds = value.total_seconds() if isinstance(value, timedelta) else value
-        if not isinstance(seconds, int | float) or not math.isfinite(seconds) or not 0 <= seconds <= TIME_S_MAX:
+        seconds = seconds_of(value)
+        if seconds is None or not math.isfinite(seconds) or not 0 <= seconds <= TIME_S_MAX:
             raise InvalidArgument(
                 f"{name} must be a number of seconds or a timedelta, at most 100 years ({name}=`{value}`)"
             )

@@ -12,6 +12,7 @@ import os
 import random
 import secrets
 import socket
+import warnings
 from collections.abc import Callable, Iterable, Mapping, Set
 from contextlib import suppress
 from typing import NamedTuple, Protocol
@@ -31,7 +32,7 @@ from magnetar.client._transport.broker_error import BrokerError
 from magnetar.client._transport.connection import ConsumeStream
 from magnetar.client._transport.lookup import Layout, ShardLocation
 from magnetar.client._transport.reconnect import LinkContext
-from magnetar.client.errors import ClusterUnavailable, MagnetarError, OrderRefused
+from magnetar.client.errors import ClusterUnavailable, MagnetarError, OrderRefused, TopicNotFound
 from magnetar.client.message import Message, MessageBatch
 from magnetar.client.positions import EARLIEST, LATEST, ReceivedShard, ShardPosition, position_before, start_position
 from magnetar.runtime.backoff import ExponentialBackoff
@@ -94,6 +95,7 @@ class TopicSettings(NamedTuple):
     """How one topic is consumed.
 
     Attributes:
+        create: Whether to create a missing topic. None creates it with a deprecation warning.
         prefetch: The number of messages to buffer, or None for as many as the byte limit allows.
         only: The shards that a reader reads, or None for all shards.
     """
@@ -101,7 +103,7 @@ class TopicSettings(NamedTuple):
     cluster: LinkContext[ConsumeStream]
     kind: FetcherFactory
     start: metadata_pb2.StartPosition
-    create: bool
+    create: bool | None
     prefetch: int | None = None
     only: frozenset[int] | None = None
 
@@ -136,7 +138,7 @@ class TopicConsumer:
 
     async def open(self, check: Callable[[Layout], None]) -> None:
         """Connects to every open shard. Raises MagnetarError, or whatever `check` raises for the layout."""
-        layout = await self._cluster.layouts.get(self.topic, create=self._create, timeout_s=self._cluster.timeout_s)
+        layout = await self._first_layout()
         check(layout)
         if self.letters is not None:
             await self.letters.open()
@@ -151,6 +153,21 @@ class TopicConsumer:
         await self._opened(lambda: self._open & self.fetchers.keys())
         if self.letters is not None and not all(fetcher.names_attempts for fetcher in self.open_fetchers):
             raise OrderRefused("brokers of an older version do not support dead letters: upgrade them first")
+
+    async def _first_layout(self) -> Layout:
+        layouts, timeout_s = self._cluster.layouts, self._cluster.timeout_s
+        try:
+            return await layouts.get(self.topic, create=bool(self._create), timeout_s=timeout_s)
+        except TopicNotFound:
+            if self._create is not None:
+                raise
+        warnings.warn(
+            "the reader creates a topic that does not exist, which is deprecated: pass create=True or create=False "
+            f"(topic=`{self.topic}`)",
+            DeprecationWarning,
+            stacklevel=1,
+        )
+        return await layouts.get(self.topic, create=True, timeout_s=timeout_s)
 
     @property
     def passed_messages(self) -> int:

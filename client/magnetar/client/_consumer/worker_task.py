@@ -8,17 +8,16 @@ from __future__ import annotations
 
 import asyncio
 import logging
-import signal
-import threading
-from collections.abc import Callable, Coroutine, Hashable, Iterator, Sequence
+from collections.abc import Callable, Coroutine, Hashable
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import contextmanager, suppress
+from contextlib import suppress
 from contextvars import copy_context
 from inspect import (
     CORO_CREATED,
     getcoroutinestate,
     isasyncgenfunction,
     isawaitable,
+    iscoroutine,
     iscoroutinefunction,
     isgeneratorfunction,
 )
@@ -40,7 +39,6 @@ GRACE_S_MAX = 86_400.0
 CANCEL_S = 5.0
 """How long a cancelled handler has to finish. Its message is released in any case."""
 
-STOP_SIGNALS = (signal.SIGTERM, signal.SIGINT)
 
 Handler = Callable[[Message], object]
 """`async def`, which runs as a task, or `def`, which runs in a thread."""
@@ -76,6 +74,10 @@ class WorkerTask:
         """Tasks whose threads are still running after the ack timeout. They no longer block their slots."""
         self._capacity = asyncio.Event()
         self._signals = 0
+        self._context = copy_context()
+        """Each handler gets a copy. Otherwise it would inherit the variables of the previous handler of its key."""
+        self._in_threads: set[asyncio.Task[Any] | None] = set()
+        """Tasks whose handlers are running in a thread, where they cannot be cancelled."""
 
     def signalled(self) -> None:
         """Handles a termination signal. The first signal stops the consumer, and the second cancels the handlers."""
@@ -169,7 +171,7 @@ class WorkerTask:
     def _begin(self, message: Message) -> None:
         work = self._work(message)
         id = message.id
-        task = asyncio.create_task(work, name=f"worker {id}")
+        task = asyncio.create_task(work, name=f"worker {id}", context=self._context.copy())
         self._tasks[task] = message, work
         self._tasks_of.setdefault(id, []).append(task)
         task.add_done_callback(self._ended)
@@ -216,10 +218,22 @@ class WorkerTask:
         if self._threads is None:
             result = self._handle(message)
         else:
-            loop = asyncio.get_running_loop()
-            result = await loop.run_in_executor(self._threads, copy_context().run, self._handle_in_thread, message)
+            result = await self._call_in_thread(message)
         if isawaitable(result):
             await result
+
+    async def _call_in_thread(self, message: Message) -> object:
+        """Calls a plain function. It may return a coroutine, as `lambda message: handle(message, db)` does."""
+        loop, task = asyncio.get_running_loop(), asyncio.current_task()
+        self._in_threads.add(task)
+        try:
+            result = await loop.run_in_executor(self._threads, copy_context().run, self._handle_in_thread, message)
+        finally:
+            self._in_threads.discard(task)
+        if task in self._overdue and iscoroutine(result):
+            result.close()
+            raise TimeoutError("the ack timeout expired before the handler's coroutine started")
+        return result
 
     def _handle_in_thread(self, message: Message) -> object:
         try:
@@ -273,7 +287,7 @@ class WorkerTask:
             message, _ = self._tasks[task]
             if task in self._overdue:
                 continue
-            if self._threads is None:
+            if task not in self._in_threads:
                 self._cancel_one(task)
             else:
                 self._overdue.add(task)
@@ -297,41 +311,3 @@ class WorkerTask:
             self._core.release([message for message, _ in self._tasks.values()])
         if self._threads is not None:
             self._threads.shutdown(wait=False, cancel_futures=True)
-
-
-@contextmanager
-def calling_on(signals: Sequence[signal.Signals], signalled: Callable[[], object]) -> Iterator[None]:
-    """Calls `signalled` for each of these signals within the block, and then restores the previous handlers.
-
-    Only the main thread receives signals, so this does nothing in other threads. The function must be safe to call from
-    a signal handler. Several blocks may overlap and may exit in any order.
-    """
-    if threading.current_thread() is not threading.main_thread():
-        yield
-        return
-    begun: list[signal.Signals] = []
-    try:
-        for number in dict.fromkeys(signals):
-            begun.append(number)
-            _called.setdefault(number, []).append(signalled)
-            if number not in _former:
-                _former[number] = signal.signal(number, _call)
-        yield
-    finally:
-        for number in begun:
-            _called[number].remove(signalled)
-            if not _called[number] and number in _former:
-                handler = _former.pop(number)
-                signal.signal(number, signal.SIG_DFL if handler is None else handler)
-
-
-_called: dict[int, list[Callable[[], object]]] = {}
-"""The callbacks of all running workers, by signal. A signal must stop every worker."""
-
-_former: dict[int, Any] = {}
-"""The signal handlers that were installed before the first worker started."""
-
-
-def _call(number: int, frame: object) -> None:
-    for signalled in tuple(_called[number]):
-        signalled()

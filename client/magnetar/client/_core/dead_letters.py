@@ -33,6 +33,7 @@ the first copy.
 """
 
 REASON_CHARACTERS_MAX = 500
+GROUP_REASONS_MAX = 5
 
 TOPIC = "dead-letter.topic"
 SUBSCRIPTION = "dead-letter.subscription"
@@ -113,7 +114,17 @@ class Attempt(NamedTuple):
 
 
 def reason_of(error: BaseException) -> str:
-    """Returns the type and text of an exception."""
+    """Returns the type and text of an exception, or of the first exceptions in an exception group."""
+    reasons, waiting = list[str](), [error]
+    while waiting and len(reasons) < GROUP_REASONS_MAX:
+        if isinstance(first := waiting.pop(), BaseExceptionGroup):
+            waiting += reversed(first.exceptions)
+        else:
+            reasons.append(_type_and_text(first))
+    return "; ".join(reasons)
+
+
+def _type_and_text(error: BaseException) -> str:
     try:
         text = str(error)
     except Exception:  # The exception's own `__str__` failed. The message must still be handled.

@@ -24,6 +24,7 @@ class Portal:
 
     def __init__(self) -> None:
         self._loop = asyncio.new_event_loop()
+        self._loop.set_exception_handler(_report)
         self._pid = os.getpid()
         self._posted: deque[Callable[[], object]] = deque()
         self._scheduled = False
@@ -156,6 +157,18 @@ class Portal:
         self._scheduled = False
         while self._posted:
             self._posted.popleft()()
+
+
+def _report(loop: asyncio.AbstractEventLoop, context: dict[str, Any]) -> None:
+    """Logs an unhandled error of the loop, except for two harmless ones that gRPC raises when it serves several loops.
+
+    All loops wait for one socket of gRPC. A loop may find that another one has read it first, or may get the result of
+    a cancelled call whose loop is closed.
+    """
+    error = context.get("exception")
+    is_harmless = isinstance(error, BlockingIOError) or (isinstance(error, RuntimeError) and "is closed" in str(error))
+    if not (is_harmless and "PollerCompletionQueue" in context.get("message", "")):
+        loop.default_exception_handler(context)
 
 
 async def _cancel_all() -> None:

@@ -17,11 +17,11 @@ from __future__ import annotations
 from bisect import bisect_left
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
-from datetime import timedelta
 from types import MappingProxyType
 
 from magnetar.client._core.acks import RANGES_PER_GROUP_MAX, OffsetRange, merged
 from magnetar.client._core.completion import Completion
+from magnetar.client._core.text_forms import Duration, seconds_of
 from magnetar.client.errors import InvalidArgument
 
 DELAY_S_MAX = 86_400.0
@@ -39,14 +39,15 @@ class Backoff:
     first: float = 0.1
     last: float = 60.0
 
-    def __post_init__(self) -> None:
-        """Raises InvalidArgument."""
-        numbers = all(isinstance(delay, int | float) for delay in (self.first, self.last))
-        if not numbers or not 0.0 <= self.first <= self.last <= DELAY_S_MAX:
+    def __init__(self, first: Duration = 0.1, last: Duration = 60.0) -> None:
+        """Takes each delay as seconds, a timedelta or a text such as "10m". Raises InvalidArgument."""
+        first_s, last_s = seconds_of(first), seconds_of(last)
+        if first_s is None or last_s is None or not 0.0 <= first_s <= last_s <= DELAY_S_MAX:
             raise InvalidArgument(
-                f"a Backoff needs 0 <= first <= last <= {DELAY_S_MAX:.0f} seconds (first=`{self.first}` "
-                f"last=`{self.last}`)"
+                f"a Backoff needs 0 <= first <= last <= {DELAY_S_MAX:.0f} seconds (first=`{first}` last=`{last}`)"
             )
+        object.__setattr__(self, "first", first_s)
+        object.__setattr__(self, "last", last_s)
 
     def delay_s(self, redelivery_count: int) -> float:
         """Returns the delay in seconds for a message with this number of earlier deliveries."""
@@ -54,10 +55,10 @@ class Backoff:
         return min(self.last, self.first * 2.0**doublings)
 
 
-def delay_in_s(delay: float | timedelta) -> float:
+def delay_in_s(delay: Duration) -> float:
     """Converts a delay to seconds. Raises InvalidArgument if it is out of range."""
-    seconds = delay.total_seconds() if isinstance(delay, timedelta) else delay
-    if not isinstance(seconds, int | float) or not 0.0 <= seconds <= DELAY_S_MAX:
+    seconds = seconds_of(delay)
+    if seconds is None or not 0.0 <= seconds <= DELAY_S_MAX:
         raise InvalidArgument(f"a delay must be 0 to {DELAY_S_MAX:.0f} seconds, or a timedelta (delay=`{delay}`)")
     return float(seconds)
 

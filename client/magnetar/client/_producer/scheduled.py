@@ -10,11 +10,13 @@ stored once, like any other message.
 from __future__ import annotations
 
 import asyncio
+import math
 from collections.abc import Callable, Mapping
 from contextlib import suppress
 from datetime import datetime, timedelta
 from typing import Any, Protocol, Self
 
+from magnetar.client._core.text_forms import Duration, seconds_of
 from magnetar.client._producer.router import Router
 from magnetar.client._producer.sequences import Numbering
 from magnetar.client._transport.bootstrap import Brokers
@@ -56,17 +58,19 @@ class ScheduleProducer(Protocol):
     def _unseen(self) -> MagnetarError | None: ...
 
 
-def due_time_us(deliver_at: datetime | None, deliver_after: timedelta | None) -> int:
+def due_time_us(deliver_at: datetime | str | None, deliver_after: Duration | None) -> int:
     """Returns the due time in microseconds since the epoch, UTC. Raises InvalidArgument."""
     if deliver_at is not None and deliver_after is not None:
         raise InvalidArgument("deliver_at and deliver_after cannot be combined: pass one of them")
     now_us = wall_clock_us()
     if deliver_at is not None:
         due_us = to_microseconds(deliver_at)
-    elif isinstance(deliver_after, timedelta):
-        due_us = now_us + deliver_after // timedelta(microseconds=1)
+    elif (seconds := seconds_of(deliver_after)) is not None and math.isfinite(seconds * 1e6):
+        due_us = now_us + round(seconds * 1e6)
     else:
-        raise InvalidArgument(f"deliver_after must be a timedelta (type=`{type(deliver_after).__name__}`)")
+        raise InvalidArgument(
+            f"deliver_after must be a timedelta, seconds or a text such as 90s (deliver_after=`{deliver_after}`)"
+        )
     if due_us - now_us > AHEAD_MAX // timedelta(microseconds=1):
         raise InvalidArgument(f"a message can be scheduled up to {AHEAD_MAX.days} days ahead: choose an earlier time")
     return due_us

@@ -22,13 +22,15 @@ class Numbering:
     """Remembers the most recent sequence numbers that one producer has sent.
 
     Attributes:
+        _lowest: Numbers below this one may have been used for messages that the application did not number.
         _unsent: The sequence numbers, ascending, of calls that ended before their messages were sent. The caller may
             send these messages again.
     """
 
-    __slots__ = ("_ranges", "_unsent")
+    __slots__ = ("_lowest", "_ranges", "_unsent")
 
-    def __init__(self) -> None:
+    def __init__(self, lowest: int = 0) -> None:
+        self._lowest = lowest
         self._ranges: deque[tuple[int, int]] = deque(maxlen=RANGES_MAX)
         self._unsent: list[int] = []
 
@@ -38,6 +40,11 @@ class Numbering:
         Raises InvalidArgument for a number that is lower than a sent number but was not sent itself. Numbers below all
         remembered ranges count as repeats, because an earlier producer with the same name may have sent them.
         """
+        if first < self._lowest:
+            raise InvalidArgument(
+                "this producer has sent messages without a sequence, so this one could be taken for a duplicate: use a "
+                f"higher sequence (sequence=`{first}` lowest_sequence=`{self._lowest}`)"
+            )
         if self._unsent:
             self._check_unsent(first)
         ranges, last = self._ranges, first + count - 1

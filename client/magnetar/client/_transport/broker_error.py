@@ -136,3 +136,13 @@ class ClientEnded(BrokerError):
 def unavailable(message: str) -> BrokerError:
     """Returns the error for a broker that did not respond or a connection that broke."""
     return BrokerError(UNAVAILABLE, message)
+
+
+class TasksCancelled(ClientEnded):
+    """Code outside the client has cancelled the task of a shard connection."""
+
+    def public(self) -> ClientClosed:
+        return ClientClosed(
+            "the program has cancelled the client's background tasks, for example through asyncio.all_tasks(): close "
+            "the client before cancelling all tasks, and connect again afterwards"
+        )

@@ -148,7 +148,7 @@ class Layouts:
             if not create or purpose:
                 raise
             similar = re.search(r"did you mean (.*?)\?", str(missing))
-            if similar:
+            if similar and _may_be_typo(topic, similar[1]):
                 log.warning("a new topic is created: topic=`%s`; did you mean `%s`?", topic, similar[1])
             else:
                 log.info("a new topic is created: topic=`%s`", topic)
@@ -371,3 +371,9 @@ class _Watch:
         known = [address for address in self._brokers.known() if address not in unfit]
         random.shuffle(known)
         return known
+
+
+def _may_be_typo(topic: str, similar: str) -> bool:
+    """Returns False for another tenant's topic, and for names that differ only in their numbers, such as device-7."""
+    is_same_tenant = topic.partition("/")[0] == similar.partition("/")[0]
+    return is_same_tenant and re.sub(r"\d+", "0", topic) != re.sub(r"\d+", "0", similar)

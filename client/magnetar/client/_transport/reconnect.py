@@ -28,7 +28,14 @@ from typing import Any, Generic
 
 from magnetar.client._core.lifetime import checked_timeout
 from magnetar.client._transport.bootstrap import Brokers
-from magnetar.client._transport.broker_error import NOT_OWNER, OUT_OF_ORDER, WRONG_SHARD, BrokerError, unavailable
+from magnetar.client._transport.broker_error import (
+    NOT_OWNER,
+    OUT_OF_ORDER,
+    WRONG_SHARD,
+    BrokerError,
+    TasksCancelled,
+    unavailable,
+)
 from magnetar.client._transport.connection import Streams, StreamT
 from magnetar.client._transport.lookup import Layout, Layouts
 from magnetar.runtime.backoff import ExponentialBackoff
@@ -124,6 +131,12 @@ class ShardLink(ABC, Generic[StreamT]):
         if self._task is None and not self._stopped:
             self._unlisten = self._cluster.layouts.listen(self.topic, self._layout_changed)
             self._task = asyncio.create_task(self._run(), name=f"{type(self).__name__} {self.topic} {self.shard_id}")
+            self._task.add_done_callback(self._task_ended)
+
+    def _task_ended(self, task: asyncio.Task[None]) -> None:
+        if task.cancelled() and not self._stopped:
+            self._stopped = True
+            self._failed(TasksCancelled())
 
     def stop(self) -> Coroutine[Any, Any, None]:
         """Stops the link now, even if the caller is then cancelled. The broker closes the handle in the background."""

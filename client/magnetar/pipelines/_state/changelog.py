@@ -153,7 +153,7 @@ class PipelineLog:
 
     async def _read(self) -> None:
         replay = StateReplay(self.topic)
-        async with self._client.reader(self.topic, start=EARLIEST) as reader:
+        async with self._client.reader(self.topic, start=EARLIEST, create=False) as reader:
             while messages := await reader.receive_batch(READ_MESSAGES, timeout=READ_TIMEOUT_S):
                 self._progressed()
                 # Replay in a thread, so that a large state does not make connections unresponsive.
