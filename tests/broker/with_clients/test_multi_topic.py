@@ -65,7 +65,7 @@ async def test_a_topic_that_appeared_while_no_consumer_ran_begins_at_its_first_m
     await publish(client, "metrics-a", b"old")
     async with client.queue_consumer("metrics-*", subscription="s", start=LATEST):
         pass
-    assert "1 message before it is not delivered" in caplog.text
+    assert "1 earlier message is not delivered" in caplog.text
     caplog.clear()
     await publish(client, "metrics-b", b"1")
     await publish(client, "metrics-a", b"2")

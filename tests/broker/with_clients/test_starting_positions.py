@@ -82,7 +82,7 @@ async def test_a_new_subscription_reports_what_it_leaves_out(client: Client, cap
         async with client.queue_consumer("log", subscription=name, start=start):
             pass
     [record] = [record for record in caplog.records if record.name == "magnetar.client"]
-    assert "8 messages before it are not delivered" in record.getMessage()
+    assert "8 earlier messages are not delivered" in record.getMessage()
     assert "subscription=`new`" in record.getMessage()
 
 

@@ -61,7 +61,8 @@ class Portal:
     def _check_thread(self) -> None:
         if self.is_calling:
             raise ClientClosed(
-                "a blocking call in a callback would deadlock the client: make the call in another thread"
+                "a blocking call in a callback or an async handler would deadlock the client: make the call in another "
+                "thread, such as with `await asyncio.to_thread(producer.send, ...)`"
             )
 
     def run(self, work: Coroutine[Any, Any, T]) -> T:
