@@ -25,7 +25,7 @@ MUTATING = {
     "drain", "undrain", "decommission", "repair", "level", "recover",
     "apply", "throttle", "pause", "resume", "cancel", "rollback", "split", "merge", "policy", "redrive",
     "grant", "revoke", "mode", "run", "reset", "backup", "restore", "forget-disk",
-    "register", "compatibility",
+    "register", "compatibility", "import",
 }  # fmt: skip
 WITHOUT_A_CLUSTER = {"standalone", "metadata", "bookie", "broker", "certs"}
 """The first word of verbs that talk to no cluster, most of them because they are one."""
@@ -69,7 +69,7 @@ def test_the_verbs_are_the_documented_ones() -> None:
         "access token create", "access token list", "access token revoke",
         "pipelines list", "pipelines reset", "pipelines delete",
         "schemas list", "schemas show", "schemas register", "schemas check", "schemas delete", "schemas compatibility",
-        "schemas ddl",
+        "schemas ddl", "schemas import",
     }  # fmt: skip
 
 
