@@ -26,7 +26,7 @@ def folder(tmp_path, monkeypatch):
     ("text", "words"),
     [
         ("", "the file must define exactly one Pipeline as a global variable, but steps.py has 0"),
-        (DECLARED + "other = Pipeline('q')", "and steps.py has 2"),
+        (DECLARED + "other = Pipeline('q')", "but steps.py has 2"),
         ("\n\n1 / 0", "steps.py:3: ZeroDivisionError: division by zero"),
         ("x = (", "SyntaxError"),
         (DECLARED + "pipeline.each('a b')", "steps.py:3: InvalidArgument: a topic must"),

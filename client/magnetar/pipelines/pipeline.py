@@ -114,10 +114,12 @@ class Pipeline:
         for other in self.sinks.keys() - {to.name}:
             # Each sink would mistake the other's result numbers for its own, and lose results.
             if _place(other) == _place(to.name):
-                raise InvalidArgument(f"two targets are one table: write their paths alike: {other}, {to.name}")
+                raise InvalidArgument(
+                    f"two targets refer to the same table: use the same path for both: {other}, {to.name}"
+                )
         if vars(self.sinks.setdefault(to.name, to)) != vars(to):
             raise InvalidArgument(
-                f"two targets have one name, but differ: write to one of them alone. If they are databases of "
+                f"two different targets have the same name: use only one of them, or, if they are databases of "
                 f"PostgreSQL on two servers, give one of them a name=: {to.name}"
             )
         return to.name
@@ -217,7 +219,7 @@ class Pipeline:
 
         target = self._target(to)
         if target is None:
-            raise InvalidArgument("a query has a target: to=")
+            raise InvalidArgument("a query needs a target: pass to=")
         self._check_key(target, _column(key))
         found = {one: self._history(one) for one in tables_in(query)}
         histories = tuple(table for table in found.values() if table is not None)
@@ -229,7 +231,9 @@ class Pipeline:
         around = {stream: microseconds("within", duration) for stream, duration in (within or {}).items()}
         every_us, over_us = _windows(every, over, around, [one.name for one in streams])
         if _errors(errors) != "stop" and every_us is not None:
-            raise InvalidArgument("a query with windows fails for a whole window, not for a row: leave out errors=")
+            raise InvalidArgument(
+                "a query with windows fails for a whole window, so it has no dead letters: leave out errors="
+            )
         if every_us is None:
             for table in histories:
                 raise InvalidArgument(f'{table.history} needs windows, which wait for late rows: every="1 minute"')
@@ -253,7 +257,7 @@ class Pipeline:
         former = self._inputs.get(new.name.lower())
         if former is not None:
             raise InvalidArgument(
-                f"a name in SQL is declared once, before the first query that reads it; name= gives another one: "
+                f"a name in SQL must be declared once, before the first query that reads it; pass another name=: "
                 f"name=`{new.name}` topic=`{former.topic}`"
             )
         self._inputs[new.name.lower()] = new
@@ -332,7 +336,7 @@ class Pipeline:
 
     def _add(self, step: EachStep | SqlStep) -> None:
         if any(other.name == step.name for other in self.steps):
-            raise InvalidArgument(f"two steps have one name: give one of them another, name=...: name=`{step.name}`")
+            raise InvalidArgument(f"two steps have the same name: pass name= to one of them (name=`{step.name}`)")
         if len(self.steps) >= STEPS_MAX:
             raise InvalidArgument(f"a pipeline has at most {STEPS_MAX} steps: pipeline=`{self.name}`")
         topics, targets = {*self.topics, *step.topics}, {*self.targets, *self._targets_of(step)}
@@ -368,12 +372,12 @@ def _windows(
             f"{WINDOWS_OF_A_ROW_MAX} times as long: every=`{every}` over=`{over}`"
         )
     if unknown := around.keys() - set(streams):
-        raise InvalidArgument(f"within= names streams of the query: stream=`{min(unknown)}` streams=`{streams}`")
+        raise InvalidArgument(f"within= must name streams of the query: stream=`{min(unknown)}` streams=`{streams}`")
     if not streams:
-        raise InvalidArgument("the query reads no stream: a pipeline.table() alone gives no results")
+        raise InvalidArgument("the query reads no stream: a table by itself produces no results")
     cut = [one for one in streams if one not in around]
     if not cut:
-        raise InvalidArgument("the query reads no stream that can be cut into windows: leave one out of within=")
+        raise InvalidArgument("the query reads no stream that can be divided into windows: leave one out of within=")
     if len(cut) > 1:
         raise InvalidArgument(f'{cut[1]} is a second stream: within={{"{cut[1]}": "10 minutes"}}')
     return every_us, over_us
@@ -383,7 +387,7 @@ def _sql_name(topic: str, name: str | None) -> str:
     if name is None:
         return TopicName.parse(topic).topic.replace("-", "_").replace(".", "_")
     if not isinstance(name, str) or not name.isidentifier():
-        raise InvalidArgument(f"a name in SQL has letters, digits and `_`: name=`{name}`")
+        raise InvalidArgument(f"a name in SQL may contain only letters, digits and `_` (name=`{name}`)")
     return name
 
 
@@ -395,7 +399,7 @@ def _errors(errors: Errors) -> Errors:
 
 def _column(name: str | None) -> str | None:
     if name is not None and not isinstance(name, str):
-        raise InvalidArgument(f"a column is named by text: type=`{type(name).__name__}`")
+        raise InvalidArgument(f"the name of a column must be a string: type=`{type(name).__name__}`")
     return name
 
 
@@ -409,7 +413,7 @@ def _checked_columns(columns: Mapping[str, str] | None) -> Mapping[str, str]:
 
 def _step_name(name: str | None, function: Function) -> str:
     if not callable(function):
-        raise InvalidArgument(f"each() decorates a function: type=`{type(function).__name__}`")
+        raise InvalidArgument(f"each() must decorate a function: type=`{type(function).__name__}`")
     found = name if name is not None else getattr(function, "__name__", "")
     if name is None and not found.isidentifier():
         raise InvalidArgument("a function without a name needs name=, since its state belongs to that name")
@@ -419,13 +423,13 @@ def _step_name(name: str | None, function: Function) -> str:
 def _takes_state(function: Function) -> bool:
     """Returns whether the function takes `state`. Raises InvalidArgument if it cannot be called with a row."""
     if inspect.iscoroutinefunction(function):
-        raise InvalidArgument(f"a step is a plain function, not an `async def`: function=`{function.__name__}`")
+        raise InvalidArgument(f"a step must be a plain function, not an `async def`: function=`{function.__name__}`")
     parameters = inspect.signature(function).parameters.values()
     positional = [one for one in parameters if one.kind in (one.POSITIONAL_ONLY, one.POSITIONAL_OR_KEYWORD)]
     required = [one for one in positional if one.default is one.empty]
     keywords = [one for one in parameters if one.kind is one.KEYWORD_ONLY and one.default is one.empty]
     if not positional or len(required) > 2 or keywords:
         raise InvalidArgument(
-            "the function of a step takes the row, and `state` if it needs one: def count(row, state)"
+            "the function of a step must take the row, and `state` if it needs one: def count(row, state)"
         )
     return len(required) == 2 or (len(positional) > 1 and positional[1].name == "state")

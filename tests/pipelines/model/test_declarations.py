@@ -156,7 +156,7 @@ def test_wrong_declarations_are_refused_where_they_are_written(pipeline):
     async def later(row): ...
 
     pipeline.each("a", to="b")(count)
-    with pytest.raises(InvalidArgument, match="two steps have one name"):
+    with pytest.raises(InvalidArgument, match="two steps have the same name"):
         pipeline.each("a")(count)
     with pytest.raises(InvalidArgument, match="cannot read what it writes"):
         pipeline.each("b", name="again")(count)
@@ -187,7 +187,7 @@ def test_two_paths_to_one_table_are_refused(pipeline, tmp_path, monkeypatch):
     pipeline.each("c", to=DuckDB("x.duckdb", "t"), name="third")(lambda row: row)
     pipeline.each("d", to=DuckDB("x.duckdb", "u"), name="fourth")(lambda row: row)
     for other in (DuckDB(tmp_path / "x.duckdb", "t"), Parquet("./lake/")):
-        with pytest.raises(InvalidArgument, match="two targets are one table: write their paths alike: "):
+        with pytest.raises(InvalidArgument, match="the same table: use the same path for both: "):
             pipeline.each("e", to=other, name="fifth")
 
 
@@ -198,7 +198,7 @@ def test_the_name_of_the_column_that_numbers_rows_is_refused(pipeline):
         "SELECT a AS _MAGNETAR_INDEX FROM clicks",
         "SELECT * FROM clicks c WHERE c._magnetar_index = 1",
     ):
-        with pytest.raises(InvalidArgument, match="the name _magnetar_index belongs to the pipeline"):
+        with pytest.raises(InvalidArgument, match="the name _magnetar_index is reserved"):
             pipeline.sql(query, to="out")
 
 
@@ -233,7 +233,9 @@ def test_databases_with_one_name_on_two_servers_are_two_targets_with_a_name_for_
     pipeline = Pipeline("p")
     pipeline.each("a", to=Postgres("host=eu dbname=shop", "orders"), name="eu")(lambda row: row)
     american = "postgresql://us/shop"
-    with pytest.raises(InvalidArgument, match=r"two targets have one name, .* give one of them a name=: postgres:shop"):
+    with pytest.raises(
+        InvalidArgument, match=r"targets have the same name: .* give one of them a name=: postgres:shop"
+    ):
         pipeline.each("a", to=Postgres(american, "orders"), name="us")(lambda row: row)
     pipeline.each("a", to=Postgres(american, "orders", name="shop-us"), name="us")(lambda row: row)
     assert list(pipeline.sinks) == ["postgres:shop/orders", "postgres:shop-us/orders"]

@@ -158,7 +158,7 @@ def test_a_reset_empties_what_functions_and_windows_have_and_keeps_tables(monkey
 
 def test_a_state_has_a_limit(monkeypatch):
     monkeypatch.setattr(states, "STATE_BYTES_MAX", 1000)
-    with pytest.raises(StateFull, match="at most 10 GB"):
+    with pytest.raises(StateFull, match="limited to 10 GB"):
         PipelineState().put("state/s", "k", StateRow(b"x" * 1000))
 
 

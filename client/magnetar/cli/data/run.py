@@ -155,13 +155,14 @@ async def _sample(client: Client, pipeline: Pipeline, start: Position | None, co
     """Returns the first results that the pipeline would produce from stored messages, starting with empty state."""
     from magnetar.client import EARLIEST, LATEST, Schema
     from magnetar.pipelines._runtime.rows import row_of
-    from magnetar.pipelines._runtime.samples import sample_of
+    from magnetar.pipelines._runtime.samples import registered_columns, sample_of
     from magnetar.pipelines._tools.dry_run import DryRun
 
     dry_run, found = DryRun(pipeline), list[bytes]()
     for topic in dry_run.without_columns:
         dry_run.learn(topic, *await sample_of(client, topic))
     for topic in dry_run.topics:
+        dry_run.use_schema(topic, await registered_columns(client, topic))
         first = EARLIEST if start is None or topic in pipeline.tables else start
         async with client.reader(topic, start=first, stop=LATEST, schema=Schema.any()) as reader:
             while messages := await reader.receive_batch(SAMPLE_GROUP_ROWS, timeout=SAMPLE_S):

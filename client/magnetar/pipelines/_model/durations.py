@@ -21,8 +21,8 @@ def microseconds(what: str, duration: str | timedelta) -> int:
         found = round(seconds * 1_000_000)
     else:
         raise InvalidArgument(
-            f'a duration is text such as "30 seconds", "1 minute" or "2 hours", or a timedelta: {what}=`{duration}`'
+            f'a duration must be text such as "30 seconds" or "2 hours", or a timedelta: {what}=`{duration}`'
         )
     if not 0 <= found <= 366 * 86_400_000_000:
-        raise InvalidArgument(f"a duration is between nothing and a year: {what}=`{duration}`")
+        raise InvalidArgument(f"a duration must be between zero and one year: {what}=`{duration}`")
     return found

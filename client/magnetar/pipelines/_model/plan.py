@@ -48,9 +48,9 @@ def row_by_row(query: str, is_stream: Callable[[str], bool], columns: Collection
     """
     parsed = _parsed(query)
     if _uses_index(parsed):
-        raise InvalidArgument(f"the name {INDEX} belongs to the pipeline: give the column another one")
+        raise InvalidArgument(f"the name {INDEX} is reserved: rename the column")
     if not _carry(parsed["statements"][0]["node"], {}, is_stream):
-        raise InvalidArgument("the query reads no stream: a pipeline.table() alone gives no results")
+        raise InvalidArgument("the query reads no stream: a table by itself produces no results")
     if columns is not None:
         hide_index(parsed["statements"][0]["node"], {name.lower() for name in columns}, _parsed_row, _text_of)
     return _text(parsed)
@@ -63,15 +63,17 @@ def _connection() -> duckdb.DuckDBPyConnection:
 
 def _parsed(query: str) -> _Node:
     if not isinstance(query, str) or len(query) > QUERY_BYTES_MAX:
-        raise InvalidArgument(f"a query is text of at most {QUERY_BYTES_MAX} characters: type=`{type(query).__name__}`")
+        raise InvalidArgument(
+            f"a query must be a string of at most {QUERY_BYTES_MAX} characters: type=`{type(query).__name__}`"
+        )
     found = _serialized(query)
     if found["error"]:
         what = found["error_message"] + _with_quotes(query, int(found.get("position") or 0))
         if found.get("error_type") == "not implemented":
-            what = "a step has a SELECT statement"
+            what = "a query must be a SELECT statement"
         raise InvalidArgument(f"{what}: query=`{_shortened(query)}`")
     if len(found["statements"]) != 1:
-        raise InvalidArgument(f"a step has one SELECT statement: statements=`{len(found['statements'])}`")
+        raise InvalidArgument(f"a query must be a single SELECT statement: statements=`{len(found['statements'])}`")
     return found
 
 
@@ -87,7 +89,7 @@ def _with_quotes(query: str, position: int) -> str:
     words = [word for word in re.finditer(r"\w+", query) if word.start() <= position]
     for word in words[:-3:-1]:
         if not _serialized(f'{query[: word.start()]}"{word[0]}"{query[word.end() :]}')["error"]:
-            return f'; SQL has the word {word[0]}, so a column of this name is written "{word[0]}"'
+            return f'; {word[0]} is reserved in SQL, so a column of this name is written "{word[0]}"'
     return ""
 
 
@@ -140,8 +142,8 @@ def _add_table(node: _Node, defined: frozenset[str], names: dict[str, str]) -> N
     name = node["table_name"]
     if node["schema_name"]:
         raise InvalidArgument(
-            f"a query has a topic's last name; "
-            f'pipeline.stream("tenant/namespace/{name}") says where it is: table=`{node["schema_name"]}.{name}`'
+            f"a query must refer to a topic by the last part of its name; declare the topic with "
+            f'pipeline.stream("tenant/namespace/{name}"): table=`{node["schema_name"]}.{name}`'
         )
     if name.lower() not in defined:
         names.setdefault(name.lower(), name)

@@ -125,7 +125,9 @@ class PipelineState:
         """Change a row; None deletes it. Raises StateFull."""
         self._set(space, key, row)
         if row is not None and self.living_bytes > STATE_BYTES_MAX:
-            raise StateFull("the state of a pipeline has at most 10 GB: functions delete keys that they need no more")
+            raise StateFull(
+                "the state of a pipeline is limited to 10 GB: make functions delete the keys they no longer need"
+            )
         self._changed[space, key] = None
 
     def take_changes(self) -> list[Change]:
