@@ -166,7 +166,7 @@ def test_wrong_declarations_are_refused_where_they_are_written(pipeline):
         pipeline.each("a")(lambda row: None)
     with pytest.raises(InvalidArgument, match="not an `async def`"):
         pipeline.each("a")(later)
-    with pytest.raises(InvalidArgument, match="takes the row"):
+    with pytest.raises(InvalidArgument, match="must take the row"):
         pipeline.each("a", name="none")(lambda: None)
     with pytest.raises(InvalidArgument, match="errors must be stop or dead-letter"):
         pipeline.each("a", errors="ignore")

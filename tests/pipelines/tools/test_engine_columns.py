@@ -22,7 +22,7 @@ def test_types_have_the_names_of_each_engine():
 
 
 def test_a_topic_without_plain_rows_is_refused():
-    for rows, reason in (([], "has none yet"), ([InputRow(ROW, sent=b"\0\0\0\0\1" + ROW)], "id of a schema")):
+    for rows, reason in (([], "has no rows yet"), ([InputRow(ROW, sent=b"\0\0\0\0\1" + ROW)], "id of a schema")):
         with pytest.raises(InvalidArgument, match=reason):
             columns_of("t", rows)
 
