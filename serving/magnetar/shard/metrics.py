@@ -190,9 +190,7 @@ class BrokerMetrics:
         self.published_messages = plain("published_messages", "Messages stored")
         self.published_bytes = plain("published_bytes", "Bytes of stored batches")
         self.published_batches = plain("published_batches", "Batches stored")
-        self.duplicate_batches = counter(
-            "duplicate_batches", "Duplicate batches that were acknowledged without being stored again"
-        )
+        self.duplicate_batches = counter("duplicate_batches", "Duplicate batches that were not stored again")
         self.delivered_messages = counter("delivered_messages", "Messages sent to consumers and readers")
         self.delivered_bytes = counter("delivered_bytes", "Bytes of batches sent to consumers and readers")
         self.read_cache_hits = plain("read_cache_hits", "Log reads served from the broker's read cache")
@@ -208,9 +206,7 @@ class BrokerMetrics:
         self.forgotten_producers = counter(
             "forgotten_producers", "Idle producers removed from the deduplication tables of shards"
         )
-        self.assignment_moves = counter(
-            "assignment_moves", "Shards of stream subscriptions that moved to another consumer"
-        )
+        self.assignment_moves = counter("assignment_moves", "Stream shards that moved to another consumer")
         self.keeping = RetentionMetrics(registry)
         self.schema_requests = schema_requests(registry)
         self.hand_offs = _by_outcome(registry, "hand_offs", "Shard hand-offs by outcome")
@@ -224,9 +220,7 @@ class BrokerMetrics:
             registry, "balancer_moves", "Shard moves requested by the balancer of this broker, by outcome"
         )
         self.joining_moves = _by_outcome(
-            registry,
-            "joining_moves",
-            "Shard moves requested by this broker for newly joined brokers, by outcome",
+            registry, "joining_moves", "Shard moves requested by this broker for newly joined brokers, by outcome"
         )
         self.rebalance_remaining = gauge(
             "rebalance_remaining_shards", "Shards that this broker's rebalancing has yet to move"
