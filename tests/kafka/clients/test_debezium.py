@@ -98,25 +98,38 @@ async def test_changes_of_a_table_arrive_once_also_past_a_restart(bootstrap, top
     assert found == [("r", "a"), ("r", "b"), ("c", "c"), ("u", "d"), *deleted]
 
 
-async def test_a_pipeline_sees_the_rows_that_a_table_has_now(bootstrap, native, topic, tmp_path):
-    """As the manual says: with their newest values, and without the deleted ones."""
-    [block] = [
-        block.text for block in blocks_of(ROOT / "docs/pipelines/debezium.md") if "ExtractNewRecordState" in block.text
-    ]
+def block_of_the_manual(word: str) -> str:
+    [block] = [block.text for block in blocks_of(ROOT / "docs/pipelines/debezium.md") if word in block.text]
+    return block
+
+
+ITEMS = """CREATE TABLE items (
+    id int PRIMARY KEY, name text, state text DEFAULT 'new', price numeric(38,18), ratio numeric, story text,
+    day date, seen timestamp, paid timestamptz, opens time, photo bytea, big bigint, code uuid, details jsonb
+)"""
+FULL_ROW = """INSERT INTO items VALUES (
+    {}, 'a', NULL, 12345678901234567890.123456789012345678, 0.10,
+    (SELECT string_agg(md5(n::text), '') FROM generate_series(1, 1000) AS n),
+    '2026-01-02', '2026-01-02 03:04:05.678901', '2026-01-02 03:04:05.678901+05', '10:00:00.5', '\\x00ff',
+    9007199254740993, gen_random_uuid(), '{{"a": [1, null]}}'
+)"""
+
+
+async def test_a_pipeline_sees_and_copies_the_rows_that_a_table_has_now(bootstrap, native, topic, tmp_path):
+    """The connector and the copying pipeline are those of the manual."""
+    block = block_of_the_manual("ExtractNewRecordState")
     shown = json.loads(block[block.index("{") : block.rindex("}") + 1])
-    flat = {name: value for name, value in shown.items() if name.startswith(("transforms", "key.", "value."))}
     port = free_port()
     items = f"{topic}.public.items"
 
     def capture(database: PostgresServer) -> None:
-        database.execute(
-            "CREATE TABLE items (id int PRIMARY KEY, name text)", "INSERT INTO items VALUES (1, 'a'), (2, 'b')"
-        )
+        database.execute(ITEMS, FULL_ROW.format(1), "INSERT INTO items VALUES (2, 'b')")
         with connect_worker(bootstrap, topic, tmp_path / "worker", CONNECTOR, CONVERTER) as worker:
-            worker.put("items", SOURCE, source(topic) | flat | {"database.port": port})
+            worker.put("items", SOURCE, shown | source(topic) | {"database.port": port})
             until(lambda: stored() >= 2)
             database.execute("UPDATE items SET name = 'c' WHERE id = 1", "DELETE FROM items WHERE id = 2")
-            until(lambda: stored() >= 4)
+            database.execute(FULL_ROW.format(3), "INSERT INTO items (id) VALUES (4)")
+            until(lambda: stored() >= 6)
 
     def stored() -> int:
         async def count() -> int:
@@ -129,6 +142,14 @@ async def test_a_pipeline_sees_the_rows_that_a_table_has_now(bootstrap, native, 
     loop = asyncio.get_running_loop()
     with postgres_server(port, "-c wal_level=logical") as database:
         await asyncio.to_thread(capture, database)
+        await asyncio.to_thread(database.execute, "CREATE TABLE copies (LIKE items INCLUDING INDEXES)")
+        program = block_of_the_manual("copy-items").replace("shop.public.items", items)
+        names = {}
+        exec(program.replace("dbname=reports", database.dsn), names)
+        await PipelineRun(native, names["pipeline"], wait=False).run()
+        copied = await asyncio.to_thread(database.execute, "SELECT * FROM copies ORDER BY id")
+        assert copied == await asyncio.to_thread(database.execute, "SELECT * FROM items ORDER BY id")
+        assert len(copied.splitlines()) == 3
     async with native.producer(f"{topic}-sales") as producer:
         await producer.send_many([b'{"id": 1}', b'{"id": 2}'])
     pipeline = Pipeline(topic)
