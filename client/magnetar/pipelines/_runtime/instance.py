@@ -127,6 +127,10 @@ class PipelineInstance:
         """Writes the results that are still pending for sinks, then commits and acknowledges."""
         await self._publishing.finish()
         await self._commit()
+        while self._publishing.has_dead_letters:
+            await self._publishing.publish()
+            await self._publishing.finish()
+            await self._commit()
         self._acknowledge()
         self._report_dead_letters(0.0)
         self._statistics.has_open_windows = self._steps.has_open_windows
@@ -272,6 +276,7 @@ class PipelineInstance:
 
     async def _commit(self) -> None:
         self._publishing.note_arrivals()
+        self._steps.add_dead_letters(self._publishing.take_dead_letters())
         self._steps.save()
         if self._state.has_changed:
             began = time.monotonic()

@@ -13,8 +13,9 @@ from typing import Any
 
 from magnetar.client import Client, InvalidArgument, Producer
 from magnetar.client.message import from_microseconds
+from magnetar.pipelines._model.functions import StepResult
 from magnetar.pipelines._runtime.outage_monitor import OutageMonitor
-from magnetar.pipelines._runtime.sink_writer import SinkWriter
+from magnetar.pipelines._runtime.sink_writer import SinkWriter, dead_letter_topic
 from magnetar.pipelines._state.checkpoint import StateRow
 from magnetar.pipelines._state.outbox import confirm, is_sink, results_waiting, unconfirmed
 from magnetar.pipelines._state.result_columns import ResultColumns
@@ -64,12 +65,29 @@ class Publishing:
         self._sending: asyncio.Task[dict[str, list[int]]] | None = None
         """The task that is sending results to topics."""
         self.columns = ResultColumns(state, pipeline.sinks, report)
-        self._sinks = [SinkWriter(sink, writer, state, self.columns, report, ends) for sink in pipeline.sinks.values()]
+        self._sinks = [
+            SinkWriter(sink, writer, state, self.columns, report, ends, dead_letter_topic(pipeline, name))
+            for name, sink in pipeline.sinks.items()
+        ]
+        self._commit: Callable[[], Awaitable[None]]
 
     @property
     def pending(self) -> int:
         """The number of results that are pending for sinks."""
         return sum(writer.pending for writer in self._sinks)
+
+    @property
+    def has_dead_letters(self) -> bool:
+        """Whether, after `finish`, results that a sink rejected still have to be committed or published."""
+        return self._has_rejected or not all(map(is_sink, results_waiting(self._state)))
+
+    @property
+    def _has_rejected(self) -> bool:
+        return any(writer.rejected and writer.task is None for writer in self._sinks)
+
+    def take_dead_letters(self) -> list[tuple[str, StepResult]]:
+        """Returns the results that sinks rejected, each with its dead-letter topic. The caller must commit them."""
+        return [(writer.dead_letters or "", letter) for writer in self._sinks for letter in writer.take_dead_letters()]
 
     def check_targets(self, drop: Collection[str]) -> None:
         """Deletes the pending results of the sinks named in `drop`.
@@ -93,6 +111,7 @@ class Publishing:
 
         If a sink is unavailable, commits that fact and waits for the sink.
         """
+        self._commit = commit
         self._stack.push_async_callback(self._cancel)
         for writer in self._sinks:
             self._stack.push_async_callback(writer.close)
@@ -130,7 +149,9 @@ class Publishing:
             for _ in range(TURNS):
                 await asyncio.sleep(0)
         await self._wait([writer for writer in self._sinks if writer.start() and not writer.sink.pause_s], AT_ONCE_S)
-        while any(writer.is_full for writer in self._sinks) and not self._ends():
+        while (self._has_rejected or any(writer.is_full for writer in self._sinks)) and not self._ends():
+            if self._has_rejected:
+                await self._commit()
             await self._write(AT_ONCE_S)
 
     async def _publish_to_all(self, results: Mapping[str, Sequence[tuple[int, StateRow]]]) -> dict[str, list[int]]:
@@ -154,11 +175,11 @@ class Publishing:
     async def finish(self) -> None:
         """Waits for the topics and writes the results pending for sinks. Raises the errors of `note_arrivals`."""
         await self.arrived()
-        while waiting := [writer for writer in self._sinks if writer.pending]:
+        while waiting := [writer for writer in self._sinks if writer.pending and (writer.task or not writer.rejected)]:
             former = [writer.has for writer in waiting]
             ends = self._ends()
             await self._write(END_S if ends else AT_ONCE_S, at_once=True)
-            if ends and [writer.has for writer in waiting] == former:
+            if ends and [writer.has for writer in waiting] == former and not self._has_rejected:
                 names = ", ".join(writer.sink.name for writer in waiting)
                 self._report(f"{self.pending:,} results wait for the next start: {names}")
                 return

@@ -12,6 +12,7 @@ from datetime import UTC, datetime
 from typing import TYPE_CHECKING
 
 from magnetar.client import Message, MessageId
+from magnetar.client._core.dead_letters import REASON
 from magnetar.client._fetcher.ancestors import ancestors_of
 from magnetar.client.positions import ReceivedShard
 from magnetar.pipelines._model.event_time import SECOND_US, closed_at
@@ -300,6 +301,13 @@ class StepsOfRun:
             row, MessageId(row.shard, row.offset), topic=topic, subscription=self._subscription, reason=reason,
             time=datetime.fromtimestamp(time.time(), UTC).isoformat(),
         )  # fmt: skip
+
+    def add_dead_letters(self, letters: Sequence[tuple[str, StepResult]]) -> None:
+        """Adds the results that sinks rejected to the outbox, each for its dead-letter topic."""
+        for topic, letter in letters:
+            self._count(DEAD_LETTERS, 1)
+            self.last_dead = f"{topic}: {letter.properties[REASON]}"
+            add_results(self._state, topic, [letter])
 
     def _count(self, what: str, number: int) -> None:
         if number:
