@@ -30,7 +30,7 @@ from magnetar.client.consumer import QueueConsumer, Reader, StreamConsumer
 from magnetar.client.errors import ClientClosed, InvalidArgument, MagnetarError
 from magnetar.client.positions import EARLIEST, LATEST, Edge, Start
 from magnetar.client.producer import PENDING_BYTES_DEFAULT, Access, Compression, Producer
-from magnetar.client.schema import SchemaLike
+from magnetar.client.schema import SchemaOf, SentT, ValueT
 from magnetar.rpc.address import BROKER_PORT, split_address
 
 SERVERS_MAX = 64
@@ -113,9 +113,9 @@ class Client(OnlyAsync):
         max_pending_bytes: int = PENDING_BYTES_DEFAULT,
         access: Access = "shared",
         create: bool = True,
-        schema: SchemaLike | None = None,
+        schema: SchemaOf[SentT] | None = None,
         timeout: float | None = None,
-    ) -> Producer:
+    ) -> Producer[SentT]:
         """Creates a producer for a topic. Use it with `async with`.
 
         Args:
@@ -164,9 +164,9 @@ class Client(OnlyAsync):
         start: Start = LATEST,
         create: bool = True,
         on_shards: OnShards | None = None,
-        schema: SchemaLike | None = None,
+        schema: SchemaOf[ValueT] | None = None,
         timeout: float | None = None,
-    ) -> StreamConsumer:
+    ) -> StreamConsumer[ValueT]:
         """Creates a consumer for a stream subscription. Use it with `async with`.
 
         Messages arrive in order within each shard, and acknowledgements are cumulative. The consumers of a subscription
@@ -226,9 +226,9 @@ class Client(OnlyAsync):
         prefetch: int | None = None,
         start: Start = LATEST,
         create: bool = True,
-        schema: SchemaLike | None = None,
+        schema: SchemaOf[ValueT] | None = None,
         timeout: float | None = None,
-    ) -> QueueConsumer:
+    ) -> QueueConsumer[ValueT]:
         """Creates a consumer for a queue subscription. Use it with `async with`.
 
         Each message goes to one consumer, which acknowledges or nacks it individually.
@@ -289,9 +289,9 @@ class Client(OnlyAsync):
         shards: Iterable[int] | None = None,
         create: bool | None = None,
         prefetch: int | None = None,
-        schema: SchemaLike | None = None,
+        schema: SchemaOf[ValueT] | None = None,
         timeout: float | None = None,
-    ) -> Reader:
+    ) -> Reader[ValueT]:
         """Creates a reader. A reader has no subscription, so the broker stores no state for it. Use it with `async
         with`.
 

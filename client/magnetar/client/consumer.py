@@ -13,7 +13,7 @@ from collections.abc import AsyncIterator, Callable, Coroutine, Mapping, Sequenc
 from functools import partial
 from threading import get_ident
 from types import TracebackType
-from typing import Any, Self
+from typing import Any, Generic, Self
 
 from magnetar.client._consumer.core import ConsumerCore, SingleTopic
 from magnetar.client._consumer.multi_topic import consumer_of_topics
@@ -22,7 +22,7 @@ from magnetar.client._consumer.receive_queue import ReceiveQueue, chunk_for
 from magnetar.client._consumer.start_offsets import check_message, check_offsets, first_in_each
 from magnetar.client._consumer.stop_signals import STOP_SIGNALS, calling_on
 from magnetar.client._consumer.topic_consumer import FIRST_EPOCH, TopicConsumer, TopicSettings
-from magnetar.client._consumer.worker_task import Handler, WorkerTask
+from magnetar.client._consumer.worker_task import WorkerTask
 from magnetar.client._consumer.yield_budget import YieldBudget
 from magnetar.client._core.completion import Completion
 from magnetar.client._core.dead_letters import DeadLetter, reason_of
@@ -68,7 +68,7 @@ from magnetar.client.positions import (
     start_of_subscription,
     start_position,
 )
-from magnetar.client.schema import SchemaLike
+from magnetar.client.schema import SchemaLike, ValueT_co
 from magnetar.v1 import metadata_pb2
 
 MARK_BYTES = 16
@@ -82,7 +82,7 @@ ADAPTIVE_PREFETCH_MAX = 1000
 RECEIVE_MESSAGES_MAX = 1_000_000
 
 
-class Receiver(OnlyAsync):
+class Receiver(OnlyAsync, Generic[ValueT_co]):
     """Base class of consumers and readers. Receives single messages, lists of messages, or columnar batches."""
 
     _has_strides = True
@@ -177,7 +177,7 @@ class Receiver(OnlyAsync):
 
     # --- receiving ---
 
-    async def receive(self, timeout: float | None = None) -> Message:
+    async def receive(self, timeout: float | None = None) -> Message[ValueT_co]:
         """Returns the next message.
 
         Args:
@@ -203,7 +203,7 @@ class Receiver(OnlyAsync):
             raise EndOfTopic(f"the reader has delivered everything up to its stop position (topic=`{self.topic}`)")
         return following
 
-    async def receive_batch(self, max_messages: int = 1000, timeout: float | None = None) -> list[Message]:
+    async def receive_batch(self, max_messages: int = 1000, timeout: float | None = None) -> list[Message[ValueT_co]]:
         """Returns the buffered messages, waiting until there is at least one.
 
         Args:
@@ -234,10 +234,10 @@ class Receiver(OnlyAsync):
             return []
         return self._receive_queue.take(max_messages, [first])
 
-    def __aiter__(self) -> AsyncIterator[Message]:
+    def __aiter__(self) -> AsyncIterator[Message[ValueT_co]]:
         return self
 
-    async def __anext__(self) -> Message:
+    async def __anext__(self) -> Message[ValueT_co]:
         for message in self._yield_budget.messages:
             return message
         if self._can_take_at_once():
@@ -249,7 +249,7 @@ class Receiver(OnlyAsync):
             raise StopAsyncIteration
         return following
 
-    def batches(self) -> AsyncIterator[MessageBatch]:
+    def batches(self) -> AsyncIterator[MessageBatch[ValueT_co]]:
         """Iterates over columnar batches, each from one shard. This is faster than receiving single messages."""
         self._core.taken_at_once = RECEIVE_MESSAGES_MAX
         return _Batches(self._next_batch)
@@ -293,7 +293,7 @@ class Receiver(OnlyAsync):
             await asyncio.sleep(0)
 
 
-class Consumer(Receiver):
+class Consumer(Receiver[ValueT_co]):
     """Base class of stream and queue consumers, which both belong to a subscription."""
 
     def __init__(self, lifetime: Lifetime, core: ConsumerCore, timeout_s: float, start: Start) -> None:
@@ -423,7 +423,7 @@ class Consumer(Receiver):
         )
 
 
-class StreamConsumer(Consumer):
+class StreamConsumer(Consumer[ValueT_co]):
     """A consumer of a stream subscription.
 
     Delivery is ordered, acknowledgements are cumulative, and each shard has one active consumer. Create it with
@@ -450,7 +450,7 @@ class StreamConsumer(Consumer):
             await super().close()
 
 
-class QueueConsumer(Consumer):
+class QueueConsumer(Consumer[ValueT_co]):
     """A consumer of a queue subscription: each message goes to one consumer and is acknowledged individually. Create it
     with `Client.queue_consumer`, and use it with `async with`.
 
@@ -473,7 +473,7 @@ class QueueConsumer(Consumer):
 
     async def run(
         self,
-        handle: Handler,
+        handle: Callable[[Message[ValueT_co]], object],
         *,
         concurrency: int = 8,
         grace: float = 30.0,
@@ -565,7 +565,7 @@ class QueueConsumer(Consumer):
         return source
 
 
-class Reader(Receiver):
+class Reader(Receiver[ValueT_co]):
     """Reads a topic without a subscription, so the broker stores no state for it.
 
     Create it with `Client.reader`, and use it with `async with`.

@@ -11,12 +11,13 @@ from datetime import UTC, datetime, timedelta
 from functools import cached_property
 from itertools import count, repeat
 from types import TracebackType
-from typing import TYPE_CHECKING, Any, NoReturn, Protocol, Self
+from typing import TYPE_CHECKING, Any, Generic, NoReturn, Protocol, Self
 
 from magnetar.client._core.dead_letters import reason_of
 from magnetar.client._core.text_forms import Duration, seconds_of, time_of
 from magnetar.client.errors import InvalidArgument, MagnetarError
 from magnetar.client.message_id import MessageId
+from magnetar.client.schema import ValueT_co
 from magnetar.wire import selection
 from magnetar.wire.batch import (
     NO_SEQUENCE,
@@ -136,7 +137,7 @@ class BatchSource(Protocol):
         """Gives the application `seconds` from now to finish processing the message."""
 
 
-class Message:
+class Message(Generic[ValueT_co]):
     """One message, as the producer sent it.
 
     A message shares memory with the batch that delivered it, so call `copy()` on messages that you keep for a long
@@ -153,7 +154,7 @@ class Message:
         self.payload = payload
 
     @property
-    def value(self) -> Any:
+    def value(self) -> ValueT_co:
         """The payload decoded with the consumer's `schema`: a model instance or a dict. None if `deleted` is true.
 
         Raises:
@@ -161,10 +162,10 @@ class Message:
             InvalidArgument: The consumer has no schema.
         """
         try:
-            return self._value
+            return self._value  # type: ignore[no-any-return]
         except AttributeError:
             self._value = self._batch._value_of(self._index, self.payload)
-            return self._value
+            return self._value  # type: ignore[no-any-return]
 
     @property
     def key(self) -> str | bytes | None:
@@ -207,7 +208,7 @@ class Message:
         """How often the message was delivered before, to any consumer of the subscription."""
         return self._batch.redelivery_count(self._index)
 
-    def copy(self) -> Message:
+    def copy(self) -> Message[ValueT_co]:
         """Returns a copy of the message that does not share memory with its batch.
 
         A message keeps its whole batch in memory, which can be several MiB. Use copies for messages that you keep for a
@@ -282,7 +283,7 @@ class Message:
             batch.source.nack(batch, self._index, reason=reason_of(error))
 
     @property
-    def batch(self) -> MessageBatch:
+    def batch(self) -> MessageBatch[ValueT_co]:
         """The batch in which the message was delivered. A copy is the only message in its batch."""
         return self._batch
 
@@ -295,7 +296,7 @@ class Message:
         return f"<Message {self.id} of {self.topic}, {len(self.payload)} bytes>"
 
 
-class MessageBatch:
+class MessageBatch(Generic[ValueT_co]):
     """The messages of one delivery from one shard, in order, as columns.
 
     Columns are decoded on access, and each has one element per message. A batch can be pickled for another process, but
@@ -375,7 +376,7 @@ class MessageBatch:
         return self.body.payloads
 
     @property
-    def values(self) -> list[Any]:
+    def values(self) -> list[ValueT_co]:
         """The decoded value of each message. See `Message.value`."""
         return [self._value_of(index, payload) for index, payload in enumerate(self.payloads)]
 
@@ -440,7 +441,7 @@ class MessageBatch:
 
         return arrow.SCHEMA
 
-    def messages(self, start: int = 0, stop: int | None = None) -> list[Message]:
+    def messages(self, start: int = 0, stop: int | None = None) -> list[Message[ValueT_co]]:
         """Returns the messages from index `start` up to `stop` as Message objects."""
         payloads = self.payloads[start:stop] if start or stop is not None else self.payloads
         # `Message.__init__` is inlined, because the call would be 5% of the total cost of receiving a message.
@@ -451,7 +452,7 @@ class MessageBatch:
             message.payload = payload
         return messages
 
-    def __iter__(self) -> Iterator[Message]:
+    def __iter__(self) -> Iterator[Message[ValueT_co]]:
         return iter(self.messages())
 
     # --- for the consumers of this package ---

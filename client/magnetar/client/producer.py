@@ -17,7 +17,7 @@ from functools import partial
 from itertools import groupby
 from threading import get_ident
 from types import TracebackType
-from typing import Literal, Self, TypeAlias
+from typing import Any, Generic, Literal, Self, TypeAlias
 
 from magnetar.client._core.lifetime import Lifetime, OnlyAsync
 from magnetar.client._core.names import checked_name, full_topic
@@ -56,7 +56,7 @@ from magnetar.client.errors import (
 )
 from magnetar.client.message import to_microseconds
 from magnetar.client.message_id import MessageId
-from magnetar.client.schema import Value
+from magnetar.client.schema import ValueT_contra
 from magnetar.runtime.clock import wall_clock_us
 from magnetar.wire import names
 from magnetar.wire.batch import FOR_SUBSCRIPTION
@@ -107,7 +107,7 @@ def _check_sequence(first: int, count: int = 1) -> None:
         raise InvalidArgument(f"a sequence must be 0 to {SEQUENCE_MAX} (sequence=`{first}`)")
 
 
-class Producer(OnlyAsync):
+class Producer(OnlyAsync, Generic[ValueT_contra]):
     """Sends messages to one topic. Create it with `Client.producer`, and use it with `async with`.
 
     Leaving the block waits up to the client's timeout for all messages to be confirmed.
@@ -251,7 +251,7 @@ class Producer(OnlyAsync):
 
     def send_nowait(
         self,
-        payload: Value,
+        payload: ValueT_contra | Mapping[str, Any],
         *,
         key: str | bytes | None = None,
         properties: Mapping[str, str] | None = None,
@@ -320,7 +320,7 @@ class Producer(OnlyAsync):
 
     async def send(
         self,
-        payload: Value,
+        payload: ValueT_contra | Mapping[str, Any],
         *,
         key: str | bytes | None = None,
         properties: Mapping[str, str] | None = None,
@@ -385,7 +385,7 @@ class Producer(OnlyAsync):
 
     async def send_many(
         self,
-        payloads: Iterable[Value],
+        payloads: Iterable[ValueT_contra | Mapping[str, Any]],
         keys: Iterable[str | bytes | None] | None = None,
         *,
         sequence: int | None = None,
@@ -466,7 +466,7 @@ class Producer(OnlyAsync):
 
     def _send_checked(
         self,
-        payload: Value,
+        payload: Any,
         key: str | bytes | None,
         properties: Mapping[str, str] | None = None,
         event_time: datetime | None = None,
@@ -481,7 +481,7 @@ class Producer(OnlyAsync):
 
     def _checked(
         self,
-        payload: Value,
+        payload: Any,
         key: str | bytes | None,
         properties: Mapping[str, str] | None,
         event_time: datetime | None,
@@ -511,7 +511,7 @@ class Producer(OnlyAsync):
             _check_sequence(sequence)
         return (data, key_bytes, slot, pairs, time_us, sequence), cost_of(len(data), key_bytes, extra, time_us)
 
-    def _payload_of(self, value: Value) -> bytes:
+    def _payload_of(self, value: Any) -> bytes:
         """Serializes a value to its payload. Raises InvalidArgument or SchemaMismatch."""
         return payload_bytes(value) if self._schema is None else self._schema.payload(value)
 

@@ -11,7 +11,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass, is_dataclass
 from importlib import import_module
 from types import UnionType
-from typing import Any, ClassVar, Protocol, Self, TypeAlias, TypeVar, Union, get_args, get_origin
+from typing import TYPE_CHECKING, Any, ClassVar, Protocol, Self, TypeAlias, TypeVar, Union, get_args, get_origin
 
 from magnetar.client.errors import InvalidArgument
 
@@ -44,6 +44,13 @@ class Adapter(Protocol[_T_co]):
     def validate_json(self, data: bytes, /) -> _T_co: ...
 
 
+class _Union(Protocol[_T_co]):
+    """A union such as `A | B`. With `UnionType` in its place, mypy would infer that every value is an `A`."""
+
+    @property
+    def __args__(self) -> tuple[_T_co, ...]: ...
+
+
 class Dataclass(Protocol):
     """An instance of a dataclass."""
 
@@ -56,7 +63,7 @@ class ProtobufMessage(Protocol):
     def SerializeToString(self) -> bytes: ...
 
 
-ModelLike: TypeAlias = type[Any] | UnionType | Adapter[Any]
+ModelLike: TypeAlias = type[Any] | _Union[Any] | Adapter[Any]
 
 
 @dataclass(frozen=True, slots=True)
@@ -125,6 +132,24 @@ SchemaLike: TypeAlias = Schema | ModelLike
 
 Value: TypeAlias = bytes | Model | Dataclass | ProtobufMessage | Mapping[str, Any]
 """A value to send: bytes or, with a schema, a model instance or a dict."""
+
+
+# The defaults keep annotations without a type argument valid. Only type checkers need them, and Python 3.11 lacks them.
+if TYPE_CHECKING:
+    import typing_extensions
+
+    ValueT = typing_extensions.TypeVar("ValueT", default=Any)
+    SentT = typing_extensions.TypeVar("SentT", default=Value)
+    ValueT_co = typing_extensions.TypeVar("ValueT_co", covariant=True, default=Any)
+    ValueT_contra = typing_extensions.TypeVar("ValueT_contra", contravariant=True, default=Any)
+else:
+    ValueT = TypeVar("ValueT")
+    SentT = TypeVar("SentT")
+    ValueT_co = TypeVar("ValueT_co", covariant=True)
+    ValueT_contra = TypeVar("ValueT_contra", contravariant=True)
+
+SchemaOf: TypeAlias = type[ValueT] | Adapter[ValueT] | _Union[ValueT] | Schema
+"""A `schema=` argument from which a type checker infers the type of the values."""
 
 UNSUPPORTED = (
     "schema= takes a Pydantic model, a dataclass, a Protobuf class, a union of these, a TypeAdapter, "

@@ -24,7 +24,7 @@ from contextlib import suppress
 from datetime import datetime
 from functools import partial, wraps
 from types import TracebackType
-from typing import Any, Concatenate, Generic, NoReturn, ParamSpec, Self, TypeVar
+from typing import TYPE_CHECKING, Any, Concatenate, Generic, NoReturn, ParamSpec, Self, TypeVar
 
 from magnetar.client import admin as aio_admin
 from magnetar.client import client as aio
@@ -33,7 +33,7 @@ from magnetar.client import producer as aio_producer
 from magnetar.client._admin import access as aio_access
 from magnetar.client._admin import rebalance
 from magnetar.client._consumer.stop_signals import STOP_SIGNALS, calling_on
-from magnetar.client._consumer.worker_task import Handler, WorkerTask
+from magnetar.client._consumer.worker_task import WorkerTask
 from magnetar.client._core import forks
 from magnetar.client._core.dead_letters import DeadLetter
 from magnetar.client._core.portal import Portal, Watched
@@ -58,7 +58,7 @@ from magnetar.client.positions import (
     Start,
 )
 from magnetar.client.producer import PENDING_BYTES_DEFAULT, Access, Compression
-from magnetar.client.schema import SchemaLike, Value
+from magnetar.client.schema import SchemaOf, SentT, ValueT, ValueT_co, ValueT_contra
 
 __all__ = [
     "EARLIEST",
@@ -372,14 +372,37 @@ class _Scoped(_Facade[ScopedT], _OnlyBlocking):
                 self._failed.append(future)
 
 
-class Producer(_Scoped[aio_producer.Producer]):
+class Producer(_Scoped[aio_producer.Producer], Generic[ValueT_contra]):
     """Sends messages to one topic. Create it with `Client.producer`, and use it with `with`.
 
     Leaving the block waits up to the client's timeout for all messages to be confirmed. See `magnetar.client.Producer`.
     """
 
-    send = _blocking(aio_producer.Producer.send)
-    send_many = _blocking(aio_producer.Producer.send_many)
+    if TYPE_CHECKING:  # `_blocking` would lose the type of the values.
+
+        def send(
+            self,
+            payload: ValueT_contra | Mapping[str, Any],
+            *,
+            key: str | bytes | None = None,
+            properties: Mapping[str, str] | None = None,
+            event_time: datetime | None = None,
+            sequence: int | None = None,
+            deliver_at: datetime | str | None = None,
+            deliver_after: Duration | None = None,
+        ) -> MessageId: ...
+
+        def send_many(
+            self,
+            payloads: Iterable[ValueT_contra | Mapping[str, Any]],
+            keys: Iterable[str | bytes | None] | None = None,
+            *,
+            sequence: int | None = None,
+        ) -> Sequence[MessageId]: ...
+
+    else:
+        send = _blocking(aio_producer.Producer.send)
+        send_many = _blocking(aio_producer.Producer.send_many)
 
     def __init__(self, portal: Callable[[], Portal], inner: aio_producer.Producer) -> None:
         super().__init__(portal, inner)
@@ -413,7 +436,7 @@ class Producer(_Scoped[aio_producer.Producer]):
 
     def send_nowait(
         self,
-        payload: Value,
+        payload: ValueT_contra | Mapping[str, Any],
         *,
         key: str | bytes | None = None,
         properties: Mapping[str, str] | None = None,
@@ -451,7 +474,7 @@ ConsumerT = TypeVar("ConsumerT", bound=aio_consumer.Consumer)
 ReceivedT = TypeVar("ReceivedT", bound=Message | Iterable[Message] | int | None)
 
 
-class _Receiver(_Scoped[ReceiverT]):
+class _Receiver(_Scoped[ReceiverT], Generic[ReceiverT, ValueT_co]):
     """Base class of blocking consumers and readers. Fetches several messages at once, as thread switches are slow."""
 
     def __init__(self, portal: Callable[[], Portal], inner: ReceiverT) -> None:
@@ -462,7 +485,7 @@ class _Receiver(_Scoped[ReceiverT]):
         self._receiving = 0
         """The number of threads that are waiting for messages from the client's event loop."""
 
-    def receive(self, timeout: float | None = None) -> Message:
+    def receive(self, timeout: float | None = None) -> Message[ValueT_co]:
         """Returns the next message.
 
         Args:
@@ -480,7 +503,7 @@ class _Receiver(_Scoped[ReceiverT]):
         portal = self._portal()
         return portal.run(work) if self._core.assignment is None else portal.run_with_calls(work)
 
-    def receive_batch(self, max_messages: int = 1000, timeout: float | None = None) -> list[Message]:
+    def receive_batch(self, max_messages: int = 1000, timeout: float | None = None) -> list[Message[ValueT_co]]:
         """Returns the buffered messages, waiting until there is at least one.
 
         Args:
@@ -493,10 +516,10 @@ class _Receiver(_Scoped[ReceiverT]):
             return fetched
         return self._receive(lambda: self._inner.receive_batch(max_messages, timeout))
 
-    def __iter__(self) -> Iterator[Message]:
+    def __iter__(self) -> Iterator[Message[ValueT_co]]:
         return self
 
-    def __next__(self) -> Message:
+    def __next__(self) -> Message[ValueT_co]:
         self._raise_unseen()
         message = self._queue.next_fetched()
         while message is None:
@@ -521,7 +544,7 @@ class _Receiver(_Scoped[ReceiverT]):
         self._queue.fetched.extend(fetched)
         return len(fetched)
 
-    def batches(self) -> Iterator[MessageBatch]:
+    def batches(self) -> Iterator[MessageBatch[ValueT_co]]:
         """Iterates over columnar batches, each from one shard. This is faster than receiving single messages."""
         batches = self._inner.batches()
         while True:
@@ -568,7 +591,7 @@ class _Receiver(_Scoped[ReceiverT]):
             raise
 
 
-class _Consumer(_Receiver[ConsumerT]):
+class _Consumer(_Receiver[ConsumerT, ValueT_co]):
     """Base class of the blocking stream and queue consumers."""
 
     @property
@@ -606,7 +629,7 @@ class _Consumer(_Receiver[ConsumerT]):
         self._portal().run(self._inner.seek(position))
 
 
-class StreamConsumer(_Consumer[aio_consumer.StreamConsumer]):
+class StreamConsumer(_Consumer[aio_consumer.StreamConsumer, ValueT_co]):
     """A consumer of a stream subscription. See `magnetar.client.StreamConsumer`."""
 
     def ack_up_to(self, message: Message | MessageBatch | MessageId | str) -> Future[None]:
@@ -614,7 +637,7 @@ class StreamConsumer(_Consumer[aio_consumer.StreamConsumer]):
         return self.ack(message)
 
 
-class QueueConsumer(_Consumer[aio_consumer.QueueConsumer]):
+class QueueConsumer(_Consumer[aio_consumer.QueueConsumer, ValueT_co]):
     """A consumer of a queue subscription. See `magnetar.client.QueueConsumer`.
 
     def handle(message):
@@ -625,7 +648,7 @@ class QueueConsumer(_Consumer[aio_consumer.QueueConsumer]):
 
     def run(
         self,
-        handle: Handler,
+        handle: Callable[[Message[ValueT_co]], object],
         *,
         concurrency: int = 8,
         grace: float = 30.0,
@@ -661,7 +684,7 @@ class QueueConsumer(_Consumer[aio_consumer.QueueConsumer]):
         return self._post(lambda: self._inner.dead_letter(message, reason), waits=True)
 
 
-class Reader(_Receiver[aio_consumer.Reader]):
+class Reader(_Receiver[aio_consumer.Reader, ValueT_co]):
     """Reads a topic without a subscription. See `magnetar.client.Reader`."""
 
     def shards(self) -> dict[int, ShardPosition]:
@@ -727,9 +750,9 @@ class Client(_OnlyBlocking):
         max_pending_bytes: int = PENDING_BYTES_DEFAULT,
         access: Access = "shared",
         create: bool = True,
-        schema: SchemaLike | None = None,
+        schema: SchemaOf[SentT] | None = None,
         timeout: float | None = None,
-    ) -> Producer:
+    ) -> Producer[SentT]:
         """Creates a producer to use in a `with` block. See `magnetar.client.Client.producer`."""
         inner = self._inner.producer(
             topic,
@@ -753,9 +776,9 @@ class Client(_OnlyBlocking):
         start: Start = LATEST,
         create: bool = True,
         on_shards: OnShards | None = None,
-        schema: SchemaLike | None = None,
+        schema: SchemaOf[ValueT] | None = None,
         timeout: float | None = None,
-    ) -> StreamConsumer:
+    ) -> StreamConsumer[ValueT]:
         """Creates a stream consumer to use in a `with` block. See `magnetar.client.Client.stream_consumer`.
 
         `on_shards` is a plain `def` here, and is called in the thread that asks for messages.
@@ -785,9 +808,9 @@ class Client(_OnlyBlocking):
         prefetch: int | None = None,
         start: Start = LATEST,
         create: bool = True,
-        schema: SchemaLike | None = None,
+        schema: SchemaOf[ValueT] | None = None,
         timeout: float | None = None,
-    ) -> QueueConsumer:
+    ) -> QueueConsumer[ValueT]:
         """Creates a queue consumer to use in a `with` block. See `magnetar.client.Client.queue_consumer`."""
         inner = self._inner.queue_consumer(
             topic,
@@ -815,9 +838,9 @@ class Client(_OnlyBlocking):
         shards: Iterable[int] | None = None,
         create: bool | None = None,
         prefetch: int | None = None,
-        schema: SchemaLike | None = None,
+        schema: SchemaOf[ValueT] | None = None,
         timeout: float | None = None,
-    ) -> Reader:
+    ) -> Reader[ValueT]:
         """Creates a reader to use in a `with` block. See `magnetar.client.Client.reader`."""
         inner = self._inner.reader(
             topic,
