@@ -27,8 +27,11 @@ class _StopHandler:
         self.former = signal.SIG_DFL if former is None else former
         self.callbacks: list[Callable[[], object]] = []
 
+    def is_installed(self, number: int) -> bool:
+        return signal.getsignal(number) is self
+
     def __call__(self, number: int, frame: FrameType | None) -> None:
-        if not self.callbacks and signal.getsignal(number) is self:
+        if not self.callbacks and self.is_installed(number):
             # The program replaced this handler, and put it back after the workers had returned.
             signal.signal(number, self.former)
             signal.raise_signal(number)
@@ -67,7 +70,7 @@ def calling_on(signals: Sequence[signal.Signals], signalled: Callable[[], object
     finally:
         for number, handler in handlers.items():
             handler.callbacks.remove(signalled)
-            if not handler.callbacks and signal.getsignal(number) is handler:
+            if not handler.callbacks and handler.is_installed(number):
                 signal.signal(number, handler.former)
 
 
