@@ -22,6 +22,8 @@ from cluster.kubernetes.nodes import Nodes
 from cluster.network import Network
 from docs.manual import ROOT, blocks_of
 
+from testing.helm import HELM
+
 pytestmark = pytest.mark.long
 
 PAGE = ROOT / "docs/operations/kubernetes.md"
@@ -64,7 +66,7 @@ class Terminal:
             *network.inside("operator"), *ENDING_WITH_THE_TEST,
             "sh", "-c", 'mount --bind "$0" /etc/resolv.conf && exec "$@"', str(nodes.resolver),
             "env", "-i", f"--chdir={folder}", f"HOME={folder}", f"KUBECONFIG={plane.kubeconfig}",
-            f"PATH={BIN}:{PROGRAMS}:/usr/bin:/bin", "bash", "-evo", "pipefail", "-c",
+            f"PATH={BIN}:{PROGRAMS}:{HELM.parent}:/usr/bin:/bin", "bash", "-evo", "pipefail", "-c",
         ]  # fmt: skip
 
     def attempt(self, commands: str) -> subprocess.CompletedProcess[str]:
