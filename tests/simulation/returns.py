@@ -174,7 +174,7 @@ def observe_arrivals(queues: Mapping[tuple[str, str], Returns | None]) -> None:
     delivered = SubscriptionFetcher.delivered
 
     def observed(fetcher: SubscriptionFetcher, delivery: broker_pb2.Delivery) -> None:
-        if (returns := queues.get((fetcher.topic, fetcher._consumer.subscription))) is not None:
+        if (returns := queues.get((fetcher.topic, fetcher._core.subscription))) is not None:
             returns.arrives(fetcher, delivery)
         delivered(fetcher, delivery)
 

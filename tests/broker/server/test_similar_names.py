@@ -24,7 +24,8 @@ def test_a_topic_of_the_same_namespace_comes_before_one_of_another() -> None:
     known = ["web/prod/clicks", "public/default/clicks"]
     assert nearest_topic("public/default/click", known) == "public/default/clicks"
     assert nearest_topic("web/prod/click", known) == "web/prod/clicks"
-    assert nearest_topic("public/default/clicks", ["web/prod/clicks"]) == "web/prod/clicks"
+    assert nearest_topic("web/test/clicks", known) == "web/prod/clicks"
+    assert nearest_topic("public/default/clicks", ["web/prod/clicks"]) == "", "that is another tenant"
 
 
 async def test_calls_with_a_wrong_name_are_told_the_right_one(calls: Calls) -> None:

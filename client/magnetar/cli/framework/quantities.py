@@ -8,6 +8,7 @@ from typing import TypeVar
 
 import typer
 
+from magnetar.cli.framework.output import note
 from magnetar.text import quantities
 from magnetar.text.quantities import BYTES_MAX as BYTES_MAX
 from magnetar.text.quantities import human_period as human_period
@@ -28,7 +29,16 @@ def _of_option(parse: Callable[[str], NumberT]) -> Callable[[str], NumberT]:
     return parse_option
 
 
-parse_rate = _of_option(quantities.parse_rate)
+def _rate_or_small_number(text: str) -> int:
+    """Parses a copy rate. A small number without a unit is deprecated, because it is rarely meant as bytes."""
+    number = text.strip()
+    if number.isdecimal() and len(number) < 10 and 0 < int(number) < quantities.UNNAMED_RATE_MIN:
+        note(f"{number} means {number} bytes per second; a small rate without a unit is deprecated: write {number}B/s")
+        return int(number)
+    return quantities.parse_rate(text)
+
+
+parse_rate = _of_option(_rate_or_small_number)
 parse_traffic = _of_option(quantities.parse_traffic)
 parse_size = _of_option(quantities.parse_size)
 parse_period = _of_option(quantities.parse_period)

@@ -77,8 +77,12 @@ def _common_ends(one: str, other: str) -> int:
 
 
 def nearest_topic(topic: str, known: Iterable[str]) -> str:
-    """Like `nearest`, but compares topic names without the namespace. Ties go to the topic in the same namespace."""
-    namespace = topic.rpartition("/")[0]
+    """Like `nearest`, but compares topic names without the namespace, and never suggests another tenant's topic.
+
+    Ties go to the topic in the same namespace.
+    """
+    namespace, tenant = topic.rpartition("/")[0], topic.partition("/")[0]
+    known = (one for one in known if one.partition("/")[0] == tenant)
     by_name = {
         one.rpartition("/")[2]: one for one in sorted(known, key=lambda one: one.rpartition("/")[0] == namespace)
     }
