@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import json
 import math
+import os
 import tempfile
 from collections.abc import Iterator
 from datetime import UTC, date, datetime, time
@@ -29,6 +30,9 @@ from magnetar.pipelines._model.json_values import to_json
 from magnetar.pipelines._state.result_columns import to_table
 
 FORMATS = ("plain", "json", "avro", "protobuf")
+
+TIMEOUT_S = 120 * int(os.environ.get("EXAMPLES_FACTOR", "1"))
+"""The time limit of a test whose number of examples EXAMPLES_FACTOR multiplies."""
 
 TEXT = st.text(st.characters(codec="utf-8", exclude_characters="\0"), max_size=8)
 INTEGERS = st.integers(-(2**63), 2**63 - 1)

@@ -22,7 +22,7 @@ from magnetar.pipelines._state.result_columns import to_table
 from magnetar.pipelines._tools.dry_run import DryRun
 from testing.forked_standalone import standalone
 from testing.schema_values import examples
-from testing.typed_rows import FORMATS, SCALARS, comparable, restored, tables
+from testing.typed_rows import FORMATS, SCALARS, TIMEOUT_S, comparable, restored, tables
 
 NUMBERS = count()
 
@@ -48,6 +48,7 @@ def stored(file, sink, types, payloads):
 
 
 @pytest.mark.process
+@pytest.mark.timeout(TIMEOUT_S)
 @pytest.mark.parametrize("format", FORMATS)
 @settings(examples(2), phases=["generate"])
 @given(data=st.data())

@@ -17,6 +17,7 @@ from magnetar.pipelines._sql.queries import Queries
 from magnetar.pipelines._state.result_columns import ResultColumns
 from magnetar.pipelines._state.store import PipelineState
 from testing.schema_values import examples
+from testing.typed_rows import TIMEOUT_S
 
 TOPIC = "public/default/orders"
 COLUMNS = {
@@ -100,6 +101,7 @@ def in_batch(objects, query):
 
 
 @pytest.mark.slow
+@pytest.mark.timeout(TIMEOUT_S)
 @examples(2)
 @given(st.lists(st.tuples(ROWS, st.integers(0, 2), st.integers(0, 5)), min_size=6, max_size=10), st.integers(1, 3))
 def test_results_equal_those_of_one_query_over_all_rows(steps, shards):

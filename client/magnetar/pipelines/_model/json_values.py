@@ -87,7 +87,11 @@ def to_json(value: Any) -> bytes:
         TypeError: The value contains a type that has no JSON form.
         ValueError: The value is not valid Unicode, or exceeds VALUE_BYTES_MAX.
     """
-    return limited(json_text(value).encode())
+    try:  # This runs for every result, so it avoids the calls of `json_text` and `limited`.
+        encoded = _COMPACT.encode(value).encode()
+    except (TypeError, ValueError):
+        encoded = _written(value, _COMPACT, "").encode()
+    return encoded if len(encoded) <= VALUE_BYTES_MAX else limited(encoded)
 
 
 def limited(encoded: bytes) -> bytes:
