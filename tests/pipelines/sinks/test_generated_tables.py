@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
+import asyncio
 import json
 import math
-import os
 from datetime import UTC, date, datetime, time
 from decimal import Decimal
 from itertools import count
@@ -14,21 +14,22 @@ import duckdb
 import pyarrow as pa
 import pyarrow.parquet as pq
 import pytest
-from hypothesis import HealthCheck, Phase, given, settings
+from hypothesis import given
 from hypothesis import strategies as st
 
-from magnetar.pipelines import Delta, DuckDB, Iceberg, Parquet, Postgres
+from magnetar.client import connect
+from magnetar.pipelines import Delta, DuckDB, Iceberg, Parquet, Pipeline, Postgres
+from magnetar.pipelines._runtime import instance
+from magnetar.pipelines._runtime.runner import PipelineRun
 from magnetar.pipelines.sinks import JSON_TYPE
-from magnetar.pipelines.sinks.column_types import storage_type
+from magnetar.pipelines.sinks.column_types import storage_type, type_of
+from testing import typed_rows
+from testing.forked_standalone import standalone
+from testing.schema_values import examples
 from testing.tables import use_catalogue
 
 KEYED = ["duckdb", "delta", "iceberg", pytest.param("postgres", marks=pytest.mark.system)]
 NUMBERS = count()
-
-
-def examples(number):
-    factor = int(os.environ.get("EXAMPLES_FACTOR", "1"))
-    return settings(max_examples=number * factor, suppress_health_check=list(HealthCheck), phases=[Phase.generate])
 
 
 def decimals(digits, scale):
@@ -91,6 +92,15 @@ def table_of(types, rows):
     return pa.table(columns, schema=pa.schema(fields))
 
 
+def exact(document):
+    """Converts the floats of a JSON value to decimals, as which PostgreSQL stores them."""
+    if isinstance(document, dict):
+        return {name: exact(one) for name, one in document.items()}
+    if isinstance(document, list):
+        return list(map(exact, document))
+    return Decimal(repr(document)) if isinstance(document, float) else document
+
+
 def comparable(type, value, *, is_parsed=False):
     """Converts a generated or stored value to one form. `is_parsed`: PostgreSQL's client has parsed the JSON."""
     if value is None:
@@ -102,7 +112,7 @@ def comparable(type, value, *, is_parsed=False):
     if pa.types.is_struct(type):
         return {one.name: comparable(one.type, value[one.name], is_parsed=is_parsed) for one in type}
     if type == pa.json_():
-        return value if is_parsed else json.loads(value)
+        return exact(value if is_parsed else json.loads(value))
     if type == pa.float64():
         return "NaN" if math.isnan(float(value)) else float(value)
     if type == pa.uuid():
@@ -163,7 +173,7 @@ def assert_stored(sink, stored, types, rows):
 
 
 @pytest.mark.parametrize("new_table", [*KEYED, "parquet"], indirect=True)
-@examples(2)
+@examples(3)
 @given(data=st.data())
 def test_values_of_all_types_arrive_unchanged(new_table, data):
     columns = dict(zip(NAMES, data.draw(st.lists(TYPES, min_size=3, max_size=8)), strict=False))
@@ -177,7 +187,7 @@ def test_values_of_all_types_arrive_unchanged(new_table, data):
 
 
 @pytest.mark.parametrize("new_table", KEYED, indirect=True)
-@examples(2)
+@examples(3)
 @given(data=st.data())
 def test_upserts_and_deletions_leave_the_rows_of_a_dictionary(new_table, data):
     parts = data.draw(st.lists(st.sampled_from(KEYS), min_size=1, max_size=3))
@@ -195,3 +205,30 @@ def test_upserts_and_deletions_leave_the_rows_of_a_dictionary(new_table, data):
         sink.write("w", after, number, table_of(types, rows), [is_deletion for _, is_deletion, _ in changes])
     assert sink.last("w") == number
     assert_stored(sink, read(), types, model.values())
+
+
+@pytest.fixture(scope="module")
+def server():
+    with standalone() as address:
+        yield address
+
+
+@pytest.mark.parametrize("new_table", [*KEYED, "parquet"], indirect=True)
+@examples(2)
+@given(table=st.sampled_from(typed_rows.FORMATS).flatmap(typed_rows.tables))
+def test_rows_of_each_format_pass_through_a_query_unchanged(server, new_table, monkeypatch, table):
+    monkeypatch.setattr(instance, "IDLE_S", 0.02)
+    (sink, read), name = new_table(), f"rows{next(NUMBERS)}"
+    pipeline = Pipeline(name)
+    pipeline.stream(name, columns=table.columns if table.format == "plain" else None)
+    pipeline.sql(f"FROM {name}", to=sink, name="copy")
+
+    async def run():
+        async with connect(server, timeout=60) as client:
+            await table.publish(client, name)
+            await PipelineRun(client, pipeline, wait=False).run()
+
+    asyncio.run(run())
+    type = pa.struct({field.name: type_of(field) for field in table.arrow().schema})
+    stored = [comparable(type, row, is_parsed=isinstance(sink, Postgres)) for row in read()]
+    assert sorted(stored, key=lambda row: row["f0"]) == [comparable(type, row, is_parsed=True) for row in table.rows]
