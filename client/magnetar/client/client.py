@@ -6,6 +6,7 @@ import asyncio
 import re
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import AsyncExitStack
+from datetime import timedelta
 from types import TracebackType
 from typing import Self
 
@@ -164,6 +165,7 @@ class Client(OnlyAsync):
         start: Start = LATEST,
         create: bool = True,
         on_shards: OnShards | None = None,
+        release_timeout: float | timedelta | None = None,
         schema: SchemaOf[ValueT] | None = None,
         timeout: float | None = None,
     ) -> StreamConsumer[ValueT]:
@@ -186,6 +188,8 @@ class Client(OnlyAsync):
                 awaited while the application asks for messages: before the first message of a gained shard, and before
                 another consumer gets a released shard. A shard that is in both lists was assigned to another consumer
                 in between. Closing the consumer releases all shards.
+            release_timeout: How long the application has to acknowledge the messages that it holds when a shard moves
+                to another consumer, in seconds or as a timedelta. At most 24 hours. None means 10 seconds.
             schema: A Pydantic model, `Schema.avro(text)` or `Schema.json(text)`, used to decode `Message.value`.
             timeout: Seconds without a response after which calls fail. None uses the client's timeout.
 
@@ -205,6 +209,7 @@ class Client(OnlyAsync):
             by_priority=by_priority,
             start=start,
             create=create,
+            release_timeout=release_timeout,
             on_shards=on_shards,
         )
         lifetime.calls_user = on_shards is not None

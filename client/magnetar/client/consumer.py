@@ -10,6 +10,7 @@ import secrets
 import signal
 import time
 from collections.abc import AsyncIterator, Callable, Coroutine, Mapping, Sequence
+from datetime import timedelta
 from functools import partial
 from threading import get_ident
 from types import TracebackType
@@ -37,6 +38,7 @@ from magnetar.client._fetcher.progress import Seek
 from magnetar.client._fetcher.queue_fetcher import QueueFetcher
 from magnetar.client._fetcher.shard_fetcher import ReaderFetcher
 from magnetar.client._fetcher.stream_fetcher import StreamFetcher
+from magnetar.client._fetcher.stream_member import stream_member
 from magnetar.client._fetcher.subscription_fetcher import SubscriptionFetcher, nothing_to_do
 from magnetar.client._producer.receipts import Acknowledgement, EndOf
 from magnetar.client._schema.deserializer import SchemaReader
@@ -626,12 +628,15 @@ def stream_consumer(
     start: Start,
     create: bool,
     on_shards: OnShards | None,
+    release_timeout: float | timedelta | None = None,
 ) -> StreamConsumer:
     """Builds a stream consumer. Raises InvalidArgument for invalid options."""
     core = consumer_of_topics(
         lifetime,
         topic,
-        TopicSettings(cluster, StreamFetcher, start_of_subscription(start), create),
+        TopicSettings(
+            cluster, partial(StreamFetcher, member=stream_member(release_timeout)), start_of_subscription(start), create
+        ),
         by_priority=by_priority,
         subscription=checked_name("subscription", subscription),
         on_shards=on_shards,

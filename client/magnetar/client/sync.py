@@ -21,7 +21,7 @@ from collections import deque
 from collections.abc import AsyncIterator, Callable, Coroutine, Iterable, Iterator, Mapping, Sequence
 from concurrent.futures import Future
 from contextlib import suppress
-from datetime import datetime
+from datetime import datetime, timedelta
 from functools import partial, wraps
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, Concatenate, Generic, NoReturn, ParamSpec, Self, TypeVar
@@ -776,6 +776,7 @@ class Client(_OnlyBlocking):
         start: Start = LATEST,
         create: bool = True,
         on_shards: OnShards | None = None,
+        release_timeout: float | timedelta | None = None,
         schema: SchemaOf[ValueT] | None = None,
         timeout: float | None = None,
     ) -> StreamConsumer[ValueT]:
@@ -789,6 +790,7 @@ class Client(_OnlyBlocking):
             by_priority=by_priority,
             start=start,
             create=create,
+            release_timeout=release_timeout,
             on_shards=None if on_shards is None else in_waiting_thread(on_shards),
             schema=schema,
             timeout=timeout,

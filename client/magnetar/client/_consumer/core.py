@@ -72,6 +72,7 @@ class ConsumerCore(ConsumerStatus, ABC):
         """Worker callbacks, each called with the shard and offset of a message whose ack timeout has expired."""
         self.stop_at_end = stop_at_end
         self.taken_at_once = 1
+        self.slot_messages_max = 0
         self.run_in_loop: Callable[[Callable[[], object]], object] | None = None
         self.receive_queue = receive_queue
         self.behind: list[Callable[[TopicSlot], Iterable[Message]]] = []
@@ -146,6 +147,12 @@ class ConsumerCore(ConsumerStatus, ABC):
             await EndOf(completion)
 
     # --- called by the application ---
+
+    def limit_slots(self, messages_max: int) -> None:
+        """Asks the brokers to deliver at most this many unacknowledged messages per slot; 0 removes the limit."""
+        self.slot_messages_max = messages_max
+        for fetcher in self.all_fetchers:
+            fetcher.wake()
 
     async def through_outages(self, receive: Callable[[], Coroutine[Any, Any, T]]) -> T:
         """Calls `receive`, logging and retrying cluster outages. Raises only errors that are fatal to the consumer."""

@@ -6,7 +6,9 @@
    of each key.
 3. When a message fails, the messages that wait behind it in its slot are released with it, and are redelivered after
    it.
-4. Once the worker stops, no new handler starts, and the waiting messages are released.
+4. The worker asks the brokers for at most `slot_messages_max` messages of each slot, so that a few busy keys cannot use
+   up WAITING_MAX and keep the other keys from idle handlers.
+5. Once the worker stops, no new handler starts, and the waiting messages are released.
 
 Pure: this module does no I/O.
 """
@@ -19,6 +21,9 @@ from typing import Generic, TypeVar
 
 WAITING_MAX = 1000
 """Limit on messages that wait behind others in their slots. At the limit, the worker takes no more messages."""
+
+SLOT_MESSAGES_MIN = 16
+"""The lowest per-slot limit that a worker asks for. With a lower one, a busy key would mostly wait for round trips."""
 
 LEFT_RUNNING_MAX = 100
 """Limit on handlers that may never finish and do not count against the concurrency. Each occupies a thread."""
@@ -37,6 +42,7 @@ class Workload(Generic[MessageT]):
 
     def __init__(self, concurrency: int) -> None:
         self._concurrency = concurrency
+        self.slot_messages_max = max(SLOT_MESSAGES_MIN, WAITING_MAX // concurrency)
         self._handled = 0
         self._waiting = 0
         self.left_running = 0

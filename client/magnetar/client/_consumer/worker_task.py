@@ -28,7 +28,7 @@ from magnetar.client._consumer.receive_queue import is_fresh
 from magnetar.client._consumer.worker import LEFT_RUNNING, LEFT_RUNNING_MAX, TopicSlot, Workload
 from magnetar.client._fetcher.ack_timeout_fetcher import AckTimeoutFetcher
 from magnetar.client._fetcher.queue_fetcher import QueueFetcher
-from magnetar.client.errors import ClientClosed, InvalidArgument
+from magnetar.client.errors import ClientClosed, InvalidArgument, MagnetarError
 from magnetar.client.message import Message
 from magnetar.client.message_id import MessageId
 from magnetar.runtime.tasks import is_cancelled
@@ -107,7 +107,11 @@ class WorkerTask:
                 "a higher concurrency instead (subscription=`%s`)", self._core.subscription,
             )  # fmt: skip
         async with self._core.keyed_worker:
-            await self._run()
+            self._core.limit_slots(self._workload.slot_messages_max)
+            try:
+                await self._run()
+            finally:
+                self._core.limit_slots(0)
 
     async def _run(self) -> None:
         self._core.behind.append(self._waiting_behind)
@@ -164,7 +168,13 @@ class WorkerTask:
         return self._workload.release(slot)
 
     def _slot_of(self, message: Message) -> TopicSlot | None:
-        return (message.topic, message.batch.slots[message.index]) if self._core.key_ordered else None
+        """Returns the slot in whose order the message is handled, or None if it need not wait for any message."""
+        if not self._core.key_ordered:
+            return None
+        with suppress(MagnetarError):  # A message that cannot be decoded may have a key.
+            if message.key is None:
+                return None
+        return message.topic, message.batch.slots[message.index]
 
     # --- handling a message ---
 

@@ -70,11 +70,12 @@ class NackGroup(Completion):
         delay_s: The delay that the application asked for.
         due_s: The event loop time at which the delay expires.
         counted: Whether the application received the messages, so that this counts as a delivery attempt.
+        keyless: The messages that have no key. A key-ordered queue does not make later messages wait for them.
         slots: The offset of the group's first message in each slot. Later messages of the slot must not reach the
             application until the broker knows of the nack.
     """
 
-    __slots__ = ("counted", "delay_s", "due_s", "ranges", "slots")
+    __slots__ = ("counted", "delay_s", "due_s", "keyless", "ranges", "slots")
 
     def __init__(self, delay_s: float, now_s: float, counted: bool) -> None:
         super().__init__()
@@ -82,7 +83,12 @@ class NackGroup(Completion):
         self.due_s = now_s + delay_s
         self.counted = counted
         self.ranges: list[OffsetRange] = []
+        self.keyless: list[OffsetRange] = []
         self.slots: dict[int, int] = {}
+
+    def add_keyless(self, ranges: list[OffsetRange]) -> None:
+        """Marks messages as having no key. Ranges beyond the limit of a request are treated as if they had keys."""
+        self.keyless += ranges[: RANGES_PER_GROUP_MAX - len(self.keyless)]
 
     def has_any(self, offsets: Sequence[int]) -> bool:
         """Returns whether the group contains any of these offsets, which must be in ascending order."""

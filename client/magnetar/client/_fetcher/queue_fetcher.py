@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+from bisect import bisect_left
 from collections.abc import Mapping, Sequence, Set
+from contextlib import suppress
 from functools import partial
 
 from magnetar.client._core.acks import RANGES_PER_GROUP_MAX, AdaptiveBudget, ranges_of
@@ -128,13 +130,16 @@ class QueueFetcher(SubscriptionFetcher):
 
     def set_aside(self, batch: MessageBatch, delay_s: float, *, counted: bool) -> tuple[Completion, list[int]]:
         offsets = self._progress.release_batch(batch)
-        return self._return_released(offsets, self._first_of_slots(batch), delay_s, counted=counted), offsets
+        return self._return_of(batch, offsets, delay_s, counted=counted), offsets
 
     def set_aside_one(self, batch: MessageBatch, index: int, delay_s: float) -> tuple[Completion, bool]:
         if not self._progress.release(batch, index):
             return nothing_to_do(), False
         slots = {batch.slots[index]: batch.offsets[index]} if self._core.key_ordered and batch.slots else {}
-        return self._return_released([batch.offsets[index]], slots, delay_s, counted=True), True
+        offsets = [batch.offsets[index]]
+        group = self._return_released(offsets, slots, delay_s, counted=True)
+        self._mark_keyless(group, batch, offsets)
+        return group, True
 
     def acknowledge_aside(self, batch: MessageBatch, index: int) -> Completion:
         if batch.generation != self.generation:
@@ -144,7 +149,22 @@ class QueueFetcher(SubscriptionFetcher):
 
     def _return(self, batch: MessageBatch, delay_s: float, *, counted: bool) -> Completion:
         offsets = self._progress.release_batch(batch)
-        return self._return_released(offsets, self._first_of_slots(batch), delay_s, counted=counted)
+        return self._return_of(batch, offsets, delay_s, counted=counted)
+
+    def _return_of(self, batch: MessageBatch, offsets: Sequence[int], delay_s: float, *, counted: bool) -> Completion:
+        """Nacks these messages of the batch."""
+        group = self._return_released(offsets, self._first_of_slots(batch), delay_s, counted=counted)
+        self._mark_keyless(group, batch, offsets)
+        return group
+
+    def _mark_keyless(self, group: Completion, batch: MessageBatch, offsets: Sequence[int]) -> None:
+        """Tells the broker which of the delayed messages have no key, so that they hold up no other message."""
+        if not (self._core.key_ordered and isinstance(group, NackGroup) and group.delay_s):
+            return
+        with suppress(MagnetarError):  # Messages that cannot be decoded may have keys.
+            keys = batch.key_column
+            keyless = [one for one in offsets if not keys or keys[bisect_left(batch.offsets, one)] is None]
+            group.add_keyless(ranges_of(keyless) if keyless else [])
 
     def _first_of_slots(self, batch: MessageBatch) -> dict[int, int]:
         """In key-ordered mode, returns the first offset of each slot. A copy without a key has no slot."""
@@ -184,8 +204,9 @@ class QueueFetcher(SubscriptionFetcher):
         now_s = self._loop.time()
         for group in self._nacks.name_all():
             given = opening.nacked.add(delay_ms=group.delay_ms(now_s), uncounted=not group.counted)
+            add_ranges(given.keyless, group.keyless, capacity)
             capacity = add_ranges(given.ranges, group.ranges, capacity)
-        return len(opening.held) + sum(len(given.ranges) for given in opening.nacked)
+        return len(opening.held) + sum(len(given.ranges) + len(given.keyless) for given in opening.nacked)
 
     def _fill_more(self, request: broker_pb2.ConsumeRequest) -> int:
         if self._adapts:
@@ -216,6 +237,8 @@ class QueueFetcher(SubscriptionFetcher):
         nack = request.nacks.add(handle=self._number, uncounted=not group.counted, positions=self._positions)
         for start, end in group.ranges:
             nack.ranges.add(start=start, end=end)
+        for start, end in group.keyless:
+            nack.keyless.add(start=start, end=end)
         if self._stores_delays:
             nack.request_id = self._request(self._on_nack_response)
             nack.delay_ms = group.delay_ms(self._loop.time())
@@ -223,7 +246,7 @@ class QueueFetcher(SubscriptionFetcher):
         else:
             # No response is needed, because the broker takes back all messages from a consumer that disconnects.
             group.end()
-        return len(group.ranges)
+        return len(group.ranges) + len(group.keyless)
 
     # --- responses ---
 

@@ -36,6 +36,8 @@ class FetcherCore(Protocol):
     key_ordered: bool
     redelivery: Backoff
     stop_at_end: bool
+    slot_messages_max: int
+    """How many messages of one slot the broker may deliver before they are acknowledged, or 0 for no limit."""
     taken_at_once: int
     """The maximum number of messages that the application takes in one call."""
 
@@ -160,6 +162,8 @@ class ShardFetcher(ShardLink[ConsumeStream]):
         self._progress = progress
         self._is_open = False
         self._is_active = False
+        self._slot_messages_max = 0
+        """The per-slot limit that the broker was last told."""
         self._is_stopped = False
         """Whether the broker has been told to stop delivering."""
         self._delivered_all = False
@@ -368,9 +372,19 @@ class ShardFetcher(ShardLink[ConsumeStream]):
                 granted = self._credits.opened()
             else:
                 granted = self._credits.grant(self._loop.time(), at_once)
+            if self._is_without_credit:
+                self._slot_messages_max = 0  # A new handle has no limit.
             self._is_stopped = self._is_without_credit = False
-            if granted is not None and any(granted):
-                request.credits.add(handle=self._number, messages=granted[0], bytes=granted[1])
+            messages, size_bytes = granted or (0, 0)
+            slot_max = self._core.slot_messages_max
+            if slot_max != self._slot_messages_max:
+                # Older brokers ignore the limit, and reject a credit that adds nothing.
+                self._slot_messages_max, size_bytes = slot_max, size_bytes or 1
+                request.credits.add(
+                    handle=self._number, messages=messages, bytes=size_bytes, slot_messages_max=slot_max
+                )
+            elif messages or size_bytes:
+                request.credits.add(handle=self._number, messages=messages, bytes=size_bytes)
 
     @property
     def _opens_with_credit(self) -> bool:

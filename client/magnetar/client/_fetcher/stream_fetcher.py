@@ -8,6 +8,7 @@ from magnetar.client._core.completion import Completion
 from magnetar.client._fetcher.ancestors import TakenEnd
 from magnetar.client._fetcher.progress import StreamPosition, Void
 from magnetar.client._fetcher.shard_fetcher import FetcherOwner
+from magnetar.client._fetcher.stream_member import StreamMember
 from magnetar.client._fetcher.subscription_fetcher import (
     SubscriptionFetcher,
     nothing_to_do,
@@ -34,8 +35,10 @@ class StreamFetcher(SubscriptionFetcher):
         *,
         messages: int,
         bytes_: int,
+        member: StreamMember,
     ) -> None:
         super().__init__(cluster, topic, location, owner, StreamPosition(), messages=messages, bytes_=bytes_)
+        self._member = member
         self._release_ends: asyncio.TimerHandle | None = None
         """The deadline timer for releasing the shard, set while another consumer waits for it."""
 
@@ -50,6 +53,11 @@ class StreamFetcher(SubscriptionFetcher):
 
     def nack(self, batch: MessageBatch, index: int, delay_s: float | None = None, reason: str = "") -> Completion:
         raise InvalidArgument("a stream consumer has no nack: seek to the message")
+
+    def _request_open(self, request: broker_pb2.ConsumeRequest, number: int) -> int:
+        ranges = super()._request_open(request, number)
+        request.open[-1].started_us, request.open[-1].release_timeout_ms = self._member
+        return ranges
 
     def noticed(self, notice: broker_pb2.ConsumerNotice) -> None:
         match notice.WhichOneof("notice"):

@@ -1,0 +1,33 @@
+"""What a stream consumer tells the brokers so that they can decide when its shards move."""
+
+from __future__ import annotations
+
+import math
+import time
+from datetime import timedelta
+from typing import NamedTuple
+
+from magnetar.client.errors import InvalidArgument
+
+RELEASE_TIMEOUT_S_MAX = 86_400
+
+
+class StreamMember(NamedTuple):
+    """The fields of the same names in an open request. They are the same for all shards of one consumer."""
+
+    started_us: int
+    release_timeout_ms: int = 0
+
+
+def stream_member(release_timeout: float | timedelta | None) -> StreamMember:
+    """Describes a consumer that starts now. Raises InvalidArgument if the timeout is out of range."""
+    started_us = time.time_ns() // 1000
+    if release_timeout is None:
+        return StreamMember(started_us)
+    seconds = release_timeout.total_seconds() if isinstance(release_timeout, timedelta) else release_timeout
+    if not isinstance(seconds, int | float) or not 0 < seconds <= RELEASE_TIMEOUT_S_MAX:
+        raise InvalidArgument(
+            f"release_timeout must be more than 0 and at most {RELEASE_TIMEOUT_S_MAX} seconds "
+            f"(release_timeout=`{release_timeout}`)"
+        )
+    return StreamMember(started_us, math.ceil(seconds * 1000))
