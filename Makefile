@@ -11,7 +11,7 @@ PYTEST := $(BIN)/python -m pytest -n 5 --dist worksteal
 PROTO_FILES := $(wildcard proto/magnetar/v1/*.proto proto/magnetar/etcd/*.proto)
 
 .DEFAULT_GOAL := help
-.PHONY: help demo screenshots test test-integration test-system test-all test-fast test-delayed test-other-python cluster-test kafka-clients kubernetes packaging lake-engines full-size sim sim-pipelines soak takeover tls-cost hand-off cuts repair rebalance bench bench-check bench-released bench-peers bench-pipelines bench-backlog allocations
+.PHONY: help docs demo screenshots test test-integration test-system test-all test-fast test-delayed test-other-python cluster-test kafka-clients kubernetes packaging lake-engines full-size sim sim-pipelines soak takeover tls-cost hand-off cuts repair rebalance bench bench-check bench-released bench-peers bench-pipelines bench-backlog allocations
 .PHONY: fuzz check tiers-check helm proto proto-check kafka-tables deploy-check clean
 
 help: ## List the recipes
@@ -19,6 +19,9 @@ help: ## List the recipes
 
 demo: $(VENV)/.server ## Publish and read 27,004 real flights, split and merge shards, kill the server: nothing is lost
 	$(BIN)/python tests/demo.py
+
+docs: $(VENV)/.dev ## Build the manual as a searchable site in build/site, with the API, CLI, settings and metrics references
+	PYTHONPATH=tests $(BIN)/python -m mkdocs build --strict
 
 screenshots: $(VENV)/.dev ## Take the README's picture of the console, with Debian's chromium
 	PYTHONPATH=tests $(BIN)/python tests/screenshots.py

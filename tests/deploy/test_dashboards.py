@@ -6,7 +6,6 @@ import json
 import re
 from collections.abc import Iterator
 from pathlib import Path
-from tempfile import TemporaryDirectory
 from typing import Any
 
 import pytest
@@ -14,18 +13,8 @@ import yaml
 from prometheus_client import CollectorRegistry
 from prometheus_client.metrics import MetricWrapperBase
 
-from magnetar.bookie.metrics import BookieMetrics
-from magnetar.kafka.network.metrics import KafkaMetrics
-from magnetar.ledger.metrics import LedgerMetrics
-from magnetar.metadata.server.metrics import ServerMetrics
-from magnetar.node.audit import AuditLog
-from magnetar.node.certificates import new_authority
-from magnetar.node.tls import ServerCertificate
-from magnetar.node.tokens import JwtRules
-from magnetar.node.tokens_task import JwtTokens
-from magnetar.repair.metrics import RepairMetrics
 from magnetar.shard.metrics import BrokerMetrics
-from testing.certificate_files import write_certificate
+from testing.metric_families import registry_of_all_roles
 
 DEPLOY = Path(__file__).resolve().parents[2] / "deploy"
 RULES: dict[str, Any] = yaml.safe_load((DEPLOY / "prometheus/alerts.yaml").read_text())
@@ -38,17 +27,7 @@ ADDED_BY_PROMETHEUS = {"job", "instance", "le"}
 
 def metrics_of_all_roles() -> dict[str, set[str]]:
     """The series by name, each with its labels."""
-    registry = CollectorRegistry()
-    BookieMetrics(registry, "bookie0")
-    BrokerMetrics(registry)
-    LedgerMetrics.of(registry)
-    ServerMetrics(registry)
-    RepairMetrics.of(registry)
-    AuditLog(registry)
-    KafkaMetrics(registry, lambda: 0)
-    JwtTokens(JwtRules("", "", 1), "", registry, lambda: 0)
-    with TemporaryDirectory() as folder:
-        ServerCertificate(write_certificate(Path(folder), new_authority("test", days=1), "localhost"), registry)
+    registry = registry_of_all_roles()
     series: dict[str, set[str]] = {}
     for collector in registry._collector_to_names:
         for family in collector.describe():

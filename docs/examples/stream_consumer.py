@@ -1,0 +1,21 @@
+"""Reads a topic in order, and continues where the previous consumer of the subscription stopped.
+
+Output:
+    first consumer: opened
+    second consumer: paid
+    second consumer: shipped
+"""
+
+from magnetar.client.sync import EARLIEST, connect
+
+with connect() as client:
+    with client.producer("order-events") as producer:
+        for event in (b"opened", b"paid", b"shipped"):
+            producer.send(event, key="order-7")
+
+    for name, count in (("first", 1), ("second", 2)):
+        with client.stream_consumer("order-events", subscription="audit", start=EARLIEST) as consumer:
+            for _ in range(count):
+                message = consumer.receive()
+                print(f"{name} consumer: {message.payload.decode()}")
+                consumer.ack(message)  # Acknowledges this message and all earlier ones of its shard.

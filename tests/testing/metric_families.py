@@ -1,0 +1,34 @@
+"""The metrics that the server roles export."""
+
+from pathlib import Path
+from tempfile import TemporaryDirectory
+
+from prometheus_client import CollectorRegistry
+
+from magnetar.bookie.metrics import BookieMetrics
+from magnetar.kafka.network.metrics import KafkaMetrics
+from magnetar.ledger.metrics import LedgerMetrics
+from magnetar.metadata.server.metrics import ServerMetrics
+from magnetar.node.audit import AuditLog
+from magnetar.node.certificates import new_authority
+from magnetar.node.tls import ServerCertificate
+from magnetar.node.tokens import JwtRules
+from magnetar.node.tokens_task import JwtTokens
+from magnetar.repair.metrics import RepairMetrics
+from magnetar.shard.metrics import BrokerMetrics
+from testing.certificate_files import write_certificate
+
+
+def registry_of_all_roles() -> CollectorRegistry:
+    registry = CollectorRegistry()
+    BookieMetrics(registry, "bookie0")
+    BrokerMetrics(registry)
+    LedgerMetrics.of(registry)
+    ServerMetrics(registry)
+    RepairMetrics.of(registry)
+    AuditLog(registry)
+    KafkaMetrics(registry, lambda: 0)
+    JwtTokens(JwtRules("", "", 1), "", registry, lambda: 0)
+    with TemporaryDirectory() as folder:
+        ServerCertificate(write_certificate(Path(folder), new_authority("test", days=1), "localhost"), registry)
+    return registry
