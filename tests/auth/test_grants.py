@@ -113,7 +113,7 @@ def test_what_no_topic_can_match_is_refused(text: str) -> None:
 
 @pytest.mark.parametrize("text", ["", "ann", "token:", "operator:ann", "broker", "user:a\nb", "token:" + "a" * 300])
 def test_only_callers_that_need_grants_get_them(text: str) -> None:
-    with pytest.raises(InvalidName, match="a grant is for token:NAME"):
+    with pytest.raises(InvalidName, match="invalid principal: use token:NAME"):
         checked_principal(text)
 
 
@@ -137,7 +137,10 @@ def test_a_cluster_without_an_administrator_is_noticed(
     ("rule", "command"),
     [
         (Rule.CONSUME, "grant token:a consume a/b/c"),
-        (Rule.TOPIC, "grant token:a ACTIONS a/b/c"),  # Which one is needed is not known yet.
+        (
+            Rule.TOPIC,
+            "grant token:a produce a/b/c` or `magnetar access grant token:a consume a/b/c",
+        ),  # Which one is needed is not known yet.
         (Rule.OPERATE, "grant token:a operate '*/*/*'"),
     ],
 )

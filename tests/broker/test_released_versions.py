@@ -146,7 +146,7 @@ async def test_nothing_is_split_while_a_broker_of_the_first_release_runs(
     with pytest.raises(Exception, match="broker old runs an older version"):
         await split(calls)
     health = await calls.admin("ClusterHealth", admin_pb2.ClusterHealthRequest(), admin_pb2.ClusterHealthResponse)
-    assert any("broker old runs a version that does not know" in problem for problem in health.problems)
+    assert any("broker old runs a version that does not support" in problem for problem in health.problems)
 
 
 async def test_a_call_that_another_broker_does_not_know_is_not_tried_again(broker: Broker) -> None:

@@ -75,14 +75,14 @@ def test_a_change_keeps_the_other_fields_and_names_what_it_cannot_do() -> None:
     )
     with pytest.raises(InvalidPolicy, match="no field colour: name one of auto, min_shards"):
         changed(before, Policy(), ["colour"])
-    with pytest.raises(InvalidPolicy, match="max_shards is set and unset"):
+    with pytest.raises(InvalidPolicy, match="both sets and unsets max_shards"):
         changed(before, changes, ["max_shards"])
 
 
 def test_limits_that_exclude_each_other_are_refused() -> None:
-    with pytest.raises(InvalidPolicy, match="would be 9, and the greatest 8"):
+    with pytest.raises(InvalidPolicy, match=r"\(9\) would exceed the maximum \(8\)"):
         check(replace(DEFAULT, scaling=ScalingPolicy(AutoScaling.ON, 9, 8, 1)))
-    with pytest.raises(InvalidPolicy, match="retention must be a time from 0 to 100 years"):
+    with pytest.raises(InvalidPolicy, match="retention must be a duration from 0 to 100 years"):
         check(replace(DEFAULT, keeping=replace(DEFAULT.keeping, retention_us=-1)))
     with pytest.raises(InvalidPolicy, match="at most 256 open shards"):
         check(replace(DEFAULT, scaling=ScalingPolicy(AutoScaling.ON, 1, 257, 1)))

@@ -284,7 +284,7 @@ async def test_nothing_is_replaced_in_a_ledger_whose_bookies_change_meanwhile(
     await raise_level(cluster.store, cluster.keyspace, NEWEST_LEVEL)
     admin = LossAdmin(cluster.store, cluster.keyspace, cluster.directory, cast(Any, None), cast(Any, None))
     request = pb.RecoverLedgerRequest(ledger_id=closed.ledger_id, accept_loss=True)
-    with pytest.raises(RpcError, match="bookies have changed meanwhile, try again"):
+    with pytest.raises(RpcError, match="bookies changed during the request; try again"):
         await admin.recover(request.SerializeToString(), cast(Any, None))
     assert not any(cluster.entries[name].durable_entries(closed.ledger_id) for name in LOST)
 
@@ -330,5 +330,5 @@ async def test_nothing_is_given_up_while_a_bookie_is_down_that_no_record_names(f
     await raise_level(cluster.store, cluster.keyspace, NEWEST_LEVEL)
     admin = LossAdmin(cluster.store, cluster.keyspace, cluster.directory, cast(Any, None), cast(Any, None))
     request = pb.RecoverLedgerRequest(ledger_id=closed.ledger_id, accept_loss=True)
-    with pytest.raises(RpcError, match=f"{fourth} may have the entries and does not answer"):
+    with pytest.raises(RpcError, match=f"{fourth} may have the entries but does not respond"):
         await admin.recover(request.SerializeToString(), cast(Any, None))

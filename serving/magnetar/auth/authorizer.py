@@ -115,7 +115,7 @@ class AccessView:
                     self._applied.clear()
                     await self._applied.wait()
         except TimeoutError:
-            log.warning("this broker does not see a change of access yet", revision=revision)
+            log.warning("this broker has not received the access change yet", revision=revision)
 
     @property
     def is_enforced(self) -> bool:
@@ -187,7 +187,7 @@ class AccessView:
     async def _identified(self, text: str, caller: Caller) -> Caller:
         if caller.port is PortKind.PLAIN:
             raise _not_authenticated(
-                "the token came in plain text, where others can read it: revoke it, and connect to the port with TLS"
+                "the token was sent in plain text, where others can read it: revoke it, and connect to the TLS port"
             )
         given = presented(text)
         if given is None and self.identity_provider is not None:
@@ -225,7 +225,7 @@ class AccessView:
         try:
             found = await self._store.get(self._keyspace.token(token_id))
         except MetadataError:
-            raise unavailable("this token cannot be checked: the metadata store does not answer") from None
+            raise unavailable("the token cannot be checked because the metadata store does not respond") from None
         # The read may be stale. This broker's view already contains every older token that has not been revoked.
         if found is None or found.mod_revision <= self._revision:
             return self._tokens.get(token_id)
@@ -291,7 +291,9 @@ class AccessView:
                 return decode_token(item.value)
             return decode_known_permissions(item.value) if item.key.startswith(self._keyspace.grants_prefix()) else None
         except DamagedRecord as damage:
-            log.error("a record about access cannot be read, and allows nothing", key=item.key, problem=str(damage))
+            log.error(
+                "an access record cannot be decoded, so it grants no permissions", key=item.key, problem=str(damage)
+            )
             return AccessMode.ENFORCE if is_mode else None
 
     def _apply(self, revision: int) -> None:

@@ -80,8 +80,8 @@ def checked_topics(text: str) -> str:
         parts = ["public", "default", *parts]
     if len(parts) != 3 or not all(map(_PART.fullmatch, parts)):
         raise InvalidName(
-            "a grant's topics are a name or tenant/namespace/topic, and each part may end in *: "
-            f"topics=`{ascii(text[:NAME_LENGTH_MAX])[1:-1]}`"
+            "invalid topic pattern in the grant: use a name or tenant/namespace/topic, where each part may end in * "
+            f"(topics=`{ascii(text[:NAME_LENGTH_MAX])[1:-1]}`)"
         )
     return "/".join(parts)
 
@@ -90,8 +90,8 @@ def checked_subscriptions(text: str) -> str:
     """Validates the subscription pattern of a grant. An empty pattern becomes `*`. Raises InvalidName."""
     if not _PART.fullmatch(text or "*"):
         raise InvalidName(
-            "a grant's subscriptions are a name, which may end in *, or * alone: "
-            f"subscriptions=`{ascii(text[:NAME_LENGTH_MAX])[1:-1]}`"
+            "invalid subscription pattern in the grant: use a name, a name that ends in *, or * alone "
+            f"(subscriptions=`{ascii(text[:NAME_LENGTH_MAX])[1:-1]}`)"
         )
     return text or "*"
 
@@ -101,29 +101,29 @@ def checked_principal(text: str) -> str:
     is_principal = len(text) <= PRINCIPAL_CHARACTERS_MAX and text.isprintable() and _PRINCIPAL.fullmatch(text)
     if text != ANONYMOUS and not is_principal:
         raise InvalidName(
-            "a grant is for token:NAME, user:SUBJECT or anonymous: "
-            f"principal=`{ascii(text[:PRINCIPAL_CHARACTERS_MAX])[1:-1]}`"
+            "invalid principal: use token:NAME, user:SUBJECT or anonymous "
+            f"(principal=`{ascii(text[:PRINCIPAL_CHARACTERS_MAX])[1:-1]}`)"
         )
     return text
 
 
 def refusal(principal: str, rule: Rule, resource: Resource | None) -> str:
     """Returns the error message for a principal without a sufficient grant, including how to get access."""
-    where = f" topic=`{resource.topic}`" if resource is not None and resource.topic else ""
-    if resource is not None and resource.subscription:
-        where += f" subscription=`{resource.subscription}`"
+    named = {} if resource is None else {"topic": resource.topic, "subscription": resource.subscription}
+    details = " ".join(f"{key}=`{value}`" for key, value in named.items() if value)
+    where = f" ({details})" if details else ""
     if principal == ANONYMOUS:
-        return f"this needs a token: give one with --token-file, or token= of connect{where}"
+        return f"this request needs a token: pass one with --token-file or connect(token=...){where}"
     sufficient = SUFFICIENT[rule]
     least = min(sufficient, key=_ORDER.index)
     # If several actions would suffice, the right one depends on what the caller does next.
-    action = "ACTIONS" if {Action.PRODUCE, Action.CONSUME} <= sufficient else least.value
+    actions = [Action.PRODUCE, Action.CONSUME] if {Action.PRODUCE, Action.CONSUME} <= sufficient else [least]
     topics = resource.topic if resource is not None and resource.topic else "TOPIC"
     if least in OF_THE_CLUSTER:
         topics = f"'{ALL_TOPICS}'"
+    commands = " or ".join(f"`magnetar access grant {principal} {action.value} {topics}`" for action in actions)
     return (
-        f"{principal} has no right to do this: an administrator can give it with "
-        f"`magnetar access grant {principal} {action} {topics}`{where}"
+        f"{principal} does not have permission for this request: an administrator can grant it with {commands}{where}"
     )
 
 

@@ -252,7 +252,7 @@ class Broker:
     ) -> None:
         """Creates the components that track cluster-wide settings: feature level, bookie drains, access and schemas."""
         self.features = EnabledFeatures(store, keyspace, self._level_raised)
-        self._greeted_before: set[ServerStream] = set()
+        self._streams_without_delays: set[ServerStream] = set()
         """Consumer streams whose handshake told the client that brokers do not store delays."""
         self._leaving = LeavingBookies(store, keyspace)
         audit = AuditLog(registry, Path(self.settings.audit_file) if self.settings.audit_file else None)
@@ -383,7 +383,7 @@ class Broker:
             (self._trim_loop, "trim"),
             (self._forget_loop, "forget producers"),
             (self._replaced_loop, "check for replacement"),
-            (self.features.follow, "follow the cluster's level"),
+            (self.features.follow, "follow the feature level"),
             (self.access.watch_streams, "end streams without a valid token"),
             (self.lag_task.run, "measure consumer lag"),
             (StallWatch(self.served, self.metrics.returned.stalled_seconds).run, "notice stalled subscriptions"),
@@ -395,7 +395,7 @@ class Broker:
             self._background.spawn(work, name)
         log.info("broker is ready", broker=self.settings.id, address=self.address)
         if self.tls_address and self.access.mode is AccessMode.OFF:
-            log.warning("connections are encrypted, but all clients may do everything: see `magnetar access mode`")
+            log.warning("connections are encrypted, but access control is off: see `magnetar access mode`")
 
     async def stop(self) -> None:
         """Completes accepted requests, hands off every shard and ends the session.
@@ -463,7 +463,7 @@ class Broker:
         if not self._serving:
             return [f"broker {self.settings.id} is starting or stopping"]
         if self.ownership.session is None:
-            return [f"broker {self.settings.id} has no session: the metadata store does not answer"]
+            return [f"broker {self.settings.id} has no session: the metadata store does not respond"]
         return []
 
     def _closing_idle(self, shard: ServedShard) -> None:
@@ -523,17 +523,17 @@ class Broker:
 
     async def _consume(self, stream: ServerStream) -> None:
         if DELIVERY not in self.features:
-            self._greeted_before.add(stream)
+            self._streams_without_delays.add(stream)
         try:
             await consume(stream, self)
         finally:
-            self._greeted_before.discard(stream)
+            self._streams_without_delays.discard(stream)
 
     def _level_raised(self) -> None:
         """Makes consumers reconnect, because clients learn what the feature level allows only in the handshake."""
         if DELIVERY in self.features:
-            for stream in list(self._greeted_before):
-                stream.start_over("the cluster's level was raised: connect again")
+            for stream in list(self._streams_without_delays):
+                stream.start_over("the cluster's feature level was raised: connect again")
 
     def next_opening(self) -> int:
         return next(self._openings)
@@ -549,8 +549,8 @@ class Broker:
         broker_methods = {
             "Resolve": guard.unary(resolver.resolve),
             "RegisterProducer": guard.unary(resolver.register_producer),
-            "WatchLayout": guard.response("watch_layout", resolver.watch_layout),
-            "WatchTopics": guard.response("watch_topics", self._topic_watches.watch),
+            "WatchLayout": guard.server_stream("watch_layout", resolver.watch_layout),
+            "WatchTopics": guard.server_stream("watch_topics", self._topic_watches.watch),
             "Produce": guard.stream("produce", lambda stream: ProduceSession(stream, self).run()),
             "Consume": guard.stream("consume", self._consume),
         }

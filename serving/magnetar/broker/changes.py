@@ -95,7 +95,7 @@ class ChangeFanOut:
             with suppress(LogReleased):
                 await shard.adopt()
 
-        self._background.spawn_until_answered(adopt, "adopt subscriptions")
+        self._background.spawn_with_retries(adopt, "adopt subscriptions")
 
     def _owners_changed(self, shards: Iterable[int]) -> None:
         self._resolver.owners_changed(shards)
@@ -106,7 +106,7 @@ class ChangeFanOut:
             self._take_over(self._ownership.to_open(shards))
             for shard_id in self._ownership.owned_by_others(s for s in shards if self._served.get(s) is not None):
                 release = partial(self._served.release_claimed, shard_id)
-                self._background.spawn_until_answered(release, "check the owner of a shard")
+                self._background.spawn_with_retries(release, "check the owner of a shard")
 
     def _brokers_changed(self) -> None:
         self._resolver.everything_changed()
@@ -142,7 +142,7 @@ class ChangeFanOut:
             self._deletions.remember(topic)
             for shard in record.shards:
                 if self._is_mine(shard.shard_id):
-                    self._background.spawn_until_answered(partial(self._served.delete, shard.shard_id), "delete shard")
+                    self._background.spawn_with_retries(partial(self._served.delete, shard.shard_id), "delete shard")
         elif record.layout_epoch > 1:
             for served in self._served.of_topic(topic):
                 served.layout_changed(record)
@@ -150,9 +150,9 @@ class ChangeFanOut:
     def _subscription_changed(self, topic: str, name: str, record: SubscriptionRecord | None) -> None:
         for shard in self._served.of_topic(topic):
             changed = partial(shard.subscription_changed, name, record)
-            self._background.spawn_until_answered(changed, "subscription changed")
+            self._background.spawn_with_retries(changed, "subscription changed")
         if record is None:
-            self._background.spawn_until_answered(partial(self._drop_cursors, topic, name), "subscription deleted")
+            self._background.spawn_with_retries(partial(self._drop_cursors, topic, name), "subscription deleted")
 
     async def _drop_cursors(self, topic: str, subscription: str) -> None:
         """Drops a deleted subscription's cursor from all of the topic's shards that this broker owns.
@@ -178,7 +178,7 @@ class ChangeFanOut:
     def _changes_missed(self) -> None:
         self._resolver.everything_changed()
         if len(self._served) or self._served.idle_count:
-            self._background.spawn_until_answered(self.catch_up, "catch up")
+            self._background.spawn_with_retries(self.catch_up, "catch up")
 
     async def catch_up(self) -> None:
         """Applies the changes that a watch may have missed: splits, merges, topic deletions and subscriptions."""
@@ -199,7 +199,7 @@ class ChangeFanOut:
 
     async def sweep_regularly(self) -> None:
         """Sweeps periodically until cancelled. A damaged record or a failed sweep does not prevent the next sweep."""
-        await self._background.run(partial(self._background.until_answered, self._read_topics), "read topics")
+        await self._background.run(partial(self._background.retry_while_unavailable, self._read_topics), "read topics")
         self._sweep_wanted.set()
         while True:
             with suppress(TimeoutError):

@@ -31,9 +31,9 @@ class Role:
 def invalid(topic: str, role: Role) -> str:
     """Returns why a topic with this name cannot have the role and how to fix that, or "" if it can."""
     if role.source == topic:
-        return f"a topic cannot serve itself: choose another name topic=`{topic}`"
+        return f"a topic cannot be its own dead-letter or schedule topic: choose another name (topic=`{topic}`)"
     if role.purpose is TopicPurpose.SCHEDULE and topic != schedule_of(role.source):
-        return f"the schedule of a topic must be named {schedule_of(role.source)}: use that name topic=`{topic}`"
+        return f"the schedule of a topic must be named {schedule_of(role.source)}: use that name (topic=`{topic}`)"
     return ""
 
 
@@ -71,12 +71,12 @@ def occupied(record: TopicRecord, role: Role) -> str:
         return ""
     if role.purpose is TopicPurpose.SCHEDULE:
         return (
-            "messages with a due time are kept in a topic of this name, but it exists for something else: delete it, "
-            f"or publish to a topic with another name topic=`{record.topic}`"
+            "scheduled messages need a topic with this name, but that topic exists for another purpose: delete it, "
+            f"or publish to a topic with another name (topic=`{record.topic}`)"
         )
     return (
         "the topic exists already, and is not for dead letters: choose another one, or first start a consumer that may "
-        f"`admin` this topic topic=`{record.topic}`"
+        f"`admin` this topic (topic=`{record.topic}`)"
     )
 
 

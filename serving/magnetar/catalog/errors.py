@@ -61,7 +61,7 @@ def topic_not_found(topic: str) -> RpcError:
 
 def topic_being_deleted(topic: str) -> RpcError:
     return RpcError(
-        common_pb2.ERROR_REASON_TOPIC_NOT_FOUND, f"the topic is being deleted: use another one topic=`{topic}`"
+        common_pb2.ERROR_REASON_TOPIC_NOT_FOUND, f"the topic is being deleted: use another one (topic=`{topic}`)"
     )
 
 
@@ -72,20 +72,20 @@ def subscription_not_found(topic: str, name: str) -> RpcError:
 def already_exists(kind: str, name: str) -> RpcError:
     return RpcError(
         common_pb2.ERROR_REASON_ALREADY_EXISTS,
-        f"the {kind} exists already: use it, delete it, or choose another name {kind}=`{name}`",
+        f"the {kind} exists already: use it, delete it, or choose another name ({kind}=`{name}`)",
     )
 
 
 def too_many_changes(kind: str, name: str) -> RpcError:
     return unavailable(
-        f"too many concurrent changes to this {kind}: try again {kind}=`{name}`", retry_after_ms=RETRY_AFTER_MS
+        f"too many concurrent changes to this {kind}: try again ({kind}=`{name}`)", retry_after_ms=RETRY_AFTER_MS
     )
 
 
 def not_owner(shard_id: int, owner: str = "", why: str = "another broker serves this shard") -> RpcError:
     return RpcError(
         common_pb2.ERROR_REASON_NOT_OWNER,
-        f"{why}: resolve the topic again shard=`{shard_id}` owner=`{owner or 'unknown'}`",
+        f"{why}: resolve the topic again (shard=`{shard_id}` owner=`{owner or 'unknown'}`)",
         owner=owner,
         retry_after_ms=0 if owner else RETRY_AFTER_MS,
     )
@@ -94,7 +94,7 @@ def not_owner(shard_id: int, owner: str = "", why: str = "another broker serves 
 def shard_sealed(shard_id: int) -> RpcError:
     return RpcError(
         common_pb2.ERROR_REASON_WRONG_SHARD,
-        f"the shard was split or merged, and others have its slots: resolve the topic again shard=`{shard_id}`",
+        f"the shard was split or merged, and new shards have its slots: resolve the topic again (shard=`{shard_id}`)",
     )
 
 
@@ -117,7 +117,7 @@ def rpc_error_of(error: Exception) -> RpcError | None:
         return unavailable(str(error), retry_after_ms=RETRY_AFTER_MS)
     if isinstance(error, MetadataError):
         return unavailable(
-            f"the metadata store does not answer: check that it runs, then try again cause=`{error}`",
+            f"the metadata store does not respond: check that it is running, then try again (cause=`{error}`)",
             retry_after_ms=RETRY_AFTER_MS,
         )
     return None

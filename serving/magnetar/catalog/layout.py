@@ -108,17 +108,19 @@ def open_shards(record: TopicRecord) -> tuple[int, ...]:
 def split_at(record: TopicRecord, shard_id: int, first_slots: Sequence[int]) -> ReshardPlan:
     """Plans a split. `first_slots` has the first slot of every child except the first. Raises CannotReshard."""
     shard = _divisible(record, shard_id)
-    allowed = f"cut between {shard.first_slot + 1} and {shard.last_slot}"
+    allowed = f"split at a slot between {shard.first_slot + 1} and {shard.last_slot}"
     for slot in first_slots:
         if slot == shard.first_slot:
-            raise CannotReshard(f"slot {slot} begins shard {shard_id}: {allowed}")
+            raise CannotReshard(f"slot {slot} is the first slot of shard {shard_id}: {allowed}")
         if not shard.first_slot < slot <= shard.last_slot:
             raise CannotReshard(f"slot {slot} is not in shard {shard_id}: {allowed}")
     bounds = [shard.first_slot, *sorted(set(first_slots)), shard.last_slot + 1]
     if len(bounds) < 3:
-        raise CannotReshard(f"a split needs a slot that begins the second part: {allowed}")
+        raise CannotReshard(f"a split needs the first slot of the second part: {allowed}")
     if len(bounds) - 1 > CHILDREN_MAX:
-        raise CannotReshard(f"a shard can be split into {CHILDREN_MAX} parts at most: name {CHILDREN_MAX - 1} slots")
+        raise CannotReshard(
+            f"a shard can be split into at most {CHILDREN_MAX} parts: specify at most {CHILDREN_MAX - 1} slots"
+        )
     _check_capacity(record, len(bounds) - 2)
     return ReshardPlan(ReshardKind.SPLIT, (shard,), tuple((first, end - 1) for first, end in pairwise(bounds)))
 
@@ -145,7 +147,7 @@ def split_evenly(record: TopicRecord, shard_id: int, parts: int) -> ReshardPlan:
     slots = shard.last_slot - shard.first_slot + 1
     most = min(slots, CHILDREN_MAX)
     if not 2 <= parts <= most:
-        raise CannotReshard(f"shard {shard_id} cannot be split into {parts} parts: name a number from 2 to {most}")
+        raise CannotReshard(f"shard {shard_id} cannot be split into {parts} parts: choose a number from 2 to {most}")
     return split_at(record, shard_id, [shard.first_slot + slots * i // parts for i in range(1, parts)])
 
 
@@ -154,14 +156,14 @@ def isolate(record: TopicRecord, shard_id: int, slot: int) -> ReshardPlan:
     shard = _divisible(record, shard_id)
     if not shard.first_slot <= slot <= shard.last_slot:
         actual = next(s for s in record.shards if s.state is ShardState.OPEN and s.first_slot <= slot <= s.last_slot)
-        raise CannotReshard(f"the key has slot {slot}, which is in shard {actual.shard_id}: name that one")
+        raise CannotReshard(f"the key has slot {slot}, which is in shard {actual.shard_id}: split that shard")
     return split_at(record, shard_id, [at for at in (slot, slot + 1) if shard.first_slot < at <= shard.last_slot])
 
 
 def merge(record: TopicRecord, shard_ids: Sequence[int]) -> ReshardPlan:
     """Plans a merge of adjacent shards. Raises CannotReshard."""
     if not 2 <= len(set(shard_ids)) <= PARENTS_MAX:
-        raise CannotReshard(f"a merge joins 2 to {PARENTS_MAX} shards: name so many neighbours")
+        raise CannotReshard(f"a merge needs 2 to {PARENTS_MAX} neighbouring shards")
     parents = sorted((_open_shard(record, one) for one in set(shard_ids)), key=lambda shard: shard.first_slot)
     for before, after in pairwise(parents):
         between = [
@@ -172,8 +174,8 @@ def merge(record: TopicRecord, shard_ids: Sequence[int]) -> ReshardPlan:
         if between:
             lies = f"shard {between[0]} lies" if len(between) == 1 else f"shards {_listed(between)} lie"
             raise CannotReshard(
-                f"shards {before.shard_id} and {after.shard_id} are not neighbours: "
-                f"{lies} between them, name neighbours"
+                f"shards {before.shard_id} and {after.shard_id} are not neighbours, because {lies} between them: "
+                "choose neighbouring shards"
             )
     return ReshardPlan(ReshardKind.MERGE, tuple(parents), ((parents[0].first_slot, parents[-1].last_slot),))
 
@@ -189,7 +191,7 @@ def cut(
         for shard_id, (first, last) in zip(child_ids, plan.ranges, strict=True)
     )
     shards = tuple(replace(s, state=ShardState.SEALED) if s.shard_id in parent_ids else s for s in record.shards)
-    done = Reshard(now_us, plan.kind, reason, mark, _cut_shards(plan.parents), _cut_shards(children))
+    done = Reshard(now_us, plan.kind, reason, mark, _resharded_shards(plan.parents), _resharded_shards(children))
     cuts = (*record.cuts, done)[-RESHARDS_KEPT:]
     scaling = _scaling_after(record, plan, now_us)
     return replace(record, layout_epoch=epoch, shards=shards + children, cuts=cuts, scaling=scaling)
@@ -242,14 +244,14 @@ def retired(record: TopicRecord, shard_id: int) -> TopicRecord:
     return replace(record, layout_epoch=record.layout_epoch + 1, shards=shards)
 
 
-def _cut_shards(shards: Sequence[LayoutShard]) -> tuple[ReshardedShard, ...]:
+def _resharded_shards(shards: Sequence[LayoutShard]) -> tuple[ReshardedShard, ...]:
     return tuple(ReshardedShard(shard.shard_id, shard.first_slot, shard.last_slot) for shard in shards)
 
 
 def _divisible(record: TopicRecord, shard_id: int) -> LayoutShard:
     shard = _open_shard(record, shard_id)
     if shard.first_slot == shard.last_slot:
-        raise CannotReshard(f"shard {shard_id} has one slot, which cannot be divided: name another shard")
+        raise CannotReshard(f"shard {shard_id} has only one slot, so it cannot be split: choose another shard")
     return shard
 
 
@@ -258,7 +260,7 @@ def _open_shard(record: TopicRecord, shard_id: int) -> LayoutShard:
     if record.partitions:
         raise CannotReshard(
             "the topic has partitions, which Kafka clients know by their numbers, so its shards never split or merge: "
-            f"copy it to a topic with another number of partitions topic=`{record.topic}`"
+            f"copy it to a topic with another number of partitions (topic=`{record.topic}`)"
         )
     shard = shard_of(record, shard_id)
     if shard is not None and shard.state is ShardState.OPEN:
@@ -307,8 +309,8 @@ def _check_capacity(record: TopicRecord, more: int) -> None:
         raise CannotReshard(f"the topic has {is_open} open shards, and {OPEN_SHARDS_MAX} are allowed: {remedy}")
     if sealed >= SEALED_SHARDS_MAX:
         raise CannotReshard(
-            f"the topic has {sealed} shards that were cut and still have messages: consume them, delete subscriptions "
-            "that are not used (`magnetar cluster health` names them), or keep messages for a shorter time: `magnetar "
+            f"the topic has {sealed} shards that were split or merged and still have messages: consume them, delete "
+            "unused subscriptions (`magnetar cluster health` lists them), or shorten the retention with `magnetar "
             "topics policy`"
         )
 

@@ -47,8 +47,8 @@ def used_by_kafka(record: TopicRecord) -> TopicRecord:
         return record
     if record.policy.scaling.auto is AutoScaling.ON:
         raise CannotPartition(
-            "Kafka clients cannot use a topic whose shards split and merge by themselves: turn that off with `magnetar "
-            f"topics policy {record.topic} --auto off`, or create a topic with --partitions"
+            "Kafka clients cannot use a topic whose shards split and merge automatically: turn that off with "
+            f"`magnetar topics policy {record.topic} --auto off`, or create a topic with --partitions"
         )
     if any(shard.state is not ShardState.OPEN for shard in record.shards):
         raise CannotPartition(

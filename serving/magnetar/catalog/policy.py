@@ -99,10 +99,10 @@ def changed(policy: Policy, values: Policy, unset: Iterable[str]) -> Policy:
     """Returns the policy with `values` applied and the fields in `unset` cleared. Raises InvalidPolicy."""
     unset = set(unset)
     if unknown := unset - FIELDS.keys():
-        raise InvalidPolicy(f"a policy has no field {min(unknown)}: name one of {', '.join(FIELDS)}")
+        raise InvalidPolicy(f"a policy has no field {min(unknown)}: use one of {', '.join(FIELDS)}")
     given = {name: _value(values, name) for name in FIELDS if _has(values, name)}
     if both := unset & given.keys():
-        raise InvalidPolicy(f"{min(both)} is set and unset in one request: do one of them")
+        raise InvalidPolicy(f"the request both sets and unsets {min(both)}: do only one of these")
     return _with(policy, {name: _value(_UNSET, name) for name in unset} | given)
 
 
@@ -119,14 +119,17 @@ def check(applied: Policy, before: Policy = DEFAULT) -> None:
         raise InvalidPolicy(f"a topic has at most {OPEN_SHARDS_MAX} open shards: choose a lower maximum")
     if scaling.min_shards > scaling.max_shards and numbers != (before.scaling.min_shards, before.scaling.max_shards):
         raise InvalidPolicy(
-            f"the least number of shards would be {scaling.min_shards}, and the greatest {scaling.max_shards}: "
-            "change the other one, too"
+            f"the minimum number of shards ({scaling.min_shards}) would exceed the maximum ({scaling.max_shards}): "
+            "change both"
         )
     for name, (_, field) in FIELDS.items():
         if field.endswith("_us") and not 0 <= _value(applied, name) <= TIME_MAX_US:
-            raise InvalidPolicy(f"{name} must be a time from 0 to 100 years")
+            raise InvalidPolicy(f"{name} must be a duration from 0 to 100 years")
     if 0 < (applied.keeping.expire_subscriptions_us or 0) < DAY_US:
-        raise InvalidPolicy("expire_subscriptions must be at least a day: it is noted once a day that one is used")
+        raise InvalidPolicy(
+            "expire_subscriptions must be at least a day, because brokers record the use of a subscription only "
+            "once a day"
+        )
 
 
 def is_automatic(applied: ScalingPolicy, record: TopicRecord) -> bool:

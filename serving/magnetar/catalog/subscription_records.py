@@ -104,8 +104,8 @@ class SubscriptionRecords:
         stored = await self._topics.get(topic)
         if stored is not None and stored.record.purpose is TopicPurpose.SCHEDULE:
             raise operation_refused(
-                f"messages wait here until they enter {stored.record.source}, and only that takes them: use a "
-                f"subscription there topic=`{topic}`"
+                f"this topic holds the scheduled messages of {stored.record.source} and cannot be consumed directly: "
+                f"subscribe to that topic instead (topic=`{topic}`)"
             )
 
     async def create(
@@ -236,6 +236,6 @@ class SubscriptionRecords:
 def _other_type(record: SubscriptionRecord) -> RpcError:
     return RpcError(
         common_pb2.ERROR_REASON_CONSUMER_BUSY,
-        f"the subscription has another type: use that type or another name topic=`{record.topic}` "
-        f"subscription=`{record.name}` type=`{record.type.name.lower()}`",
+        f"the subscription has another type: use that type or another name (topic=`{record.topic}` "
+        f"subscription=`{record.name}` type=`{record.type.name.lower()}`)",
     )

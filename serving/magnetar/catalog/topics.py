@@ -190,7 +190,7 @@ class TopicCatalog:
                 stored = await self._create_by_use(topic, role)
             if stored is not None and stored.record.deleting:
                 raise unavailable(
-                    f"the topic is being deleted: try again later topic=`{topic}`", retry_after_ms=RETRY_AFTER_MS
+                    f"the topic is being deleted: try again later (topic=`{topic}`)", retry_after_ms=RETRY_AFTER_MS
                 )
             if (
                 stored is not None
@@ -208,8 +208,8 @@ class TopicCatalog:
 
     async def _use_for_dead_letters(self, topic: str, role: Role) -> None:
         """Converts the topic to a dead letter topic, unless another broker changes the topic concurrently."""
-        if obstacle := await feature_blocker(self._store, self._keyspace, DELIVERY):
-            raise operation_refused(f"{obstacle} topic=`{topic}`")
+        if blocker := await feature_blocker(self._store, self._keyspace, DELIVERY):
+            raise operation_refused(f"{blocker} topic=`{topic}`")
         stored = await self._cache.read_usable(topic)
         after = companion_topics.with_dead_letters(stored.record, role)
         if after is not None:
@@ -225,8 +225,8 @@ class TopicCatalog:
         """
         if role is None:
             return await self._try_create(topic, 1, by_use=True)
-        if obstacle := await feature_blocker(self._store, self._keyspace, DELIVERY):
-            raise operation_refused(f"{obstacle} topic=`{topic}`")
+        if blocker := await feature_blocker(self._store, self._keyspace, DELIVERY):
+            raise operation_refused(f"{blocker} topic=`{topic}`")
         if role.purpose is not TopicPurpose.SCHEDULE:
             return await self._try_create(topic, 1, by_use=True, role=role)
         source = await self._cache.read_usable(role.source)
@@ -264,7 +264,7 @@ class TopicCatalog:
     async def check_creatable(self, topic: str, shards: int, partitions: Partitions | None = None) -> None:
         """Raises the errors that `create` would raise, without creating the topic."""
         if not 1 <= shards <= SHARDS_MAX:
-            raise invalid_argument(f"a new topic must have 1 to {SHARDS_MAX} shards shards=`{shards}`")
+            raise invalid_argument(f"a new topic must have 1 to {SHARDS_MAX} shards (shards=`{shards}`)")
         if await self._cache.read(topic) is not None:
             raise already_exists("topic", topic)
         if partitions is not None:
@@ -275,8 +275,8 @@ class TopicCatalog:
 
         Older brokers would split the shards and lose the settings. Raises RpcError(REFUSED) or MetadataUnavailable.
         """
-        if obstacle := await feature_blocker(self._store, self._keyspace, KAFKA):
-            raise operation_refused(f"no topic can have partitions yet: {obstacle} topic=`{topic}`")
+        if blocker := await feature_blocker(self._store, self._keyspace, KAFKA):
+            raise operation_refused(f"topics with partitions cannot be created yet: {blocker} (topic=`{topic}`)")
 
     async def with_partitions(self, topic: str) -> TopicRecord:
         """Returns the topic's record for a Kafka client, first giving the topic partitions if it has none.
@@ -484,7 +484,7 @@ class TopicCatalog:
                 schedule = await self._cache.read(schedule_of(topic))
                 if schedule is not None and schedule.record.purpose is TopicPurpose.SCHEDULE:
                     raise unavailable(
-                        f"the schedule of the topic is still being deleted: try again topic=`{topic}`",
+                        f"the schedule of the topic is still being deleted: try again (topic=`{topic}`)",
                         retry_after_ms=RETRY_AFTER_MS,
                     )
                 revision = 0 if schedule is None else schedule.mod_revision
@@ -498,7 +498,7 @@ class TopicCatalog:
             remaining = [key for key in shards if await self._store.get(key) is not None]
             if remaining:
                 raise unavailable(
-                    f"shards of the topic are still being deleted: try again topic=`{topic}` shards=`{len(remaining)}`",
+                    f"the topic's shards are being deleted: try again (topic=`{topic}` shards=`{len(remaining)}`)",
                     retry_after_ms=RETRY_AFTER_MS,
                 )
         raise too_many_changes("topic", topic)
@@ -549,14 +549,14 @@ class TopicCatalog:
 
 
 async def _no_owner(topic: str, shard_id: int, _subscription: str, _consumer: str) -> AncestorState:
-    raise unavailable(f"no owner can be asked topic=`{topic}` shard=`{shard_id}`")
+    raise unavailable(f"no owner can be asked (topic=`{topic}` shard=`{shard_id}`)")
 
 
 def _namespace(prefix: str) -> list[str]:
     """Splits `tenant` or `tenant/namespace` into its parts. Returns an empty list for an empty prefix."""
     parts = [part for part in prefix.removesuffix("/").split("/") if prefix]
     if len(parts) > 2:
-        raise invalid_argument(f"a prefix must be tenant or tenant/namespace prefix=`{prefix[:300]}`")
+        raise invalid_argument(f"a prefix must be tenant or tenant/namespace (prefix=`{prefix[:300]}`)")
     try:
         return [check_name(kind, part) for kind, part in zip(("tenant", "namespace"), parts, strict=False)]
     except ValueError as error:

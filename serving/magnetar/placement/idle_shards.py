@@ -118,7 +118,7 @@ class IdleShards:
         while not self._served.is_closed(shard_id):
             shard = self._served.get(shard_id)
             if shard is not None:
-                self._served.release(shard, "entries of the shard are given up")
+                self._served.release(shard, "an operator accepted the loss of entries in the shard")
             else:
                 await self._served.wait_while_busy(shard_id)
         work = self._served.begin(shard_id, ServingState.CLOSING, self._accept_loss(shard_id))

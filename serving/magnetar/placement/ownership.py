@@ -129,11 +129,11 @@ class Ownership:
         """
         if self._leaving and not also_leaving:
             raise unavailable(
-                f"this broker is stopping: use another one broker=`{self.broker_id}`", retry_after_ms=RETRY_AFTER_MS
+                f"this broker is stopping: use another one (broker=`{self.broker_id}`)", retry_after_ms=RETRY_AFTER_MS
             )
         if self._session is None:
             raise unavailable(
-                f"this broker has lost its session in the metadata store: use another broker broker=`{self.broker_id}`",
+                f"this broker lost its session in the metadata store: use another broker (broker=`{self.broker_id}`)",
                 retry_after_ms=RETRY_AFTER_MS,
             )
         return self._session
@@ -157,7 +157,7 @@ class Ownership:
             log.info("claimed", shard=shard_id, topic=metadata.record.topic, epoch=metadata.record.epoch)
             return metadata
         raise unavailable(
-            f"the shard's owner keeps changing: try again shard=`{shard_id}`", retry_after_ms=RETRY_AFTER_MS
+            f"the shard's owner keeps changing: try again (shard=`{shard_id}`)", retry_after_ms=RETRY_AFTER_MS
         )
 
     async def accept(self, shard_id: int, epoch: int) -> ShardMetadata:
@@ -188,7 +188,12 @@ class Ownership:
             await metadata.claim(session, from_owner_alive=True)
         except ClaimLost:
             return await self.claim(shard_id)
-        log.info("claimed from a silent owner", shard=shard_id, owner=source.broker_id, epoch=metadata.record.epoch)
+        log.info(
+            "claimed a shard from an unresponsive owner",
+            shard=shard_id,
+            owner=source.broker_id,
+            epoch=metadata.record.epoch,
+        )
         return metadata
 
     async def seize(self, shard_id: int) -> ShardMetadata:
@@ -202,7 +207,7 @@ class Ownership:
             await metadata.claim(session, from_owner_alive=True)
         except ClaimLost as lost:
             raise unavailable(
-                f"another broker claimed the shard meanwhile: try again shard=`{shard_id}` cause=`{lost}`",
+                f"another broker claimed the shard meanwhile: try again (shard=`{shard_id}` cause=`{lost}`)",
                 retry_after_ms=RETRY_AFTER_MS,
             ) from None
         return metadata

@@ -58,12 +58,12 @@ class Peers:
             raise _refused(address, error) from None
         except DecodeError:
             raise unavailable(
-                f"the response of another broker is damaged: check its version broker=`{address}`"
+                f"the response of another broker is damaged: check its version (broker=`{address}`)"
             ) from None
         except asyncio.CancelledError:
             if is_cancelled():
                 raise
-            raise unavailable(f"another broker cut a call off: try again broker=`{address}`") from None
+            raise unavailable(f"another broker cancelled the call: try again (broker=`{address}`)") from None
 
     async def close(self) -> None:
         channels, self._channels = self._channels, OrderedDict()
@@ -88,9 +88,9 @@ def _refused(address: str, error: grpc.aio.AioRpcError) -> RpcError:
     if error.code() is grpc.StatusCode.UNIMPLEMENTED:
         return RpcError(
             common_pb2.ERROR_REASON_UNSUPPORTED_VERSION,
-            f"another broker runs an older version, which does not know this call: upgrade it broker=`{address}`",
+            f"another broker runs an older version, which does not know this call: upgrade it (broker=`{address}`)",
         )
     return unavailable(
-        f"another broker does not answer: try again cause=`{error.details() or 'no details'}` broker=`{address}`",
+        f"another broker does not respond: try again (cause=`{error.details() or 'no details'}` broker=`{address}`)",
         retry_after_ms=RETRY_AFTER_MS,
     )

@@ -157,7 +157,7 @@ class ServedShards(ShardTable):
             state, task = self.state(shard_id), self.task(shard_id)
             if state is ServingState.DELETING:
                 raise unavailable(
-                    f"the shard is being deleted with its topic shard=`{shard_id}`", retry_after_ms=RETRY_AFTER_MS
+                    f"the shard is being deleted with its topic (shard=`{shard_id}`)", retry_after_ms=RETRY_AFTER_MS
                 )
             if task is None:
                 unused_epoch = self.unused_epoch(shard_id)
@@ -234,7 +234,7 @@ class ServedShards(ShardTable):
             shard = await self._open(metadata, arrived, is_unused=is_unused)
         except (LogError, LedgerError, DamagedProducerTable) as error:
             raise unavailable(
-                f"the shard cannot be opened: try again cause=`{error}`", retry_after_ms=RETRY_AFTER_MS
+                f"the shard cannot be opened: try again (cause=`{error}`)", retry_after_ms=RETRY_AFTER_MS
             ) from error
         self.on_served(shard, topic)
         return shard
@@ -415,9 +415,9 @@ class ServedShards(ShardTable):
         An opening task aborts when it sees that the broker is stopping, unless it is waiting for bookies or an
         unresponsive store.
         """
-        under_way = self.tasks()
-        if under_way:
-            _, stuck = await asyncio.wait(under_way, timeout=BUSY_S)
+        in_flight = self.tasks()
+        if in_flight:
+            _, stuck = await asyncio.wait(in_flight, timeout=BUSY_S)
             for task in stuck:
                 task.cancel()
             await asyncio.gather(*stuck, return_exceptions=True)
@@ -445,10 +445,10 @@ class ServedShards(ShardTable):
         otherwise block the loop for half a second.
         """
         left = list(self if shards is None else shards)
-        turns = iter(left)
+        remaining = iter(left)
 
         async def work() -> None:
-            for shard in turns:
+            for shard in remaining:
                 try:
                     await act(shard)
                 except Exception as error:

@@ -774,7 +774,7 @@ async def test_a_topic_that_is_cut_during_each_look_is_not_described_without_its
 
         async def cut_first(admin, record, **options):
             looks.append(record.layout_epoch)
-            if len(looks) <= topics.LOOKS_MAX:
+            if len(looks) <= topics.READS_MAX:
                 await client.admin.topics.split("busy")
             return await description(admin, record, **options)
 

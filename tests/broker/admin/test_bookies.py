@@ -137,7 +137,7 @@ def with_change_before(store: MetadataStore, operation: Operation) -> FaultyStor
 async def test_of_two_simultaneous_drains_that_leave_too_few_bookies_the_second_is_refused(world: World) -> None:
     await world.add("a", "b", "c", "d")
     late = World(with_change_before(world.store, Put(KEYS.bookie_drain("b"), encode_drain(Drain("b")))))
-    with pytest.raises(RpcError, match="another change to the cluster came first"):
+    with pytest.raises(RpcError, match="conflicted with another change to the cluster"):
         await late.drain("a")
     with pytest.raises(RpcError, match="left=`2`"):
         await late.drain("a")
@@ -174,7 +174,7 @@ async def test_a_bookie_that_starts_while_it_is_removed_stays(world: World) -> N
     registered = await world.store.get(KEYS.bookie("a"))
     await world.store.txn([], [Delete(KEYS.bookie("a"))])
     late = World(with_change_before(world.store, Put(KEYS.bookie("a"), registered.value)))
-    with pytest.raises(RpcError, match="another change to the cluster came first"):
+    with pytest.raises(RpcError, match="conflicted with another change to the cluster"):
         await late.decommission("a")
     assert KEYS.cookie("a") in await world.keys(KEYS.cookies_prefix())
 

@@ -171,7 +171,7 @@ async def test_a_description_says_which_owner_does_not_answer_and_a_seek_is_refu
     assert next(shard.owner for shard in described.shards if shard.shard_id == topic.shards["c"]) == "c"
     found = await describe(calls)
     assert found.backlog_messages == MESSAGES * 2
-    assert any(f"shard {topic.shards['c']}: its owner does not answer" in why for why in found.waiting_for)
+    assert any(f"shard {topic.shards['c']}: its owner does not respond" in why for why in found.waiting_for)
     seek = pb.SeekSubscriptionRequest(topic=TOPIC, subscription="audit", shard_id=topic.shards["c"])
     seek.position.earliest = True
     error = await refusal(calls.admin("SeekSubscription", seek, pb.SeekSubscriptionResponse))
@@ -218,7 +218,7 @@ async def test_brokers_that_name_each_other_as_owner_are_asked_a_bounded_number_
     sent_to(b, a)
     found = await describe(topic.calls["a"])
     assert len(asked) <= 12 * 2 * 3
-    assert len([why for why in found.waiting_for if "its owner does not answer" in why]) == 12
+    assert len([why for why in found.waiting_for if "its owner does not respond" in why]) == 12
 
 
 async def test_a_broker_without_a_session_reports_at_once_that_the_metadata_store_does_not_answer(
@@ -232,7 +232,7 @@ async def test_a_broker_without_a_session_reports_at_once_that_the_metadata_stor
     await eventually(lambda: broker.ownership.session is None)
     error = await refusal(calls.describe_topic())
     assert error.reason == common_pb2.ERROR_REASON_UNAVAILABLE
-    assert error.message.startswith("the metadata store does not answer: ")
+    assert error.message.startswith("the metadata store does not respond: ")
     cluster.store.lost_keys.clear()
     await eventually(lambda: broker.ownership.session is not None)
     assert (await calls.describe_topic()).topic == TOPIC

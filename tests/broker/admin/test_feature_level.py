@@ -47,6 +47,4 @@ async def test_the_level_is_raised_once_every_broker_knows_it(
 
 def test_a_broker_that_is_too_old_for_the_level_is_a_problem() -> None:
     found = Findings({}, (), versions=Versions(NEWEST_LEVEL, {"new": FEATURES, "old": ()}))
-    assert (
-        f"broker old runs a version that does not know the cluster's level {NEWEST_LEVEL}" in found.problems(0)[-1].text
-    )
+    assert f"broker old runs a version that does not support feature level {NEWEST_LEVEL}" in found.problems(0)[-1].text

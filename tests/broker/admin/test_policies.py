@@ -36,7 +36,7 @@ async def test_a_policy_applies_where_no_narrower_one_has_the_field(cluster: Clu
 async def test_a_policy_that_cannot_be_is_refused_with_the_reason(broker: Broker) -> None:
     async with connect(broker.address, timeout=PATIENCE_S) as client:
         admin = client.admin
-        with pytest.raises(InvalidArgument, match="would be 100, and the greatest 64"):
+        with pytest.raises(InvalidArgument, match=r"\(100\) would exceed the maximum \(64\)"):
             await admin.cluster.policy(min_shards=100)
         with pytest.raises(InvalidArgument, match="has no field colour"):
             await admin.cluster.policy(unset=["colour"])
@@ -55,7 +55,7 @@ async def test_numbers_of_shards_that_a_wider_policy_contradicts_prevent_no_othe
         await admin.topics.policy("a/b/c", max_shards=10)
         await admin.namespaces.policy("a/b", min_shards=20)
         assert (await admin.topics.policy("a/b/c", auto="off")).auto == "off"
-        with pytest.raises(InvalidArgument, match="the least number of shards would be 20"):
+        with pytest.raises(InvalidArgument, match=r"the minimum number of shards \(20\)"):
             await admin.topics.policy("a/b/c", max_shards=11)
 
 

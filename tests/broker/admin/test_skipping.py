@@ -102,7 +102,7 @@ async def test_a_stream_goes_on_behind_a_message_that_was_skipped(client: Client
     async with client.stream_consumer("mails", subscription="mailer", start=EARLIEST) as stream:
         await stream.receive()
         assert (await states(client))[0] == (b"0", "pending")
-        with pytest.raises(InvalidArgument, match="they come in order"):
+        with pytest.raises(InvalidArgument, match="it delivers in order"):
             await states(client, state="delayed")
     assert await client.admin.subscriptions.skip("mails", "mailer", id=sent[0]) == 1
     async with client.stream_consumer("mails", subscription="mailer") as stream:

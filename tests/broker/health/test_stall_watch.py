@@ -8,7 +8,7 @@ import pytest
 from prometheus_client import CollectorRegistry
 
 from magnetar.broker.broker import Broker
-from magnetar.broker.health.stall_watch import LOOK_S, STALLED_LOOKS, StallWatch
+from magnetar.broker.health.stall_watch import CHECK_S, STALLED_CHECKS, StallWatch
 from magnetar.shard.dispatch.dispatcher_task import DispatchTask
 from testing.broker_world import Calls, Cluster, ProduceClient, batch
 from testing.consume_world import ConsumeClient
@@ -24,7 +24,7 @@ async def test_only_a_standstill_without_a_reason_counts(
 
     async def stalled_s(looks: int) -> float:
         for _ in range(looks):
-            await watch.look()
+            await watch.check()
         return registry.get_sample_value("magnetar_broker_stalled_seconds_total") or 0.0
 
     shard = (await calls.resolve()).shards[0].shard_id
@@ -34,14 +34,14 @@ async def test_only_a_standstill_without_a_reason_counts(
         await client.caught_up()
         await producer.publish(batch(0), batch(1, 0))
         await client.offsets(1)
-        assert await stalled_s(2 * STALLED_LOOKS) == 0, "the consumer has no credit"
+        assert await stalled_s(2 * STALLED_CHECKS) == 0, "the consumer has no credit"
         with monkeypatch.context() as broken:
             broken.setattr(DispatchTask, "wake", lambda self: None)
             await client.credit(5)
             (subscription,) = next(iter(broker.served)).subscriptions.values()
             while subscription.facts().standstill is None:
                 await client.ack((0, 1), request_id=1)
-            assert await stalled_s(STALLED_LOOKS - 1) == 0
-        assert await stalled_s(1) == LOOK_S
+            assert await stalled_s(STALLED_CHECKS - 1) == 0
+        assert await stalled_s(1) == CHECK_S
         assert (await client.delivery()).first_offset == 1, "it was woken"
-        assert await stalled_s(2 * STALLED_LOOKS) == LOOK_S
+        assert await stalled_s(2 * STALLED_CHECKS) == CHECK_S

@@ -27,8 +27,8 @@ async def test_a_bookie_that_does_not_answer_one_of_the_brokers_is_a_problem(
     assert await problems(calls) == ""
     cluster.cut.add("bookie1")
     found = await problems(calls)
-    assert "bookie bookie1 has a session, but does not answer broker a" in found
-    assert "does not answer broker b" in found
+    assert "bookie bookie1 has a session, but does not respond to broker a" in found
+    assert "does not respond to broker b" in found
 
 
 async def test_a_metadata_store_that_is_full_is_a_problem_although_it_can_be_read(

@@ -62,10 +62,10 @@ async def user(cluster: Cluster, tmp_path: Path) -> AsyncIterator[User]:
 async def test_a_user_may_do_what_was_granted_to_its_name(user: User) -> None:
     async with user(token("ann")) as ann, ann.producer("a/x/t") as producer:
         assert (await producer.send(b"1")).offset == 0
-        with pytest.raises(NotAuthorized, match="user:ann has no right"):
+        with pytest.raises(NotAuthorized, match="user:ann does not have permission"):
             await ann.admin.topics.create("b/x/t")
     async with user(token("bob")) as bob:
-        with pytest.raises(NotAuthorized, match="user:bob has no right"):
+        with pytest.raises(NotAuthorized, match="user:bob does not have permission"):
             await bob.admin.topics.describe("a/x/t")
 
 

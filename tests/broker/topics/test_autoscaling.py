@@ -113,7 +113,7 @@ async def test_a_busy_shard_that_cannot_be_split_is_in_the_health_of_the_cluster
     assert open_shards(await record_of(leader)) == 1
     [notice] = (await client.admin.cluster.health()).notices
     assert f"of {TOPIC} has" in notice
-    assert notice.endswith("no broker has room for another one: add brokers")
+    assert notice.endswith("no broker has capacity for another shard: add brokers")
     assert leader.metrics.cuts._decisions.labels("no_room")._value.get() == 1
 
 

@@ -176,7 +176,7 @@ async def test_without_a_session_a_broker_sends_clients_elsewhere_and_serves_wha
         await cluster.store.inner.revoke_lease(found.lease_id)
         assert (await watch.error()).reason == common_pb2.ERROR_REASON_UNAVAILABLE
         assert (await refusal(calls.resolve())).reason == common_pb2.ERROR_REASON_UNAVAILABLE
-        assert broker.problems() == ["broker broker0 has no session: the metadata store does not answer"]
+        assert broker.problems() == ["broker broker0 has no session: the metadata store does not respond"]
         await client.publish(batch(0))
         await client.responses(1)
         cluster.store.lost_keys.clear()

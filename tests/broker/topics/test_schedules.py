@@ -371,7 +371,7 @@ async def test_a_message_that_its_topic_refuses_does_not_hold_up_others(
         task = next(shard.schedule for shard in broker.served if shard.schedule is not None)
         await eventually(lambda: bool(task.refused()))
         [notice] = (await client.admin.cluster.health()).notices
-        assert "1 message in public/default/orders.later cannot enter the topic" in notice
+        assert "1 message in public/default/orders.later cannot be published to the target topic" in notice
         assert "too large" in notice
         broker.max_message_bytes = 5_000_000
         cluster.ahead_us += HOUR_US
@@ -462,7 +462,7 @@ async def test_only_its_topic_takes_messages_from_a_schedule(client: Client) -> 
         subscriptions.delete(topic, "schedule"),
         subscriptions.seek(topic, "schedule", EARLIEST),
     ):
-        with pytest.raises(OrderRefused, match="use a subscription there"):
+        with pytest.raises(OrderRefused, match="subscribe to that topic instead"):
             await attempt
     await client.admin.topics.delete("orders")
     assert await client.admin.topics.list() == []

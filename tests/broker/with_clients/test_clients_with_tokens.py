@@ -217,7 +217,7 @@ async def test_a_consumer_ends_soon_after_its_grant_and_others_go_on(ann: tuple[
         assert (await consumer.receive()).payload == b"1"
         begin = time.monotonic()
         await operator.admin.access.revoke("token:ann", "a/x/t", "consume")
-        with pytest.raises(NotAuthorized, match="token:ann has no right"):
+        with pytest.raises(NotAuthorized, match="token:ann does not have permission"):
             await consumer.receive()
         assert time.monotonic() < begin + QUICK_S
         await first.send(b"2")
@@ -274,7 +274,7 @@ async def test_the_certificate_of_a_bookie_gives_a_client_no_right(
     folder = write_certificate(tmp_path / "bookie", authority, "127.0.0.1", role="bookie")
     async with connect(broker.tls_address, certificate=folder, timeout=20) as client:
         for call in (client.admin.topics.create("a/x/new"), client.admin.brokers.drain("broker0")):
-            with pytest.raises(NotAuthorized, match="this needs a token"):
+            with pytest.raises(NotAuthorized, match="this request needs a token"):
                 await call
         await operator.admin.access.grant("anonymous", "a/x/new", "admin")
         assert (await client.admin.topics.create("a/x/new")).topic == "a/x/new"

@@ -61,7 +61,7 @@ def test_who_has_no_token_creates_no_topic_and_learns_how_to_give_one(cli: Any, 
     security = folder / "security"
     (security / "stranger.toml").write_text((security / "client.toml").read_text().replace("token_file", "#"))
     stranger = with_context(cli, security / "stranger.toml")
-    assert stranger.call("produce", "uninvited", "--message", "1").is_refused(1, "this needs a token", "--token-file")
+    assert stranger.call("produce", "uninvited", "--message", "1").is_refused(1, "needs a token", "--token-file")
     assert "uninvited" not in cli.call("topics", "list").out
 
 
@@ -80,7 +80,7 @@ def test_a_person_uses_what_was_granted_and_sees_no_more(cli: Any, folder: Path)
     assert ann.call("read", "a/x/t", "--count", "1").out == "1\n"
     assert ann.call("topics", "list").out == "a/x/t\n"
     exists, missing = (ann.call("read", topic, "--count", "1") for topic in ("b/x/t", "b/x/u"))
-    assert exists.is_refused(1, "token:ann has no right")
+    assert exists.is_refused(1, "token:ann does not have permission")
     assert exists.err.replace("b/x/t", "b/x/u") == missing.err
     [token] = [
         one for one in json.loads(cli.call("access", "token", "list", "--output", "json").out) if one["name"] == "ann"

@@ -142,7 +142,7 @@ def test_each_person_sees_what_their_token_allows(browser: httpx.Client, tokens:
     assert "shop/eu/orders" in page
     assert "Storage" not in page
     assert "magnetar access grant token:ann view '*/*/*'" in unescape(body_text(browser.get("/brokers")))
-    assert "has no right" in body_text(browser.get("/brokers/a/change/drain"))
+    assert "does not have permission" in body_text(browser.get("/brokers/a/change/drain"))
 
 
 def test_other_sites_cannot_log_in_or_out(browser: httpx.Client, tokens: dict[str, str]) -> None:
@@ -218,7 +218,7 @@ def test_a_person_logs_in_is_refused_what_the_token_may_not_do_and_logs_out(
         page.get_by_role("link", name="Publish a test message").wait_for()
         assert page.url == f"{console}/topics/shop/eu/orders"
         page.get_by_role("link", name="Delete").press("Enter")
-        page.get_by_text("token:ann has no right to do this").wait_for()
+        page.get_by_text("token:ann does not have permission").wait_for()
         page.get_by_role("button", name="Log out").press("Enter")
         page.wait_for_url(f"{console}/login")
         page.goto(f"{console}/topics")

@@ -117,7 +117,7 @@ async def test_two_operations_do_not_move_one_shard(cluster_of_three: Rebalanced
     await rebalance.apply(plan)
     with pytest.raises(OrderRefused, match=r"rebalance-1 moves it|its owner is"):
         await rebalance.apply(plan)
-    assert "another rebalancing moves them" in " ".join((await rebalance.plan(goal="brokers")).notes)
+    assert "another rebalance is moving them" in " ".join((await rebalance.plan(goal="brokers")).notes)
 
 
 @pytest.mark.slow

@@ -178,7 +178,7 @@ async def test_a_split_seals_its_parent_and_its_children_go_on_at_its_end(topic:
         await producer.open(high, handle=3)
         await producer.publish(batch(6, slot=40000), handle=3)
         assert await producer.responses(1) == [(3, 6, 6, 5)]
-        with pytest.raises(AssertionError, match="others have its slots"):
+        with pytest.raises(AssertionError, match="new shards have its slots"):
             await producer.open(topic.shard, handle=4)
         assert (await consumer.open(low, handle=2, kind=STREAM)).next_offset == 5
     assert 0 < done.paused_s < 2

@@ -108,8 +108,8 @@ class AccessAdmin:
             changed, change = _named(request.grant, wanted, stored.values(), context), _without(wanted.actions)
         else:
             _check_may_give(wanted, context)
-            if Action.VIEW in wanted.actions and (obstacle := await feature_blocker(self._store, self._keyspace, VIEW)):
-                raise operation_refused(f"view cannot be granted yet: {obstacle}")
+            if Action.VIEW in wanted.actions and (blocker := await feature_blocker(self._store, self._keyspace, VIEW)):
+                raise operation_refused(f"the view permission cannot be granted yet: {blocker}")
             changed, change = [wanted], _with(wanted, context.caller.principal, self._now_us())
         operator_stays: list[Compare] = []
         if request.revoke and Action.OPERATE in (wanted.actions or Action):
@@ -207,35 +207,35 @@ class AccessAdmin:
     async def configure(self, data: bytes, _context: Context) -> bytes:
         request = parse(pb.ConfigureAccessRequest, data)
         key = self._keyspace.access_mode()
-        mode, obstacles = self._view.mode, list[str]()
+        mode, blockers = self._view.mode, list[str]()
         if request.mode != pb.ACCESS_MODE_UNSPECIFIED:
             try:
                 mode = mode_from_message(request.mode)
             except DamagedRecord as error:
                 raise invalid_argument(str(error)) from None
-            obstacles = await self._obstacles(mode)
-            if obstacles and not request.dry_run:
-                raise operation_refused(f"the mode cannot be changed yet: {'; '.join(obstacles)}")
+            blockers = await self._blockers(mode)
+            if blockers and not request.dry_run:
+                raise operation_refused(f"the mode cannot be changed yet: {'; '.join(blockers)}")
             if not request.dry_run:
                 written = await self._store.txn([], [Put(key, encode_mode(mode))])
                 await self._view.applied(written.revision)
-        return pb.ConfigureAccessResponse(mode=mode_to_message(mode), obstacles=obstacles).SerializeToString()
+        return pb.ConfigureAccessResponse(mode=mode_to_message(mode), obstacles=blockers).SerializeToString()
 
-    async def _obstacles(self, mode: AccessMode) -> list[str]:
+    async def _blockers(self, mode: AccessMode) -> list[str]:
         """Returns the reasons why the mode cannot be set yet, each with its remedy."""
         if mode is AccessMode.OFF:
             return []
-        obstacle = await feature_blocker(self._store, self._keyspace, ACCESS)
-        if obstacle or mode is AccessMode.OBSERVE:
-            return [obstacle] if obstacle else []
-        obstacles = await read_plain_links(self._store, self._keyspace)
+        blocker = await feature_blocker(self._store, self._keyspace, ACCESS)
+        if blocker or mode is AccessMode.OBSERVE:
+            return [blocker] if blocker else []
+        blockers = await read_plain_links(self._store, self._keyspace)
         operators = [grant.principal for grant, _ in self._operators(self._grants(), self._view.known_tokens())]
         if is_locked_out(operators, await self._brokers()):
-            obstacles.append(
-                "no one could administer the cluster afterwards: give it a port with TLS, tls_listen, and "
-                f"a token with a grant of operate on '{ALL_TOPICS}'"
+            blockers.append(
+                "no one could administer the cluster afterwards: set tls_listen on a broker, and create a token that "
+                f"has a grant of operate on '{ALL_TOPICS}'"
             )
-        return obstacles
+        return blockers
 
     async def _check_operated(self, principal: str, revoked: Iterable[str]) -> list[Compare]:
         """Checks that revoking these records leaves someone who can administer the cluster.
@@ -302,7 +302,7 @@ class AccessAdmin:
         now_us = self._now_us()
         name = checked_name("token", request.name)
         if request.expires_us <= now_us:
-            raise invalid_argument(f"a token needs an end that is in the future token=`{name}`")
+            raise invalid_argument(f"the token's expiry time must be in the future (token=`{name}`)")
         if request.dry_run:
             planned = pb.Token(name=name, expires_us=request.expires_us)
             return pb.CreateTokenResponse(token=planned).SerializeToString()
@@ -325,7 +325,7 @@ class AccessAdmin:
         found = await self._store.get(key)
         if found is None:
             raise operation_refused(
-                f"there is no such token: choose an id of `magnetar access token list` token_id=`{request.token_id}`"
+                f"there is no such token: use an id from `magnetar access token list` (token_id=`{request.token_id}`)"
             )
         operator_stays = await self._check_operated(decode_token(found.value).principal, [key])
         if not request.dry_run:
@@ -351,10 +351,10 @@ def _checked(message: pb.Grant, *, is_revoked: bool) -> GrantRecord:
     if is_revoked:
         return grant
     if not grant.actions or not message.topics:
-        raise invalid_argument("a grant names topics and at least one action: produce, consume, admin, view or operate")
+        raise invalid_argument("a grant needs topics and at least one action: produce, consume, admin, view or operate")
     if grant.topics != ALL_TOPICS and (wide := sorted(one.value for one in OF_THE_CLUSTER & grant.actions)):
         raise invalid_argument(
-            f"{wide[0]} is for the whole cluster: grant it on '{ALL_TOPICS}' topics=`{grant.topics}`"
+            f"{wide[0]} applies to the whole cluster: grant it on '{ALL_TOPICS}' (topics=`{grant.topics}`)"
         )
     return grant
 
@@ -402,7 +402,7 @@ def _named(
         # A broader grant may still allow the action, so the response must not suggest that it was revoked.
         raise operation_refused(
             "there is no such grant: name the topics and subscriptions as `magnetar access list "
-            f"{wanted.principal}` shows them topics=`{wanted.topics}`"
+            f"{wanted.principal}` shows them (topics=`{wanted.topics}`)"
         )
     return named
 

@@ -98,8 +98,8 @@ class BookieAdmin:
         staying = await self._staying(registered, bookie)
         if changed and len(staying) < self._write_quorum:
             raise operation_refused(
-                f"too few bookies would be left for new ledgers: start another one first bookie=`{bookie}` "
-                f"left=`{len(staying)}` needed=`{self._write_quorum}`"
+                f"too few bookies would be left for new ledgers: start another one first (bookie=`{bookie}` "
+                f"left=`{len(staying)}` needed=`{self._write_quorum}`)"
             )
         ledgers = await self._count_ledgers(bookie)
         if changed and not request.dry_run:
@@ -135,10 +135,10 @@ class BookieAdmin:
         if ledgers:
             raise operation_refused(
                 f"the bookie still stores data: drain it first with `magnetar bookies drain {bookie}`; if it is lost, "
-                f"wait until repair has re-replicated its ledgers bookie=`{bookie}` ledgers=`{ledgers}`"
+                f"wait until repair has re-replicated its ledgers (bookie=`{bookie}` ledgers=`{ledgers}`)"
             )
         if await self._store.get(keys.bookie(bookie)) is not None:
-            raise operation_refused(f"the bookie is running: stop it permanently first bookie=`{bookie}`")
+            raise operation_refused(f"the bookie is running: stop it permanently first (bookie=`{bookie}`)")
         if not request.dry_run:
             compares = [unchanged(keys.cookie(bookie), cookie), absent(keys.bookie(bookie))]
             deletions = [Delete(keys.cookie(bookie)), Delete(keys.bookie_drain(bookie)), Delete(keys.loss(bookie))]
@@ -154,7 +154,9 @@ class BookieAdmin:
         revision = await self._check_known(bookie)
         found = await self._store.get(keys.cookie(bookie))
         if await self._store.get(keys.bookie(bookie)) is not None:
-            raise operation_refused(f"the bookie is running, so its disk is not lost: stop it first bookie=`{bookie}`")
+            raise operation_refused(
+                f"the bookie is running, so its disk is not lost: stop it first (bookie=`{bookie}`)"
+            )
         if found is not None and not request.dry_run:
             abandoned = replace(decode_cookie(found.value), directory_id=REPAIRED)
             compares = [unchanged(keys.cookie(bookie), revision), absent(keys.bookie(bookie))]
@@ -165,13 +167,13 @@ class BookieAdmin:
         try:
             return self._keyspace.bookie_drain(bookie)
         except ValueError:
-            raise invalid_argument(f"invalid bookie id: see `magnetar bookies list` bookie=`{bookie}`") from None
+            raise invalid_argument(f"invalid bookie id: see `magnetar bookies list` (bookie=`{bookie}`)") from None
 
     async def _check_known(self, bookie: str) -> int:
         """Returns the revision of the bookie's cookie. Raises RpcError if there is no such bookie."""
         found = await self._store.get(self._keyspace.cookie(bookie))
         if found is None:
-            raise operation_refused(f"there is no such bookie: see `magnetar bookies list` bookie=`{bookie}`")
+            raise operation_refused(f"there is no such bookie: see `magnetar bookies list` (bookie=`{bookie}`)")
         return found.mod_revision
 
     async def _registered(self) -> dict[str, BookieRegistration]:
@@ -210,7 +212,9 @@ class BookieAdmin:
 
     async def _change(self, compares: list[Compare], operations: list[Operation]) -> None:
         if not (await self._store.txn(compares, operations)).succeeded:
-            raise unavailable("another change to the cluster came first: try again", retry_after_ms=RETRY_AFTER_MS)
+            raise unavailable(
+                "the request conflicted with another change to the cluster: try again", retry_after_ms=RETRY_AFTER_MS
+            )
 
 
 def _bookie(bookie_id: str, found: BookieRegistration | None, ledgers: int, held: int) -> admin_pb2.BookieDescription:

@@ -66,7 +66,8 @@ class BrokerAdmin:
         others = [name for name in brokers if name != request.broker_id and _may_have_shards(brokers[name][1], drained)]
         if not others:
             raise operation_refused(
-                f"no other broker can take over its shards: start one, or undrain one broker=`{request.broker_id}`"
+                "no other broker can take over this broker's shards: start or undrain another broker "
+                f"(broker=`{request.broker_id}`)"
             )
         shares: Counter[str] = Counter()
         async for record in self._records.shards():
@@ -76,7 +77,10 @@ class BrokerAdmin:
             stays = [exists(self._keyspace.broker(others[0])), absent(self._keyspace.broker_drain(others[0]))]
             drain = Put(self._keyspace.broker_drain(request.broker_id), b"")
             if not (await self._store.txn(stays, [drain])).succeeded:
-                raise unavailable("another change to the brokers came first: try again", retry_after_ms=RETRY_AFTER_MS)
+                raise unavailable(
+                    "the request conflicted with another change to the brokers: try again",
+                    retry_after_ms=RETRY_AFTER_MS,
+                )
         parts = [pb.BrokerShare(broker_id=name, shards=shares[name]) for name in sorted(shares)]
         return pb.DrainBrokerResponse(shards=shares.total(), shares=parts).SerializeToString()
 
@@ -109,7 +113,7 @@ def _known(brokers: Mapping[str, tuple[Owner, BrokerRegistration]], broker_id: s
     """Raises RpcError."""
     if broker_id not in brokers:
         known = ", ".join(sorted(brokers))
-        raise operation_refused(f"there is no such broker: choose one of {known} broker=`{broker_id}`")
+        raise operation_refused(f"there is no such broker: choose one of {known} (broker=`{broker_id}`)")
     return brokers[broker_id][0]
 
 

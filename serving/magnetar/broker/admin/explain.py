@@ -27,7 +27,7 @@ Responses = Mapping[int, pb.DescribeShardResponse | None]
 """The response for each shard, or None if no owner responded."""
 
 
-_NO_RIGHT = Explanation("no-right", "the grants of this caller are for other subscriptions")
+_NO_PERMISSION = Explanation("no-right", "the caller has no permission for this subscription")
 """The cause shown for subscriptions that the caller may not use. With no cause, they would appear to be healthy."""
 
 
@@ -73,7 +73,9 @@ class ExplainAdmin:
             keeps_letters = layout.purpose is TopicPurpose.DEAD_LETTERS and record.name == REDRIVE
             causes = _of_subscription(record, number, by_shard, keeps_letters=keeps_letters)
             response.causes.extend(encode_explanation(record.name, cause) for cause in causes)
-        response.causes.extend(encode_explanation(record.name, _NO_RIGHT) for record in known if record not in records)
+        response.causes.extend(
+            encode_explanation(record.name, _NO_PERMISSION) for record in known if record not in records
+        )
         return response.SerializeToString()
 
     async def _of_schedule(self, topic: str, open_only: bool) -> list[Explanation]:
@@ -91,12 +93,12 @@ class ExplainAdmin:
             )
             for shard_id in shards
         )
-        obstacles = [
-            obstacle
+        blockers = [
+            blocker
             for shard_id, response in zip(shards, responses, strict=True)
-            for obstacle in (() if response is None else _reported(shard_id, response.subscriptions[0]))
+            for blocker in (() if response is None else _reported(shard_id, response.subscriptions[0]))
         ]
-        return explain(schedule, name, [one for one in obstacles if one.reason == WaitReason.SCHEDULED.value])
+        return explain(schedule, name, [one for one in blockers if one.reason == WaitReason.SCHEDULED.value])
 
     async def _records(self, topic: str, name: str) -> list[SubscriptionRecord]:
         """Records of this subscription, or of all. Raises RpcError(SUBSCRIPTION_NOT_FOUND)."""
@@ -109,15 +111,15 @@ class ExplainAdmin:
 
 
 def _of_publishing(topic: str, responses: Responses, *, is_subscribed: bool) -> list[Explanation]:
-    obstacles = list(_without_owner(responses))
+    blockers = list(_without_owner(responses))
     for shard_id, response in responses.items():
         if response is not None and response.causes:
-            obstacles += map(decode_blocker, response.causes)
+            blockers += map(decode_blocker, response.causes)
         elif response is not None and response.shard.stalled_because:
-            obstacles.append(Blocker(WaitReason.NOT_STORED.value, shard_id, detail=response.shard.stalled_because))
+            blockers.append(Blocker(WaitReason.NOT_STORED.value, shard_id, detail=response.shard.stalled_because))
     if not is_subscribed:
-        obstacles.append(Blocker(WaitReason.NO_SUBSCRIPTION.value, 0))
-    return explain(topic, "", obstacles)
+        blockers.append(Blocker(WaitReason.NO_SUBSCRIPTION.value, 0))
+    return explain(topic, "", blockers)
 
 
 def _of_subscription(
@@ -132,16 +134,16 @@ def _of_subscription(
     known = {
         shard_id: response.subscriptions[number] for shard_id, response in responses.items() if response is not None
     }
-    obstacles = list(_without_owner(responses))
+    blockers = list(_without_owner(responses))
     for shard_id, described in known.items():
-        obstacles += _reported(shard_id, described)
+        blockers += _reported(shard_id, described)
     if record.type is SubscriptionType.STREAM:
-        obstacles += on_standby((one.consumer, one.active) for shard in known.values() for one in shard.consumers)
+        blockers += on_standby((one.consumer, one.active) for shard in known.values() for one in shard.consumers)
     if keeps_letters:
         waiting, without = WaitReason.DEAD_LETTERS.value, WaitReason.NO_CONSUMER.value
-        obstacles = [replace(one, reason=waiting) if one.reason == without else one for one in obstacles]
+        blockers = [replace(one, reason=waiting) if one.reason == without else one for one in blockers]
     begun_us = (record.begun_us or record.created_us) if record.start is Anchor.LATEST else 0
-    return explain(record.topic, record.name, obstacles, begun_us)
+    return explain(record.topic, record.name, blockers, begun_us)
 
 
 def _reported(shard_id: int, described: pb.SubscriptionDescription) -> Iterator[Blocker]:

@@ -33,7 +33,8 @@ class LevelAdmin:
         if request.raise_it:
             if possible == versions.level and outdated:
                 raise operation_refused(
-                    f"the level cannot be raised yet: upgrade these brokers first brokers=`{', '.join(outdated)}`"
+                    "the feature level cannot be raised yet: upgrade these brokers first "
+                    f"(brokers=`{', '.join(outdated)}`)"
                 )
             if not request.dry_run:
                 await raise_level(self._store, self._keyspace, possible)

@@ -147,7 +147,7 @@ def _encoded(finding: Finding, *, is_notice: bool = False) -> pb.HealthFinding:
 
 def _refused(refused: pb.RefusedMessages) -> str:
     return (
-        f"{number_of(refused.messages, 'message')} in {refused.topic} cannot enter the topic that it feeds; each is "
-        "tried again every hour: correct the cause, or drop it with `magnetar subscriptions skip "
-        f"{refused.topic} {SCHEDULE_SUBSCRIPTION} --id ID` cause=`{refused.problem}`"
+        f"{number_of(refused.messages, 'message')} in {refused.topic} cannot be published to the target topic; the "
+        "broker retries every hour: correct the cause, or drop a message with `magnetar subscriptions skip "
+        f"{refused.topic} {SCHEDULE_SUBSCRIPTION} --id ID` (cause=`{refused.problem}`)"
     )

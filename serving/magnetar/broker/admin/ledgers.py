@@ -56,7 +56,7 @@ class LedgerAdmin:
         ledger_id = parse(admin_pb2.DescribeLedgerRequest, data).ledger_id
         found = await self._records.ledger(ledger_id)
         if found is None:
-            raise _not_found(f"the ledger does not exist: it may have been trimmed ledger=`{ledger_id}`")
+            raise _not_found(f"the ledger does not exist: it may have been trimmed (ledger=`{ledger_id}`)")
         return admin_pb2.DescribeLedgerResponse(ledger=ledger_description(*found)).SerializeToString()
 
     async def verify(self, data: bytes, _context: Context) -> bytes:
@@ -77,7 +77,7 @@ class LedgerAdmin:
         for _ in range(VERIFY_ATTEMPTS):
             if ledger is None:
                 raise _not_found(
-                    f"there is no closed ledger with this id: it is still open, or was trimmed ledger=`{ledger_id}`"
+                    f"there is no closed ledger with this id: it is still open, or was trimmed (ledger=`{ledger_id}`)"
                 )
             found = await verify(ledger.record, self._bookies, first_entry, lambda: time.monotonic() >= deadline)
             before, ledger = ledger, await self._records.closed_ledger(ledger_id)

@@ -59,8 +59,8 @@ class LocatingAdmin:
 def _no_such_shard(shard_id: int) -> RpcError:
     return RpcError(
         common_pb2.ERROR_REASON_TOPIC_NOT_FOUND,
-        "no topic has a shard with this id: compare it with the program's log; a shard that was split or merged is "
-        f"deleted with its last message shard=`{shard_id}`",
+        "no topic has a shard with this id: check the id; a shard that was split or merged is deleted together with "
+        f"its last message (shard=`{shard_id}`)",
     )
 
 
@@ -71,7 +71,7 @@ async def _located(shard: ServedShard, request: pb.LocateMessageRequest) -> pb.L
     offset, end = request.offset, shard.log.end_offset
     if offset >= end:
         await shard.check_end()  # A broker that was replaced does not know the newest messages.
-        raise invalid_argument(f"the shard has no such message yet: offset=`{offset}` end_offset=`{end}`")
+        raise invalid_argument(f"the shard has no such message yet (offset=`{offset}` end_offset=`{end}`)")
     response = pb.LocateMessageResponse(topic=request.topic, stored=offset >= shard.log.start_offset)
     for name in request.subscriptions:
         place = response.places.add(subscription=name)

@@ -54,13 +54,13 @@ class LossAdmin:
         try:
             response = await self._look(record, topic)
             if request.accept_loss and response.needed:
-                _check_answered(response)
-                if obstacle := await feature_blocker(self._store, self._keyspace, LOSSES):
-                    raise _refused(obstacle)
+                _check_responded(response)
+                if blocker := await feature_blocker(self._store, self._keyspace, LOSSES):
+                    raise _refused(blocker)
                 await self._accept(record)
                 response.state = (await self._state(record.ledger_id)).value  # type: ignore[assignment]  # same numbers
         except (RecoveryUndecided, LogError, LedgerError) as error:
-            raise _refused(f"nothing was given up: {error}") from None
+            raise _refused(f"no entries were discarded: {error}") from None
         return response.SerializeToString()
 
     async def _ledger(self, ledger_id: int) -> tuple[LedgerRecord, str]:
@@ -68,7 +68,7 @@ class LossAdmin:
         if found is None:
             raise RpcError(
                 common_pb2.ERROR_REASON_LEDGER_NOT_FOUND,
-                f"there is no such ledger: see `magnetar ledgers list` ledger=`{ledger_id}`",
+                f"there is no such ledger: see `magnetar ledgers list` (ledger=`{ledger_id}`)",
             )
         return found
 
@@ -159,18 +159,18 @@ class LossAdmin:
         ledger_id = ledger.record.ledger_id
         still = unchanged(self._keyspace.ledger(ledger_id), ledger.revision)
         if not (await compare_with_present(self._store, self._keyspace, still)).succeeded:
-            raise RecoveryUndecided(ledger_id, "its bookies have changed meanwhile, try again", {})
+            raise RecoveryUndecided(ledger_id, "the ledger's bookies changed during the request; try again", {})
 
 
-def _check_answered(response: pb.RecoverLedgerResponse) -> None:
+def _check_responded(response: pb.RecoverLedgerResponse) -> None:
     """Raises RpcError while an unresponsive bookie may have the entries."""
     if response.waits_for:
         names = ", ".join(sorted(response.waits_for))
         first = min(response.waits_for)
         raise _refused(
-            f"{names} may have the entries and does not answer: start it again; only if its disk is lost for good, "
-            f"start it with an empty directory and --repair-bookie {first}, and repeat this command "
-            f"reason=`{response.waits_for[first]}`"
+            f"{names} may have the entries but does not respond: start it again; only if its disk is permanently "
+            f"lost, start it with an empty directory and --repair-bookie {first}, and repeat this command "
+            f"(reason=`{response.waits_for[first]}`)"
         )
 
 

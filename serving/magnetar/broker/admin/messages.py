@@ -24,7 +24,7 @@ PEEKED_MAX = 1_000
 PEEKED_BYTES_MAX = 4 << 20
 """Total size of batches after which a response ends. The last batch may exceed the limit."""
 
-LOOKED_AT_ONCE = 100
+CHECKED_AT_ONCE = 100
 """Number of message groups examined before yielding to the broker's other tasks."""
 
 STATES = {
@@ -55,8 +55,8 @@ class MessageAdmin:
         record = await self._record(topic, name)
         if request.state == pb.DELIVERY_STATE_DELAYED and record.type is SubscriptionType.STREAM:
             raise invalid_argument(
-                f"a stream delays no messages, as they come in order: ask for `pending` or `waiting` "
-                f"subscription=`{name}`"
+                "a stream subscription has no delayed messages, because it delivers in order: ask for `pending` or "
+                f"`waiting` (subscription=`{name}`)"
             )
         response = pb.PeekSubscriptionResponse()
         for shard_id in sorted(shard.shard_id for shard in (await self._topics.get(topic)).shards):
@@ -157,7 +157,7 @@ class MessageAdmin:
                 _check_shards(topic, [request.shard_id], shards)
                 return [part(request.shard_id)]
         if not request.ranges:
-            raise invalid_argument("name the messages to skip: by number, time or id")
+            raise invalid_argument("specify the messages to skip by number, time or id")
         named = {found.shard_id for found in request.ranges}
         _check_shards(topic, named, shards)
         return [part(shard_id) for shard_id in sorted(named)]
@@ -169,8 +169,8 @@ class MessageAdmin:
             known = await self._owners.describe(request)
             if known is None:
                 raise unavailable(
-                    f"the owner of a shard does not answer, so its messages cannot be counted: try again, or skip by "
-                    f"time shard=`{shard_id}`",
+                    "the owner of a shard does not respond, so its messages cannot be counted: try again, or skip by "
+                    f"time (shard=`{shard_id}`)",
                     retry_after_ms=RETRY_AFTER_MS,
                 )
             backlogs[shard_id] = sum(cursor.backlog_messages for cursor in known.subscriptions[0].shards)
@@ -188,7 +188,7 @@ def _check_shards(topic: str, wanted: Iterable[int], shards: Iterable[int]) -> N
     for shard_id in wanted:
         if shard_id not in shards:
             raise invalid_argument(
-                f"the topic has no such shard: see `magnetar topics describe` topic=`{topic}` shard=`{shard_id}`"
+                f"the topic has no such shard: see `magnetar topics describe` (topic=`{topic}` shard=`{shard_id}`)"
             )
 
 
@@ -252,7 +252,7 @@ async def find_unacknowledged(
         found += group
         if len(found) >= limit:
             break
-        if number % LOOKED_AT_ONCE == LOOKED_AT_ONCE - 1:
+        if number % CHECKED_AT_ONCE == CHECKED_AT_ONCE - 1:
             await asyncio.sleep(0)
     return found[:limit]
 
@@ -306,5 +306,5 @@ async def _range(shard: ServedShard, name: str, request: pb.SkipMessagesRequest)
     if request.WhichOneof("what") == "before_us":
         return cursor.floor, await shard.log.offset_at(request.before_us)
     if request.offset >= end:
-        raise invalid_argument(f"the shard has no such message yet: offset=`{request.offset}` end_offset=`{end}`")
+        raise invalid_argument(f"the shard has no such message yet (offset=`{request.offset}` end_offset=`{end}`)")
     return request.offset, request.offset + 1

@@ -36,7 +36,7 @@ class PolicyAdmin:
     async def configure(self, data: bytes, _context: Context) -> bytes:
         request = parse(pb.ConfigurePolicyRequest, data)
         if request.topic and request.namespace:
-            raise invalid_argument("a policy is that of a topic or of a namespace: name one of them")
+            raise invalid_argument("a policy belongs to either a topic or a namespace: specify exactly one of them")
         topic = topic_name(request.topic) if request.topic else ""
         namespace = topic.rpartition("/")[0] or _namespace(request.namespace)
         record = (await self._topics.read(topic)).record if topic else None
@@ -52,7 +52,7 @@ class PolicyAdmin:
             if scopes[scope] != before:
                 check(applied, resolved({**scopes, scope: before}, default)[0])
                 if record is not None and record.partitions and values.scaling.auto is AutoScaling.ON:
-                    raise operation_refused(f"the topic has partitions, which never split or merge topic=`{topic}`")
+                    raise operation_refused(f"the topic has partitions, which never split or merge (topic=`{topic}`)")
                 if before.keeping != scopes[scope].keeping:
                     await self._check_level()
                 if not request.dry_run:
@@ -67,8 +67,8 @@ class PolicyAdmin:
 
     async def _check_level(self) -> None:
         """Checks the feature level. Older brokers would drop the retention fields and then delete messages early."""
-        if obstacle := await feature_blocker(self._store, self._keyspace, DELIVERY):
-            raise operation_refused(f"it cannot be set yet what topics keep: {obstacle}")
+        if blocker := await feature_blocker(self._store, self._keyspace, DELIVERY):
+            raise operation_refused(f"retention policies cannot be set yet: {blocker}")
 
     async def _scopes(self, record: TopicRecord | None, namespace: str) -> dict[str, Policy]:
         """Returns the policy of each applicable scope, starting with the narrowest, which the request names."""
@@ -93,5 +93,5 @@ def _namespace(text: str) -> str:
         return ""
     tenant, slash, name = text.partition("/")
     if not slash:
-        raise invalid_argument(f"a namespace is named as tenant/namespace namespace=`{text[:300]}`")
+        raise invalid_argument(f"invalid namespace: use the form tenant/namespace (namespace=`{text[:300]}`)")
     return f"{checked_name('tenant', tenant)}/{checked_name('namespace', name)}"

@@ -40,22 +40,22 @@ class RebalanceAdmin:
     def __init__(
         self,
         topics: TopicCatalog,
-        orders: RebalanceRequests,
+        rebalances: RebalanceRequests,
         shard_operations: ShardOperations,
     ) -> None:
         self._topics = topics
-        self._orders = orders
+        self._requests = rebalances
         self._shard_operations = shard_operations
 
     def methods(self) -> Mapping[str, UnaryHandler]:
         return {
-            "PlanRebalance": _refusing(self.plan),
-            "ApplyRebalance": _refusing(self.apply),
-            "RollBackRebalance": _refusing(self.roll_back),
-            "ChangeRebalance": _refusing(self.change),
-            "ListRebalances": _refusing(self.list),
-            "DescribeRebalance": _refusing(self.describe),
-            "ListRebalanceMoves": _refusing(self.list_moves),
+            "PlanRebalance": _metadata_unwritable(self.plan),
+            "ApplyRebalance": _metadata_unwritable(self.apply),
+            "RollBackRebalance": _metadata_unwritable(self.roll_back),
+            "ChangeRebalance": _metadata_unwritable(self.change),
+            "ListRebalances": _metadata_unwritable(self.list),
+            "DescribeRebalance": _metadata_unwritable(self.describe),
+            "ListRebalanceMoves": _metadata_unwritable(self.list_moves),
         }
 
     # --- changing ---
@@ -69,7 +69,7 @@ class RebalanceAdmin:
         max_bytes = request.max_bytes if request.HasField("max_bytes") else None
         if request.goal != metadata_pb2.GOAL_BROKERS:
             goal = _goal(request.goal)
-            return _plan(await self._orders.plan(goal, max_bytes=max_bytes, shards=shards)).SerializeToString()
+            return _plan(await self._requests.plan(goal, max_bytes=max_bytes, shards=shards)).SerializeToString()
         if max_bytes is not None:
             raise InvalidOperation("shards move by hand-off, which copies no bytes: use --topic instead of --max-bytes")
         return _shard_plan(await self._shard_operations.plan(shards)).SerializeToString()
@@ -80,7 +80,7 @@ class RebalanceAdmin:
         if request.goal != metadata_pb2.GOAL_BROKERS:
             goal, rate = _goal(request.goal), request.bytes_per_s
             copies = [_copy_move(move, goal) for move in request.moves]
-            ordered = await self._orders.apply(goal, request.revision, copies, rate, mark, dry_run=dry_run)
+            ordered = await self._requests.apply(goal, request.revision, copies, rate, mark, dry_run=dry_run)
         elif request.bytes_per_s:
             raise no_throttle()
         else:
@@ -92,8 +92,8 @@ class RebalanceAdmin:
     async def roll_back(self, data: bytes, _context: Context) -> bytes:
         request = parse(pb.RollBackRebalanceRequest, data)
         name, rate, mark = request.operation_id, request.bytes_per_s, _mark(request.mark)
-        if not isinstance((await self._orders.operation(name)).operation, ShardOperation):
-            ordered = await self._orders.roll_back(name, rate, mark, dry_run=request.dry_run)
+        if not isinstance((await self._requests.operation(name)).operation, ShardOperation):
+            ordered = await self._requests.roll_back(name, rate, mark, dry_run=request.dry_run)
         elif rate:
             raise no_throttle()
         else:
@@ -104,7 +104,7 @@ class RebalanceAdmin:
     async def change(self, data: bytes, _context: Context) -> bytes:
         request = parse(pb.ChangeRebalanceRequest, data)
         state = _new_state(request.state)
-        changed = await self._orders.change(
+        changed = await self._requests.change(
             request.operation_id, state=state, bytes_per_s=request.bytes_per_s, dry_run=request.dry_run
         )
         return pb.ChangeRebalanceResponse(operation=_operation(changed)).SerializeToString()
@@ -113,34 +113,34 @@ class RebalanceAdmin:
 
     async def list(self, data: bytes, _context: Context) -> bytes:
         parse(pb.ListRebalancesRequest, data)
-        operations = [_operation(one) for one in await self._orders.operations()]
+        operations = [_operation(one) for one in await self._requests.operations()]
         return pb.ListRebalancesResponse(operations=operations).SerializeToString()
 
     async def describe(self, data: bytes, _context: Context) -> bytes:
         name = parse(pb.DescribeRebalanceRequest, data).operation_id
-        ordered = await (self._orders.operation(name) if name else self._orders.current())
+        ordered = await (self._requests.operation(name) if name else self._requests.current())
         return pb.DescribeRebalanceResponse(operation=_description(ordered)).SerializeToString()
 
     async def list_moves(self, data: bytes, _context: Context) -> bytes:
         request = parse(pb.ListRebalanceMovesRequest, data)
         if request.limit > MOVES_PAGE_MAX:
             raise invalid_argument(
-                f"a page has at most {MOVES_PAGE_MAX} moves: request several pages limit=`{request.limit}`"
+                f"a page has at most {MOVES_PAGE_MAX} moves: request several pages (limit=`{request.limit}`)"
             )
-        moves = (await self._orders.operation(request.operation_id)).moves
+        moves = (await self._requests.operation(request.operation_id)).moves
         end = request.skip + (request.limit or MOVES_PAGE_MAX)
         page = [_move(move) for move in moves[request.skip : end]]
         return pb.ListRebalanceMovesResponse(moves=page, more=end < len(moves)).SerializeToString()
 
 
-def _refusing(method: UnaryHandler) -> UnaryHandler:
-    async def response(data: bytes, context: Context) -> bytes:
+def _metadata_unwritable(method: UnaryHandler) -> UnaryHandler:
+    async def handle(data: bytes, context: Context) -> bytes:
         try:
             return await method(data, context)
         except InvalidOperation as refused:
             raise RpcError(common_pb2.ERROR_REASON_REFUSED, str(refused)) from None
 
-    return response
+    return handle
 
 
 # Requests.
@@ -150,7 +150,7 @@ def _goal(value: int) -> Goal:
     try:
         return Goal(value)
     except ValueError:
-        raise invalid_argument(f"unknown goal: use bytes, segments or brokers goal=`{value}`") from None
+        raise invalid_argument(f"unknown goal: use bytes, segments or brokers (goal=`{value}`)") from None
 
 
 def _new_state(value: int) -> OperationState | None:
@@ -159,13 +159,13 @@ def _new_state(value: int) -> OperationState | None:
     allowed = {OperationState.RUNNING, OperationState.PAUSED, OperationState.CANCELLED}
     state = next((state for state in allowed if state.value == value), None)
     if state is None:
-        raise invalid_argument(f"an operation can only be paused, resumed or cancelled state=`{value}`")
+        raise invalid_argument(f"an operation can only be paused, resumed or cancelled (state=`{value}`)")
     return state
 
 
 def _mark(mark: bytes) -> bytes:
     if not 0 < len(mark) <= MARK_BYTES_MAX:
-        raise invalid_argument(f"the request needs a random mark of 1 to {MARK_BYTES_MAX} bytes bytes=`{len(mark)}`")
+        raise invalid_argument(f"the request needs a random mark of 1 to {MARK_BYTES_MAX} bytes (bytes=`{len(mark)}`)")
     return mark
 
 

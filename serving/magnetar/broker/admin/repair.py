@@ -43,7 +43,8 @@ class RepairAdmin:
             still = unchanged(key, 0 if found is None else found.mod_revision)
             if not (await self._store.txn([still], [Put(key, encode_repair(after))])).succeeded:
                 raise unavailable(
-                    "the settings were changed at the same time: try again", retry_after_ms=RETRY_AFTER_MS
+                    "another request changed the repair settings at the same time: try again",
+                    retry_after_ms=RETRY_AFTER_MS,
                 )
         if request.forget_unknown and not request.dry_run:
             await self._store.txn([], [Delete(self._keyspace.restored())])
@@ -92,11 +93,11 @@ def _configured(before: RepairSettings, request: pb.ConfigureRepairRequest) -> R
         after = replace(after, enabled=request.enabled)
     if request.HasField("delay_s"):
         if not 0 <= request.delay_s <= DELAY_S_MAX:
-            raise invalid_argument(f"the delay must be 0 to {DELAY_S_MAX:g} seconds delay_s=`{request.delay_s:g}`")
+            raise invalid_argument(f"the delay must be 0 to {DELAY_S_MAX:g} seconds (delay_s=`{request.delay_s:g}`)")
         after = replace(after, delay_s=request.delay_s)
     if request.HasField("bytes_per_s"):
         if not request.bytes_per_s:
-            raise invalid_argument("repair would never end at a rate of zero: switch it off instead")
+            raise invalid_argument("repair would never finish at a rate of zero: switch it off instead")
         after = replace(after, bytes_per_s=request.bytes_per_s)
     return after
 

@@ -35,7 +35,7 @@ RESHARD_S = 30.0
 OPERATOR = "an operator asked"
 PARTS = 2
 
-UNKNOWN_TRAFFIC = "too few messages with keys were seen to know the traffic of each part"
+UNKNOWN_TRAFFIC = "the broker has seen too few messages with keys to estimate the traffic of each part"
 
 
 class ReshardAdmin:
@@ -64,10 +64,10 @@ class ReshardAdmin:
         request = parse(pb.SplitShardRequest, data)
         topic = topic_name(request.topic)
         if sum((bool(request.at_slots), bool(request.parts), request.HasField("key"))) > 1:
-            raise invalid_argument("a split is at slots, into parts, or by a key: set one of them")
+            raise invalid_argument("a split needs exactly one of slots, a number of parts, or a key")
         if not request.shard_id:
             if not request.dry_run:
-                raise invalid_argument("the request must name the shard, which a dry run without it does: set shard_id")
+                raise invalid_argument("the request must specify the shard unless it is a dry run: set shard_id")
             request.shard_id = await self._busiest(topic)
         return pb.SplitShardResponse(cut=await self.cut(request)).SerializeToString()
 

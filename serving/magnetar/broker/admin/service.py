@@ -87,8 +87,8 @@ def admin_parts(
     records = ClusterRecords(store, keyspace)
     owners = ShardOwners(broker, records, now_us, rng)
     topics.ask_owner = owners.ask_ancestor
-    orders = RebalanceRequests(store, keyspace, now_us=now_us, rng=rng)
-    shard_operations = ShardOperations(store, keyspace, orders, broker.view, broker.peers)
+    rebalances = RebalanceRequests(store, keyspace, now_us=now_us, rng=rng)
+    shard_operations = ShardOperations(store, keyspace, rebalances, broker.view, broker.peers)
     reports = BrokerReports(settings.id, broker.view, broker.peers)
     open_ledgers = OpenLedgers(lambda: broker.served, reports)
 
@@ -125,7 +125,7 @@ def admin_parts(
         RepairAdmin(store, keyspace),
         LevelAdmin(store, keyspace),
         TrafficAdmin(reports, broker.balance_task.load_report, broker.lag_task.unattended),
-        RebalanceAdmin(topics, orders, shard_operations),
+        RebalanceAdmin(topics, rebalances, shard_operations),
         HealthAdmin(
             store,
             keyspace,

@@ -54,7 +54,10 @@ class SubscriptionAdmin:
         topic, name = topic_name(request.topic), checked_name("subscription", request.subscription)
         kind = _subscription_type(request.type)
         if request.start.HasField("shards"):
-            raise invalid_argument("create a subscription at the earliest or latest message or at a time, then seek it")
+            raise invalid_argument(
+                "a new subscription must start at the earliest or latest message or at a time: create it there, "
+                "then seek"
+            )
         start = start_position_from_message(request.start)
         await self._topics.subscriptions.create(topic, name, kind, start, _checked_mark(request.mark))
         # Once this returns, every shard retains the messages that the subscription has not seen. The owners' watches
@@ -112,7 +115,7 @@ class SubscriptionAdmin:
         if request.shard_id and shard_of(layout, request.shard_id) is None:
             raise invalid_argument(
                 "the topic has no such shard: see `magnetar topics describe` "
-                f"topic=`{topic}` shard=`{request.shard_id}`"
+                f"(topic=`{topic}` shard=`{request.shard_id}`)"
             )
         is_whole = not request.shard_id and not isinstance(position, AtOffset)
         if is_whole and not request.dry_run and (layout.layout_epoch > 1 or self._follows_records()):
@@ -196,7 +199,7 @@ class SubscriptionAdmin:
         for shard, known in zip(layout.shards, shards, strict=True):
             for number, description in enumerate(described):
                 if known is None:
-                    missing = f"shard {shard.shard_id}: its owner does not answer, so its messages are not counted"
+                    missing = f"shard {shard.shard_id}: its owner does not respond, so its messages are not counted"
                     description.waiting_for.append(missing)
                     description.uncounted_shards += 1
                 else:
@@ -227,7 +230,7 @@ def _merge(description: pb.SubscriptionDescription, known: pb.SubscriptionDescri
 def _checked_mark(mark: bytes) -> bytes:
     """Checks the length of a mark, which is stored in the subscription's record."""
     if len(mark) > MARK_BYTES_MAX:
-        raise invalid_argument(f"the mark of a request has at most {MARK_BYTES_MAX} bytes bytes=`{len(mark)}`")
+        raise invalid_argument(f"the request's mark must be at most {MARK_BYTES_MAX} bytes (bytes=`{len(mark)}`)")
     return mark
 
 
@@ -235,4 +238,4 @@ def _subscription_type(value: int) -> SubscriptionType:
     try:
         return SubscriptionType(value)
     except ValueError:
-        raise invalid_argument(f"unknown subscription type: use stream or queue type=`{value}`") from None
+        raise invalid_argument(f"unknown subscription type: use stream or queue (type=`{value}`)") from None

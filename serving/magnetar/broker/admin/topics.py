@@ -24,7 +24,7 @@ from magnetar.v1 import common_pb2, metadata_pb2
 T = TypeVar("T")
 Creation = Callable[[str, int], Awaitable[T]]
 
-LOOKS_MAX = 3
+READS_MAX = 3
 """Maximum number of attempts to describe a topic that is split or merged during each attempt."""
 
 
@@ -75,7 +75,7 @@ class TopicAdmin:
 
     async def _create_with_partitions(self, topic: str, request: pb.CreateTopicRequest) -> bytes:
         if request.shards:
-            raise invalid_argument("a topic has a shard for each partition: set shards or partitions")
+            raise invalid_argument("a topic has one shard per partition: set either shards or partitions")
         if request.dry_run:
             await self._topics.check_creatable(topic, request.partitions, Partitions())
             planned = _planned(topic, request.partitions)
@@ -109,16 +109,16 @@ class TopicAdmin:
         request = parse(pb.DescribeTopicRequest, data)
         topic = topic_name(request.topic)
         epoch = 0
-        for _ in range(LOOKS_MAX):
+        for _ in range(READS_MAX):
             record = await self._topics.layout_since(topic, epoch)
             described = await self._description(record, open_only=request.open_only)
-            if not _was_cut(record, described):
+            if not _was_resharded(record, described):
                 break
             epoch = record.layout_epoch + 1  # The cache may not have the reshard yet.
         else:
             # If it is current, no reshard happened and a retry is useless.
             if not await self._topics.is_current(record):
-                raise unavailable(f"the topic's shards are being split or merged: try again topic=`{topic}`")
+                raise unavailable(f"the topic's shards are being split or merged: try again (topic=`{topic}`)")
         return pb.DescribeTopicResponse(topic=described).SerializeToString()
 
     async def delete(self, data: bytes, _context: Context) -> bytes:
@@ -168,7 +168,7 @@ class TopicAdmin:
         return None if metadata is None else await describe_shard(metadata, None)
 
 
-def _was_cut(record: TopicRecord, described: pb.TopicDescription) -> bool:
+def _was_resharded(record: TopicRecord, described: pb.TopicDescription) -> bool:
     """Returns whether the topic was resharded between reading its record and its shards, so shards are missing."""
     open_before = {shard.shard_id for shard in record.shards if shard.state is ShardState.OPEN}
     # A shard that was sealed may be gone already.

@@ -176,7 +176,7 @@ class Findings:
         """Each problem with its remedy; empty if the cluster is healthy."""
         explained = {*self.halted, *self.undecided}
         return [
-            *([_refusing(self.metadata_error)] if self.metadata_error else []),
+            *([_metadata_unwritable(self.metadata_error)] if self.metadata_error else []),
             *self._bookie_problems(ensemble_size),
             *_limited([_cut_off(*names, why) for names, why in sorted(self.cut_off.items())], "bookie"),
             *([Finding(REPAIR_IS_OFF)] if self.under_replicated and not self.repairs else []),
@@ -203,8 +203,8 @@ class Findings:
         if self.versions.possible_level > self.versions.level:
             notices.append(
                 Finding(
-                    "all brokers know more than the cluster uses: once you are sure not to go back to the older "
-                    "version, run `magnetar cluster level --raise`"
+                    "all brokers support a higher feature level: once you are sure that you will not "
+                    "downgrade, run `magnetar cluster level --raise`"
                 )
             )
         if self.restored is not None:
@@ -311,7 +311,7 @@ def _restored(restored: Restored, bookies: Iterable[BookieRegistration]) -> str:
     kept = f"{copies:,} copies of ledgers with {size_bytes / (1 << 30):,.1f} GiB"
     return (
         f"the metadata was restored from a backup of {copied:%Y-%m-%d %H:%M} UTC, so bookies delete nothing older than "
-        f"the restore, and keep {kept} that it does not know: once you are sure that they are not needed, run "
+        f"the restore, and keep {kept} that it does not list: once you are sure that they are not needed, run "
         "`magnetar cluster repair --forget-unknown`"
     )
 
@@ -326,7 +326,7 @@ def _filling(bookie: str, left_s: int) -> Finding:
     left = f"{left_s / 3600:.0f} h" if left_s >= 7200 else f"{max(1, left_s // 60)} min"
     return Finding(
         f"the disk of bookie {bookie} will be full in about {left} at this rate, and then it stores no messages: "
-        "`magnetar cluster traffic` shows which subscriptions keep most; free space, or add bookies",
+        "`magnetar cluster traffic` shows which subscriptions retain the most; free space, or add bookies",
         "bookie",
         bookie,
     )
@@ -334,7 +334,7 @@ def _filling(bookie: str, left_s: int) -> Finding:
 
 def _too_old(broker: str, level: int) -> Finding:
     return Finding(
-        f"broker {broker} runs a version that does not know the cluster's level {level}: stop it, and upgrade it",
+        f"broker {broker} runs a version that does not support feature level {level}: stop it, and upgrade it",
         "broker",
         broker,
     )
@@ -343,7 +343,7 @@ def _too_old(broker: str, level: int) -> Finding:
 def _halted(shard: int, bookies: set[str]) -> Finding:
     missing = f"start {', '.join(sorted(bookies))} again" if bookies else "start more bookies"
     return Finding(
-        f"shard {shard}: publishing is stalled, fewer bookies are running than must store an entry: {missing}",
+        f"shard {shard}: publishing is stalled, too few bookies are running for the ack quorum: {missing}",
         "shard",
         str(shard),
     )
@@ -352,7 +352,7 @@ def _halted(shard: int, bookies: set[str]) -> Finding:
 def _undecided(shard: int, ledger_id: int) -> Finding:
     return Finding(
         f"shard {shard} lost so many copies of its last messages that no broker can take it over: "
-        f"`magnetar ledgers recover {ledger_id} --dry-run` shows what is lost, --accept-loss goes on without it",
+        f"`magnetar ledgers recover {ledger_id} --dry-run` shows what is lost, and --accept-loss discards it",
         "shard",
         str(shard),
     )
@@ -361,29 +361,29 @@ def _undecided(shard: int, ledger_id: int) -> Finding:
 def _incomplete(ledger_id: int) -> Finding:
     return Finding(
         f"ledger {ledger_id} has entries that no bookie returns: `magnetar ledgers recover {ledger_id} --dry-run` "
-        "shows what is lost, --accept-loss lets readers pass it",
+        "shows what is lost, and --accept-loss skips it",
         "ledger",
         str(ledger_id),
     )
 
 
 def _stalled(shard: int, topic: str, reason: str) -> Finding:
-    return Finding(f"shard {shard} of topic {topic} stores no messages: {reason}", "shard", str(shard), topic)
+    return Finding(f"shard {shard} of topic {topic} cannot store messages: {reason}", "shard", str(shard), topic)
 
 
 def _cut_off(bookie: str, broker: str, reason: str) -> Finding:
     return Finding(
-        f"bookie {bookie} has a session, but does not answer broker {broker}: check the network between them, and "
-        f"whether the bookie hangs reason=`{reason}`",
+        f"bookie {bookie} has a session, but does not respond to broker {broker}: check the network between them, and "
+        f"whether the bookie hangs (reason=`{reason}`)",
         "bookie",
         bookie,
     )
 
 
-def _refusing(reason: str) -> Finding:
+def _metadata_unwritable(reason: str) -> Finding:
     return Finding(
         "the metadata store accepts no changes, so there are no new topics and no takeovers: free space on its disk, "
-        f"or see `etcdctl alarm list` reason=`{reason}`",
+        f"or see `etcdctl alarm list` (reason=`{reason}`)",
         "cluster",
         "",
     )

@@ -35,8 +35,8 @@ def policy_notices(served: Iterable[ServedShard]) -> list[str]:
     return [
         *[notice for subscription, notice in near.items() if subscription not in lost][:NOTICES_MAX],
         *(
-            f"subscription {name} of topic {topic} lost {number_of(messages, 'message')} by the topic's TTL or quota: "
-            f"add consumers, or see `magnetar topics policy {topic}`"
+            f"subscription {name} of topic {topic} lost {number_of(messages, 'message')} because of the topic's TTL "
+            f"or quota: add consumers, or see `magnetar topics policy {topic}`"
             for (topic, name), messages in lost.most_common(NOTICES_MAX)
         ),
     ]

@@ -15,13 +15,13 @@ from prometheus_client import Counter
 from magnetar.shard.shard import ServedShard
 from magnetar.shard.subscriptions.subscription import Subscription
 
-LOOK_S = 5.0
+CHECK_S = 5.0
 """Interval between checks of all subscriptions."""
 
-STALLED_LOOKS = 3
+STALLED_CHECKS = 3
 """Number of consecutive checks that must find the same state. The first two may straddle a pause of the process."""
 
-LOOKED_AT_ONCE = 100
+CHECKED_AT_ONCE = 100
 """Number of subscriptions checked before yielding to the broker's other tasks."""
 
 log = structlog.get_logger("magnetar.dispatch")
@@ -40,25 +40,25 @@ class StallWatch:
     async def run(self) -> None:
         """Checks periodically until cancelled."""
         while True:
-            await asyncio.sleep(LOOK_S)
-            await self.look()
+            await asyncio.sleep(CHECK_S)
+            await self.check()
 
-    async def look(self) -> None:
+    async def check(self) -> None:
         seen = {}
         for number, subscription in enumerate(self._subscriptions()):
-            if number % LOOKED_AT_ONCE == LOOKED_AT_ONCE - 1:
+            if number % CHECKED_AT_ONCE == CHECKED_AT_ONCE - 1:
                 await asyncio.sleep(0)
             state = subscription.facts().standstill
             if state is None:
                 continue
-            before, looks = self._seen.get(subscription, (state, 0))
-            looks = looks + 1 if before == state else 1
-            seen[subscription] = state, looks
-            if looks >= STALLED_LOOKS:
-                self._stalled_seconds.inc(LOOK_S)
+            before, checks = self._seen.get(subscription, (state, 0))
+            checks = checks + 1 if before == state else 1
+            seen[subscription] = state, checks
+            if checks >= STALLED_CHECKS:
+                self._stalled_seconds.inc(CHECK_S)
                 subscription.wake()
-            if looks == STALLED_LOOKS:
-                log.error("a subscription delivers nothing without a reason", subscription=subscription.name)
+            if checks == STALLED_CHECKS:
+                log.error("a subscription is stalled for no known reason", subscription=subscription.name)
         self._seen = seen
 
     def _subscriptions(self) -> Iterator[Subscription]:

@@ -97,5 +97,5 @@ class StorageReports:
         except MetadataUnavailable as error:
             return str(error)
         except TimeoutError:
-            return f"no answer in {METADATA_S:g} s"
+            return f"no response within {METADATA_S:g} s"
         return ""

@@ -21,7 +21,7 @@ log = structlog.get_logger("magnetar.broker")
 class BackgroundTasks:
     """Runs a broker's background tasks.
 
-    `run` logs failures. `until_answered` retries work that no later event would trigger again.
+    `run` logs failures. `retry_while_unavailable` retries work that no later event would trigger again.
     """
 
     def __init__(self, broker_id: str, rng: random.Random) -> None:
@@ -32,8 +32,8 @@ class BackgroundTasks:
     def spawn(self, work: Work, name: str) -> None:
         self.tasks.spawn(self.run(work, name), name=f"{self._broker_id} {name}")
 
-    def spawn_until_answered(self, work: Work, name: str) -> None:
-        self.spawn(lambda: self.until_answered(work), name)
+    def spawn_with_retries(self, work: Work, name: str) -> None:
+        self.spawn(lambda: self.retry_while_unavailable(work), name)
 
     async def run(self, work: Work, name: str) -> None:
         try:
@@ -44,7 +44,7 @@ class BackgroundTasks:
             else:
                 log.exception("background work failed", work=name)
 
-    async def until_answered(self, work: Work) -> None:
+    async def retry_while_unavailable(self, work: Work) -> None:
         """Retries the work until the metadata store and the bookies respond, however long that takes."""
         backoff = ExponentialBackoff(self._rng.random)
         while True:
@@ -54,7 +54,7 @@ class BackgroundTasks:
                 refused = rpc_error_of(error)
                 if refused is None or refused.reason != common_pb2.ERROR_REASON_UNAVAILABLE:
                     raise
-                log.warning("background work is retried", problem=str(error))
+                log.warning("a background task failed and will be retried", problem=str(error))
             await asyncio.sleep(backoff.next_s())
 
     async def stop(self) -> None:

@@ -62,15 +62,15 @@ class CallGuard:
         async def call(data: bytes, context: Context) -> bytes:
             if self._ownership.session is None:
                 raise unavailable(
-                    "the metadata store does not answer: check that it runs and that this broker reaches it "
-                    f"broker=`{self._ownership.broker_id}`",
+                    "the metadata store does not respond: check that it is running and that this broker can reach it "
+                    f"(broker=`{self._ownership.broker_id}`)",
                     retry_after_ms=RETRY_AFTER_MS,
                 )
             return await handler(data, context)
 
         return self.unary(call)
 
-    def response(self, kind: str, handler: ResponseHandler) -> ResponseHandler:
+    def server_stream(self, kind: str, handler: ResponseHandler) -> ResponseHandler:
         async def call(data: bytes, stream: ServerStream) -> None:
             with self._translating(), self._metrics.stream(kind):
                 await handler(data, stream)

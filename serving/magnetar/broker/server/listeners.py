@@ -68,8 +68,8 @@ class Listeners:
         # If there is also a port for servers, `health/plaintext.py` reports all plaintext ports in one notice.
         if mode is AccessMode.ENFORCE and settings.listen and settings.tls_listen and not settings.internal_listen:
             found.append(
-                "clients can still connect in plain text: when all of them use TLS, remove its setting `listen` "
-                f"listen=`{settings.listen}`"
+                "clients can still connect in plain text: when all of them use TLS, remove the broker's setting "
+                f"`listen` (listen=`{settings.listen}`)"
             )
         return found
 

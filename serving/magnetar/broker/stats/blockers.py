@@ -12,14 +12,14 @@ from magnetar.shard.subscriptions.explain import Blocker, Explanation
 from magnetar.v1 import admin_pb2 as pb
 
 
-async def causes_in_shard(subscription: str, shard: ServedShard, obstacles: Sequence[Blocker]) -> list[pb.Cause]:
+async def causes_in_shard(subscription: str, shard: ServedShard, blockers: Sequence[Blocker]) -> list[pb.Cause]:
     """Returns a subscription's blockers in a shard served here, or a cause saying that everything is acknowledged."""
     cursor = shard.log.cursors.get(subscription)
     if cursor is not None and not cursor.backlog(shard.log.end_offset):
-        obstacles = [await _idle(shard)]
+        blockers = [await _idle(shard)]
     if lost := shard.expiry.lost.get(subscription):
-        obstacles = [*obstacles, Blocker(WaitReason.EXPIRED.value, shard.shard_id, messages=lost)]
-    return [encode_blocker(obstacle) for obstacle in obstacles]
+        blockers = [*blockers, Blocker(WaitReason.EXPIRED.value, shard.shard_id, messages=lost)]
+    return [encode_blocker(blocker) for blocker in blockers]
 
 
 def quota_in_shard(shard: ServedShard) -> list[pb.Cause]:
@@ -38,15 +38,15 @@ async def _idle(shard: ServedShard) -> Blocker:
     return Blocker(WaitReason.ALL_ACKNOWLEDGED.value, shard.shard_id, messages=stored, last_us=last_us)
 
 
-def encode_blocker(obstacle: Blocker) -> pb.Cause:
+def encode_blocker(blocker: Blocker) -> pb.Cause:
     return pb.Cause(
-        code=obstacle.reason,
-        text=obstacle.detail,
-        shard_id=obstacle.shard_id,
-        consumer=obstacle.consumer,
-        messages=obstacle.messages,
-        until_us=obstacle.until_us,
-        last_published_us=obstacle.last_us,
+        code=blocker.reason,
+        text=blocker.detail,
+        shard_id=blocker.shard_id,
+        consumer=blocker.consumer,
+        messages=blocker.messages,
+        until_us=blocker.until_us,
+        last_published_us=blocker.last_us,
     )
 
 

@@ -87,18 +87,18 @@ def describe_subscription(description: admin_pb2.SubscriptionDescription, shard:
     shown.acked_above_floor = cursor.acked_above
     shown.backlog_messages = cursor.backlog(shown.end_offset)
     served = shard.subscriptions.get(name)
-    obstacles: Sequence[Blocker] = ()
+    blockers: Sequence[Blocker] = ()
     if served is not None:
         facts = served.facts()
         shown.unacked_messages = facts.unacked_messages
         description.consumers.extend(facts.consumers)
-        obstacles = facts.blockers
+        blockers = facts.blockers
     elif shown.backlog_messages:
         reason = WaitReason.NO_CONSUMER if shard.schedule is None else WaitReason.SCHEDULED
-        obstacles = [Blocker(reason.value, shard.shard_id, messages=shown.backlog_messages)]
-    description.waiting_for.extend(f"shard {shard.shard_id}: {sentence(obstacle)}" for obstacle in obstacles)
+        blockers = [Blocker(reason.value, shard.shard_id, messages=shown.backlog_messages)]
+    description.waiting_for.extend(f"shard {shard.shard_id}: {sentence(blocker)}" for blocker in blockers)
     description.shards.append(shown)
-    return obstacles
+    return blockers
 
 
 def cursor_at(shard: ServedShard, floor: int) -> admin_pb2.CursorDescription:

@@ -54,7 +54,7 @@ class GroupReports:
         if groups:
             return groups[0]
         if problem is not None:
-            raise unavailable(f"a broker does not report its consumer groups: try again cause=`{problem.message}`")
+            raise unavailable(f"a broker did not report its consumer groups: try again (cause=`{problem.message}`)")
         return None
 
     async def no_subscription(self, topic: str, name: str) -> RpcError:
@@ -62,8 +62,8 @@ class GroupReports:
         if await self.find(topic, name) is None:
             return subscription_not_found(topic, name)
         return operation_refused(
-            f"this is a consumer group of Kafka clients: `magnetar subscriptions describe {topic} {name}` shows it, "
-            f"and Kafka's tools change it, as kafka-consumer-groups topic=`{topic}` group=`{name}`"
+            f"this is a consumer group of Kafka clients: view it with `magnetar subscriptions describe {topic} "
+            f"{name}`, and change it with a Kafka tool such as kafka-consumer-groups (topic=`{topic}` group=`{name}`)"
         )
 
     async def _ask(
@@ -107,7 +107,7 @@ class GroupReports:
         for (shard_id, asked), response in zip(positions.items(), responses, strict=True):
             for number, (group, cursor) in enumerate(asked):
                 if response is None or number >= len(response.positions):
-                    missing = f"shard {shard_id}: its owner does not answer, so its messages are not counted"
+                    missing = f"shard {shard_id}: its owner does not respond, so its messages are not counted"
                     group.waiting_for.append(missing)
                     continue
                 cursor.CopyFrom(response.positions[number])

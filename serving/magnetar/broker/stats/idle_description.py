@@ -24,7 +24,7 @@ from magnetar.v1 import admin_pb2 as pb
 async def describe_idle(metadata: ShardMetadata, request: pb.DescribeShardRequest) -> pb.DescribeShardResponse:
     """Returns what the owner would respond, as far as the records allow.
 
-    Ages are based on whole segments, so they may be too high but never too low.
+    Ages are not computed, and are always reported as 0.
     """
     shard = await describe_shard(metadata, None)
     response = pb.DescribeShardResponse(idle=True)
@@ -68,9 +68,9 @@ def _add(
     if shown.backlog_messages:
         is_schedule = described.subscription == SCHEDULE_SUBSCRIPTION
         reason = WaitReason.SCHEDULED if is_schedule else WaitReason.NO_CONSUMER
-        obstacle = Blocker(reason.value, shard.shard_id, messages=shown.backlog_messages)
-        described.waiting_for.append(f"shard {shard.shard_id}: {sentence(obstacle)}")
-        described.causes.append(encode_blocker(obstacle))
+        blocker = Blocker(reason.value, shard.shard_id, messages=shown.backlog_messages)
+        described.waiting_for.append(f"shard {shard.shard_id}: {sentence(blocker)}")
+        described.causes.append(encode_blocker(blocker))
     else:
         stored = shard.end_offset - shard.start_offset
         described.causes.append(

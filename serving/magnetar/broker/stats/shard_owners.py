@@ -100,9 +100,9 @@ class ShardOwners:
             response.causes.extend(quota_in_shard(shard))
         for name in request.subscriptions:
             described = response.subscriptions.add(subscription=name)
-            obstacles = describe_subscription(described, shard)
+            blockers = describe_subscription(described, shard)
             if request.causes:
-                described.causes.extend(await causes_in_shard(name, shard, obstacles))
+                described.causes.extend(await causes_in_shard(name, shard, blockers))
             if request.ages:
                 described.oldest_age_s = await oldest_age_s(name, shard, self._now_us())
         for offset in request.positions:
@@ -231,7 +231,7 @@ class ShardOwners:
                 if loop.time() >= deadline:
                     raise unavailable(
                         "the change was saved, but a shard's owner did not confirm it in time; it will be applied "
-                        f"automatically, do not retry topic=`{topic}` shard=`{shard_id}` cause=`{refused.message}`",
+                        f"automatically, do not retry (topic=`{topic}` shard=`{shard_id}` cause=`{refused.message}`)",
                         retry_after_ms=RETRY_AFTER_MS,
                     ) from None
             await asyncio.sleep(backoff.next_s())

@@ -29,7 +29,10 @@ class DelayLimit:
         was_reached = self.is_reached
         self.is_reached = messages >= (MESSAGES_MAX * 9 // 10 if was_reached else MESSAGES_MAX)
         if self.is_reached and not was_reached:
-            log.warning("too many delayed messages: add a broker, or correct what makes them fail", messages=messages)
+            log.warning(
+                "too many delayed messages: add a broker, or fix the cause of the consumers' failures",
+                messages=messages,
+            )
         if self.is_reached or was_reached:
             for shard in self._served:
                 shard.limit_delays(broker_is_full=self.is_reached)

@@ -118,7 +118,8 @@ class Resolver:
         topic = topic_name(parse(broker_pb2.WatchLayoutRequest, data).topic)
         if self._watches >= WATCHES_MAX:
             raise unavailable(
-                f"this broker has {WATCHES_MAX} layout watches: use another one", retry_after_ms=RETRY_AFTER_MS
+                f"this broker has reached its limit of {WATCHES_MAX} layout watches: use another broker",
+                retry_after_ms=RETRY_AFTER_MS,
             )
         changed = asyncio.Event()
         self._watches += 1
@@ -234,6 +235,6 @@ def _role(request: broker_pb2.ResolveRequest) -> Role | None:
         purpose = TopicPurpose(request.purpose)
     except ValueError:
         raise invalid_argument(
-            f"this broker does not know what the topic is for: upgrade it purpose=`{request.purpose}`"
+            f"this broker does not support the requested topic purpose: upgrade it (purpose=`{request.purpose}`)"
         ) from None
     return Role(purpose, topic_name(request.source))

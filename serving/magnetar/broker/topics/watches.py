@@ -82,7 +82,8 @@ class TopicWatches:
         watch = _WatchedTopics(_patterns(request), subscription, stream)
         if len(self._watches) >= WATCHES_MAX:
             raise unavailable(
-                f"this broker has {WATCHES_MAX} watches of topics: use another one", retry_after_ms=RETRY_AFTER_MS
+                f"this broker has reached its limit of {WATCHES_MAX} topic watches: use another broker",
+                retry_after_ms=RETRY_AFTER_MS,
             )
         self._watches[watch] = None
         stream.on_permissions_changed = watch.permissions_changed
@@ -160,7 +161,7 @@ def _is_offered(record: TopicRecord) -> bool:
 def _patterns(request: broker_pb2.WatchTopicsRequest) -> TopicPatterns:
     """Raises RpcError(INVALID_ARGUMENT)."""
     if not 1 <= len(request.patterns) <= PATTERNS_MAX:
-        raise invalid_argument(f"a watch needs 1 to {PATTERNS_MAX} patterns patterns=`{len(request.patterns)}`")
+        raise invalid_argument(f"a watch needs 1 to {PATTERNS_MAX} patterns (patterns=`{len(request.patterns)}`)")
     try:
         return TopicPatterns(map(full_pattern, request.patterns))
     except InvalidName as error:

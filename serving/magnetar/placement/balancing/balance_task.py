@@ -153,7 +153,7 @@ class BalanceTask:
         try:
             loads = await measured_loads(self._view, self._peers)
         except RpcError as refused:
-            log.info("loads are not known, no shard moves in this round", problem=refused.message)
+            log.info("broker loads are unknown, so no shard moves in this round", problem=refused.message)
             return
         for move in self._balancer.plan(loads, asyncio.get_running_loop().time()):
             if not self.is_leader:

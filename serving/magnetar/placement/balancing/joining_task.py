@@ -24,7 +24,7 @@ from magnetar.placement.peers import Peers
 from magnetar.placement.transfer.hand_off_task import HandOffTask
 from magnetar.shard.metrics import BrokerMetrics
 
-LOOK_S = 5.0
+CHECK_S = 5.0
 LOOKS = 4
 """Minimum number of times that the brokers are checked before a new broker becomes due."""
 FAILURES_MAX = 5
@@ -70,13 +70,13 @@ class JoiningTask:
                 try:
                     moved = await self._move_shards(due)
                 except Exception:
-                    log.exception("brokers that joined got no shards")
+                    log.exception("no shards were moved to newly joined brokers")
                     moved = False
                 if moved:
                     joining.had_their_turn(due)
                 else:
                     joining.wait_again(due, now_s())
-            await asyncio.sleep(min(LOOK_S, self._quiet_s / LOOKS))
+            await asyncio.sleep(min(CHECK_S, self._quiet_s / LOOKS))
 
     async def _move_shards(self, due: Collection[str]) -> bool:
         """Moves shards to the due brokers. Returns False if they must wait for another attempt."""
@@ -85,12 +85,12 @@ class JoiningTask:
         try:
             measured = await measured_loads(self._view, self._peers)
         except RpcError as refused:
-            log.info("loads are not known, brokers that joined wait", problem=refused.message)
+            log.info("broker loads are unknown, so no shards move to newly joined brokers yet", problem=refused.message)
             return False
         snapshot = self._snapshot({load.shard_id: load for broker in measured for load in broker.shards})
         targets = newcomers(due, snapshot.placed())
         moves = (await asyncio.to_thread(plan, snapshot, None, targets)).moves if targets else ()
-        log.info("brokers that joined get their part", brokers=targets, shards=len(moves))
+        log.info("moving shards to newly joined brokers", brokers=targets, shards=len(moves))
         failures = 0
         for move in moves:
             if self._is_busy() or failures == FAILURES_MAX:

@@ -55,7 +55,9 @@ class RunningShardMoves(OperationProgress[ShardOperation, ShardMove]):
         elif owner == move.target:
             self._end_next(MoveState.DONE)
         elif owner not in (None, move.source):
-            self._end_next(MoveState.SKIPPED, f"it was moved otherwise, or {move.source} crashed: its owner is {owner}")
+            self._end_next(
+                MoveState.SKIPPED, f"something else moved the shard, or {move.source} crashed: its owner is {owner}"
+            )
         elif move.target not in targets:
             self._end_next(MoveState.SKIPPED, f"{move.target} is gone, stopping or being drained: create another plan")
         else:

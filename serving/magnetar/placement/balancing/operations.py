@@ -29,11 +29,11 @@ class ShardOperations:
     """
 
     def __init__(
-        self, store: MetadataStore, keyspace: Keyspace, orders: RebalanceRequests, view: ClusterView, peers: Peers
+        self, store: MetadataStore, keyspace: Keyspace, rebalances: RebalanceRequests, view: ClusterView, peers: Peers
     ) -> None:
         self._store = store
         self._keyspace = keyspace
-        self._orders = orders
+        self._requests = rebalances
         self._view = view
         self._peers = peers
         self._records = ClusterRecords(store, keyspace)
@@ -53,18 +53,18 @@ class ShardOperations:
             check_fresh(objections(await self._snapshot(), moves, revision))
             return Ordered(_new_operation(revision, moves, mark), tuple(moves))
 
-        return await self._orders.begin(mark, propose, dry_run=dry_run)
+        return await self._requests.begin(mark, propose, dry_run=dry_run)
 
     async def roll_back(self, operation_id: str, mark: bytes, *, dry_run: bool = False) -> Ordered:
         """Begins an operation that reverses the moves of another one. Moves that cannot be reversed are left out."""
-        operation, moves = await self._orders.reversal_of(operation_id, ShardMove)
+        operation, moves = await self._requests.reversal_of(operation_id, ShardMove)
 
         async def propose() -> Ordered:
             snapshot = await self._snapshot()
             kept, notes = possible(moves, lambda move: objection(snapshot, move))
             return Ordered(_new_operation(operation.revision, kept, mark, rollback_of=operation_id), kept, notes)
 
-        return await self._orders.begin(mark, propose, dry_run=dry_run)
+        return await self._requests.begin(mark, propose, dry_run=dry_run)
 
     async def _snapshot(self, loads: Mapping[int, ShardLoad] | None = None) -> BrokerSnapshot:
         """Reads a snapshot from the store. No record is older than its revision, and newer shards are marked busy."""

@@ -188,10 +188,10 @@ def _notes(
             yield f"broker {name} is {_why_not(snapshot, name)} and not counted: it hands off its shards anyway"
     ownerless = sum(not snapshot.is_alive(owner) for owner in snapshot.owners.values())
     if ownerless:
-        yield f"not counted, as they will be claimed: {number_of(ownerless, 'shard')} without a living owner"
+        yield f"not counted, because brokers will claim them: {number_of(ownerless, 'shard')} without a live owner"
     busy = sum(shard_id in snapshot.busy for shard_id in counted)
     if busy:
-        yield f"left alone, as another rebalancing moves them: {number_of(busy, 'shard')}"
+        yield f"left out, because another rebalance is moving them: {number_of(busy, 'shard')}"
     if len(loads.loads) > 1 and counted and not loads.weights and not moves:
         yield (
             f"less than {WORTH_BYTES_PER_S / 1000:g} kB/s is published in the cluster, too little to compare loads: "

@@ -193,12 +193,16 @@ def _split(
     named = _named(record.topic, shard.shard_id, load)
     if shard.first_slot == shard.last_slot:
         return Overload(
-            "hot_key", shard.shard_id, f"{named}, and all of it has one key, which cannot be divided: use more keys"
+            "hot_key",
+            shard.shard_id,
+            f"{named}, and all of that traffic has one key, which cannot be divided: use more keys",
         )
     if parts_max < 2:
         return None
     if not capacity:
-        return Overload("no_room", shard.shard_id, f"{named}, and no broker has room for another one: add brokers")
+        return Overload(
+            "no_room", shard.shard_id, f"{named}, and no broker has capacity for another shard: add brokers"
+        )
     slots = shard.last_slot - shard.first_slot + 1
     parts = max(2, min(round(load / PART_LOAD), layout.CHILDREN_MAX, parts_max, slots))
     return SplitDecision(shard.shard_id, parts, parts_max, load, f"it had {load:.1f} times the traffic of the policy")

@@ -109,7 +109,10 @@ class AutoscaleTask:
                 try:
                     await self.round()
                 except (RpcError, MetadataUnavailable) as error:
-                    log.info("loads or policies are not known, no shard is split or merged", problem=str(error))
+                    log.info(
+                        "loads or policies are unknown, so no shard is split or merged in this round",
+                        problem=str(error),
+                    )
                 except Exception:
                     log.exception("scaling failed")
         finally:
@@ -211,7 +214,7 @@ class AutoscaleTask:
             if refusal is None:
                 raise
             self._refused.refused(tuple(shards), self._now_us(), refusal.message)
-            log.warning("shards were not cut", topic=topic, shards=shards, problem=str(error))
+            log.warning("shards were not split or merged", topic=topic, shards=shards, problem=str(error))
             if isinstance(decision, SplitDecision):
                 return refused_split(topic, decision.shard_id, decision.load, refusal.message)
         return None

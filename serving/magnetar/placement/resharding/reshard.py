@@ -59,7 +59,7 @@ STATES_BYTES_MAX = 1_200_000
 class NextStep(Enum):
     """What to do after a reshard transaction did not clearly succeed and the topic's record was read."""
 
-    SERVE = "the cut was applied"
+    SERVE = "the split or merge was applied"
     SEND_AGAIN = "send the same transaction again: at most one of the two can be applied"
     BUILD_AGAIN = "this transaction can never be applied: build it on the topic's new record"
     GIVE_UP = "open the parents again from their records"
@@ -147,7 +147,10 @@ def inherited_state(
     capacity = min(STATE_BYTES_MAX, STATES_BYTES_MAX // len(plan.ranges))
     capacity -= len(encode_part(SnapshotPart(1, 0, 1, cursors)))
     if capacity < 0:
-        raise CannotReshard(f"the topic has {len(cursors)} subscriptions, too many for a cut: delete those without use")
+        raise CannotReshard(
+            "cannot split or merge because the topic has too many subscriptions: delete unused ones "
+            f"(subscriptions=`{len(cursors)}`)"
+        )
     states = []
     for first_slot, last_slot in plan.ranges:
         producers = child_producers([parent.producers for parent in parents], first_slot, last_slot)

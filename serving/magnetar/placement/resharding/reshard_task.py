@@ -71,7 +71,8 @@ PRODUCERS_IN_THREAD_MIN = 1_000
 """Minimum number of producers for which the state is built in a thread. With fewer, that would lengthen the pause."""
 
 PAUSE_S = 2.0
-"""Timeout from when the accepted messages are stored until the transaction is sent. On expiry the reshard is aborted.
+"""Timeout for sealing the parents' logs and collecting their final state, once the accepted messages are stored. On
+expiry the reshard is aborted. It does not cover computing the children's state or the transaction.
 """
 
 STATE_S = 2.0
@@ -214,8 +215,8 @@ class ReshardTask:
         Raises RpcError while some broker could append to a sealed shard, or an operator could downgrade to such a
         version. May also raise MetadataUnavailable.
         """
-        if obstacle := await feature_blocker(self._store, self._keyspace, ELASTIC):
-            raise operation_refused(obstacle)
+        if blocker := await feature_blocker(self._store, self._keyspace, ELASTIC):
+            raise operation_refused(blocker)
 
     async def cut(self, order: ReshardRequest) -> ReshardResult:
         """Performs the reshard. On return, this broker serves the children.
@@ -233,7 +234,7 @@ class ReshardTask:
         if task is None:
             if len(self._in_flight) >= RESHARDS_MAX:
                 raise _try_again("too many shards are being split or merged")
-            task = asyncio.create_task(self._run(order), name=f"cut shards of {order.topic}")
+            task = asyncio.create_task(self._run(order), name=f"reshard {order.topic}")
             self._in_flight[order.mark] = task
             task.add_done_callback(lambda done: self._ended(order.mark, done))
         return await asyncio.shield(task)
@@ -290,7 +291,7 @@ class ReshardTask:
         try:
             return await self._served.open(shard_id)
         except ShardNotFound:
-            raise _try_again(f"shard {shard_id} was split or merged meanwhile, and is gone") from None
+            raise _try_again(f"shard {shard_id} was split or merged during the request, and no longer exists") from None
 
     async def _gather(self, plan: ReshardPlan) -> list[ServedShard]:
         """Opens all parents on this broker. Parents on other brokers are handed off to it in order of shard id.
@@ -303,7 +304,9 @@ class ReshardTask:
         if others and self._is_drained():
             raise _try_again("this broker is being drained, and its shards are moving")
         for shard_id in others:
-            await self._hand_off_task.move(shard_id, self._ownership.broker_id, "it is merged with its neighbour")
+            await self._hand_off_task.move(
+                shard_id, self._ownership.broker_id, "the shard is being merged with its neighbour"
+            )
             parents.append(await self._open(shard_id))
         return parents
 
@@ -315,7 +318,7 @@ class ReshardTask:
                 raise _try_again(f"shard {shard.shard_id} was split or merged meanwhile")
             if shard.is_resharding or self._hand_off_task.is_handing_off(shard.shard_id):
                 doing = "a split or merge" if shard.is_resharding else "a move"
-                raise _try_again(f"{doing} of shard {shard.shard_id} is under way: try again")
+                raise _try_again(f"{doing} of shard {shard.shard_id} is in progress: try again")
         for shard in parents:
             shard.is_resharding = True
         try:
@@ -382,8 +385,12 @@ class ReshardTask:
                 done = applied
         except (*GIVE_UP_ERRORS, _GivenUp) as error:
             self._metrics.cuts.given_up(kind)
-            log.warning("shards were not cut", shards=_ids(prepared.parents), problem=str(error) or "it took too long")
-            problem = f"the shards were not cut: {error or 'it took too long'}"
+            log.warning(
+                "shards were not split or merged",
+                shards=_ids(prepared.parents),
+                problem=str(error) or "it took too long",
+            )
+            problem = f"the shards were not split or merged: {error or 'it took too long'}"
             if isinstance(error, ValueError):
                 raise operation_refused(f"{problem}; split into fewer parts, or merge fewer shards") from error
             if isinstance(error, _TooSlow):
@@ -413,7 +420,7 @@ class ReshardTask:
             async with asyncio.timeout(ACCEPTED_S):
                 await asyncio.gather(*(shard.log.finish_appends() for shard in prepared.parents))
         except TimeoutError:
-            raise _TooSlow(f"bookies took more than {ACCEPTED_S:g} s to store what was sent before") from None
+            raise _TooSlow(f"bookies took more than {ACCEPTED_S:g} s to store the messages in flight") from None
         async with asyncio.timeout(PAUSE_S) as limit:
             seals = [await held.enter_async_context(shard.log.sealing()) for shard in prepared.parents]
             ended = [await _ended(shard) for shard in prepared.parents]
@@ -463,7 +470,7 @@ class ReshardTask:
             known, revision = (None, 0) if found is None else (found.record, found.mod_revision)
             step = next_step(prepared.plan, prepared.child_ids, compared.mod_revision, known, revision, refused=refused)
             if step is NextStep.GIVE_UP or found is None:
-                raise _GivenUp("another change of the topic, a shard or this broker's session came first")
+                raise _GivenUp("the topic, a shard or this broker's session changed concurrently")
             if step is NextStep.SERVE:
                 return found, record.cuts[-1], 0
             try:
@@ -486,7 +493,7 @@ class ReshardTask:
             child.unborn()
         for shard in prepared.parents:
             shard.log.abandon()
-            shard.release("the shard could not be cut")
+            shard.release("the shard could not be split or merged")
             self._served.remove(shard)
         self._open_again(_ids(prepared.parents))
 
@@ -534,7 +541,9 @@ class ReshardTask:
             except Exception as error:
                 if rpc_error_of(error) is None:
                     raise
-                log.info("new shard stays here", shard=shard.shard_id, problem=str(error))
+                log.info(
+                    "a new shard could not be moved and stays on this broker", shard=shard.shard_id, problem=str(error)
+                )
 
 
 def _check_usable(order: ReshardRequest, parents: Sequence[ServedShard]) -> None:
@@ -546,7 +555,7 @@ def _check_usable(order: ReshardRequest, parents: Sequence[ServedShard]) -> None
         if client := shard.older_client(OLDER_S if order.is_automatic else 0.0):
             raise CannotReshard(
                 f"a producer of shard {shard.shard_id} has an older version: upgrade that client first "
-                f"client=`{client}`"
+                f"(client=`{client}`)"
             )
 
 

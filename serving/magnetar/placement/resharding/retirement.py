@@ -77,7 +77,7 @@ class Retirement:
                 return
             raise
         if result.succeeded:  # Otherwise the topic has changed, and the next round checks again.
-            self._end(shard, "the shard was retired: everything in it was consumed")
+            self._end(shard, "the shard was retired because it was fully consumed")
             self._topics.written(StoredTopic(after, result.revision))
             log.info("shard retired", shard=shard.shard_id, topic=shard.topic)
 

@@ -83,10 +83,10 @@ class Takeovers:
     def begin(self, shards: Iterable[int]) -> None:
         """Takes these shards over in the background. Shards whose takeover is already pending are ignored."""
         for shard_id in shards:
-            under_way = shard_id in self._round or shard_id in self._claimed or shard_id in self._recovering
-            if not under_way and not self._stopped:
+            in_flight = shard_id in self._round or shard_id in self._claimed or shard_id in self._recovering
+            if not in_flight and not self._stopped:
                 self._waiting[shard_id] = None
-        self._go_on()
+        self._advance()
 
     async def idle(self) -> None:
         """Waits until every takeover has succeeded or been abandoned."""
@@ -102,7 +102,7 @@ class Takeovers:
             task.cancel()
         await asyncio.gather(*tasks, return_exceptions=True)
 
-    def _go_on(self) -> None:
+    def _advance(self) -> None:
         if self._waiting and self._rounds is None:
             self._rounds = asyncio.create_task(self._run_rounds(), name="claim shards")
             self._rounds.add_done_callback(self._rounds_ended)
@@ -120,11 +120,11 @@ class Takeovers:
     def _rounds_ended(self, _task: asyncio.Task[None]) -> None:
         self._rounds = None
         self._round = {}
-        self._go_on()
+        self._advance()
 
     def _recovered(self, shard_id: int, _task: asyncio.Task[None]) -> None:
         del self._recovering[shard_id]
-        self._go_on()
+        self._advance()
 
     # --- claiming ---
 
@@ -187,7 +187,7 @@ class Takeovers:
                 self._claimed[shard.shard_id] = shard
             elif self._served.is_closed(shard.shard_id):
                 self._idle_shards.add(shard.record)
-        self._go_on()
+        self._advance()
 
     # --- recovering ---
 

@@ -130,7 +130,9 @@ class HandOffTask:
                             raise
                         failure = refused
         except TimeoutError:
-            failure = unavailable(f"the shard did not move within {MOVE_S:g} s, and may still do so shard=`{shard_id}`")
+            failure = unavailable(
+                f"the shard did not move within {MOVE_S:g} s, and may still do so (shard=`{shard_id}`)"
+            )
         raise failure
 
     async def _move(self, shard_id: int, target_id: str, reason: str, *, forwarded: bool = False) -> Moved:
@@ -141,7 +143,7 @@ class HandOffTask:
                 raise ShardNotFound(shard_id)
             return await self._move_recorded(metadata.record, target, reason, forwarded)
         except ShardNotFound:
-            raise invalid_argument(f"there is no such shard shard=`{shard_id}`") from None
+            raise invalid_argument(f"there is no such shard (shard=`{shard_id}`)") from None
 
     async def _move_recorded(self, record: ShardRecord, target: LiveBroker, reason: str, forwarded: bool) -> Moved:
         """Has the owner move the shard, or has the target claim it if the owner is gone or unresponsive."""
@@ -172,11 +174,11 @@ class HandOffTask:
     def _target(self, broker_id: str) -> LiveBroker:
         found = next((broker for broker in self._view.brokers() if broker.owner.broker_id == broker_id), None)
         if found is None:
-            raise invalid_argument(f"there is no such broker: see the list of brokers broker=`{broker_id}`")
+            raise invalid_argument(f"there is no such broker: see the list of brokers (broker=`{broker_id}`)")
         if found.leaving:
-            raise invalid_argument(f"the broker is stopping: name another one broker=`{broker_id}`")
+            raise invalid_argument(f"the broker is stopping: name another one (broker=`{broker_id}`)")
         if self._view.drained(broker_id):
-            raise invalid_argument(f"the broker is being drained: undrain it first broker=`{broker_id}`")
+            raise invalid_argument(f"the broker is being drained: undrain it first (broker=`{broker_id}`)")
         return found
 
     async def _take_from_silent(self, owner: LiveBroker, target: LiveBroker, record: ShardRecord) -> None:
@@ -225,7 +227,7 @@ class HandOffTask:
         known = self._outgoing.get(shard.shard_id)
         if shard.is_resharding:
             raise unavailable(
-                f"a split or merge of the shard is under way: try again shard=`{shard.shard_id}`",
+                f"a split or merge of the shard is in progress: try again (shard=`{shard.shard_id}`)",
                 retry_after_ms=RETRY_AFTER_MS,
             )
         if known is None:
@@ -238,7 +240,7 @@ class HandOffTask:
             to, task = known
             if to != target.owner.broker_id:
                 raise unavailable(
-                    f"the shard is being handed off to another broker: try again shard=`{shard.shard_id}` to=`{to}`",
+                    f"the shard is being handed off to another broker: try again (shard=`{shard.shard_id}` to=`{to}`)",
                     retry_after_ms=RETRY_AFTER_MS,
                 )
         return await asyncio.shield(task)
@@ -302,7 +304,7 @@ class HandOffTask:
             log.warning("shard was not handed off", shard=shard.shard_id, problem=str(error) or "it took too long")
             self._open_again([shard.shard_id])
             raise unavailable(
-                f"the shard could not be handed off: {error or 'it took too long'} shard=`{shard.shard_id}`",
+                f"the shard could not be handed off: {error or 'it took too long'} (shard=`{shard.shard_id}`)",
                 retry_after_ms=RETRY_AFTER_MS,
             ) from error
         finally:
@@ -336,5 +338,5 @@ class HandOffTask:
         if not request.to_broker_id:
             raise invalid_argument("the request must name the broker that expects the shard: set to_broker_id")
         to, _ = self._outgoing.get(request.shard_id, ("", None))
-        under_way = to == request.to_broker_id and bool(to)
-        return pb.AskHandOffResponse(under_way=under_way).SerializeToString()
+        in_flight = to == request.to_broker_id and bool(to)
+        return pb.AskHandOffResponse(under_way=in_flight).SerializeToString()

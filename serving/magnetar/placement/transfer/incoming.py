@@ -98,7 +98,7 @@ class ExpectedShards:
         topic = topic_of_shard(request.topic)
         await self._topics.get(topic)
         source = Owner(request.source.broker_id, request.source.session)
-        if (ready := self._answered(request.shard_id, source, request.epoch + 1)) is not None:
+        if (ready := self._responded(request.shard_id, source, request.epoch + 1)) is not None:
             return ready
         await self._served.wait_while_busy(request.shard_id)
         ledger = await self._served.plan_ledger(request.shard_id, request.epoch + 1)
@@ -113,7 +113,7 @@ class ExpectedShards:
         self._served.expect(request.shard_id, lambda: self._arrival(incoming))
         return ready
 
-    def _answered(self, shard_id: int, source: Owner, epoch: int) -> pb.ReceiveShardResponse | None:
+    def _responded(self, shard_id: int, source: Owner, epoch: int) -> pb.ReceiveShardResponse | None:
         """Returns the response to an earlier request for the same hand-off, if it is still valid.
 
         If that response arrived too late, the source sends the request again, and meanwhile reports that the hand-off
@@ -128,9 +128,11 @@ class ExpectedShards:
     def _check_expectable(self, shard_id: int) -> None:
         """Raises RpcError(UNAVAILABLE)."""
         if not self._served.is_closed(shard_id):
-            raise unavailable(f"the shard is being opened here shard=`{shard_id}`", retry_after_ms=RETRY_AFTER_MS)
+            raise unavailable(f"the shard is being opened here (shard=`{shard_id}`)", retry_after_ms=RETRY_AFTER_MS)
         if len(self._incoming) >= EXPECTED_MAX:
-            raise unavailable("this broker expects too many shards: try again", retry_after_ms=RETRY_AFTER_MS)
+            raise unavailable(
+                "too many shards are being handed off to this broker: try again", retry_after_ms=RETRY_AFTER_MS
+            )
 
     async def take_shard(self, data: bytes, _context: Context) -> bytes:
         """Handles the source's report. If the shard was handed off, responds once this broker serves it."""
