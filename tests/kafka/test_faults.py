@@ -130,7 +130,7 @@ async def test_a_shard_that_moves_between_brokers_stores_and_delivers_each_recor
             shard = await serving()
             source, target = (broker, other) if shard in set(broker.served) else (other, broker)
             [to] = [one for one in source.view.brokers() if one.owner.broker_id == target.settings.id]
-            await source.hand_off_task.hand_off(shard.shard_id, to, "a test")
+            await source.placement.hand_off_task.hand_off(shard.shard_id, to, "a test")
 
     await broker.topics.create(TOPIC, 1, Partitions())
     reading, moving = asyncio.create_task(read(bootstrap)), asyncio.create_task(move_often())

@@ -78,7 +78,7 @@ class World:
 
 
 async def close_unused(broker: Broker) -> None:
-    await broker.idle_shards.close_unused(0.0, broker.hand_off_task.is_handing_off)
+    await broker.idle_shards.close_unused(0.0, broker.placement.hand_off_task.is_handing_off)
     broker.served.check()
 
 
@@ -182,7 +182,7 @@ async def test_a_shard_with_a_client_is_not_closed_as_idle(world: World, connect
     await eventually(lambda: not served.in_use)
     # A client that requested it a moment ago may use it soon.
     await broker.shard(TOPIC, shard)
-    await broker.idle_shards.close_unused(60.0, broker.hand_off_task.is_handing_off)
+    await broker.idle_shards.close_unused(60.0, broker.placement.hand_off_task.is_handing_off)
     assert broker.served.get(shard) is served
     await broker.idle_shards.close_unused(0.0, lambda shard_id: shard_id == shard)
     assert broker.served.get(shard) is served

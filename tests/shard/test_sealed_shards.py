@@ -57,7 +57,7 @@ async def test_a_sealed_shard_sends_producers_away_and_is_consumed_wherever_it_i
     await broker.served.open(shard, preferred_or_not=True)
     for owner, first in ((broker, 0), (other, 5)):
         if owner is other:
-            await broker.hand_off_task.move(shard, "broker1", "a test")
+            await broker.placement.hand_off_task.move(shard, "broker1", "a test")
         async with ProduceClient(connect(owner)) as producer, ConsumeClient(connect(owner)) as consumer:
             await producer.send_open(shard)
             assert (await producer.error()).error.reason == common_pb2.ERROR_REASON_WRONG_SHARD

@@ -425,7 +425,7 @@ class World:
 
     def _observe_its_own_hand_offs(self, broker: Broker) -> None:
         """A broker that is to take a shard from another one makes no call to itself, which could be observed."""
-        expected = broker.expected_shards
+        expected = broker.placement.expected_shards
         expect = expected.expect
 
         async def observed(request: admin_pb2.ReceiveShardRequest) -> admin_pb2.ReceiveShardResponse:

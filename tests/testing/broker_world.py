@@ -96,12 +96,17 @@ class Cluster(BookieCluster):
         registration = broker.ownership._registration
         assert registration is not None
         assert registration._keeper is not None
-        tasks = {registration._keeper, *broker._background.tasks, *broker.served.tasks(), *broker.hand_off_task.tasks()}
+        tasks = {
+            registration._keeper,
+            *broker._background.tasks,
+            *broker.served.tasks(),
+            *broker.placement.hand_off_task.tasks(),
+        }
         for task in tasks:
             task.cancel()
         if broker._kafka is not None:
             await broker._kafka.stop()
-        await broker.takeovers.stop()
+        await broker.placement.takeovers.stop()
         for shard in broker.served:
             shard.log.abandon("killed")
             for subscription in shard.subscriptions.values():

@@ -23,6 +23,7 @@ from prometheus_client import CollectorRegistry
 
 from magnetar.auth.authorizer import AccessView
 from magnetar.broker.admin.access import AccessAdmin
+from magnetar.broker.admin.reshard import ReshardAdmin
 from magnetar.broker.admin.schemas import SchemaCalls
 from magnetar.broker.admin.service import admin_parts
 from magnetar.broker.changes import ChangeFanOut
@@ -36,6 +37,8 @@ from magnetar.broker.server.permissions import ACCESS_SERVICE, ADMIN_SERVICE, BR
 from magnetar.broker.server.similar_names import SimilarNames
 from magnetar.broker.stats.group_reports import GroupReports
 from magnetar.broker.stats.lag_task import LagTask
+from magnetar.broker.stats.reports import BrokerReports
+from magnetar.broker.stats.shard_owners import ShardOwners
 from magnetar.broker.topics.delay_limit import DelayLimit
 from magnetar.broker.topics.deletion import TopicDeletions
 from magnetar.broker.topics.lookup import Resolver
@@ -50,7 +53,6 @@ from magnetar.managed_log.owned_shard import LogParts
 from magnetar.managed_log.segments.cache import ReadCache
 from magnetar.managed_log.settings import LogSettings
 from magnetar.metadata.cluster.cluster_records import ClusterRecords
-from magnetar.metadata.cluster.election import Election
 from magnetar.metadata.cluster.ids import IdBlocks
 from magnetar.metadata.cluster.shards import ShardNotFound
 from magnetar.metadata.model.access_records import AccessMode
@@ -60,27 +62,18 @@ from magnetar.metadata.model.records import BrokerRegistration, Owner
 from magnetar.metadata.store import MetadataStore
 from magnetar.node.audit import AuditLog
 from magnetar.node.authorization import Authenticate, Authorizer
-from magnetar.node.rpc import RpcError, Serve, ServerStream, Service
+from magnetar.node.rpc import Serve, ServerStream, Service
 from magnetar.node.server import PortCertificate, serve
 from magnetar.node.settings import BrokerSettings
-from magnetar.placement.balancing.balance_task import ELECTION, BalanceTask
-from magnetar.placement.balancing.joining_task import JoiningTask
-from magnetar.placement.balancing.moves_task import ShardMovesTask
 from magnetar.placement.broker_links import BrokerLinks
 from magnetar.placement.cluster_view import ClusterView
 from magnetar.placement.draining_bookies import LeavingBookies
 from magnetar.placement.idle_shards import IdleShards
 from magnetar.placement.ownership import Ownership
 from magnetar.placement.peers import Peers
-from magnetar.placement.resharding.autoscale_task import AutoscaleTask
-from magnetar.placement.resharding.reshard_task import ReshardTask
-from magnetar.placement.resharding.retirement import Retirement
+from magnetar.placement.placement import Placement
 from magnetar.placement.served_shards import ServedShards
-from magnetar.placement.transfer.drainer import Drainer
-from magnetar.placement.transfer.failover import Takeovers
 from magnetar.placement.transfer.hand_off import stop_s_for
-from magnetar.placement.transfer.hand_off_task import HandOffTask
-from magnetar.placement.transfer.incoming import ExpectedShards
 from magnetar.rpc.version import VERSION
 from magnetar.runtime.clock import wall_clock_us
 from magnetar.schema_registry.registry import SchemaRegistry
@@ -120,8 +113,6 @@ class Broker:
     single broker may have no address, in which case clients keep using the address they connected to.
     """
 
-    group_reports: GroupReports
-
     @classmethod
     async def start(
         cls,
@@ -157,21 +148,21 @@ class Broker:
         Raises ListenError, IdInUse, AuditFileError or MetadataError.
         """
         broker = cls(
-            settings,
-            store,
-            keyspace,
-            bookies,
-            registry or CollectorRegistry(),
-            now_us,
-            rng or random.Random(),
-            serve,
-            peers,
-            log_settings or _log_settings(settings),
-            encrypted,
-            kafka,
+            settings=settings,
+            store=store,
+            keyspace=keyspace,
+            bookies=bookies,
+            registry=registry or CollectorRegistry(),
+            now_us=now_us,
+            rng=rng or random.Random(),
+            serve=serve,
+            peers=peers,
+            log_settings=log_settings or _log_settings(settings),
+            encrypted=encrypted,
+            kafka=kafka,
+            authorizer=authorizer,
+            identity_provider=identity_provider,
         )
-        broker.authorizer = authorizer or broker.authorizer
-        broker.access.identity_provider = identity_provider
         try:
             await broker._start(http_address, schedule_target)
         except BaseException:
@@ -181,6 +172,7 @@ class Broker:
 
     def __init__(
         self,
+        *,
         settings: BrokerSettings,
         store: MetadataStore,
         keyspace: Keyspace,
@@ -193,6 +185,8 @@ class Broker:
         log_settings: LogSettings,
         encrypted: PortCertificate | None,
         kafka: ProtocolHandler | None,
+        authorizer: Authorizer | None,
+        identity_provider: Authenticate | None,
     ) -> None:
         self.settings = settings
         self.max_message_bytes = settings.max_message_bytes
@@ -201,8 +195,11 @@ class Broker:
         self.budget = ByteBudget(settings.pending_bytes)
         self.view = ClusterView(store, keyspace)
         self.ports = Listeners(settings, self.view, serve, encrypted)
-        self.ids = ids = IdBlocks(store, keyspace, rng=rng)
-        self.topics = TopicCatalog(store, keyspace, ids, now_us)
+        self.peers = peers or Peers(self.ports.links.connect, self.ports.links.route)
+        self._background = BackgroundTasks(settings.id, rng)
+        self._owners = ShardOwners(self, ClusterRecords(store, keyspace), now_us, rng)
+        self.ids = IdBlocks(store, keyspace, rng=rng)
+        self.topics = TopicCatalog(store, keyspace, self.ids, now_us, ask_owner=self._owners.ask_ancestor)
         self.ownership = Ownership(
             store,
             keyspace,
@@ -213,42 +210,24 @@ class Broker:
             on_session=lambda session: self.changes.session_began(session),
             on_lost=self._session_lost,
         )
+        self._follow_rules(store, keyspace, now_us, registry, identity_provider)
+        self.authorizer: Authorizer = authorizer or self.access.authorizer
         ledgers = LedgerClient(bookies, now_us=now_us, rng=rng, settings=_ledger_settings(settings), registry=registry)
         cache = ReadCache(settings.cache_bytes)
         self.metrics.watch(read_cache_hits=lambda: cache.hits, read_cache_misses=lambda: cache.misses)
-        self._follow_rules(store, keyspace, now_us, registry)
-        parts = LogParts(ledgers, ids, cache, log_settings, now_us, lambda: DELIVERY in self.features)
-        self.served = ServedShards(
-            self.ownership,
-            self.topics,
-            parts,
-            self.metrics,
-            self.budget,
-            settings.pending_bytes,
-            self._address_of,
-            lambda shard: self.changes.shard_received(shard),
-        )
-        self.lag_task = LagTask(self.served, self.metrics, now_us, lambda: self.ports.notices(self.access.mode))
-        self.idle_shards = IdleShards(self.served, self.ownership, parts, self.metrics, on_closing=self._closing_idle)
-        self.topics.on_policy = self.served.revisit
-        self.delay_limit = DelayLimit(self.served)
-        self.takeovers = Takeovers(self.ownership, self.served, self.idle_shards, self.metrics, rng)
-        self._resolver = Resolver(self.topics, self.ownership, self._owner_address, self._broker_addresses)
-        self._topic_watches = TopicWatches(self.topics, self.ownership)
-        self.peers = peers or Peers(self.ports.links.connect, self.ports.links.route)
-        self._background = BackgroundTasks(settings.id, rng)
-        self.deletions = TopicDeletions(self.topics, self.served, rng)
-        self.schedules = Schedules(self.served, self.ownership, self.view, now_us)
-        self._similar_names = SimilarNames(store, keyspace)
-        self._make_hand_off_tasks(store, keyspace, ids, now_us, rng)
-        self._make_autoscale_task(now_us, rng)
-        self._make_joining_task()
-        self.changes = self._change_fan_out()
-        self._admin = admin_parts(self, store, keyspace, bookies, now_us, rng)
+        parts = LogParts(ledgers, self.ids, cache, log_settings, now_us, lambda: DELIVERY in self.features)
+        self._make_shard_components(store, keyspace, parts, rng)
+        self._make_placement_and_admin(store, keyspace, bookies, now_us, rng)
+        self.changes: ChangeFanOut = self._change_fan_out()
         self._openings = itertools.count(1)
 
     def _follow_rules(
-        self, store: MetadataStore, keyspace: Keyspace, now_us: Callable[[], int], registry: CollectorRegistry
+        self,
+        store: MetadataStore,
+        keyspace: Keyspace,
+        now_us: Callable[[], int],
+        registry: CollectorRegistry,
+        identity_provider: Authenticate | None,
     ) -> None:
         """Creates the components that track cluster-wide settings: feature level, bookie drains, access and schemas."""
         self.features = EnabledFeatures(store, keyspace, self._level_raised)
@@ -257,81 +236,71 @@ class Broker:
         self._leaving = LeavingBookies(store, keyspace)
         audit = AuditLog(registry, Path(self.settings.audit_file) if self.settings.audit_file else None)
         self.access = AccessView(store, keyspace, now_us, audit)
-        self.authorizer: Authorizer = self.access.authorizer
+        self.access.identity_provider = identity_provider
         self._access_admin = AccessAdmin(store, keyspace, self.access, now_us)
         self.schemas = SchemaRegistry(store, keyspace, self.settings.kafka_namespace)
 
-    def _make_hand_off_tasks(
-        self, store: MetadataStore, keyspace: Keyspace, ids: IdBlocks, now_us: Callable[[], int], rng: random.Random
+    def _make_shard_components(
+        self, store: MetadataStore, keyspace: Keyspace, parts: LogParts, rng: random.Random
     ) -> None:
-        """Creates the components that move shards (on request, or to drain, balance or rebalance) and reshard them."""
-        settings, view, served = self.settings, self.view, self.served
-        self.expected_shards = ExpectedShards(
-            settings.id, self.ownership, view, served, self.topics, self.peers, self.metrics
-        )
-        self.hand_off_task = hand_off_task = HandOffTask(
-            settings.id,
+        """Creates the components that open, serve, close and delete this broker's shards, and that look topics up."""
+        self.served = ServedShards(
             self.ownership,
-            view,
-            served,
-            self.expected_shards,
-            self.peers,
-            ClusterRecords(store, keyspace),
-            self.metrics,
-            self.takeovers.begin,
-        )
-        self.reshard_task = ReshardTask(
-            self.ownership,
-            served,
             self.topics,
-            store,
-            keyspace,
-            ids,
+            parts,
             self.metrics,
-            now_us,
-            rng,
-            hand_off_task,
-            lambda: view.drained(settings.id),
-            self.takeovers.begin,
+            self.budget,
+            self.settings.pending_bytes,
+            self._address_of,
+            lambda shard: self.changes.shard_received(shard),
         )
-        self.retirement = Retirement(
-            served, self.topics, store, keyspace, hand_off_task.is_handing_off, self.takeovers.begin
-        )
-        self.drainer = Drainer(settings.id, self.ownership, view, served, hand_off_task, rng)
-        election = Election(store, keyspace, ELECTION, settings.id, lease_s=settings.lease_s, rng=rng)
-        self._shard_moves_task = ShardMovesTask(store, keyspace, view, hand_off_task, self.metrics, now_us)
-        interval_s = settings.balance_interval_s if settings.balance else None
-        self.balance_task = BalanceTask(
-            election, view, served, self.peers, self.metrics, hand_off_task, self._shard_moves_task, interval_s
-        )
+        self.topics.on_policy = self.served.revisit
+        self.lag_task = LagTask(self.served, self.metrics, parts.now_us, lambda: self.ports.notices(self.access.mode))
+        self.idle_shards = IdleShards(self.served, self.ownership, parts, self.metrics, on_closing=self._closing_idle)
+        self.delay_limit = DelayLimit(self.served)
+        self.deletions = TopicDeletions(self.topics, self.served, rng)
+        self.schedules = Schedules(self.served, self.ownership, self.view, parts.now_us)
+        self._resolver = Resolver(self.topics, self.ownership, self._owner_address, self._broker_addresses)
+        self._topic_watches = TopicWatches(self.topics, self.ownership)
+        self._similar_names = SimilarNames(store, keyspace)
 
-    def _make_autoscale_task(self, now_us: Callable[[], int], rng: random.Random) -> None:
-        self.autoscale_task = AutoscaleTask(
-            self.settings.id,
-            self.view,
-            self.peers,
-            self.topics,
-            self.topics.policies,
-            lambda: ELASTIC in self.features,
-            self.metrics,
-            self.balance_task.own_loads,
-            lambda: self._shard_moves_task.is_busy,
-            now_us,
-            rng,
-            self.settings.balance_interval_s,
+    def _make_placement_and_admin(
+        self, store: MetadataStore, keyspace: Keyspace, bookies: Bookies, now_us: Callable[[], int], rng: random.Random
+    ) -> None:
+        """Creates placement and the admin handlers. Automatic resharding uses the same handler as an operator does."""
+        self.placement = Placement(
+            settings=self.settings,
+            store=store,
+            keyspace=keyspace,
+            ids=self.ids,
+            view=self.view,
+            ownership=self.ownership,
+            served=self.served,
+            idle_shards=self.idle_shards,
+            topics=self.topics,
+            peers=self.peers,
+            metrics=self.metrics,
+            may_reshard=lambda: ELASTIC in self.features,
+            reshard=lambda request: reshards.cut(request),
+            now_us=now_us,
+            rng=rng,
         )
-        self.balance_task.duties.append(self.autoscale_task.run)
-
-    def _make_joining_task(self) -> None:
-        joining_task = JoiningTask(
-            self.view,
-            self.peers,
-            self.hand_off_task,
-            self.metrics,
-            lambda: self._shard_moves_task.is_busy,
-            self.settings.share_after_s if self.settings.balance else None,
+        reshards: ReshardAdmin = ReshardAdmin(
+            self.topics, self._owners, self.placement.reshard_task, self.view, self.peers, rng
         )
-        self.balance_task.duties.append(joining_task.run)
+        reports = BrokerReports(self.settings.id, self.view, self.peers)
+        self.group_reports = GroupReports(self.topics, self._owners, reports)
+        self._admin = admin_parts(
+            self,
+            store=store,
+            keyspace=keyspace,
+            bookies=bookies,
+            owners=self._owners,
+            reports=reports,
+            reshards=reshards,
+            now_us=now_us,
+            rng=rng,
+        )
 
     def _change_fan_out(self) -> ChangeFanOut:
         return ChangeFanOut(
@@ -340,10 +309,10 @@ class Broker:
             self.topics,
             self.ownership,
             self.served,
-            self.takeovers,
+            self.placement.takeovers,
             self._resolver,
-            self.expected_shards,
-            self.drainer,
+            self.placement.expected_shards,
+            self.placement.drainer,
             self.deletions,
             self.schedules,
             self._background,
@@ -388,9 +357,9 @@ class Broker:
             (self.lag_task.run, "measure consumer lag"),
             (StallWatch(self.served, self.metrics.returned.stalled_seconds).run, "notice stalled subscriptions"),
             (self.changes.sweep_regularly, "sweep"),
-            (self.drainer.run, "drain"),
-            (self.balance_task.measure, "measure loads"),
-            (self.balance_task.lead, "balance"),
+            (self.placement.drainer.run, "drain"),
+            (self.placement.balance_task.measure, "measure loads"),
+            (self.placement.balance_task.lead, "balance"),
         ):
             self._background.spawn(work, name)
         log.info("broker is ready", broker=self.settings.id, address=self.address)
@@ -404,18 +373,11 @@ class Broker:
         """
         self._serving = False
         await self._background.stop()
-        await self.takeovers.stop()
+        await self.placement.takeovers.stop()
         await self.ownership.leave()
         self._resolver.everything_changed()
         self._topic_watches.end_all()
-        self.served.begin_stop()
-        await self.reshard_task.stop()
-        self.expected_shards.stop()
-        idle = asyncio.create_task(self.drainer.hand_off_idle(), name="hand off idle shards")
-        await self.served.close(self._hand_off)
-        idle.cancel()
-        await asyncio.gather(idle, return_exceptions=True)
-        await self.hand_off_task.stop()
+        await self.placement.hand_off_all()
         if self.schedules.target is not None:
             await self.schedules.target.close()
         if self._kafka is not None:
@@ -443,20 +405,6 @@ class Broker:
     def stop_s(self) -> float:
         """How long `stop` may take."""
         return self.settings.stop_s or stop_s_for(len(self.served))
-
-    async def _hand_off(self, shard: ServedShard) -> bool:
-        """Hands the shard off to the broker that is preferred without this one. Returns False if it is still open."""
-        await self.hand_off_task.wait_while_handing_off(shard.shard_id)
-        if shard.released.is_set():
-            return True
-        successor = self.ownership.successor(shard.shard_id)
-        if successor is None:
-            return False
-        try:
-            await self.hand_off_task.hand_off(shard.shard_id, successor, "the broker is stopping")
-        except RpcError as refused:
-            log.warning("shard was not handed off", shard=shard.shard_id, problem=refused.message)
-        return shard.released.is_set()
 
     def problems(self) -> list[str]:
         """Returns readable reasons why this broker is not ready, or an empty list if it is ready."""
@@ -554,10 +502,10 @@ class Broker:
             "Produce": guard.stream("produce", lambda stream: ProduceSession(stream, self).run()),
             "Consume": guard.stream("consume", self._consume),
         }
-        parts = (*self._admin, self.balance_task, self.hand_off_task, self.expected_shards, self.lag_task)
+        parts = (*self._admin, self.placement, self.lag_task)
         methods = {name: method for part in parts for name, method in part.methods().items()}
         admin_methods = {name: guard.administration(method) for name, method in methods.items()}
-        admin_methods |= self.hand_off_task.methods_of_a_stopping_broker()
+        admin_methods |= self.placement.hand_off_task.methods_of_a_stopping_broker()
         access_methods = {name: guard.administration(method) for name, method in self._access_admin.methods().items()}
         schema_methods = {
             name: guard.administration(method) for name, method in SchemaCalls(self.schemas).methods().items()
@@ -588,8 +536,8 @@ class Broker:
             await asyncio.sleep(self.settings.trim_interval_s)
             self.delay_limit.check()
             await self.served.trim(self._leaving.bookies())
-            await self.retirement.retire_empty()
-            await self.idle_shards.close_unused(self.settings.rest_after_s, self.hand_off_task.is_handing_off)
+            await self.placement.retirement.retire_empty()
+            await self.idle_shards.close_unused(self.settings.rest_after_s, self.placement.hand_off_task.is_handing_off)
             await self.idle_shards.open_due()
             self.served.free_closed()
 

@@ -79,10 +79,18 @@ class TopicCatalog:
         on_policy: Called with a topic's shards and retention rules when the topic changes, and with None when a
             namespace or cluster policy changes.
         on_gap: Called when changes may have been missed.
-        ask_owner: Asks the owner of a sealed shard for a subscription's progress in that shard. Set by the broker.
+        ask_owner: Asks the owner of a sealed shard for a subscription's progress in that shard.
     """
 
-    def __init__(self, store: MetadataStore, keyspace: Keyspace, ids: IdBlocks, now_us: Callable[[], int]) -> None:
+    def __init__(
+        self,
+        store: MetadataStore,
+        keyspace: Keyspace,
+        ids: IdBlocks,
+        now_us: Callable[[], int],
+        *,
+        ask_owner: AskOwner | None = None,
+    ) -> None:
         self._store = store
         self._keyspace = keyspace
         self._ids = ids
@@ -92,7 +100,7 @@ class TopicCatalog:
         self.producers = ProducerNames(store, keyspace, self._cache)
         self.drained = DrainedRecords(store, keyspace)
         self.policies = PolicyRecords(store, keyspace)
-        self.ask_owner: AskOwner = _no_owner
+        self.ask_owner: AskOwner = ask_owner or _no_owner
         self.on_topic: list[Callable[[str, TopicRecord | None], None]] = []
         self.on_stored: list[Callable[[str, TopicRecord | None, int], None]] = []
         self.on_gap: list[Callable[[], None]] = []

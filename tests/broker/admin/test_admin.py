@@ -653,7 +653,7 @@ async def test_health_counts_shards_whose_owner_has_no_session(
     shard = (await calls.create_topic()).shards[0].shard_id
     await broker.shard(TOPIC, shard)
     observer = await cluster.start_broker("observer")
-    monkeypatch.setattr(observer.takeovers, "begin", lambda shards: None)
+    monkeypatch.setattr(observer.placement.takeovers, "begin", lambda shards: None)
     await broker.ownership.close()
     found = await health(connect(observer))
     assert (found.healthy, found.brokers, found.unavailable_shards) == (False, 1, 1)

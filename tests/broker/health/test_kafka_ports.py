@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from magnetar.broker.health.kafka_ports import without_kafka_port
+from magnetar.broker.health.checks import without_kafka_port
 from magnetar.metadata.model.records import BrokerRegistration
 
 

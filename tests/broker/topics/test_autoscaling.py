@@ -59,15 +59,15 @@ def open_shards(record: TopicRecord) -> int:
 
 
 async def elected(brokers: list[Broker]) -> Broker:
-    await eventually(lambda: any(broker.balance_task.is_leader for broker in brokers))
-    return next(broker for broker in brokers if broker.balance_task.is_leader)
+    await eventually(lambda: any(broker.placement.balance_task.is_leader for broker in brokers))
+    return next(broker for broker in brokers if broker.placement.balance_task.is_leader)
 
 
 async def scale(leader: Broker, shards: int) -> TopicRecord:
     """Rounds of the elected broker until the topic has so many open shards."""
     async with asyncio.timeout(PATIENCE_S):
         while open_shards(record := await record_of(leader)) != shards:
-            await leader.autoscale_task.round()
+            await leader.placement.autoscale_task.round()
             await asyncio.sleep(0.01)
     return record
 
@@ -109,7 +109,7 @@ async def test_a_busy_shard_that_cannot_be_split_is_in_the_health_of_the_cluster
     await publish(client, 0)
     await client.admin.topics.policy(TOPIC, split_above=1)
     monkeypatch.setattr(autoscale, "CAPACITY", 0.0)
-    await leader.autoscale_task.round()
+    await leader.placement.autoscale_task.round()
     assert open_shards(await record_of(leader)) == 1
     [notice] = (await client.admin.cluster.health()).notices
     assert f"of {TOPIC} has" in notice
@@ -128,7 +128,7 @@ async def test_the_health_of_the_cluster_says_why_a_busy_shard_was_not_split(
         shard = await broker.shard(TOPIC, (await record_of(broker)).shards[0].shard_id)
         monkeypatch.setattr(type(shard), "older_client", lambda shard, within_s: "ipv4:192.0.2.1:5")
         for _ in range(2):  # Refused, and then left out for a while.
-            await broker.autoscale_task.round()
+            await broker.placement.autoscale_task.round()
             [notice] = (await client.admin.cluster.health()).notices
             assert "upgrade that client first client=`ipv4:192.0.2.1:5`" in notice
 
@@ -140,15 +140,15 @@ async def test_nothing_is_cut_before_the_level_allows_it_or_where_a_user_chose_t
         await client.admin.topics.create(TOPIC, shards=2)
         await publish(client, 0)
         await client.admin.topics.policy(TOPIC, auto="on", split_above=1)
-        await broker.autoscale_task.round()
+        await broker.placement.autoscale_task.round()
         assert (await record_of(broker)).cuts == ()
         await client.admin.cluster.raise_level()
         await broker.features.read()
         await client.admin.topics.policy(TOPIC, unset=["auto"])
-        await broker.autoscale_task.round()
+        await broker.placement.autoscale_task.round()
         assert (await record_of(broker)).cuts == ()
         await client.admin.topics.policy(TOPIC, auto="on")
-        await broker.autoscale_task.round()
+        await broker.placement.autoscale_task.round()
         assert (await record_of(broker)).cuts != ()
 
 
@@ -166,10 +166,10 @@ async def test_a_topic_that_is_split_while_topics_are_listed_is_merged_again(
             for record in listed:
                 yield record
 
-        broker.autoscale_task._forget_topics()
+        broker.placement.autoscale_task._forget_topics()
         with monkeypatch.context() as slow:
             slow.setattr(broker.topics, "all", listing)
-            await broker.autoscale_task.round()
+            await broker.placement.autoscale_task.round()
         await scale(broker, 1)
 
 

@@ -279,7 +279,7 @@ async def test_the_ttl_and_retention_empty_shards_that_were_split(broker: Broker
         await followed(broker, "cut", parent)
         await eventually(lambda: parent.log.is_idle)
         await broker.served.trim()
-        await broker.retirement.retire_empty()
+        await broker.placement.retirement.retire_empty()
         assert parent not in broker.served.of_topic("public/default/cut")
 
 

@@ -153,7 +153,7 @@ async def test_a_consumer_asks_the_next_coordinator_for_its_offsets(cluster, bro
             moved.append(groups)
             source, target = (broker, other) if groups.shard in set(broker.served) else (other, broker)
             [to] = [one for one in source.view.brokers() if one.owner.broker_id == target.settings.id]
-            await source.hand_off_task.hand_off(groups.shard.shard_id, to, "a test")
+            await source.placement.hand_off_task.hand_off(groups.shard.shard_id, to, "a test")
         await check(groups)
 
     def read():

@@ -29,7 +29,7 @@ async def test_a_broker_reports_the_bytes_of_its_partitions_also_of_idle_ones(br
     assert 10_000 < size_bytes < 11_000
     [shard] = broker.served.of_topic("public/default/orders")
     await eventually(lambda: not shard.in_use)
-    await broker.idle_shards.close_unused(0.0, broker.hand_off_task.is_handing_off)
+    await broker.idle_shards.close_unused(0.0, broker.placement.hand_off_task.is_handing_off)
     assert broker.served.get(shard.shard_id) is None
     [size_bytes] = (await asyncio.to_thread(sizes, {"orders": [0]}))["orders"]
     assert 10_000 < size_bytes < 11_000

@@ -64,7 +64,7 @@ async def test_a_consumer_reaches_the_end_of_idle_trimmed_empty_and_moved_partit
     expected = dict(zip(PARTITIONS, ([*range(10)], [*range(4, 10)], [], []), strict=True))
     assert await read_all(bootstrap) == expected
     await eventually(lambda: not any(shard.in_use for shard in broker.served.of_topic("public/default/orders")))
-    await broker.idle_shards.close_unused(0.0, broker.hand_off_task.is_handing_off)
+    await broker.idle_shards.close_unused(0.0, broker.placement.hand_off_task.is_handing_off)
     assert await asyncio.to_thread(lag, bootstrap) == [0] * 4
     assert await read_all(bootstrap) == expected
 

@@ -155,7 +155,7 @@ async def test_the_next_elected_broker_continues_the_operation(
     ended = await cluster_of_three.until_ended(name)
     assert (ended.state, ended.moves_done, ended.moves_skipped) == ("DONE", 8, 0)
     assert await cluster_of_three.numbers() == {"a": 4, "b": 4, "c": 4}
-    assert any(cluster_of_three.brokers[name].balance_task.is_leader for name in ("b", "c"))
+    assert any(cluster_of_three.brokers[name].placement.balance_task.is_leader for name in ("b", "c"))
 
 
 async def test_a_move_that_has_become_impossible_is_skipped_with_the_reason(

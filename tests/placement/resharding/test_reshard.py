@@ -593,7 +593,7 @@ async def test_new_shards_that_are_cut_again_do_not_move(topic: Topic, monkeypat
     for number, child in enumerate(children):
         await topic.split(b"%d" % number, shard_id=child)
     monkeypatch.setattr(reshard_task, "SPREAD_S", 0.0)
-    await topic.broker.reshard_task._spread(children)
+    await topic.broker.placement.reshard_task._spread(children)
 
 
 async def test_new_shards_that_are_deleted_while_others_move_are_left_out(
@@ -604,10 +604,10 @@ async def test_new_shards_that_are_deleted_while_others_move_are_left_out(
     await eventually(lambda: len(a.view.brokers()) == 2)
     calls = connect(a)
     topic = Topic(cluster, a, calls, (await calls.create_topic()).shards[0].shard_id)
-    await a.hand_off_task.move(topic.shard, "a", "it is cut here")
+    await a.placement.hand_off_task.move(topic.shard, "a", "it is cut here")
     children = [part.shard_id for part in (await topic.split(parts=4)).children]
     await eventually(lambda: all(map(a.served.get, children)))
-    hand_off, asked = a.hand_off_task.hand_off, []
+    hand_off, asked = a.placement.hand_off_task.hand_off, []
 
     async def after_the_deletion(shard_id, *others):
         if not asked:
@@ -616,9 +616,9 @@ async def test_new_shards_that_are_deleted_while_others_move_are_left_out(
         asked.append(shard_id)
         return await hand_off(shard_id, *others)
 
-    monkeypatch.setattr(a.hand_off_task, "hand_off", after_the_deletion)
+    monkeypatch.setattr(a.placement.hand_off_task, "hand_off", after_the_deletion)
     monkeypatch.setattr(reshard_task, "SPREAD_S", 0.0)
-    await a.reshard_task._spread(children)
+    await a.placement.reshard_task._spread(children)
     assert asked
 
 

@@ -56,7 +56,7 @@ class Topic:
         """What the broker does every few seconds. Returns the shards that the topic has then."""
         await self.broker.served.trim()
         await eventually(lambda: all(shard.log.is_idle for shard in self.broker.served))
-        await self.broker.retirement.retire_empty()
+        await self.broker.placement.retirement.retire_empty()
         self.broker.served.check()
         found = await self.broker.topics.find(TOPIC)
         assert found is not None
@@ -195,7 +195,7 @@ async def test_a_shard_whose_retirement_has_no_answer_is_there_or_gone_as_a_whol
 
     topic.cluster.store.fault_of = fault_of
     await topic.retire()
-    await topic.broker.takeovers.idle()
+    await topic.broker.placement.takeovers.idle()
     await topic.cluster.store.arrive()
     is_gone = parent not in await topic.retire()
     assert is_gone == (await topic.keys(parent) == [])

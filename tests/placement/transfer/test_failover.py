@@ -279,7 +279,7 @@ async def test_an_old_owner_that_still_appends_confirms_nothing_after_the_takeov
         with pytest.raises(RpcError):
             await taking
         await a.ownership.close()
-        await eventually(lambda: len(b.takeovers) > 0)
+        await eventually(lambda: len(b.placement.takeovers) > 0)
         pair.cluster.disk.set()
         await served_by(b, shard)
         error = (await old.error()).error
@@ -399,7 +399,7 @@ async def test_a_renewed_session_keeps_its_shards_against_a_later_claim(
     served = await served_by(a, pair.of_b)
     await eventually(lambda: served.log.record.owner == a.ownership.session)
     gate.let_through.set()
-    await b.takeovers.idle()
+    await b.placement.takeovers.idle()
     record = await pair.record(pair.of_b)
     assert (record.owner, record.epoch) == (a.ownership.session, epoch)
     assert a.served.get(pair.of_b) is served

@@ -105,7 +105,7 @@ async def test_a_shard_of_an_internal_topic_moves_like_any_other(cluster: Cluste
     b = await cluster.start_broker("b")
     await eventually(lambda: len(a.view.brokers()) == len(b.view.brokers()) == 2)
     [target] = [one for one in a.view.brokers() if one.owner.broker_id == "b"]
-    await a.hand_off_task.hand_off(shard.shard_id, target, "a test")
+    await a.placement.hand_off_task.hand_off(shard.shard_id, target, "a test")
     assert [one.topic for one in b.served] == [KAFKA_GROUPS]
 
 
@@ -121,7 +121,7 @@ async def test_a_closed_shard_is_handed_off_by_one_transaction_and_stays_closed(
         await client.publish(*(pair.batch(i) for i in range(3)))
         await client.responses(3)
     for broker in (a, b):
-        monkeypatch.setattr(broker.takeovers, "begin", lambda shards: None)
+        monkeypatch.setattr(broker.placement.takeovers, "begin", lambda shards: None)
     shard = a.served.get(pair.shard)
     assert shard is not None
     shard.log.abandon()
@@ -143,14 +143,14 @@ async def test_a_request_during_the_hand_off_of_a_closed_shard_is_redirected_to_
     pair: Pair, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     a, b = pair.a, pair.b
-    monkeypatch.setattr(a.takeovers, "begin", lambda shards: None)
+    monkeypatch.setattr(a.placement.takeovers, "begin", lambda shards: None)
     shard = a.served.get(pair.shard)
     assert shard is not None
     await shard.close()
     a.served.remove(shard)
     await a.ownership.claim(pair.shard, preferred_or_not=True)
     [target] = [broker for broker in a.view.brokers() if broker.owner.broker_id == "b"]
-    moving = asyncio.create_task(a.hand_off_task.hand_off(pair.shard, target, "a test"))
+    moving = asyncio.create_task(a.placement.hand_off_task.hand_off(pair.shard, target, "a test"))
     await asyncio.sleep(0)
     assert a.served.is_busy(pair.shard)
     with pytest.raises(RpcError) as refused:
@@ -232,14 +232,14 @@ async def test_a_late_report_of_an_earlier_hand_off_takes_no_acknowledgement_bac
     pair: Pair, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A connection that was given up may still deliver what was sent through it."""
-    report, reports = pair.a.hand_off_task._report, []
+    report, reports = pair.a.placement.hand_off_task._report, []
 
     async def report_late(target: LiveBroker, request: admin_pb2.TakeShardRequest) -> None:
         reports.append(request)
         for one in (reports[0], request):
             await report(target, one)
 
-    monkeypatch.setattr(pair.a.hand_off_task, "_report", report_late)
+    monkeypatch.setattr(pair.a.placement.hand_off_task, "_report", report_late)
     await pair.a.topics.subscriptions.create(TOPIC, "s", SubscriptionType.STREAM, Anchor.EARLIEST)
     async with ProduceClient(pair.connect(pair.a)) as client:
         await client.open(pair.shard)
@@ -354,7 +354,7 @@ async def test_a_shard_that_cannot_be_opened_does_not_hold_up_a_broker_that_stop
 async def test_a_new_owner_that_does_not_answer_does_not_hold_up_a_broker_that_stops(
     pair: Pair, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    report, reached, responses = pair.a.hand_off_task._report, asyncio.Event(), asyncio.Event()
+    report, reached, responses = pair.a.placement.hand_off_task._report, asyncio.Event(), asyncio.Event()
 
     async def report_slowly(target: LiveBroker, request: admin_pb2.TakeShardRequest) -> None:
         if request.shard_id == pair.shard:
@@ -362,9 +362,9 @@ async def test_a_new_owner_that_does_not_answer_does_not_hold_up_a_broker_that_s
             await responses.wait()
         await report(target, request)
 
-    monkeypatch.setattr(pair.a.hand_off_task, "_report", report_slowly)
+    monkeypatch.setattr(pair.a.placement.hand_off_task, "_report", report_slowly)
     [target] = [broker for broker in pair.a.view.brokers() if broker.owner.broker_id == "b"]
-    moving = asyncio.create_task(pair.a.hand_off_task.hand_off(pair.shard, target, "a test"))
+    moving = asyncio.create_task(pair.a.placement.hand_off_task.hand_off(pair.shard, target, "a test"))
     await reached.wait()
     pair.cluster.brokers.remove(pair.a)
     stopping = asyncio.create_task(pair.a.stop())
@@ -379,7 +379,7 @@ async def test_a_source_that_crashes_before_the_transaction_is_fenced_before_its
     a, b = pair.a, pair.b
     monkeypatch.setattr(incoming, "SILENCE_S", 0.05)
     shard = await a.shard(TOPIC, pair.shard)
-    ask_source, reached, is_dead = b.expected_shards.ask_source, asyncio.Event(), asyncio.Event()
+    ask_source, reached, is_dead = b.placement.expected_shards.ask_source, asyncio.Event(), asyncio.Event()
 
     async def hang(*_: Any) -> None:
         reached.set()
@@ -395,7 +395,7 @@ async def test_a_source_that_crashes_before_the_transaction_is_fenced_before_its
         await client.publish(pair.batch(0))
         await client.responses(1)
     monkeypatch.setattr(shard.log, "hand_off", hang)
-    monkeypatch.setattr(b.expected_shards, "ask_source", ask_when_dead)
+    monkeypatch.setattr(b.placement.expected_shards, "ask_source", ask_when_dead)
     moving = asyncio.create_task(pair.move(b))
     await reached.wait()
     await pair.cluster.kill(a)
@@ -473,10 +473,10 @@ async def test_a_hand_off_that_is_cancelled_at_any_point_loses_nothing(
             await client.publish(pair.batch(0))
             await client.responses(1)
         await a.shard(TOPIC, shard_id)
-        request = asyncio.create_task(a.hand_off_task.hand_off(shard_id, target, "a test"))
+        request = asyncio.create_task(a.placement.hand_off_task.hand_off(shard_id, target, "a test"))
         for _ in range(4 * turns):
             await asyncio.sleep(0)
-        tasks = {request, *a.hand_off_task.tasks()}
+        tasks = {request, *a.placement.hand_off_task.tasks()}
         for task in tasks:
             task.cancel()
         await asyncio.gather(*tasks, return_exceptions=True)
@@ -533,8 +533,8 @@ async def test_a_move_calls_other_brokers_and_never_the_broker_that_makes_it(
     a, b = pair.a, pair.b
     recorded(a)
     recorded(b)
-    assert (await a.hand_off_task.move(pair.shard, "b", "a test")).source == "a"
-    assert (await a.hand_off_task.move(pair.shard, "a", "a test")).source == "b"
+    assert (await a.placement.hand_off_task.move(pair.shard, "b", "a test")).source == "a"
+    assert (await a.placement.hand_off_task.move(pair.shard, "a", "a test")).source == "b"
     assert a.served.get(pair.shard) is not None
     assert {a.address, b.address} <= set(called)
 
@@ -604,7 +604,7 @@ async def test_two_drained_brokers_do_not_hand_off_to_each_other(pair: Pair) -> 
     wishes: list[Operation] = [Put(KEYSPACE.broker_drain(name), encode_drain(Drain(name))) for name in ("a", "b")]
     await pair.cluster.store.txn([], wishes)
     await eventually(lambda: all(one.view.drained(name) for one in (a, b) for name in ("a", "b")))
-    assert a.drainer.shards() == b.drainer.shards() == set()
+    assert a.placement.drainer.shards() == b.placement.drainer.shards() == set()
     assert a.ownership.successor(pair.shard) is not None, "a stopping broker still hands off its shards"
 
 
@@ -627,9 +627,9 @@ async def test_the_elected_broker_moves_a_busy_shard_and_a_failed_move_is_no_err
     pair: Pair, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     a, b = pair.a, pair.b
-    leader, other = (a, b) if a.balance_task.is_leader else (b, a)
-    await eventually(lambda: leader.balance_task.is_leader)
-    assert not other.balance_task.is_leader
+    leader, other = (a, b) if a.placement.balance_task.is_leader else (b, a)
+    await eventually(lambda: leader.placement.balance_task.is_leader)
+    assert not other.placement.balance_task.is_leader
     loads = dict.fromkeys(list(pair.slots)[:4], 100000.0)
     moved: list[int] = []
 
@@ -642,11 +642,11 @@ async def test_the_elected_broker_moves_a_busy_shard_and_a_failed_move_is_no_err
         return found
 
     monkeypatch.setattr(balance_task, "measured_loads", measured)
-    await leader.balance_task.round()
+    await leader.placement.balance_task.round()
     moved = [shard.shard_id for shard in b.served]
     assert sorted(moved) == list(loads)[:2]
     # The loads are even.
-    await leader.balance_task.round()
+    await leader.placement.balance_task.round()
     assert [shard.shard_id for shard in b.served] == moved
     # The next loads are of shards that do not exist.
     wrong = tuple(ShardLoad(shard, 100_000.0, 100.0) for shard in range(9001, 9005))
@@ -655,7 +655,7 @@ async def test_the_elected_broker_moves_a_busy_shard_and_a_failed_move_is_no_err
         return [BrokerLoad("a", wrong), BrokerLoad("b", ())]
 
     monkeypatch.setattr(balance_task, "measured_loads", measured_wrongly)
-    await leader.balance_task.round()
+    await leader.placement.balance_task.round()
     assert leader.metrics.balancer_moves.labels("failed")._value.get() == 2
 
 
@@ -665,11 +665,11 @@ async def test_a_broker_reports_what_is_published_to_its_shards(pair: Pair) -> N
     loop = asyncio.get_running_loop()
     async with ProduceClient(pair.connect(pair.a)) as client:
         await client.open(pair.shard)
-        pair.a.balance_task.loads.sample(loop.time(), [totals_of(shard)])
+        pair.a.placement.balance_task.loads.sample(loop.time(), [totals_of(shard)])
         await client.publish(*(pair.batch(i) for i in range(50)))
         await client.responses(50)
     totals = [totals_of(shard)]
-    pair.a.balance_task.loads.sample(loop.time() + 60, totals)
+    pair.a.placement.balance_task.loads.sample(loop.time() + 60, totals)
     response = await pair.connect(pair.a).admin(
         "ReportLoads", admin_pb2.ReportLoadsRequest(), admin_pb2.ReportLoadsResponse
     )

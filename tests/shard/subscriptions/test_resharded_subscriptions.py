@@ -183,7 +183,7 @@ async def test_slots_that_are_left_stay_known_when_the_sealed_shard_changes_owne
 
     other = await topic.cluster.start_broker("broker1")
     await eventually(lambda: len(topic.broker.view.brokers()) == 2)
-    await topic.broker.hand_off_task.move(parent, "broker1", "a test")
+    await topic.broker.placement.hand_off_task.move(parent, "broker1", "a test")
     await topic.publish(child, slot=0)
     await topic.publish(child, slot=40_000)
     assert await client.offsets(10, handle=CHILD) == list(range(40, 50))
@@ -676,7 +676,7 @@ async def test_the_owner_of_a_child_asks_the_owner_of_the_parent_when_it_misses_
     await topic.broker.served.open(parent, preferred_or_not=True)
     other = await topic.cluster.start_broker("broker1")
     await eventually(lambda: len(topic.broker.view.brokers()) == 2)
-    await topic.broker.hand_off_task.move(child, "broker1", "a test")
+    await topic.broker.placement.hand_off_task.move(child, "broker1", "a test")
     async with ConsumeClient(topic.calls) as above, ConsumeClient(connect(other)) as below:
         assert not (await below.open(child, kind=STREAM)).active
         await above.open(parent, kind=STREAM)

@@ -5,9 +5,8 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable, Mapping
 
-from magnetar.broker.health.checks import Finding, Findings, commands_in
+from magnetar.broker.health.checks import Finding, Findings, commands_in, without_kafka_port
 from magnetar.broker.health.held_shards import HeldShards, SealedShards
-from magnetar.broker.health.kafka_ports import without_kafka_port
 from magnetar.broker.health.plaintext import plain_links, plain_ports
 from magnetar.broker.health.storage_reports import StorageReports
 from magnetar.broker.stats.reports import BrokerReports

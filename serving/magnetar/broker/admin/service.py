@@ -46,12 +46,10 @@ from magnetar.metadata.model.keyspace import Keyspace
 from magnetar.metadata.model.levels import ELASTIC
 from magnetar.metadata.store import MetadataStore
 from magnetar.node.settings import BrokerSettings
-from magnetar.placement.balancing.balance_task import BalanceTask
 from magnetar.placement.balancing.operations import ShardOperations
 from magnetar.placement.cluster_view import ClusterView
 from magnetar.placement.idle_shards import IdleShards
-from magnetar.placement.resharding.autoscale_task import AutoscaleTask
-from magnetar.placement.resharding.reshard_task import ReshardTask
+from magnetar.placement.placement import Placement
 from magnetar.placement.served_shards import ServedShards
 from magnetar.repair.rebalance.requests import RebalanceRequests
 
@@ -65,9 +63,7 @@ class AdministeredBroker(OwningBroker, Protocol):
     view: ClusterView
     served: ServedShards
     lag_task: LagTask
-    balance_task: BalanceTask
-    reshard_task: ReshardTask
-    autoscale_task: AutoscaleTask
+    placement: Placement
     idle_shards: IdleShards
     features: EnabledFeatures
     group_reports: GroupReports
@@ -77,28 +73,27 @@ class AdministeredBroker(OwningBroker, Protocol):
 
 def admin_parts(
     broker: AdministeredBroker,
+    *,
     store: MetadataStore,
     keyspace: Keyspace,
     bookies: Bookies,
+    owners: ShardOwners,
+    reports: BrokerReports,
+    reshards: ReshardAdmin,
     now_us: Callable[[], int],
     rng: random.Random,
 ) -> Sequence[AdminPart]:
     settings, topics = broker.settings, broker.topics
     records = ClusterRecords(store, keyspace)
-    owners = ShardOwners(broker, records, now_us, rng)
-    topics.ask_owner = owners.ask_ancestor
     rebalances = RebalanceRequests(store, keyspace, now_us=now_us, rng=rng)
     shard_operations = ShardOperations(store, keyspace, rebalances, broker.view, broker.peers)
-    reports = BrokerReports(settings.id, broker.view, broker.peers)
     open_ledgers = OpenLedgers(lambda: broker.served, reports)
 
     def notices() -> list[str]:
-        return [*broker.autoscale_task.notices, *policy_notices(broker.served)]
+        return [*broker.placement.autoscale_task.notices, *policy_notices(broker.served)]
 
-    broker.group_reports = groups = GroupReports(topics, owners, reports)
+    groups = broker.group_reports
     storage = StorageReports(lambda: broker.served, bookies, store, reports, notices)
-    cuts = ReshardAdmin(topics, owners, broker.reshard_task, broker.view, broker.peers, rng)
-    broker.autoscale_task.cut = cuts.cut
     return (
         owners,
         open_ledgers,
@@ -109,10 +104,10 @@ def admin_parts(
             records,
             owners,
             broker.delete_topic,
-            UnusedTopics(topics, records, owners, cuts.cut),
+            UnusedTopics(topics, records, owners, reshards.cut),
             broker.access.seen_namespace,
         ),
-        cuts,
+        reshards,
         PolicyAdmin(topics, store, keyspace),
         SubscriptionAdmin(topics, owners, groups, lambda: ELASTIC in broker.features),
         ExplainAdmin(topics, owners, groups),
@@ -124,7 +119,7 @@ def admin_parts(
         BookieAdmin(store, keyspace, settings.write_quorum, settings.ensemble_size, now_us, open_ledgers.bytes_held),
         RepairAdmin(store, keyspace),
         LevelAdmin(store, keyspace),
-        TrafficAdmin(reports, broker.balance_task.load_report, broker.lag_task.unattended),
+        TrafficAdmin(reports, broker.placement.balance_task.load_report, broker.lag_task.unattended),
         RebalanceAdmin(topics, rebalances, shard_operations),
         HealthAdmin(
             store,

@@ -23,6 +23,7 @@ from magnetar.metadata.model.records import (
     VACANT,
     BookieRegistration,
     BookieState,
+    BrokerRegistration,
     CopyTask,
     LedgerRecord,
     LedgerState,
@@ -303,6 +304,17 @@ class Findings:
                 )
             )
         return problems
+
+
+def without_kafka_port(brokers: Collection[BrokerRegistration]) -> list[str]:
+    """Returns one notice for each broker without a Kafka port, or nothing if no broker has such a port."""
+    if not any(broker.kafka_address for broker in brokers):
+        return []
+    return [
+        f"broker {broker.broker_id}: Kafka clients cannot reach the partitions that it serves: set kafka_listen there"
+        for broker in brokers
+        if not broker.kafka_address
+    ]
 
 
 def _restored(restored: Restored, bookies: Iterable[BookieRegistration]) -> str:

@@ -59,19 +59,23 @@ class AutoscaleTask:
         own_loads: Returns the loads of this broker's shards.
         is_moving: Returns whether brokers are being rebalanced, in which case nothing is resharded.
 
+    Args:
+        reshard: Executes a split or merge request as if an operator had sent it.
+
     Attributes:
-        cut: Executes a split or merge request as if an operator had sent it. The broker sets this attribute.
         notices: Descriptions of the busy shards that cannot be split.
     """
 
     def __init__(
         self,
+        *,
         broker_id: str,
         view: ClusterView,
         peers: Peers,
         topics: TopicCatalog,
         policies: PolicyRecords,
         may_reshard: Callable[[], bool],
+        reshard: Callable[[CutRequest], Awaitable[object]],
         metrics: BrokerMetrics,
         own_loads: Callable[[], Sequence[ShardLoad]],
         is_moving: Callable[[], bool],
@@ -95,7 +99,7 @@ class AutoscaleTask:
         self._refused = FailedReshards()
         self._watched: set[str] | None = None
         """Topics that have several open shards or a policy. None if they still have to be listed."""
-        self.cut: Callable[[CutRequest], Awaitable[object]] = _refuse
+        self._reshard = reshard
         self.notices: list[str] = []
         topics.on_topic.append(self._topic_changed)
         topics.on_gap.append(self._forget_topics)
@@ -208,7 +212,7 @@ class AutoscaleTask:
         self._metrics.cuts.decided(kind)
         log.info(f"scaling: {kind}", topic=topic, shards=shards, reason=decision.reason)
         try:
-            await self.cut(request)
+            await self._reshard(request)
         except Exception as error:
             refusal = rpc_error_of(error)
             if refusal is None:
@@ -260,7 +264,3 @@ def _needs_watching(record: TopicRecord) -> bool:
         return False
     is_open = [shard for shard in record.shards if shard.state is ShardState.OPEN]
     return record.policy.scaling != ScalingPolicy() or len(is_open) > 1
-
-
-async def _refuse(_request: CutRequest) -> None:
-    raise AssertionError("the broker has set no way to cut")
