@@ -175,8 +175,11 @@ ONE_SLOT = after(topic_of(1), isolate(topic_of(1), 1, 0), 2, 3)
         (lambda: split_evenly(CUT_TWICE, 1, 2), "into 3 and 4, and its slots are now in 3, 5 and 6: name one of these"),
         (lambda: split_evenly(CUT_TWICE, 9, 2), "the topic has no open shard 9: name one of 2, 3, 5 and 6"),
         (lambda: isolate(topic_of(1, 2), 1, 40000), "the key has slot 40000, which is in shard 2: split that shard"),
-        (lambda: merge(topic_of(1, 2, 3), [3, 1]), "shards 1 and 3 are not neighbours: shard 2 lies between them"),
-        (lambda: merge(topic_of(1, 2, 3, 4), [4, 1]), "not neighbours: shards 2 and 3 lie between them"),
+        (
+            lambda: merge(topic_of(1, 2, 3), [3, 1]),
+            "shards 1 and 3 are not neighbours, because shard 2 lies between them",
+        ),
+        (lambda: merge(topic_of(1, 2, 3, 4), [4, 1]), "not neighbours, because shards 2 and 3 lie between them"),
         (lambda: merge(topic_of(1, 2), [1, 1]), "a merge needs 2 to 4 neighbouring shards"),
         (lambda: merge(CUT_TWICE, [4, 3]), "shard 4 was split into 5 and 6: name one of these"),
         (lambda: split_evenly(topic_of(*range(OPEN_SHARDS_MAX)), 0, 2), "has 256 open shards, and 256 are allowed"),

@@ -73,7 +73,7 @@ def test_a_change_keeps_the_other_fields_and_names_what_it_cannot_do() -> None:
     assert changed(before, changes, ["auto", "retention"]) == Policy(
         ScalingPolicy(None, 2, 4), RetentionPolicy(ttl_us=0)
     )
-    with pytest.raises(InvalidPolicy, match="no field colour: name one of auto, min_shards"):
+    with pytest.raises(InvalidPolicy, match="no field colour: use one of auto, min_shards"):
         changed(before, Policy(), ["colour"])
     with pytest.raises(InvalidPolicy, match="both sets and unsets max_shards"):
         changed(before, changes, ["max_shards"])

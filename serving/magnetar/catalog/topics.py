@@ -506,7 +506,7 @@ class TopicCatalog:
             remaining = [key for key in shards if await self._store.get(key) is not None]
             if remaining:
                 raise unavailable(
-                    f"the topic's shards are being deleted: try again (topic=`{topic}` shards=`{len(remaining)}`)",
+                    f"shards are still being deleted: try again (topic=`{topic}` shards=`{len(remaining)}`)",
                     retry_after_ms=RETRY_AFTER_MS,
                 )
         raise too_many_changes("topic", topic)

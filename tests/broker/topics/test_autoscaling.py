@@ -130,7 +130,7 @@ async def test_the_health_of_the_cluster_says_why_a_busy_shard_was_not_split(
         for _ in range(2):  # Refused, and then left out for a while.
             await broker.placement.autoscale_task.round()
             [notice] = (await client.admin.cluster.health()).notices
-            assert "upgrade that client first client=`ipv4:192.0.2.1:5`" in notice
+            assert "upgrade that client first (client=`ipv4:192.0.2.1:5`" in notice
 
 
 async def test_nothing_is_cut_before_the_level_allows_it_or_where_a_user_chose_the_shards(cluster: Cluster) -> None:

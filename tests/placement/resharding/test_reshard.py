@@ -394,7 +394,7 @@ async def test_clients_that_do_not_follow_cuts_keep_their_shard_and_get_no_new_o
         for mark, dry_run in ((b"", True), (b"mark", False)):
             error = await refusal(topic.split(mark, dry_run=dry_run))
             assert error.reason == REFUSED
-            assert "upgrade that client first client=`ipv4:127.0.0.1:" in error.message
+            assert "upgrade that client first (client=`ipv4:127.0.0.1:" in error.message
         await older.publish(batch(0))
         await older.responses(1)
         await older.send(close={"handle": 1})
