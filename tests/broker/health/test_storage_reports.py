@@ -45,7 +45,7 @@ async def test_messages_that_wait_for_full_disks_are_a_problem(cluster: Cluster,
         await cluster.fill_disks(0.96)
         await producer.publish(batch(0))
         found = ""
-        while "stores no messages" not in found:
+        while "cannot store messages" not in found:
             found = await problems(calls)
         assert "bookie bookie0 is read-only" in found
         await cluster.fill_disks(0.5)
