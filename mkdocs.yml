@@ -1,7 +1,8 @@
 site_name: Magnetar
 site_dir: build/site
 use_directory_urls: false
-exclude_docs: site/
+exclude_docs: "site/**/*.py*"
+extra_css: [site/wrap.css]
 hooks: [docs/site/hooks.py]
 theme:
   name: readthedocs

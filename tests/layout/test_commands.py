@@ -150,7 +150,7 @@ def test_every_verb_speaks_json_and_those_of_a_cluster_take_its_address() -> Non
         (["rebalance", "plan", "--goal", "fame"], "'--goal': 'fame' is not one of"),
         (["access", "grant", "token:a", "read", "t"], "'read' is not one of produce, consume, admin, view, operate"),
         (["access", "token", "create", "a"], "see magnetar access token create --help"),
-        (["topics", "list", "--context", "/no/such"], "no such file or directory: --context file=`/no/such`"),
+        (["topics", "list", "--context", "/no/such"], "no such file or directory (--context file=`/no/such`)"),
         (["rebalance", "rollback"], "see magnetar rebalance rollback --help"),
         (["rebalance", "apply", "/dev/null"], "/dev/null: this is not a saved plan"),
         (["rebalance", "apply", "plan.json", "--topic", "t"], "a saved plan has its own goal"),
