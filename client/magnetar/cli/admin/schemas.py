@@ -81,7 +81,7 @@ add_list(
     "Lists the subjects of topics on which you have a permission.",
     _subjects,
     ["subject", "type", "versions", "newest", "schema id"],
-    lambda one: (one.subject, one.type, one.versions, one.version, one.id),
+    lambda one: (one.subject, one.type, one.versions, one.version, str(one.id)),
 )
 
 
@@ -131,7 +131,7 @@ def register(
         return
     if dry_run:
         note("dry run, nothing was changed")
-    emit_facts([("subject", subject), ("version", found.version), ("schema id", found.id or "-")])
+    emit_facts([("subject", subject), ("version", found.version), ("schema id", str(found.id or "-"))])
 
 
 @app.command("import")
