@@ -183,7 +183,7 @@ def test_positions_say_what_they_are() -> None:
     "attempt",
     [
         lambda: start_position(MessageId(1, None)),
-        lambda: start_position("earliest"),  # type: ignore[arg-type]
+        lambda: start_position("soonest"),
         lambda: start_position(datetime(2020, 1, 1)),
     ],
 )

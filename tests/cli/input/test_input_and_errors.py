@@ -134,7 +134,6 @@ def test_ctrl_c_ends_produce_while_it_waits_for_input(magnetar: Any) -> None:
             "line 2: the row has only 1 columns, so the key column 'b' is missing",
         ),
         (("--format", "jsonl"), b"{}\nx\n", 1, "line 2 is not JSON"),
-        (("--format", "csv"), b"id,name\r\n", 1, "the input has no messages"),
         (("--as", "json"), b"a\n", 2, "--as, --delimiter and --header need --format csv"),
         (("--format", "csv", "--delimiter", "ab"), b"a\n", 2, "'--delimiter': 'ab' is not one character"),
         (("--encoding", "klingon"), b"a\n", 2, "'--encoding': 'klingon' is not known"),
@@ -147,6 +146,12 @@ def test_input_that_cannot_be_read_is_one_line(
     magnetar: Any, arguments: tuple[str, ...], input: bytes, code: int, words: str
 ) -> None:
     assert magnetar.call("produce", "t", "--dry-run", *arguments, input=input).is_refused(code, words)
+
+
+def test_a_file_with_only_a_header_succeeds_with_a_note(magnetar: Any) -> None:
+    ran = magnetar.call(*DRY, "--format", "csv", input=b"id,name\r\n")
+    assert (ran.code, counted(ran.out)) == (0, 0)
+    assert "the input has no messages" in ran.err
 
 
 def test_what_is_unusual_about_an_input_is_said(magnetar: Any) -> None:

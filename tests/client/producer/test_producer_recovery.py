@@ -413,11 +413,11 @@ class TestNamedProducers:
                 await producer.send_many([b"x", b"y"], sequence=(1 << 62) - 1)
         async with client.producer("clicks", name="exporter") as producer:
             producer.send_nowait(b"x")
-            with pytest.raises(InvalidArgument, match="every message"):
+            with pytest.raises(InvalidArgument, match="call flush"):
                 producer.send_nowait(b"x", sequence=1)
             await producer.flush()
-            with pytest.raises(InvalidArgument, match="every message"):
-                producer.send_nowait(b"x", sequence=1)
+            with pytest.raises(InvalidArgument, match="taken for a duplicate"):
+                producer.send_nowait(b"x", sequence=0)
 
     async def test_a_failed_message_never_counts_as_stored(
         self, cluster: ScriptedCluster, connecting: Callable[[float], Client]

@@ -56,7 +56,7 @@ async def read_messages(file: str, reading: Reading, count: int | None, progress
             if advance is not None:
                 advance(len(data), 0)
     if not messages and text.has_content:
-        raise InputFailed("the input has no messages: there are no rows below its header")
+        note("the input has no messages: there are no rows below its header")
     if messages:
         for unusual in text.unusual_messages():
             note(unusual)
