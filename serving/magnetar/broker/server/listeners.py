@@ -71,6 +71,11 @@ class Listeners:
                 "clients can still connect in plain text: when all of them use TLS, remove the broker's setting "
                 f"`listen` (listen=`{settings.listen}`)"
             )
+        if mode is AccessMode.ENFORCE and settings.isolate_tenants is False:
+            found.append(
+                "tenants can read each other's schemas by id, and their topic names in /metrics unless "
+                "metrics_token_file is set: set isolate_tenants=true on every broker"
+            )
         return found
 
     async def close(self, grace_s: float) -> None:
