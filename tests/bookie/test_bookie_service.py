@@ -364,7 +364,7 @@ async def test_another_bookie_at_the_address_gets_no_entries(
     client = GrpcBookie(bookie_id, bookie.address, cluster=cluster)
     result = await client.add(writer(7).add(0))
     assert result.status is AddStatus.NO_ANSWER
-    assert "another bookie answers at this address: id=`bookie0` cluster=`magnetar`" in result.message
+    assert "a different bookie is listening at this address: id=`bookie0` cluster=`magnetar`" in result.message
     read = await client.read(writer(7).read(0, 0))
     assert [response.outcome for response in read.responses] == [EntryOutcome.UNKNOWN]
     await client.close()

@@ -29,9 +29,9 @@ def test_the_text_is_that_of_counters_gauges_and_histograms():
 
     family(Counter, "added_entries", "Entries stored").labels("b").inc(2)
     family(Counter, "added_bytes", "Bytes stored, with their envelopes").labels("b").inc(5)
-    family(Counter, "groups", "Commits, each of one batch and one fsync").labels("b").inc(2)
+    family(Counter, "groups", "Group commits; each writes one batch and calls fsync once").labels("b").inc(2)
     family(Gauge, "queue_bytes", "Bytes queued or being committed").labels("b").set(7)
-    adds = family(Counter, "adds", "Add requests by answer", "status")
+    adds = family(Counter, "adds", "Add requests by response status", "status")
     for status in AddStatus:
         adds.labels("b", status.name).inc({AddStatus.OK: 5001, AddStatus.FENCED: 2}.get(status, 0))
     items = family(Histogram, "group_items", "Adds and fences in a commit", buckets=ITEMS).labels("b")

@@ -176,7 +176,7 @@ async def test_recovery_fences_the_writer_and_keeps_what_was_confirmed(ledgers: 
     writer.add(b"d")
     with capture_logs() as logs, pytest.raises(LedgerLost):
         await writer.drain()
-    (lost,) = (line for line in logs if line["event"] == "ledger is lost")
+    (lost,) = (line for line in logs if line["event"] == "the writer lost its ledger")
     assert lost["writer"][0] == "writer of ledger 1 LOST epoch=3 lac=2 next=4 pending=0 queued=0"
     assert [lost.reason for lost in ledgers.lost] == [LostReason.FENCED]
     assert (ledgers.lost[0].last_confirmed, writer.lost) == (2, ledgers.lost[0])
@@ -217,7 +217,7 @@ async def test_recovery_without_enough_bookies_is_undecided_with_the_answer_of_e
     with pytest.raises(RecoveryUndecided) as undecided:
         await ledgers.new_client(recovery_give_up_s=0.3).recover(ledgers.record)
     assert undecided.value.responses["b1"] == "lac: UNKNOWN bookie is not registered"
-    assert undecided.value.responses["b2"] == "no answer yet"
+    assert undecided.value.responses["b2"] == "no response yet"
     ledgers.bookies["b2"].hung = False
     assert (await ledgers.client.recover(ledgers.record)).record.last_entry == 0
 
@@ -318,7 +318,7 @@ async def test_unknown_beats_absent(ledgers: Ledgers) -> None:
 
 async def test_an_open_ledger_is_read_up_to_its_lac_only(ledgers: Ledgers) -> None:
     writer = await ledgers.write(b"a", b"b")
-    with pytest.raises(ValueError, match="up to its writer"):
+    with pytest.raises(ValueError, match="requires its writer"):
         ledgers.client.reader(ledgers.record)
     reader = ledgers.client.reader(ledgers.record, lac=lambda: writer.lac)
     for name in ("b1", "b2"):

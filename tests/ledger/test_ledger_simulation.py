@@ -160,7 +160,7 @@ def test_a_seed_gives_the_same_history_twice() -> None:
 
 REACHED = (
     "has confirmed", "FENCED", "STALE_EPOCH", "changes the ensemble", "needs another ledger", "as recovery",
-    "found the end", "finds the record changed", "is undecided", "answers again", "closed elsewhere", "READ_ONLY",
+    "found the end", "finds the record changed", "is undecided", "is responding again", "closed elsewhere", "READ_ONLY",
     "w closed the ledger", "PROVABLY_NOT", "UNKNOWN",
 )  # fmt: skip
 

@@ -56,5 +56,5 @@ class Directory:
 async def test_a_bookie_that_leaves_while_it_is_read_counts_as_one_that_does_not_know() -> None:
     present = [Present(name) for name in "ab"]
     await bring_moved_entries(RECORD, Directory(*present, Present("c"), Leaving("d")))
-    with pytest.raises(RecoveryUndecided, match="too many bookies that may have later entries do not know"):
+    with pytest.raises(RecoveryUndecided, match="too many bookies cannot tell whether they have later entries"):
         await bring_moved_entries(RECORD, Directory(*present, Unreachable("c"), Leaving("d")))

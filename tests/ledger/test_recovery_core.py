@@ -179,7 +179,7 @@ def test_a_confirmed_last_entry_that_no_bookie_returns_is_undecided_not_missing(
     recovery.read("b", DENIED)
     (undecided,) = recovery.read("c", DENIED)
     assert isinstance(undecided, Undecided)
-    assert undecided.reason == "entry 2 was confirmed, and no bookie returns it"
+    assert undecided.reason == "entry 2 was confirmed, but no bookie returns it"
 
 
 def test_unknown_answers_are_retried_and_never_count(make: MakeRecovery) -> None:
@@ -196,7 +196,9 @@ def test_unknown_answers_are_retried_and_never_count(make: MakeRecovery) -> None
     assert recovery.tick(0.3) == [ask(8, "c", 1, 1)]
     assert recovery.read("b", UNKNOWN, message="incomplete") == []
     responses = {"a": "entry 1: PROVABLY_NOT", "b": "entry 1: UNKNOWN incomplete", "c": "entry 1: UNKNOWN disk"}
-    assert recovery.read("c", UNKNOWN, message="disk") == [Undecided("too few bookies know about entry 1", responses)]
+    assert recovery.read("c", UNKNOWN, message="disk") == [
+        Undecided("too few bookies can tell whether entry 1 exists", responses)
+    ]
 
 
 def test_too_few_lacs_are_undecided(make: MakeRecovery) -> None:
@@ -208,7 +210,9 @@ def test_too_few_lacs_are_undecided(make: MakeRecovery) -> None:
     assert recovery.tick(0.1) == [ask_lac(4, "a"), ask_lac(5, "b")]
     assert recovery.lac("a", UNKNOWN_LAC) == []
     responses = {"a": "lac: UNKNOWN incomplete", "b": "lac: UNKNOWN incomplete", "c": "lac: HAVE"}
-    assert recovery.lac("b", UNKNOWN_LAC) == [Undecided("too few bookies reported their lac", responses)]
+    assert recovery.lac("b", UNKNOWN_LAC) == [
+        Undecided("too few bookies reported their last add confirmed (LAC)", responses)
+    ]
 
 
 def test_a_recovery_stops_waiting_for_a_hung_majority(make: MakeRecovery) -> None:
@@ -218,8 +222,8 @@ def test_a_recovery_stops_waiting_for_a_hung_majority(make: MakeRecovery) -> Non
     assert recovery.tick(9.9) == []
     (undecided,) = recovery.tick(10.0)
     assert isinstance(undecided, Undecided)
-    assert undecided.reason == "no progress in 10 s while asking bookies for their lac"
-    assert undecided.responses["b"] == "no answer yet"
+    assert undecided.reason == "no progress in 10 s while asking bookies for their last add confirmed (LAC)"
+    assert undecided.responses["b"] == "no response yet"
 
 
 def test_with_a_vacant_replica_slot_one_denial_is_enough_because_acknowledgements_need_both_others(

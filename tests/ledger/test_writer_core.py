@@ -194,7 +194,7 @@ def test_violations_are_reported_with_the_answer_of_the_bookie(
         Report(kind, "b", f"ledger=`7` reason=`{reason}`"),
         failed("b", 1, f"{status.name} {reason}"),
     ]
-    assert writer.tick(100.0) == [failed("a", 0, "no answer in 5 s"), failed("c", 2, "no answer in 5 s")]
+    assert writer.tick(100.0) == [failed("a", 0, "no response in 5 s"), failed("c", 2, "no response in 5 s")]
     assert "b REJECTED" in (writer.core.stalled or ""), "it is not asked again"
 
 
@@ -216,7 +216,7 @@ def test_a_member_that_stays_silent_has_failed_after_the_add_timeout(make: MakeW
     writer.response("b")
     assert writer.wakes == [5.0]
     assert writer.tick(4.9) == []
-    assert writer.tick(5.0) == [failed("c", 2, "no answer in 5 s"), Commit(RECORD, writer_change(1, "a", "b", "d"))]
+    assert writer.tick(5.0) == [failed("c", 2, "no response in 5 s"), Commit(RECORD, writer_change(1, "a", "b", "d"))]
 
 
 def writer_change(first_entry: int, *ensemble: str) -> LedgerRecord:
@@ -392,7 +392,7 @@ def test_a_ledger_with_too_many_fragments_requests_another_ledger_once(make: Mak
     writer.add(b"1")
     for bookie in ("a", "b"):
         writer.response(bookie)
-    reason = "the ensemble should change, and the ledger has 2 fragments"
+    reason = "the ensemble must change, but the ledger already has 2 fragments"
     assert writer.register(gone="b") == [RollNeeded(reason)]
     assert writer.tick(1.0) == []
     assert writer.core.needs_roll == reason

@@ -112,7 +112,7 @@ async def test_appends_wait_for_bookies_and_continue(cluster: Cluster) -> None:
     for _ in range(200):
         await asyncio.sleep(0)
     assert batch.first_offset == -1
-    assert owner.log.stalled_because() == "not enough writable bookies, start more of them: needed=`2` available=`1`"
+    assert owner.log.stalled_because() == "not enough writable bookies: start more bookies (needed=`2` available=`1`)"
     await cluster.start_bookie("bookie0")
     await owner.stored(batch)
     assert owner.log.stalled_because() == ""

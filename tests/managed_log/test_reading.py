@@ -202,7 +202,7 @@ async def test_one_bookie_is_enough_to_read_and_none_is_an_error_that_passes(clu
     assert len(await successor.read_all()) == owner.log.end_offset
     successor.cache.forget(SHARD_ID)
     cluster.cut.add("bookie2")
-    with pytest.raises(ReadFailed, match="entry is unavailable now"):
+    with pytest.raises(ReadFailed, match="entry is temporarily unavailable"):
         await successor.log.read(0)
     cluster.cut.clear()
     assert len(await successor.read_all()) == owner.log.end_offset

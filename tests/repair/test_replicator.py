@@ -55,7 +55,7 @@ async def test_a_move_waits_until_it_knows_the_racks_of_all_members(world: Repai
 
     async def stalled() -> bool:
         return [task.problem for task in await world.tasks()] == [
-            "it waits until b has returned or is repaired: without it, the racks of the copies are unknown"
+            "the copy is waiting for b to return or be repaired: until then, the racks of the copies are unknown"
         ]
 
     await world.until(stalled, "the move says what it waits for")

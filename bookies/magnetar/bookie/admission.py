@@ -267,10 +267,12 @@ class _Admission:
         if isinstance(mark, Damaged):
             return AddResult(AddStatus.IO_ERROR, mark.message)
         if ledger_id in conditions.collecting:
-            return AddResult(AddStatus.BUSY, f"the ledger is being collected: ledger=`{ledger_id}`")
+            return AddResult(AddStatus.BUSY, f"the ledger is being garbage-collected: ledger=`{ledger_id}`")
         if mark is not None:
             if mark.token != group.token:
-                return AddResult(AddStatus.WRONG_TOKEN, f"the ledger has another token: ledger=`{ledger_id}`")
+                return AddResult(
+                    AddStatus.WRONG_TOKEN, f"the token does not match the ledger's token: ledger=`{ledger_id}`"
+                )
             if mark.fenced and ordinary:
                 return AddResult(AddStatus.FENCED, f"the ledger is fenced: ledger=`{ledger_id}` epoch=`{mark.epoch}`")
             if group.epoch < mark.epoch:
@@ -283,7 +285,7 @@ class _Admission:
         if ledger_id < conditions.floor and ordinary:
             return AddResult(
                 AddStatus.REFUSED,
-                f"the store is incomplete for this ledger: ledger=`{ledger_id}` floor=`{conditions.floor}`",
+                f"the bookie may have lost entries of this ledger: ledger=`{ledger_id}` floor=`{conditions.floor}`",
             )
         if conditions.full:
             return AddResult(AddStatus.READ_ONLY, "the disk is full")
@@ -307,7 +309,7 @@ class _Admission:
             self._set_mark(fence.ledger_id, ledger, LedgerMark(fence.token, fence.epoch, fenced=True))
             return Done()
         if mark.token != fence.token:
-            return Done(f"the ledger has another token: ledger=`{fence.ledger_id}`")
+            return Done(f"the token does not match the ledger's token: ledger=`{fence.ledger_id}`")
         if fence.epoch < mark.epoch:
             return Done(f"the epoch is stale: ledger=`{fence.ledger_id}` seen=`{mark.epoch}` sent=`{fence.epoch}`")
         self._set_mark(fence.ledger_id, ledger, replace(mark, fenced=True, epoch=fence.epoch))
@@ -374,7 +376,7 @@ class ReadConditions:
     collecting: bool = False
 
 
-BEING_COLLECTED = "the ledger is being collected"
+BEING_COLLECTED = "the ledger is being garbage-collected"
 
 _UNKNOWN = EntryReply(EntryOutcome.UNKNOWN)
 _PROVABLY_NOT = EntryReply(EntryOutcome.PROVABLY_NOT)
@@ -398,7 +400,7 @@ def admit_read(
     if isinstance(mark, Damaged):
         return unknown_read(mark.message)
     if mark is not None and mark.token != token:
-        return unknown_read("the ledger has another token")
+        return unknown_read("the token does not match the ledger's token")
     if conditions.collecting:
         return unknown_read(BEING_COLLECTED)
     reason = _why_unknown(mark, conditions)
@@ -431,7 +433,7 @@ def admit_lac_read(token: bytes, state: LedgerStatus, conditions: ReadConditions
     if isinstance(mark, Damaged):
         return unknown_lac(mark.message)
     if mark is not None and mark.token != token:
-        return unknown_lac("the ledger has another token")
+        return unknown_lac("the token does not match the ledger's token")
     fenced = mark is not None and mark.fenced
     epoch = 0 if mark is None else mark.epoch
     reason = _why_unknown(mark, conditions) or state.tail_damage
@@ -445,7 +447,7 @@ def admit_lac_read(token: bytes, state: LedgerStatus, conditions: ReadConditions
 def _why_unknown(mark: LedgerMark | None, conditions: ReadConditions) -> str:
     """Returns why the bookie may once have acknowledged an absent entry, or an empty string if it never did."""
     if conditions.incomplete:
-        return "the store is incomplete for this ledger"
+        return "the bookie may have lost entries of this ledger"
     if conditions.collecting:
         return BEING_COLLECTED
     return DELETED_HERE if mark is not None and mark.deleted_us else ""

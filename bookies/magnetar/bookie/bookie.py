@@ -231,7 +231,7 @@ class Bookie:
         """Returns the reasons why the bookie is not fully usable, for /readyz."""
         problems = self.rollout_problems()
         if self._disk.state is BookieState.READ_ONLY:
-            problems.append("the bookie is read-only: its disk is nearly full, free space or add bookies")
+            problems.append("the bookie is read-only: its disk is nearly full; free disk space or add bookies")
         return problems
 
     def rollout_problems(self) -> list[str]:
@@ -240,7 +240,7 @@ class Bookie:
         A full disk is not such a reason, because it would block every upgrade.
         """
         if self.session is None:
-            return ["the bookie has no session in the metadata store: check that the store answers"]
+            return ["the bookie has no session in the metadata store: check that the store is reachable"]
         return []
 
     def registration_record(self) -> BookieRegistration:
@@ -480,7 +480,7 @@ async def _open(
         ) from None
     except OSError as error:
         raise BookieStartError(
-            f"the data directory cannot be used: {error.strerror} directory=`{directory}`; choose another one"
+            f"the data directory cannot be used: {error.strerror}; choose another one (directory=`{directory}`)"
         ) from None
 
     async def unlock() -> None:

@@ -101,14 +101,19 @@ class CommitCollector(Collector):
             CounterMetricFamily, "added_bytes", "Bytes stored, with their envelopes", lambda counts: counts.bytes
         )
         yield numbers(
-            CounterMetricFamily, "groups", "Commits, each of one batch and one fsync", lambda counts: counts.groups
+            CounterMetricFamily,
+            "groups",
+            "Group commits; each writes one batch and calls fsync once",
+            lambda counts: counts.groups,
         )
         yield numbers(
             GaugeMetricFamily, "queue_bytes", "Bytes queued or being committed", lambda counts: counts.queue_bytes
         )
         yield histogram("group_items", "Adds and fences in a commit", lambda counts: counts.items)
         yield histogram("commit_seconds", "Duration of a commit, with its fsync", lambda counts: counts.seconds)
-        adds = CounterMetricFamily("magnetar_bookie_adds", "Add requests by answer", labels=["bookie", "status"])
+        adds = CounterMetricFamily(
+            "magnetar_bookie_adds", "Add requests by response status", labels=["bookie", "status"]
+        )
         for bookie_id, counts in bookies.items():
             for status, count in counts.adds.items():
                 adds.add_metric([bookie_id, status], count)

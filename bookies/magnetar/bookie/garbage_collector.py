@@ -158,7 +158,7 @@ class Collector:
         except (MetadataError, StoreDamaged, DamagedRecord, UnknownKey) as reason:
             self._metrics.aborted.inc()
             log.warning(
-                "the collection of deleted ledgers was aborted, it runs again later",
+                "garbage collection was aborted and will run again later",
                 bookie=self._bookie_id,
                 reason=str(reason),
             )
@@ -179,7 +179,12 @@ class Collector:
         deleted = [i for i, revision in needless if await self._delete(i, revision, holds)]
         if deleted:
             self._metrics.collected.inc(len(deleted))
-            log.info("deleted ledgers without a record", bookie=self._bookie_id, ledgers=len(deleted), first=deleted[0])
+            log.info(
+                "deleted ledgers that have no metadata record",
+                bookie=self._bookie_id,
+                ledgers=len(deleted),
+                first=deleted[0],
+            )
         await self._entries.reclaim(deleted)
         return Pass(tuple(deleted), forgotten)
 
@@ -233,8 +238,8 @@ class Collector:
         found = await self._metadata.get(key)
         if found is None or decode_text(found.value) != self._instance_id:
             raise ForeignStore(
-                "the metadata of this bookie's cluster is gone: stop all servers, and restore it with "
-                f"`magnetar cluster restore` cluster=`{self._keyspace.cluster}`"
+                "the metadata of this bookie's cluster is gone: stop all servers, and restore it with `magnetar "
+                f"cluster restore` (cluster=`{self._keyspace.cluster}`)"
             )
         return unchanged(key, found.mod_revision)
 
@@ -269,7 +274,7 @@ class Collector:
             return not (await asyncio.shield(removal)).refusal
         except (MetadataError, DamagedRecord) as reason:
             log.warning(
-                "a ledger was not deleted, the next collection tries again",
+                "cannot delete a ledger: the next garbage collection will try again",
                 bookie=self._bookie_id,
                 ledger=ledger_id,
                 reason=str(reason),

@@ -138,7 +138,7 @@ class GroupCommit:
         size_bytes = sum([add.size_bytes for add in adds])
         if self._closing or (self.held_bytes and self.held_bytes + size_bytes > self._queue_bytes_max):
             busy: EagerFuture[list[AddResult]] = EagerFuture(self._loop)
-            reason = "the bookie stops" if self._closing else "the queue is full"
+            reason = "the bookie is shutting down" if self._closing else "the queue is full"
             busy.set_result([AddResult(AddStatus.BUSY, reason)] * len(adds))
             return busy
         return self._enqueue(adds, size_bytes)
@@ -146,7 +146,7 @@ class GroupCommit:
     async def control(self, item: Control) -> Done:
         """Commits an item other than an add. The item is rejected if the queue is full."""
         if self._closing or self.held_bytes + ITEM_OVERHEAD_BYTES > self._queue_bytes_max + CONTROL_RESERVE_BYTES:
-            return Done("the bookie stops" if self._closing else "the queue is full")
+            return Done("the bookie is shutting down" if self._closing else "the queue is full")
         done: list[Done] = await self._enqueue([item], ITEM_OVERHEAD_BYTES)
         return done[0]
 

@@ -69,11 +69,11 @@ class BookieHandlers:
         """Like `add_all`, but for a single group."""
         future: asyncio.Future[AddResult] = asyncio.get_running_loop().create_future()
 
-        def response(results: PendingResult[list[AddResult]]) -> None:
+        def complete(results: PendingResult[list[AddResult]]) -> None:
             if not future.done():
                 future.set_result(results.result()[0])
 
-        self.add_all([group]).add_done_callback(response)
+        self.add_all([group]).add_done_callback(complete)
         return future
 
     def read(self, group: ReadGroup) -> asyncio.Future[ReadResult]:
@@ -131,7 +131,7 @@ class BookieHandlers:
     def _call(self, work: Coroutine[Any, Any, T], unknown: Callable[[str], T]) -> asyncio.Future[T]:
         if len(self._calls) >= CALLS_MAX:
             work.close()
-            return _answered(unknown("too many calls are running"))
+            return _answered(unknown("too many requests are in flight"))
         future: asyncio.Future[T] = asyncio.get_running_loop().create_future()
         self._calls.spawn(_fill(future, work, unknown))
         return future
@@ -175,7 +175,7 @@ def check_add(group: AddGroup) -> Add:
     if not 0 < group.ledger_id <= ID_MAX:
         raise DamagedEnvelope(f"invalid ledger id: ledger=`{group.ledger_id}`")
     if not group.entries or size_bytes > GROUP_ENTRY_BYTES_MAX:
-        raise DamagedEnvelope(f"a group must have entries, of 8 MiB at most: bytes=`{size_bytes}`")
+        raise DamagedEnvelope(f"a group must contain at least one entry and at most 8 MiB: bytes=`{size_bytes}`")
     if not 0 < len(group.token) <= TOKEN_BYTES_MAX:
         raise DamagedEnvelope(f"the token is missing or too long: bytes=`{len(group.token)}`")
     envelopes: list[Envelope] = []
@@ -186,7 +186,9 @@ def check_add(group: AddGroup) -> Add:
         if not previous < entry_id <= ID_MAX:
             raise DamagedEnvelope(f"entries are not in ascending order: entry=`{entry_id}`")
         if not -1 <= lac < entry_id:
-            raise DamagedEnvelope(f"lac is not below the entry: entry=`{entry_id}` lac=`{lac}`")
+            raise DamagedEnvelope(
+                f"the last add confirmed (LAC) must be lower than the entry id: entry=`{entry_id}` lac=`{lac}`"
+            )
         previous = entry_id
         envelopes.append(envelope)
     return Add(group.ledger_id, group, envelopes, size_bytes + ITEM_OVERHEAD_BYTES * len(envelopes))

@@ -75,21 +75,21 @@ class LocalBookie:
         while self._waiting:
             await self._handlers.capacity()
             group, future = self._waiting.popleft()
-            self._handlers.add(group).add_done_callback(partial(_response, future))
+            self._handlers.add(group).add_done_callback(partial(_forward_result, future))
 
 
-def _response(future: asyncio.Future[AddResult], done: asyncio.Future[AddResult]) -> None:
+def _forward_result(future: asyncio.Future[AddResult], done: asyncio.Future[AddResult]) -> None:
     if not future.done():
         future.set_result(done.result())
 
 
 def _late_add() -> AddResult:
-    return AddResult(AddStatus.NO_ANSWER, "the bookie did not answer in time")
+    return AddResult(AddStatus.NO_ANSWER, "the bookie did not respond in time")
 
 
 def _late_read() -> ReadResult:
-    return unknown_read("the bookie did not answer in time")
+    return unknown_read("the bookie did not respond in time")
 
 
 def _late_lac() -> LacResult:
-    return unknown_lac("the bookie did not answer in time")
+    return unknown_lac("the bookie did not respond in time")

@@ -24,10 +24,12 @@ class _Families:
         self.stalls = counter("stalls", "Commits that waited because RocksDB accepted no writes")
         self.read_entries = counter("read_entries", "Entries read")
         self.read_bytes = counter("read_bytes", "Bytes read, with their envelopes")
-        self.unknown_reads = counter("unknown_reads", "Reads answered with UNKNOWN")
+        self.unknown_reads = counter("unknown_reads", "Reads whose outcome was UNKNOWN")
         self.damaged = counter("damaged_entries", "Damaged entries found by reads")
         self.collected = counter("collected_ledgers", "Ledgers deleted because no record names this bookie")
-        self.aborted = counter("aborted_collections", "Collections aborted because a listing was incomplete")
+        self.aborted = counter(
+            "aborted_collections", "Garbage collections aborted because a metadata listing was incomplete"
+        )
         self.stored_bytes = gauge("stored_bytes", "Size of the store on disk")
         self.garbage_bytes = gauge("garbage_bytes", "Bytes on disk that belong to deleted entries")
         self.disk_free_bytes = gauge("disk_free_bytes", "Free bytes of the disk")

@@ -116,7 +116,7 @@ def check_hello(frame: Any, exchange: Exchange) -> None:
     """Raises RpcError unless the frame contains only a Hello with a supported protocol version."""
     if not frame.HasField("hello") or exchange.items(frame):
         raise RpcError(
-            common_pb2.ERROR_REASON_PROTOCOL_VIOLATION, "the first frame of a stream must be a hello and nothing else"
+            common_pb2.ERROR_REASON_PROTOCOL_VIOLATION, "the first frame of a stream must contain only a hello"
         )
     offered = (frame.hello.protocol_min, frame.hello.protocol_max)
     problem = too_old("caller", offered, "bookie", (PROTOCOL_MIN, PROTOCOL_MAX))
@@ -156,7 +156,7 @@ class _Conversation:
 
     async def run(self) -> None:
         """Runs until the client has sent all calls and received all responses. Raises RpcError for an invalid frame."""
-        writer = asyncio.create_task(self._write(), name="bookie answers")
+        writer = asyncio.create_task(self._write(), name="bookie responses")
         writer.add_done_callback(lambda _: self._progress.notify())
         try:
             while (data := await self._stream.read()) is not None:
@@ -174,7 +174,7 @@ class _Conversation:
     def _parse(self, data: bytes) -> Sequence[Any]:
         frame: Any = parse(self._exchange.request_class, data)
         if frame.HasField("hello"):
-            raise RpcError(common_pb2.ERROR_REASON_PROTOCOL_VIOLATION, "a stream has only one hello")
+            raise RpcError(common_pb2.ERROR_REASON_PROTOCOL_VIOLATION, "a stream must not contain a second hello frame")
         items = self._exchange.items(frame)
         if not items:
             raise malformed("the frame is empty")

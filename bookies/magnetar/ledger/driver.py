@@ -39,7 +39,7 @@ def response_of(response: PendingResult[T], instead: T) -> T:
     except asyncio.CancelledError:
         return instead
     except Exception as error:
-        log.error("a bookie call raised", error=repr(error))
+        log.error("a call to a bookie raised an exception", error=repr(error))
         return instead
 
 

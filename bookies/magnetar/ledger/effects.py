@@ -21,10 +21,10 @@ from magnetar.metadata.model.records import LedgerRecord
 
 class ReportKind(Enum):
     CONFLICT = "a bookie has different bytes under the same ids"
-    WRONG_TOKEN = "a bookie has another token for the ledger"
+    WRONG_TOKEN = "a bookie has a different token for the ledger"
     DAMAGED_ENTRY = "a bookie sent a damaged entry"
     MEMBER_FAILED = "a member of the ensemble failed"
-    MEMBER_BACK = "a failed member answers again"
+    MEMBER_BACK = "a failed member of the ensemble is responding again"
     ENSEMBLE_CHANGED = "the ensemble was changed"
 
 

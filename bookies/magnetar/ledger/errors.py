@@ -41,7 +41,7 @@ class NotEnoughBookies(LedgerError):
     """Fewer bookies accept new entries than an acknowledgement needs. Nothing was created."""
 
     def __init__(self, needed: int, available: int) -> None:
-        super().__init__(f"not enough writable bookies, start more of them: needed=`{needed}` available=`{available}`")
+        super().__init__(f"not enough writable bookies: start more bookies (needed=`{needed}` available=`{available}`)")
         self.needed = needed
         self.available = available
 
@@ -104,7 +104,7 @@ class ReadError(LedgerError):
 class EntryUnavailable(ReadError):
     """No bookie returned the entry, and at least one bookie could not say whether it has the entry."""
 
-    WHAT = "the entry is unavailable now"
+    WHAT = "the entry is temporarily unavailable"
 
 
 class EntryMissing(ReadError):

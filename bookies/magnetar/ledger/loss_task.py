@@ -168,7 +168,7 @@ async def _read(holdings: Holdings, bookies: Bookies, first: int, last: int) -> 
             entries.append(response.entry or b"")
         if entries:
             return entries
-    raise RecoveryUndecided(record.ledger_id, f"entry {first} was there, and no bookie returns it", responses)
+    raise RecoveryUndecided(record.ledger_id, f"entry {first} existed, but no bookie returns it", responses)
 
 
 async def _ask_end(
@@ -212,7 +212,7 @@ async def _read_headers(holdings: Holdings, bookies: Bookies, member: str, end: 
             # A bookie reports on a single entry only if the next entry is too large to fit in the same response.
             after = await _headers(holdings.record, bookies, member, following + 1)
             if after.responses[0].outcome is not EntryOutcome.HAVE:
-                return result.message or "it refuses the ledger"
+                return result.message or "it rejects requests for the ledger"
         reads = 0
         held = [n for n, outcome in enumerate(outcomes, following) if outcome is EntryOutcome.HAVE]
         for entry_id in held:

@@ -54,7 +54,7 @@ class LedgerMetrics:
             "unreplicated_ranges", "Ranges of entries that a bookie lacked when their ledger was closed"
         )
         self.recoveries = counter("recoveries", "Ledger recoveries by outcome", "outcome")
-        self.hedges = counter("read_hedges", "Reads sent to another replica because none had answered in time")
+        self.hedges = counter("read_hedges", "Reads sent to another replica because none had responded in time")
         self.failed_reads = counter("failed_reads", "Reads that no replica could serve")
         reports = counter("reports", "Events of ensemble members by kind", "kind")
         self._reports = {kind: reports.labels(kind.name.lower()) for kind in ReportKind}

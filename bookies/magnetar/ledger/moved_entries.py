@@ -68,7 +68,7 @@ async def bring_moved_entries(record: LedgerRecord, bookies: Bookies) -> None:
 
 def _check_known(record: LedgerRecord, unsure: Mapping[str, str]) -> None:
     if len(unsure) >= record.ack_quorum:
-        reason = "its record is from a backup, and too many bookies that may have later entries do not know"
+        reason = "its record is from a backup, and too many bookies cannot tell whether they have later entries"
         raise RecoveryUndecided(record.ledger_id, reason, unsure)
 
 
@@ -77,7 +77,7 @@ async def _ask(record: LedgerRecord, bookies: Bookies, name: str) -> LacResult:
         async with asyncio.timeout(RESPONSE_S):
             return await bookies.rpc(name).read_lac(LacQuery(record.ledger_id, record.epoch, record.token))
     except TimeoutError:
-        return LacResult(EntryOutcome.UNKNOWN, message=f"no answer in {RESPONSE_S:g} s")
+        return LacResult(EntryOutcome.UNKNOWN, message=f"no response in {RESPONSE_S:g} s")
 
 
 async def _bring(record: LedgerRecord, bookies: Bookies, source: str, last: int) -> str | None:

@@ -104,7 +104,7 @@ class ReaderCore:
         order: ReplicaOrder,
         limits: ReadLimits | None = None,
     ) -> None:
-        assert 0 <= first <= last, "a read of nothing"
+        assert 0 <= first <= last, "the range of entries to read is empty"
         self.record = record
         self.first = first
         self.max_bytes = max_bytes
@@ -170,7 +170,7 @@ class ReaderCore:
         bookie = self._waiting.pop(0)
         sequence = len(self._responses) - len(self._waiting)
         self._asked[sequence] = bookie
-        self._responses[bookie] = "no answer"
+        self._responses[bookie] = "no response"
         effects: list[ReadEffect] = [AskEntries(sequence, bookie, self._group(bookie))]
         if self._waiting:
             self._hedge_at = now + self._hedge_s
@@ -212,5 +212,5 @@ class ReaderCore:
         asked = set(self._asked.values())
         assert not asked & set(self._waiting)
         assert self._denied <= set(self._responses)
-        assert self.done or self._asked or self._waiting, "no bookie is asked, and the read is not done"
+        assert self.done or self._asked or self._waiting, "the read is unfinished but has no request in flight"
         assert asked | set(self._waiting) <= {bookie for bookie in self._write_set if bookie != VACANT}

@@ -43,7 +43,7 @@ class ReaderTask:
     ) -> None:
         if record.state is not LedgerState.CLOSED and lac is None:
             raise ValueError(
-                f"an open ledger is read up to its writer's lac, which is missing: ledger=`{record.ledger_id}`"
+                f"reading an open ledger requires its writer's last add confirmed (LAC): ledger=`{record.ledger_id}`"
             )
         self._record = record
         self._bookies = bookies

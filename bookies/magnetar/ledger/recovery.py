@@ -110,7 +110,7 @@ class _Witness:
         self.attempts = 0
         self.held_at = NO_ENTRY
         self.retry_at = 0.0
-        self.response = "no answer yet" if bookie != VACANT else "no bookie in this replica slot"
+        self.response = "no response yet" if bookie != VACANT else "no bookie in this replica slot"
 
 
 class _Tally:
@@ -193,7 +193,7 @@ class RecoveryCore:
         witness.response = f"lac: {result.outcome.name} {result.message}".rstrip()
         if result.epoch > self.record.epoch:
             self._give_up(
-                f"{witness.bookie} has seen epoch {result.epoch}, this recovery has {self.record.epoch}", True
+                f"{witness.bookie} has seen epoch {result.epoch}, but this recovery has epoch {self.record.epoch}", True
             )
         elif result.outcome is EntryOutcome.UNKNOWN:
             self._note_unknown(witness, now)
@@ -262,7 +262,7 @@ class RecoveryCore:
                 self._unwritten[witness.bookie] = []
         expected = sum(witness.bit for witness in self._witnesses if self._may_respond(witness))
         if not self.quorum.is_covered(self._known | expected, self._filled):
-            self._give_up("too few bookies reported their lac")
+            self._give_up("too few bookies reported their last add confirmed (LAC)")
 
     def _start_reading(self) -> None:
         self.phase = RecoveryPhase.READING
@@ -339,7 +339,7 @@ class RecoveryCore:
         if self._writer.in_flight_bytes < self.limits.write_back_bytes_max:
             for witness in self._witnesses:
                 self._ask_witness(witness, now)
-        self._check_decidable(f"too few bookies know about entry {self.frontier}")
+        self._check_decidable(f"too few bookies can tell whether entry {self.frontier} exists")
 
     def _ask_witness(self, witness: _Witness, now: float) -> None:
         unknown = self._tally(self.frontier).unknown & witness.bit
@@ -388,7 +388,7 @@ class RecoveryCore:
         for witness in self._witnesses:
             if not tally.denied & witness.bit and self._may_ask(witness, now):
                 self._ask_range(witness, self.start, self.start, fence=False)
-        self._check_decidable(f"entry {self.start} was confirmed, and no bookie returns it")
+        self._check_decidable(f"entry {self.start} was confirmed, but no bookie returns it")
 
     def _recovered(self, length: int) -> None:
         assert self.end is not None
@@ -507,12 +507,12 @@ class RecoveryCore:
     def _doing(self) -> str:
         match self.phase:
             case RecoveryPhase.FENCING:
-                return "asking bookies for their lac"
+                return "asking bookies for their last add confirmed (LAC)"
             case RecoveryPhase.TAIL:
                 return f"reading the last entry {self.start}"
             case _ if self.end is not None:
                 return f"writing back up to entry {self.end}"
-        return f"deciding entry {self.frontier}"
+        return f"checking whether entry {self.frontier} exists"
 
     def describe(self) -> str:
         end = "unknown" if self.end is None else self.end

@@ -557,7 +557,7 @@ class WriterCore:
         if member.state in SENDING:
             oldest = member.oldest()
             if oldest is not None and oldest.since + self.limits.add_timeout_s <= now:
-                self._fail(member, f"no answer in {self.limits.add_timeout_s:g} s", now)
+                self._fail(member, f"no response in {self.limits.add_timeout_s:g} s", now)
         if member.state is RESENDING and member.retry_at <= now:
             self._resend(member)
 
@@ -626,7 +626,9 @@ class WriterCore:
             return
         first_entry = self.lac + 1
         if appends_fragment(self.record, first_entry) and len(self.record.fragments) >= self.limits.fragments_max:
-            self._request_roll(f"the ensemble should change, and the ledger has {len(self.record.fragments)} fragments")
+            self._request_roll(
+                f"the ensemble must change, but the ledger already has {len(self.record.fragments)} fragments"
+            )
             return
         self._begin(spares, first_entry)
 

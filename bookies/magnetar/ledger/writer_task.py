@@ -292,7 +292,7 @@ class WriterTask:
             case Commit():
                 self._change = self._loop.create_task(self._commit(effect), name=f"ensemble of ledger {self.ledger_id}")
             case RollNeeded(reason):
-                log.info("ledger is full, the log continues in another one", ledger=self.ledger_id, reason=reason)
+                log.info("ledger is full: rolling over to a new ledger", ledger=self.ledger_id, reason=reason)
                 if self._on_wants_roll is not None:
                     self._on_wants_roll(reason)
             case Report():
@@ -309,7 +309,13 @@ class WriterTask:
         self._lost = lost
         self._metrics.lost.labels(lost.reason.name.lower()).inc()
         writer = self._core.describe().splitlines()
-        log.warning("ledger is lost", ledger=self.ledger_id, reason=lost.reason.value, detail=str(lost), writer=writer)
+        log.warning(
+            "the writer lost its ledger",
+            ledger=self.ledger_id,
+            reason=lost.reason.value,
+            detail=str(lost),
+            writer=writer,
+        )
         self._end(lost)
         self._on_lost(lost)
 

@@ -66,7 +66,7 @@ RETRY_S = 1.0
 START_US = 10_000_000
 """How long a bookie must be missing before a warning. A starting bookie briefly has a cookie but no session."""
 LOST = "bookie is lost: waiting for it to return"
-GIVEN_UP = "lost bookie is given up: its copies are re-replicated"
+GIVEN_UP = "stopped waiting for a lost bookie: re-replicating its ledgers"
 
 Key = tuple[int, str]
 
@@ -119,7 +119,7 @@ class AuditTask:
         try:
             await self._election.resign()
         except MetadataUnavailable as reason:
-            log.info("the auditor could not resign: its leadership ends with its lease", reason=str(reason))
+            log.info("the auditor could not resign: its leadership expires with its lease", reason=str(reason))
 
     async def _run(self) -> None:
         while True:
@@ -151,7 +151,7 @@ class AuditTask:
                 self._changed.clear()
                 await self._wait_for_changes(await self._pass())
         except MetadataUnavailable as reason:
-            log.info("auditor waits for the metadata store", reason=str(reason))
+            log.info("auditor is waiting for the metadata store", reason=str(reason))
             await asyncio.sleep(RETRY_S)
         except Exception:
             log.exception("audit failed", candidate=self._candidate)
@@ -183,7 +183,7 @@ class AuditTask:
             return await self.audit()
         except (DamagedRecord, UnknownKey, MetadataUnavailable) as reason:
             log.warning(
-                "audit interrupted: it is repeated",
+                "audit interrupted: trying again",
                 candidate=self._candidate,
                 reason=str(reason) or type(reason).__name__,
             )

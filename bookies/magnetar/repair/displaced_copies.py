@@ -82,7 +82,11 @@ class DisplacedCopies:
             try:
                 await self.offer()
             except (MetadataUnavailable, DamagedRecord) as reason:
-                log.info("displaced copies wait for the metadata store", bookie=self._bookie_id, reason=str(reason))
+                log.info(
+                    "the search for displaced copies is waiting for the metadata store",
+                    bookie=self._bookie_id,
+                    reason=str(reason),
+                )
             except Exception:
                 log.exception("looking for displaced copies failed", bookie=self._bookie_id)
 

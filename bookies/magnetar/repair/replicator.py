@@ -127,7 +127,7 @@ class Replicator:
         lacking = sum(task.reason in WANTING and not task.problem for task in self.tasks())
         if not lacking or not self.settings.enabled:
             return []
-        return [f"the bookie still copies {number_of(lacking, 'ledger')}: wait, or see `magnetar cluster repair`"]
+        return [f"the bookie is still copying {number_of(lacking, 'ledger')}: wait, or see `magnetar cluster repair`"]
 
     # --- changes in the metadata store ---
 
@@ -213,7 +213,9 @@ class Replicator:
                     await follower.start()
                     break
                 except (MetadataUnavailable, DamagedRecord) as reason:
-                    log.warning("replicator waits for the metadata store", bookie=self._bookie_id, reason=str(reason))
+                    log.warning(
+                        "replicator is waiting for the metadata store", bookie=self._bookie_id, reason=str(reason)
+                    )
                     await asyncio.sleep(RETRY_FIRST_S)
 
     def _ended(self, key: Key) -> None:
@@ -306,7 +308,8 @@ class Replicator:
         if task.target not in racks or (away := ensemble.unknown_racks(record, task.replica_slot, task.target, racks)):
             names = ", ".join(sorted(away)) if task.target in racks else task.target
             raise CopyStalled(
-                f"it waits until {names} has returned or is repaired: without it, the racks of the copies are unknown"
+                f"the copy is waiting for {names} to return or be repaired: until then, the racks of the copies are "
+                "unknown"
             )
         return ensemble.loses_rack(record, task.replica_slot, task.target, racks)
 
@@ -349,7 +352,7 @@ class Replicator:
         """
         if not copies.can_claim(ledger.record, task.task):
             assert ledger.record.copy is not None
-            raise CopyStalled(f"another copy of this ledger is in progress target=`{ledger.record.copy.target}`")
+            raise CopyStalled(f"another copy of this ledger is in progress (target=`{ledger.record.copy.target}`)")
         mark = self._rng.randbytes(MARK_BYTES)
         txn = copies.claim(self._keyspace, ledger, task, mark, self._now_us())
         try:
@@ -358,7 +361,7 @@ class Replicator:
                 raise TaskChanged("task or ledger changed before the claim")
         except MetadataUnavailable:
             log.info(
-                "the outcome of a claim is unknown: reading it again",
+                "the outcome of a copy claim is unknown: reading the record again",
                 bookie=self._bookie_id,
                 ledger=ledger.record.ledger_id,
             )

@@ -134,7 +134,7 @@ class Scrubber:
                             self._unknown_below = 0
                         await asyncio.sleep(PASS_EVERY_S)
             except (MetadataUnavailable, DamagedRecord, UnknownKey) as reason:
-                log.warning("scrub interrupted: it continues soon", bookie=self._bookie_id, reason=str(reason))
+                log.warning("scrub interrupted: it will resume shortly", bookie=self._bookie_id, reason=str(reason))
                 await asyncio.sleep(RETRY_S)
             except Exception:
                 log.exception("scrub failed", bookie=self._bookie_id)
@@ -192,7 +192,7 @@ class Scrubber:
             return ScrubResult.HAS_TASK if await self._has_task(ledger_id, *missing) else ScrubResult.UNSETTLED
         self._metrics.scrub_findings.labels(self._bookie_id).inc()
         log.warning(
-            "entries are missing or damaged: they are copied from other bookies",
+            "entries are missing or damaged: copying them from other bookies",
             bookie=self._bookie_id,
             ledger=ledger_id,
             entries=missing,

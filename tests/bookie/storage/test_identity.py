@@ -174,7 +174,7 @@ async def test_the_directory_that_a_repair_abandoned_is_refused(metadata: Metada
     store = MemoryEntryStore()
     await establish(store, metadata)
     await repair_identity(metadata, keyspace, "b0")
-    with pytest.raises(BookieStartError, match="start it with an empty one"):
+    with pytest.raises(BookieStartError, match="obsolete; start the bookie with an empty directory"):
         await establish(store.crash(), metadata)
 
 

@@ -147,7 +147,7 @@ def test_a_metadata_store_that_is_not_there_is_named_after_a_bounded_wait(roles:
     words = (
         refusing_address,
         "nothing listens there",
-        "does not answer",
+        "does not respond",
         "magnetar metadata",
         "--set metadata=etcd://HOST:PORT",
     )
@@ -155,7 +155,7 @@ def test_a_metadata_store_that_is_not_there_is_named_after_a_bounded_wait(roles:
     assert roles.refused("broker", "id=b", url, "metadata_wait_s=1", words=words)
     with socket.create_server(("127.0.0.1", 0)) as silent:
         address = f"127.0.0.1:{silent.getsockname()[1]}"
-        words = (address, refusing_address, "does not answer")
+        words = (address, refusing_address, "does not respond")
         urls = f"metadata=etcd://{address},{refusing_address}"
         assert roles.refused("bookie", "id=b", "data_dir=/never/made", urls, "metadata_wait_s=1", words=words)
     assert not Path("/never").exists()
@@ -223,7 +223,7 @@ def test_a_bookie_is_one_process_with_its_own_directory(roles: Roles, metadata: 
     own = f"data_dir={tmp_path / 'own'}"
     first, _ = roles.start("bookie", "id=one", own, metadata["url"])
     assert roles.refused("bookie", "id=one", own, metadata["url"], words=("another process uses", "own"))
-    words = ("is empty", "`one` has another one", "choose another id", "--repair-bookie one")
+    words = ("is empty", "`one` is registered with another directory", "choose another id", "--repair-bookie one")
     assert roles.refused("bookie", "id=one", f"data_dir={tmp_path / 'new'}", metadata["url"], words=words)
     assert first.end(signal.SIGTERM).code == 0
     words = ("belongs to bookie `one`", "use its own directory")
@@ -366,7 +366,7 @@ def test_workers_that_cannot_start_end_all_with_one_line(magnetar: Any, metadata
         assert one.is_refused(1, "worker x-0 did not start: cannot listen on 127.0.0.1:")
     silent = ("listen=127.0.0.1:0", "metadata=etcd://127.0.0.1:1", "metadata_wait_s=1")
     both = magnetar.run("broker", *options("id=x", *silent), "--workers", 2)
-    assert both.is_refused(1, "did not start: the metadata store does not answer")
+    assert both.is_refused(1, "did not start: the metadata store does not respond")
 
 
 def children_of(pid: int) -> list[int]:

@@ -139,7 +139,7 @@ async def test_without_a_certificate_the_remedy_is_named() -> None:
 async def test_a_plain_store_says_so(broker: ServerCertificate, tmp_path: Path) -> None:
     server = await MetadataServer.open(tmp_path / "data", "127.0.0.1:0", CollectorRegistry())
     try:
-        with pytest.raises(MetadataUnavailable, match="speaks plain text"):
+        with pytest.raises(MetadataUnavailable, match="does not use TLS"):
             await EtcdMetadata.open(f"etcds://{server.address}", open_s=1.0, times=IMPATIENT, tls=broker.channel_tls)
     finally:
         await server.stop(0)

@@ -218,7 +218,7 @@ async def test_a_process_that_stops_does_not_wait_long_for_a_store_that_is_away(
     async with await EtcdMetadata.open(alone.url, times=Times(call_s=WAIT_S)) as store:
         lease = await store.grant_lease(30)
         alone.stop()
-        with pytest.raises(MetadataUnavailable, match="it expires by itself"):
+        with pytest.raises(MetadataUnavailable, match="the lease will expire by itself"):
             await asyncio.wait_for(lease.revoke(), WAIT_S / 2)
 
 

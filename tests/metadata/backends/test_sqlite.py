@@ -146,7 +146,7 @@ async def test_a_database_of_another_format_is_refused(path: Path) -> None:
     with sqlite3.connect(path) as connection:
         connection.execute("UPDATE facts SET value = 99 WHERE name = 'format'")
     connection.close()
-    with pytest.raises(MetadataError, match=r"written by a newer version than this one, .* format=`99`"):
+    with pytest.raises(MetadataError, match=r"written by a newer version than this one, .* \(format=`99`"):
         await SqliteStore.open(path)
 
 

@@ -219,7 +219,7 @@ async def test_the_backup_of_a_lost_cluster_is_not_replaced_by_that_of_a_new_one
     file = await copied(old, tmp_path / "backup")
     before = file.read_bytes()
     await cluster_instance(new, KEYS)
-    with pytest.raises(BackupError, match="backup of another cluster, and was kept"):
+    with pytest.raises(BackupError, match="backup of another cluster, and was not overwritten"):
         await copied(new, file)
     assert file.read_bytes() == before
     await copied(old, file)
@@ -231,11 +231,11 @@ async def test_bad_files_are_refused_in_one_line(stores: list[EtcdMetadata], tmp
     whole = (await copied(old, tmp_path / "backup")).read_bytes()
     lines = gzip.decompress(whole).splitlines(keepends=True)
     bad = {
-        "cut off": whole[:-20],
-        "cut off records": gzip.compress(b"".join(lines[:-1])),
-        "not a backup": b"%PDF-1.7",
-        "not a backup ": b"",
-        "not a backup  ": gzip.compress(b'{"a": 1}\n'),
+        "is truncated": whole[:-20],
+        r"is truncated \(records": gzip.compress(b"".join(lines[:-1])),
+        "not created by": b"%PDF-1.7",
+        "not created by ": b"",
+        "not created by  ": gzip.compress(b'{"a": 1}\n'),
         "newer version": gzip.compress(lines[0].replace(b'"magnetar_backup":1', b'"magnetar_backup":2')),
         "damaged": whole[:60] + bytes([whole[60] ^ 255]) + whole[61:],
         "record of the backup is damaged": gzip.compress(b"".join([lines[0], lines[2], lines[1], *lines[3:]])),
@@ -258,7 +258,7 @@ async def test_a_store_that_is_in_use_is_refused(stores: list[EtcdMetadata], tmp
         await restore(old, file, now_us=9)
     assert (await old.range("/")).items == before
     await cluster_instance(new, KEYS)
-    with pytest.raises(BackupError, match="has this cluster already"):
+    with pytest.raises(BackupError, match="already contains this cluster"):
         await restore(new, file, now_us=9)
 
 

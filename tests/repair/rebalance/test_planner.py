@@ -171,7 +171,7 @@ def test_a_budget_below_the_smallest_segment_is_refused_with_the_size_that_it_ne
     found = plan(three_filled_and_one_empty(), max_bytes=limit)
     assert (found.moves, found.skew_before, found.skew_after) == ((), 1.0, 1.0)
     [note] = found.notes
-    assert note.endswith(f"max_bytes=`{limit}` smallest_bytes=`{64 << 20}`")
+    assert note.endswith(f"max_bytes=`{limit}` smallest_bytes=`{64 << 20}`)")
     assert len(plan(three_filled_and_one_empty(), max_bytes=64 << 20).moves) == 1
 
 
@@ -225,8 +225,8 @@ def test_ledgers_that_move_anyway_are_left_alone() -> None:
     ledgers = [ledger(1, "abc"), ledger(2, ("a", "b", VACANT)), ledger(3, "abx"), ledger(4, "abc")]
     found = plan(snapshot(bookies_abcd(), ledgers, busy={1: "it is being copied"}))
     assert {move.ledger_id for move in found.moves} <= {4}
-    assert "left alone: 1 ledger, as it is being copied" in found.notes
-    assert any(note.startswith("left alone, as") and note.endswith(": 2 ledgers") for note in found.notes)
+    assert "skipped 1 ledger because it is being copied" in found.notes
+    assert any(note.startswith("skipped 2 ledgers with a copy that is in progress") for note in found.notes)
 
 
 def test_a_move_never_leaves_a_ledger_in_fewer_racks() -> None:

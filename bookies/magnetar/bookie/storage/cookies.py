@@ -128,14 +128,14 @@ def _check_unstamped(entries: EntryStore, registered: Cookie | None, bookie_id: 
     """
     if not entries.empty:
         raise BookieStartError(
-            "the data directory has a store without a cookie: it is damaged, or not this bookie's; "
-            f"use another directory: id=`{bookie_id}`"
+            "the data directory has a store without a cookie: it is damaged or does not belong to this bookie; use "
+            f"another directory (id=`{bookie_id}`)"
         )
     if registered is not None and registered.directory_id != REPAIRED:
         raise BookieStartError(
-            f"the data directory is empty, but bookie `{bookie_id}` has another one, or its disk was lost or swapped; "
-            f"restore the directory, start empty with --repair-bookie {bookie_id} if other bookies have the data, "
-            "or choose another id for a new bookie"
+            f"the data directory is empty, but bookie `{bookie_id}` is registered with another directory, or its disk "
+            f"was lost or swapped; restore the directory, start empty with --repair-bookie {bookie_id} if other "
+            "bookies have the data, or choose another id for a new bookie"
         )
     return registered is not None
 
@@ -152,8 +152,8 @@ def _check_pair(local: Cookie, registered: Cookie | None, pending: bool, bookie_
         )
     if registered is not None and registered.directory_id == REPAIRED and not pending:
         raise BookieStartError(
-            f"the identity of bookie `{bookie_id}` was repaired, which abandoned this data directory; "
-            "start it with an empty one"
+            f"the identity of bookie `{bookie_id}` was repaired, so this data directory is obsolete; start the bookie "
+            "with an empty directory"
         )
     if registered is not None and registered != local and not (pending and registered.directory_id == REPAIRED):
         raise BookieStartError(

@@ -90,10 +90,10 @@ def encode_mark(mark: LedgerMark) -> bytes:
 
 def decode_mark(data: bytes) -> LedgerMark | Damaged:
     if len(data) < _MARK.size:
-        return Damaged(f"the ledger's mark is too short: bytes=`{len(data)}`")
+        return Damaged(f"the ledger's stored state is too short: bytes=`{len(data)}`")
     version, flags, epoch, deleted_us = _MARK.unpack_from(data)
     if version != _MARK_VERSION or flags & ~(_FENCED | _STORED):
-        return Damaged(f"the ledger's mark has an unknown version: version=`{version}` flags=`{flags}`")
+        return Damaged(f"the ledger's stored state has an unknown version: version=`{version}` flags=`{flags}`")
     return LedgerMark(data[_MARK.size :], epoch, bool(flags & _FENCED), bool(flags & _STORED), deleted_us)
 
 

@@ -26,20 +26,20 @@ def check_no_failure(file: Path) -> None:
     except OSError as error:
         raise BookieStartError(f"cannot read failure_file: {error.strerror} file=`{file}`") from None
     raise BookieStartError(
-        "this bookie ended because it could not trust its disk: check the disk, reboot the host, and delete the file "
-        f"file=`{file}` reason=`{' '.join(reason.split())}`"
+        "this bookie exited earlier because it could not trust its disk: check the disk, reboot the host, and delete "
+        f"the file (file=`{file}` reason=`{' '.join(reason.split())}`)"
     )
 
 
 def _check_writable(file: Path) -> None:
     if not file.parent.is_dir():
-        raise BookieStartError(f"the directory of failure_file does not exist: create it file=`{file}`")
+        raise BookieStartError(f"the directory of failure_file does not exist: create it (file=`{file}`)")
     try:
         with TemporaryFile(dir=file.parent):
             pass
     except OSError as error:
         raise BookieStartError(
-            f"cannot write failure_file: {error.strerror}; let the bookie write to its directory file=`{file}`"
+            f"cannot write failure_file: {error.strerror}; let the bookie write to its directory (file=`{file}`)"
         ) from None
 
 

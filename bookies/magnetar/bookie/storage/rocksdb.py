@@ -491,7 +491,7 @@ def _why_incomplete(entries_number: int, ledgers_number: int, side_number: int |
     facts = f"entries=`{entries_number}` ledgers=`{ledgers_number}` side_file=`{side_number}`"
     if side_number is None:
         return f"the side file is missing or damaged: {facts}" if max(entries_number, ledgers_number) else ""
-    return f"durable groups are missing: {facts}" if found < side_number else ""
+    return f"commits that were synced to disk are missing: {facts}" if found < side_number else ""
 
 
 def _stored_number(family: Any, key: bytes) -> int:

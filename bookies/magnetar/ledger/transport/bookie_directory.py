@@ -156,7 +156,7 @@ class BookieDirectory:
                     raise
                 await asyncio.sleep(backoff.next_s())
             except Exception:
-                log.exception("the directory of bookies failed, restart this process")
+                log.exception("tracking the registered bookies failed: restart this process")
                 raise
 
     async def _watch(self, prefix: str, from_revision: int) -> None:

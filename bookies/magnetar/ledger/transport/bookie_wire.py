@@ -103,7 +103,10 @@ def adds_from_frame(frame: pb.AddEntriesRequest) -> list[AddGroup]:
     except ValueError:
         raise UnexpectedFrame("the columns of a frame of adds have different lengths") from None
     if end != len(entries):
-        raise UnexpectedFrame(f"groups and entries of a frame differ: counted=`{end}` entries=`{len(entries)}`")
+        raise UnexpectedFrame(
+            f"the group sizes of a frame do not add up to its number of entries: counted=`{end}` "
+            f"entries=`{len(entries)}`"
+        )
     return groups
 
 
@@ -190,7 +193,8 @@ def read_result_from_message(message: pb.ReadResult) -> ReadResult:
     outcomes = [_OUTCOMES.get(outcome, EntryOutcome.UNKNOWN) for outcome in message.outcomes]
     if not outcomes or outcomes.count(EntryOutcome.HAVE) != len(message.entries):
         raise UnexpectedResponse(
-            f"outcomes and entries of an answer differ: outcomes=`{len(outcomes)}` entries=`{len(message.entries)}`"
+            f"a response has different numbers of outcomes and entries: outcomes=`{len(outcomes)}` "
+            f"entries=`{len(message.entries)}`"
         )
     entries = iter(message.entries)
     return ReadResult(

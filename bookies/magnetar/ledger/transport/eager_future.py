@@ -28,7 +28,7 @@ class EagerFuture(Generic[ResultT]):
         self._result: ResultT | None = None
 
     def add_done_callback(self, callback: Callable[[EagerFuture[ResultT]], object]) -> None:
-        assert self._listener is None, "an answer has only one listener"
+        assert self._listener is None, "a pending result can have only one listener"
         if self._result is None:
             self._listener = callback
         else:
@@ -39,7 +39,7 @@ class EagerFuture(Generic[ResultT]):
 
     def result(self) -> ResultT:
         if self._result is None:
-            raise asyncio.InvalidStateError("there is no answer yet")
+            raise asyncio.InvalidStateError("there is no response yet")
         return self._result
 
     def set_result(self, result: ResultT) -> None:
@@ -49,7 +49,9 @@ class EagerFuture(Generic[ResultT]):
             try:
                 listener(self)
             except Exception as error:
-                self._loop.call_exception_handler({"message": "the listener of an answer failed", "exception": error})
+                self._loop.call_exception_handler(
+                    {"message": ("the listener of a pending result failed"), "exception": error}
+                )
 
     def __await__(self) -> Generator[Any, None, ResultT]:
         if self._result is None:

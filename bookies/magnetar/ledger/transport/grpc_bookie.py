@@ -65,7 +65,7 @@ HELD_BYTES_MAX = 64 << 20
 """The maximum size of a stream's queued and in-flight calls, in bytes. Further calls are rejected immediately."""
 RESPONSE_BYTES = 1024
 """The memory accounted for a response in addition to its envelopes."""
-LATE = "the bookie did not answer in time"
+LATE = "the bookie did not respond in time"
 PROGRAM = "magnetar-ledger"
 
 ItemT = TypeVar("ItemT")
@@ -266,7 +266,7 @@ class _Pipe(Generic[ItemT, ResultT]):
             return
         held_bytes = self._held_bytes + call.held_bytes
         if self._held_bytes > 0 and held_bytes > self._held_bytes_max:
-            call.set_result(self._kind.refused("too many calls wait for this bookie"))
+            call.set_result(self._kind.refused("too many requests are queued for this bookie"))
             return
         if not self._queue:
             self._work.notify()
@@ -331,7 +331,7 @@ class _Pipe(Generic[ItemT, ResultT]):
                 await stream.write(self._kind.request(hello=hello).SerializeToString())
                 frame = self._parse(await stream.read())
                 if not frame.HasField("hello"):
-                    raise StreamLost("the bookie did not answer the hello")
+                    raise StreamLost("the bookie did not respond to the handshake")
                 self._check_handshake(frame.hello)
                 return stream
         except TimeoutError:
@@ -430,7 +430,7 @@ def _check_handshake(bookie_id: str, cluster: str, hello: common_pb2.HelloReply)
     """
     if hello.node_id != bookie_id or (cluster and hello.cluster != cluster):
         raise StreamLost(
-            f"another bookie answers at this address: id=`{hello.node_id}` cluster=`{hello.cluster}` "
+            f"a different bookie is listening at this address: id=`{hello.node_id}` cluster=`{hello.cluster}` "
             f"expected_id=`{bookie_id}` expected_cluster=`{cluster}`"
         )
 

@@ -16,5 +16,5 @@ async def why_silent(bookies: Bookies, bookie_id: str, timeout_s: float) -> str:
         async with asyncio.timeout(timeout_s):
             result = await bookies.rpc(bookie_id).read_lac(LacQuery(NO_LEDGER, 0, b"-"))
     except TimeoutError:
-        return f"no answer in {timeout_s:g} s"
-    return "" if result.outcome is EntryOutcome.PROVABLY_NOT else result.message or "no answer"
+        return f"no response in {timeout_s:g} s"
+    return "" if result.outcome is EntryOutcome.PROVABLY_NOT else result.message or "no response"

@@ -96,4 +96,4 @@ class OperationsTask(OperationLoop[CopyOperation, CopyMove, RunningOperation]):
         """Runs the transaction. A failed condition means that a record has changed, and the next pass decides again."""
         result = await self._store.txn(txn.compares, txn.operations)
         if not result.succeeded:
-            log.info("a step of a rebalancing met a concurrent change: it is repeated")
+            log.info("a rebalancing step conflicted with a concurrent change: trying again")

@@ -189,8 +189,8 @@ def _size_class(record: LedgerRecord) -> int:
 
 def _too_large(max_bytes: int, smallest_bytes: int) -> str:
     return (
-        "--max-bytes is below the size of every segment to move: allow at least the smallest "
-        f"max_bytes=`{max_bytes}` smallest_bytes=`{smallest_bytes}`"
+        "--max-bytes is below the size of every segment to move: raise it to at least the smallest size "
+        f"(max_bytes=`{max_bytes}` smallest_bytes=`{smallest_bytes}`)"
     )
 
 
@@ -470,12 +470,12 @@ def _left_alone(snapshot: LedgerSnapshot, movable: int) -> list[str]:
     notes = [f"bookie {name} is draining and not counted" for name in draining]
     known = {record.ledger_id for record in snapshot.ledgers}
     busy = Counter(why for ledger_id, why in snapshot.busy.items() if ledger_id in known)
-    notes += (f"left alone: {number_of(count, 'ledger')}, as {why}" for why, count in busy.most_common(REASONS_MAX))
+    notes += (f"skipped {number_of(count, 'ledger')} because {why}" for why, count in busy.most_common(REASONS_MAX))
     alone = len(snapshot.ledgers) - movable - busy.total()
     if alone:
         notes.append(
-            f"left alone, as they are being copied, lack a copy, or have one on a bookie that is draining or lost: "
-            f"{number_of(alone, 'ledger')}"
+            f"skipped {number_of(alone, 'ledger')} with a copy that is in progress, missing, or on a draining or lost "
+            "bookie"
         )
     return notes
 

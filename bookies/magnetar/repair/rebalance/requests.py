@@ -42,7 +42,7 @@ class InvalidOperation(Exception):
 class UnknownOperation(InvalidOperation):
     def __init__(self, operation_id: str) -> None:
         super().__init__(
-            f"there is no such operation: see `magnetar rebalance status --all` operation=`{operation_id}`"
+            f"there is no such operation: see `magnetar rebalance status --all` (operation=`{operation_id}`)"
         )
 
 
@@ -129,7 +129,7 @@ class RebalanceRequests:
         stored = await self._existing(operation_id)
         if not stored.operation.ended_us:
             raise InvalidOperation(
-                f"the operation is still running: cancel it, and wait until it has ended operation=`{operation_id}`"
+                f"the operation is still running: cancel it, and wait until it has ended (operation=`{operation_id}`)"
             )
         return stored.operation, reverse(of_kind(await self._operation_records.moves(operation_id), kind))
 
@@ -157,7 +157,7 @@ class RebalanceRequests:
             if dry_run or await self._send(txn):
                 return stored.operation if dry_run else (await self._existing(operation_id)).operation
             await asyncio.sleep(backoff.next_s())
-        raise InvalidOperation(f"too many concurrent changes to this operation; try again operation=`{operation_id}`")
+        raise InvalidOperation(f"too many concurrent changes to this operation; try again (operation=`{operation_id}`)")
 
     async def operations(self) -> list[Operation]:
         """Returns all stored operations, oldest first."""
@@ -181,7 +181,7 @@ class RebalanceRequests:
         operations = await self.operations()
         if not operations:
             raise InvalidOperation(
-                "there is no rebalancing in this cluster: `magnetar rebalance plan` shows what one would do"
+                "there is no rebalancing in this cluster: `magnetar rebalance plan` shows what a rebalancing would do"
             )
         live = [operation for operation in operations if not operation.ended_us]
         return await self.operation((live or operations)[-1].operation_id)
@@ -222,7 +222,7 @@ def check_size(moves: Sequence[Move]) -> None:
     if not moves:
         raise InvalidOperation("the plan is empty: there is nothing to apply")
     if len(moves) > MOVES_MAX:
-        raise InvalidOperation(f"a plan has at most {MOVES_MAX:,} moves moves=`{len(moves)}`")
+        raise InvalidOperation(f"a plan has at most {MOVES_MAX:,} moves (moves=`{len(moves)}`)")
 
 
 def check_fresh(objections: Sequence[str]) -> None:
@@ -257,7 +257,7 @@ def _check_changeable(operation: Operation, state: OperationState | None) -> Non
             return
         raise InvalidOperation(
             f"the operation is {operation.state.name.lower()}, and cannot be changed "
-            f"operation=`{operation.operation_id}`"
+            f"(operation=`{operation.operation_id}`)"
         )
 
 

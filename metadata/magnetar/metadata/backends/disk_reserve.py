@@ -56,5 +56,8 @@ class DiskReserve:
             self._path.unlink()
         except OSError:
             return False
-        log.warning("the disk is full: the metadata database uses its reserve, free space", path=str(self._path.parent))
+        log.warning(
+            "the disk is full: the metadata database is using its reserved space; free disk space",
+            path=str(self._path.parent),
+        )
         return True

@@ -243,4 +243,4 @@ def _checked() -> Iterator[None]:
     try:
         yield
     except BadResponse as error:
-        raise MetadataUnavailable(f"the metadata store sent an invalid answer: reason=`{error}`") from error
+        raise MetadataUnavailable(f"the metadata store sent an invalid response: reason=`{error}`") from error

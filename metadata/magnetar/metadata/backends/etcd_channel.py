@@ -118,8 +118,10 @@ class NotPermitted(MetadataUnavailable):
 
 _CONNECTION_FAILURES = {
     "Connection refused": "connection refused: nothing listens there",
-    "WRONG_VERSION_NUMBER": "this port speaks plain text: name its port for TLS, or use etcd:// instead of etcds://",
-    "CERTIFICATE_VERIFY_FAILED": "its certificate is not from the authority in ca.crt of tls_dir, or has ended",
+    "WRONG_VERSION_NUMBER": (
+        "this port does not use TLS: specify the server's TLS port, or use etcd:// instead of etcds://"
+    ),
+    "CERTIFICATE_VERIFY_FAILED": "its certificate is not from the authority in ca.crt of tls_dir, or has expired",
     "Hostname Verification Check failed": "its certificate names other hosts: issue one with --host for this address",
 }
 """Maps fragments of gRPC's error text to an explanation and a remedy."""
@@ -130,7 +132,7 @@ def unanswered(error: grpc.aio.AioRpcError) -> NoResponse:
     text = " ".join((error.details() or code.name.lower()).split())
     details = text[:REASON_CHARS_MAX]
     if code is grpc.StatusCode.DEADLINE_EXCEEDED:
-        return NoResponse("no answer in time", code)
+        return NoResponse("no response in time", code)
     if code is grpc.StatusCode.UNIMPLEMENTED:
         return NoResponse(f"it is not an etcd: {details}", code, definite=True)
     if spoken := other_protocol(error):
@@ -147,7 +149,7 @@ def remedy_of(refusal: NoResponse) -> str:
     if "etcdserver" not in str(refusal):
         return ""
     if refusal.code is grpc.StatusCode.PERMISSION_DENIED:
-        return "give the user of etcd that the certificate names a role for the prefix /magnetar/: "
+        return "grant the etcd user named in the certificate a role for the prefix /magnetar/: "
     if refusal.code is grpc.StatusCode.INVALID_ARGUMENT and "user name" not in str(refusal):
         return ""
     return (
@@ -352,24 +354,24 @@ class EtcdChannel:
         """Raises the matching error for a definite response from etcd. Disconnects if the outcome is unknown."""
         reason = f"endpoint=`{connection.endpoint}` reason=`{error}`"
         if self._closed:
-            raise MetadataUnavailable("the metadata store was closed before it answered") from error
+            raise MetadataUnavailable("the metadata store was closed before it responded") from error
         if error.code is grpc.StatusCode.NOT_FOUND and LEASE_NOT_FOUND in str(error):
             raise LeaseExpired(f"no such lease: {reason}") from error
         if error.code is grpc.StatusCode.OUT_OF_RANGE:
             raise Compacted(f"the requested revision was compacted: {reason}") from error
         if error.code is grpc.StatusCode.RESOURCE_EXHAUSTED:
             raise Exhausted(
-                "the metadata store has no space left, or the request or its answer is too large: "
-                f"see `etcdctl alarm list`: {reason}"
+                "the metadata store has no space left, or the request or its response is too large: see `etcdctl "
+                f"alarm list`: {reason}"
             ) from error
         if error.code in REFUSALS:
             remedy = remedy_of(error)
-            message = f"etcd refuses the request: {remedy}{reason}"
+            message = f"etcd rejected the request: {remedy}{reason}"
             if not remedy:
                 raise MetadataError(message) from error
             if message != self._logged_refusal:
                 self._logged_refusal = message
-                log.warning("the metadata store refuses a request: trying again", reason=message)
+                log.warning("the metadata store rejected a request: trying again", reason=message)
             raise NotPermitted(message) from error
         self.disconnect(connection, str(error))
 
@@ -394,14 +396,14 @@ class EtcdChannel:
 
     def explain(self) -> str:
         """Returns one line that explains why there is no connection and how to fix it."""
-        reasons = [str(self._reasons.get(i, "no answer yet")) for i in range(len(self._choice.endpoints))]
+        reasons = [str(self._reasons.get(i, "no response yet")) for i in range(len(self._choice.endpoints))]
         each = "; ".join(f"{e}: {reason}" for e, reason in zip(self._choice.endpoints, reasons, strict=True))
         tried = f"endpoints=`{each}`"
         if self.is_unusable():
             return f"no endpoint can serve as metadata store: check that these are its client addresses: {tried}"
         return (
-            "the metadata store does not answer: check that it runs, that these are its client addresses and that this "
-            f"machine can reach them: {tried}"
+            "the metadata store does not respond: check that it runs, that these are its client addresses and that "
+            f"this machine can reach them: {tried}"
         )
 
     def is_unusable(self) -> bool:
@@ -484,7 +486,7 @@ class EtcdChannel:
             raise NoResponse("it has no leader: a majority of the etcd members must run and reach each other")
         if status.is_learner:
             raise NoResponse(
-                "it is a learner, which answers no reads: use the addresses of voting members", definite=True
+                "it is a learner, which serves no reads: use the addresses of voting members", definite=True
             )
 
     def _close_connection(self, connection: Connection, grace_s: float) -> None:
@@ -493,6 +495,6 @@ class EtcdChannel:
 
 def _unavailable(connection: Connection, reason: Exception) -> MetadataUnavailable:
     return MetadataUnavailable(
-        f"the metadata store did not answer: the request may or may not have been applied: "
+        "the metadata store did not respond: the request may or may not have been applied: "
         f"endpoint=`{connection.endpoint}` reason=`{reason}`"
     )

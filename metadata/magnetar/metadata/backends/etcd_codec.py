@@ -50,7 +50,7 @@ def parse(data: bytes, from_bytes: Callable[[bytes], ResponseT]) -> ResponseT:
     try:
         return from_bytes(data)
     except DecodeError as error:
-        raise BadResponse(f"its answer cannot be parsed: bytes=`{len(data)}`") from error
+        raise BadResponse(f"its response cannot be parsed: bytes=`{len(data)}`") from error
 
 
 class StoreIdentity:
@@ -66,7 +66,7 @@ class StoreIdentity:
 
     def check(self, header: pb.ResponseHeader) -> None:
         if not header.cluster_id:
-            raise BadResponse("it is not an etcd: its answer has no cluster id")
+            raise BadResponse("it is not an etcd: its response has no cluster id")
         if self.cluster_id and header.cluster_id != self.cluster_id:
             raise BadResponse(
                 f"it belongs to another etcd cluster: use endpoints of one cluster only: "
@@ -77,7 +77,7 @@ class StoreIdentity:
     def check_revision(self, header: pb.ResponseHeader, asked_at: int) -> None:
         """Checks that the response is not older than `asked_at`, the revision known when the request was sent."""
         if header.revision < 1:
-            raise BadResponse(f"its answer has no revision: revision=`{header.revision}`")
+            raise BadResponse(f"its response has no revision: revision=`{header.revision}`")
         if header.revision < asked_at:
             raise BadResponse(
                 f"its data is older than before: if etcd was restored from a backup, restart all bookies and brokers: "
@@ -115,7 +115,7 @@ def get_request(key: str) -> pb.RangeRequest:
 def get_result(response: pb.RangeResponse, key: str) -> KeyValue | None:
     items = [_key_value(kv) for kv in response.kvs]
     if len(items) > 1 or response.more or any(item.key != key for item in items):
-        raise BadResponse(f"its answer has other keys than requested: key=`{key}` keys=`{len(items)}`")
+        raise BadResponse(f"its response has other keys than requested: key=`{key}` keys=`{len(items)}`")
     _check_revisions(items, response.header.revision)
     return items[0] if items else None
 
@@ -127,11 +127,11 @@ def range_result(response: pb.RangeResponse, prefix: str, after: str, limit: int
     for i, item in enumerate(items):
         if not item.key.startswith(prefix) or (item.key <= before and (i > 0 or before)):
             raise BadResponse(
-                f"its answer has keys outside of the range or out of order: prefix=`{prefix}` key=`{item.key}`"
+                f"its response has keys outside of the range or out of order: prefix=`{prefix}` key=`{item.key}`"
             )
         before = item.key
     if len(items) > limit or (response.more and not items):
-        raise BadResponse(f"its answer has an impossible page: keys=`{len(items)}` limit=`{limit}`")
+        raise BadResponse(f"its response has an impossible page: keys=`{len(items)}` limit=`{limit}`")
     _check_revisions(items, response.header.revision)
     return RangeResult(items, response.header.revision, response.more)
 
@@ -163,7 +163,9 @@ def txn_result(answer: pb.TxnResponse, request: pb.TxnRequest) -> TxnResult:
     asked = [operation.WhichOneof("request") for operation in branch]
     answered = [response.WhichOneof("response") for response in answer.responses]
     if asked != answered:
-        raise BadResponse(f"its answer does not match the operations of the request: answers=`{len(answer.responses)}`")
+        raise BadResponse(
+            f"its response does not match the operations of the request: answers=`{len(answer.responses)}`"
+        )
     return TxnResult(answer.succeeded, answer.header.revision)
 
 
@@ -209,7 +211,7 @@ def _key_value(kv: pb.KeyValue) -> KeyValue:
 
 def _key(key: bytes) -> str:
     if not key:
-        raise BadResponse("its answer has an empty key")
+        raise BadResponse("its response has an empty key")
     try:
         return key.decode()
     except UnicodeDecodeError as error:

@@ -55,7 +55,7 @@ class EndpointChoice:
     """
 
     def __init__(self, endpoints: Sequence[str], rng: random.Random) -> None:
-        assert endpoints, "a store has an endpoint"
+        assert endpoints, "a store needs at least one endpoint"
         self.endpoints = tuple(endpoints)
         self._rng = rng
         self._first = 0

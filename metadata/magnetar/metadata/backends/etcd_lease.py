@@ -117,7 +117,9 @@ class EtcdLease:
                 async with asyncio.timeout(REVOKE_S):
                     await self._channel.ask(LEASE_REVOKE, request, repeatable=True)
         except TimeoutError:
-            raise MetadataUnavailable("the metadata store did not end a lease in time: it expires by itself") from None
+            raise MetadataUnavailable(
+                "the metadata store did not revoke a lease in time: the lease will expire by itself"
+            ) from None
 
     async def end(self) -> None:
         """Marks the lease as lost, and stops renewing it."""
@@ -170,6 +172,8 @@ class EtcdLease:
             await stream.send(pb.LeaseKeepAliveRequest(id=self._lease_id))
             response = await stream.receive()
         if response.id != self._lease_id:
-            raise BadResponse(f"its answer is for another lease: lease=`{response.id:x}` expected=`{self._lease_id:x}`")
+            raise BadResponse(
+                f"its response is for another lease: lease=`{response.id:x}` expected=`{self._lease_id:x}`"
+            )
         self._term.renewed(sent_at, response.ttl, self._channel.clock())
         self._watch_clock()

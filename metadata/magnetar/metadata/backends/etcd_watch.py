@@ -178,7 +178,7 @@ class EtcdWatch:
             stream = connection.stream(WATCH)
             return await self._read(connection, stream)
         except WatchCanceled as error:
-            log.warning("the metadata store ended a watch: it is opened again", prefix=self._prefix, reason=str(error))
+            log.warning("the metadata store ended a watch: reopening it", prefix=self._prefix, reason=str(error))
         except TimeoutError:
             self._channel.disconnect(connection, "a watch was not opened in time")
         except (NoResponse, BadResponse) as error:

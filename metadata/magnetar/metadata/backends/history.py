@@ -36,7 +36,7 @@ class History:
 
     def append(self, changes: Changes) -> None:
         """Adds the changes of the next revision, and wakes the watches for them."""
-        assert changes.revision == self.revision + 1 or not self._kept, "revisions have no gaps"
+        assert changes.revision == self.revision + 1 or not self._kept, "revisions must have no gaps"
         self.revision = changes.revision
         self._kept.append(changes)
         self._kept_changes += len(changes.changes)

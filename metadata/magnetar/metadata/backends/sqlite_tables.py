@@ -196,8 +196,8 @@ class Tables:
         if facts.get("format") != FORMAT:
             # Older formats were converted before.
             raise MetadataError(
-                f"the database was written by a newer version than this one, {VERSION}: use that one, or a newer one "
-                f"format=`{facts.get('format')}` supported=`{FORMAT}`"
+                f"the database was written by a newer version than this one, {VERSION}: use the version that wrote it "
+                f"or a later one (format=`{facts.get('format')}` supported=`{FORMAT}`)"
             )
         self.revision = facts["revision"]
         self.compacted = facts["compacted"]

@@ -56,6 +56,6 @@ class FollowedMode:
         try:
             self.mode = AccessMode.OFF if item is None else decode_mode(item.value)
         except DamagedRecord as damage:
-            log.error("the access mode cannot be read: access is enforced", problem=str(damage))
+            log.error("the access mode cannot be read: enforcing access control", problem=str(damage))
             self.mode = AccessMode.ENFORCE
         self.changed()

@@ -117,10 +117,10 @@ def parse_header(line: bytes) -> BackupHeader:
     """Raises BackupUnusable."""
     found = _parsed(line)
     if not isinstance(found, dict) or "magnetar_backup" not in found:
-        raise BackupUnusable("the file is not a backup of `magnetar cluster backup`")
+        raise BackupUnusable("the file was not created by `magnetar cluster backup`")
     if found.pop("magnetar_backup") != FORMAT:
         raise BackupUnusable(
-            f"a newer version made this backup: use that one to restore it version=`{found.get('version')}`"
+            f"a newer version made this backup: restore it with that version (version=`{found.get('version')}`)"
         )
     try:
         return BackupHeader(**found)
@@ -139,7 +139,7 @@ def parse_records(keyspace: Keyspace, lines: Iterable[bytes]) -> Iterator[Record
     for line in lines:
         found = _parsed(line)
         if ended:
-            raise BackupUnusable("the backup goes on after its end")
+            raise BackupUnusable("the backup has extra data after its end marker")
         if found == {"records": count}:
             ended = True
             continue
@@ -148,16 +148,16 @@ def parse_records(keyspace: Keyspace, lines: Iterable[bytes]) -> Iterator[Record
                 count, last = count + 1, key
                 yield key, _decoded(value)
             case _:
-                raise BackupUnusable(f"a record of the backup is damaged records=`{count}`")
+                raise BackupUnusable(f"a record of the backup is damaged (records=`{count}`)")
     if not ended:
-        raise BackupUnusable(f"the backup is cut off records=`{count}`")
+        raise BackupUnusable(f"the backup is truncated (records=`{count}`)")
 
 
 def _parsed(line: bytes) -> object:
     try:
         return json.loads(line)
     except ValueError:
-        raise BackupUnusable("the file is not a backup of `magnetar cluster backup`, or it is damaged") from None
+        raise BackupUnusable("the file was not created by `magnetar cluster backup`, or it is damaged") from None
 
 
 def _decoded(value: str) -> bytes:
@@ -222,7 +222,7 @@ def restored(keyspace: Keyspace, record: Record, bookies: Iterable[str] = (), sk
             case _:
                 pass
     except ValueError as damage:
-        raise BackupUnusable(f"a record of the backup is damaged key=`{key}` reason=`{damage}`") from None
+        raise BackupUnusable(f"a record of the backup is damaged (key=`{key}` reason=`{damage}`)") from None
     return key, value
 
 

@@ -101,9 +101,9 @@ async def only_cluster(store: MetadataStore) -> str:
         found.append(cluster_of(items[0].key))
         after = Keyspace(found[-1]).root + "\U0010ffff"  # Sorts after all keys of that cluster.
     if not found:
-        raise BackupError("the metadata store is empty: name that of a cluster with --metadata")
+        raise BackupError("the metadata store is empty: specify the store of an existing cluster with --metadata")
     if len(found) > 1:
-        raise BackupError(f"the metadata store has several clusters: name one with --cluster clusters=`{found}`")
+        raise BackupError(f"the metadata store has several clusters: name one with --cluster (clusters=`{found}`)")
     return found[0]
 
 
@@ -120,7 +120,7 @@ async def back_up(store: Snapshots, cluster: str, file: Path, *, version: str, n
     found = await store.get(keyspace.instance())
     if found is None:
         raise BackupError(
-            f"the metadata store has no such cluster: name another one with --cluster cluster=`{cluster}`"
+            f"the metadata store has no such cluster: name another one with --cluster (cluster=`{cluster}`)"
         )
     instance = decode_text(found.value)
     _check_replaceable(file, instance)
@@ -147,7 +147,7 @@ async def back_up(store: Snapshots, cluster: str, file: Path, *, version: str, n
             raw.flush()
             os.fsync(raw.fileno())
         if header is None:
-            raise MetadataError(f"the cluster was deleted meanwhile cluster=`{cluster}`")
+            raise MetadataError(f"the cluster was deleted during the backup (cluster=`{cluster}`)")
         unfinished.replace(file)
         sync_directory(file.parent)
     finally:
@@ -165,8 +165,8 @@ def _check_replaceable(file: Path, instance: str) -> None:
         return
     if older.instance not in ("", instance):
         raise BackupError(
-            "the file is the backup of another cluster, and was kept: choose another file; if the metadata was lost, "
-            f"restore this one into an empty store file=`{file}`"
+            "the file is the backup of another cluster, and was not overwritten: choose another file; if the "
+            f"metadata was lost, restore this backup into an empty store (file=`{file}`)"
         )
 
 
@@ -202,7 +202,7 @@ async def restore(
         [unchanged(keyspace.restored(), interrupted), absent(keyspace.instance())], [Put(keyspace.restored(), mark)]
     )
     if not begun.succeeded:
-        raise BackupError("another restore, or a server, was faster: nothing was changed by this one")
+        raise BackupError("another restore or a server wrote to the metadata store first: this restore changed nothing")
     filling = _Filling(store, unchanged(keyspace.restored(), begun.revision))
     if interrupted:
         await _remove_rest(filling, store, keyspace)
@@ -245,13 +245,13 @@ async def _check_empty(store: MetadataStore, keyspace: Keyspace) -> int:
         if running:
             raise BackupError(
                 "a server uses this metadata store: stop all brokers and bookies, and begin with an empty store "
-                f"server=`{running[0].key.removeprefix(keyspace.root)}`"
+                f"(server=`{running[0].key.removeprefix(keyspace.root)}`)"
             )
     mark = await store.get(keyspace.restored())
     if mark is None or await store.get(keyspace.instance()) is not None:
         raise BackupError(
-            "the metadata store has this cluster already: restore into an empty one, which replaces it "
-            f"cluster=`{keyspace.cluster}`"
+            "the metadata store already contains this cluster: restore into an empty store and use that store "
+            f"instead (cluster=`{keyspace.cluster}`)"
         )
     return mark.mod_revision
 
@@ -286,7 +286,7 @@ class _Filling:
     async def flush(self) -> None:
         """Stores the pending group. Raises MetadataError, after which the restore can start over."""
         if self._group and not (await self._store.txn([self._holds], self._group)).succeeded:
-            raise MetadataError("another restore has begun: this one ends, and the other one goes on")
+            raise MetadataError("another restore has started: this restore stops, and the other one continues")
         self._group, self._size_bytes = [], 0
 
 
@@ -333,9 +333,9 @@ def _opened(file: Path) -> Iterator[Iterator[bytes]]:
         try:
             yield iter(lambda: packed.readline(LINE_BYTES_MAX), b"")
         except EOFError:
-            raise BackupUnusable("the backup is cut off: its end is missing") from None
+            raise BackupUnusable("the backup is truncated: its end marker is missing") from None
         except (gzip.BadGzipFile, zlib.error):
-            raise BackupUnusable("the file is not a backup of `magnetar cluster backup`, or it is damaged") from None
+            raise BackupUnusable("the file was not created by `magnetar cluster backup`, or it is damaged") from None
 
 
 def _size_bytes(file: Path) -> int:

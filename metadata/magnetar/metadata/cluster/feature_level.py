@@ -29,7 +29,8 @@ async def check_level(store: MetadataStore, keyspace: Keyspace) -> None:
     level = await read_level(store, keyspace)
     if level > NEWEST_LEVEL:
         raise ClusterTooNew(
-            f"the cluster's level is {level}, and this version knows up to {NEWEST_LEVEL}: install a newer version"
+            f"the cluster's feature level is {level}, but this version supports only up to {NEWEST_LEVEL}: install a "
+            "newer version"
         )
 
 
@@ -64,4 +65,4 @@ async def raise_level(store: MetadataStore, keyspace: Keyspace, level: int) -> N
         still = unchanged(key, 0 if found is None else found.mod_revision)
         if (await store.txn([still], [Put(key, encode_counter(level))])).succeeded:
             return
-    raise MetadataError(f"the cluster's level was changed by others all the time: try again key=`{key}`")
+    raise MetadataError(f"too many concurrent changes to the cluster's feature level: try again (key=`{key}`)")

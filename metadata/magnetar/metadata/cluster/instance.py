@@ -51,7 +51,7 @@ async def cluster_instance(store: MetadataStore, keyspace: Keyspace, *, is_secur
         if await store.get(keyspace.restored()) is not None:
             raise MetadataError(
                 "a restore of this cluster's metadata was interrupted: run `magnetar cluster restore` again "
-                f"cluster=`{keyspace.cluster}`"
+                f"(cluster=`{keyspace.cluster}`)"
             )
         level = Put(keyspace.level(), encode_counter(NEWEST_LEVEL))
         mode = [Put(keyspace.access_mode(), encode_mode(AccessMode.ENFORCE))] if is_secure else []

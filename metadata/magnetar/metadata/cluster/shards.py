@@ -328,7 +328,7 @@ class ShardMetadata:
     ) -> None:
         """Raises if a retry is pointless, because the claiming session has ended or the shard has a live owner."""
         if not await self._is_alive(session, silence):
-            raise SessionEnded(None, "the session of the claiming broker has ended")
+            raise SessionEnded(None, "the session of the claiming broker has expired")
         owner = self._snapshot.record.owner
         if owner is None or owner == old_owner:
             return
@@ -453,7 +453,7 @@ class ShardMetadata:
     async def _check_new_owner(self, owner: Owner | None, silence: _Silence) -> None:
         if owner is not None and owner != self.record.owner and not await self._is_alive(owner, silence):
             self._outcome_unknown = False  # A transaction that is still in flight also compares that session.
-            raise SessionEnded(owner, "the session of the new owner has ended")
+            raise SessionEnded(owner, "the session of the new owner has expired")
 
     def _lose(self, snapshot: ShardSnapshot | None) -> None:
         self._outcome_unknown = False

@@ -19,11 +19,11 @@ class ServerMetrics:
 
     def __init__(self, registry: CollectorRegistry) -> None:
         self.requests = Counter(
-            "magnetar_metadata_requests", "Requests answered", ("method", "status"), registry=registry
+            "magnetar_metadata_requests", "Requests handled", ("method", "status"), registry=registry
         )
         self.latency = Histogram(
             "magnetar_metadata_request_seconds",
-            "Time from a request's arrival to its answer, which is sent after its changes are synced",
+            "Time from a request's arrival to its response, which is sent after its changes are synced",
             ("method",),
             buckets=LATENCY_BUCKETS_S,
             registry=registry,

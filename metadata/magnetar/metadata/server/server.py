@@ -169,7 +169,7 @@ class MetadataServer:
             self.port = self._servers[0].port
             self.address = advertised_address or f"{listen.rpartition(':')[0]}:{self.port}"
         if internal is not None:
-            assert authorizer is not None, "a gate judges certificates"
+            assert authorizer is not None, "an authorizer is required to check client certificates"
             server, self.internal_address = await internal.serve(services, authorizer, options=_OPTIONS)
             self._servers.append(server)
             self.port, self.address = self.port or server.port, self.address or self.internal_address

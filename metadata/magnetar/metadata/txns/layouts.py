@@ -48,7 +48,9 @@ class NewShard:
 
     def creation(self, keyspace: Keyspace) -> ShardTxn:
         """Returns the part of the transaction that creates this shard."""
-        assert self.record.owner is not None, "children are born with an owner: no other broker claims them"
+        assert self.record.owner is not None, (
+            "child shards must be created with an owner, so that no other broker claims them"
+        )
         compares, operations = shard_creation_operations(keyspace, self.record)
         txn = ShardTxn(self.record, {}, compares, operations)
         if self.ledger is not None:
