@@ -9,35 +9,35 @@ groups:
         for: 30s
         labels: {severity: critical}
         annotations:
-          summary: "{{ $labels.instance }} of the metadata store does not answer"
-          description: Topics in use are still served; no topic can be opened, moved or taken over. Start it again.
+          summary: "{{ $labels.instance }} of the metadata store is not responding"
+          description: Open topics are still served, but none can be opened, moved or taken over. Restart the server.
       - alert: MagnetarBookieDown
         expr: up{job="magnetar-bookies"} == 0
         for: 1m
         labels: {severity: warning}
         annotations:
-          summary: "bookie {{ $labels.instance }} does not answer"
-          description: Start it again, or see "Lose a bookie". Without a second one, some data cannot be read meanwhile.
+          summary: "bookie {{ $labels.instance }} is not responding"
+          description: Restart it, or see "Lose a bookie". If a second bookie fails, some data becomes unreadable.
       - alert: MagnetarBrokerDown
         expr: up{job="magnetar-brokers"} == 0
         for: 1m
         labels: {severity: warning}
         annotations:
-          summary: "broker {{ $labels.instance }} does not answer"
+          summary: "broker {{ $labels.instance }} is not responding"
           description: Other brokers have taken over its shards. Start it again.
       - alert: MagnetarRestarts
         expr: changes(process_start_time_seconds{job=~"magnetar-.*"}[30m]) > 3
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.instance }} was started {{ $value }} times in half an hour"
-          description: The last line of its log is the reason why it ends.
+          description: The last log line before each restart says why it exited.
       - alert: MagnetarFilesRunOut
         expr: process_open_fds{job=~"magnetar-.*"} / process_max_fds{job=~"magnetar-.*"} > 0.8
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.instance }} has {{ $value | humanizePercentage }} of its files and connections in use"
-          description: Raise LimitNOFILE, or find who opens so many connections.
+          summary: "{{ $labels.instance }} has {{ $value | humanizePercentage }} of its file descriptors in use"
+          description: Raise LimitNOFILE, or find the client that opens so many connections.
       - alert: MagnetarCertificateExpires
         expr: magnetar_certificate_expires_seconds < 3 * 86400
         for: 1h
@@ -81,13 +81,13 @@ groups:
         for: 1h
         labels: {severity: warning}
         annotations:
-          summary: "bookie {{ $labels.bookie }} may miss entries that it acknowledged"
+          summary: "bookie {{ $labels.bookie }} may be missing entries that it acknowledged"
           description: Expected after --repair-bookie. Otherwise its disk has lost the end of its log; check the disk.
       - alert: MagnetarBookieDamage
         expr: increase(magnetar_bookie_damaged_entries_total[1h]) > 0
         labels: {severity: critical}
         annotations:
-          summary: "bookie {{ $labels.bookie }} finds damaged entries on its disk"
+          summary: "bookie {{ $labels.bookie }} found damaged entries on its disk"
           description: Other copies are read instead. Check the disk, and retire the bookie if this continues.
       - alert: MagnetarBookieSlowSync
         expr: >-
@@ -95,15 +95,15 @@ groups:
         for: 15m
         labels: {severity: warning}
         annotations:
-          summary: "99 of 100 commits of bookie {{ $labels.bookie }} take up to {{ $value | humanizeDuration }}"
+          summary: "the p99 commit latency of bookie {{ $labels.bookie }} is {{ $value | humanizeDuration }}"
           description: Its disk is too slow, or shared with something else.
       - alert: MagnetarBookieGarbage
         expr: magnetar_bookie_garbage_bytes / magnetar_bookie_stored_bytes > 0.5 and magnetar_bookie_stored_bytes > 1e9
         for: 2h
         labels: {severity: warning}
         annotations:
-          summary: "{{ $value | humanizePercentage }} of bookie {{ $labels.bookie }} is deleted entries"
-          description: It should rewrite its files above 35 %. Check whether its disk has room for that, and its log.
+          summary: "{{ $value | humanizePercentage }} of the data on bookie {{ $labels.bookie }} is deleted entries"
+          description: The bookie should compact its files above 35 %. Check its free disk space and its log.
       - alert: MagnetarCollectionAborted
         expr: increase(magnetar_bookie_aborted_collections_total[1h]) > 3
         labels: {severity: warning}
@@ -118,7 +118,7 @@ groups:
         for: 10m
         labels: {severity: critical}
         annotations:
-          summary: "{{ $labels.instance }} cannot read entries: no bookie with a copy answers"
+          summary: "{{ $labels.instance }} cannot read entries: no bookie with a copy responds"
           description: Start the bookies that `magnetar cluster health` names.
       - alert: MagnetarShardsDoNotOpen
         expr: increase(magnetar_broker_shard_load_failures_total[10m]) > 0
@@ -126,7 +126,7 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "broker {{ $labels.instance }} cannot open shards"
-          description: The metadata store or a quorum of bookies does not answer. See `magnetar cluster health`.
+          description: The metadata store or a quorum of bookies is not responding. See `magnetar cluster health`.
       - alert: MagnetarOwnersFight
         expr: increase(magnetar_ledger_lost_total{reason="fenced"}[10m]) > 3
         for: 10m
@@ -151,8 +151,8 @@ groups:
             subscription {{ $labels.subscription }} of topic {{ $labels.topic }} is {{ $value | humanizeDuration }}
             behind
           description: >-
-            `magnetar subscriptions describe` says why. Start consumers, or more of them. If the subscription is not
-            used, delete it: until then its messages stay on the disks.
+            `magnetar subscriptions describe` shows why. Start more consumers. If the subscription is unused,
+            delete it, because its messages stay on disk until you do.
       - alert: MagnetarDeadLetters
         expr: sum by (topic) (magnetar_subscription_backlog_messages{subscription="redrive"}) > 0
         for: 5m
@@ -167,7 +167,7 @@ groups:
         for: 10m
         labels: {severity: warning}
         annotations:
-          summary: "producers wait at broker {{ $labels.instance }}: a subscription is at the quota of its topic"
+          summary: "broker {{ $labels.instance }} blocks producers: a subscription reached its topic's backlog quota"
           description: "`magnetar cluster health` names the subscription. Start consumers, or raise the quota."
       - alert: MagnetarScheduleLate
         expr: max by (instance) (magnetar_broker_schedule_late_seconds) > 10
@@ -175,7 +175,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "scheduled messages at broker {{ $labels.instance }} are {{ $value | humanizeDuration }} late"
-          description: Their topic does not take them, and the broker's log says why. They are published once it does.
+          description: The target topic is not accepting them, so the broker keeps retrying. Its log says why.
       - alert: MagnetarTrimmingFails
         expr: increase(magnetar_broker_trim_failures_total[1h]) > 10
         labels: {severity: warning}
@@ -194,7 +194,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "{{ $value }} closed ledgers have had too few copies for an hour"
-          description: See "Lose a bookie". `magnetar cluster repair` shows what is copied, and whether it is off.
+          description: See "Lose a bookie". `magnetar cluster repair` shows the progress, and whether repair is off.
       - alert: MagnetarRacksLacking
         expr: >-
           magnetar_repair_ledgers_lacking_racks > 0
@@ -219,7 +219,7 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "no bookie has checked for missing copies for 15 minutes"
-          description: The metadata store does not answer bookies, or has an unreadable record. See their logs.
+          description: The bookies cannot reach the metadata store, or it has an unreadable record. See their logs.
       - alert: MagnetarRebalancingStalls
         expr: >-
           (magnetar_repair_rebalance_problems > 0
@@ -235,7 +235,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "bookie {{ $labels.bookie }} has missing or damaged entries"
-          description: They are copied again from other bookies. Check its disk if this continues.
+          description: The bookie copies them again from other bookies. Check its disk if this continues.
       - alert: MagnetarHandOffsFail
         expr: increase(magnetar_broker_hand_offs_total{outcome="stayed"}[10m]) > 10
         for: 10m
@@ -252,5 +252,5 @@ groups:
         for: 10m
         labels: {severity: warning}
         annotations:
-          summary: "99 of 100 requests to the metadata store take up to {{ $value | humanizeDuration }}"
-          description: Its disk is too slow, or shared with something else. Leases will end if it gets slower.
+          summary: "the p99 request latency of the metadata store is {{ $value | humanizeDuration }}"
+          description: Its disk is too slow, or shared with something else. Leases will expire if it gets slower.

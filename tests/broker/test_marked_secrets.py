@@ -117,7 +117,7 @@ async def test_no_secret_is_in_a_log_metric_error_or_repr(
 
     http = HttpServer(registry, list, scrapes=Scrapes(Path(settings.metrics_token_file)))
     for given in (METRICS_TOKEN, f"{METRICS_TOKEN}x"):
-        status, _, body = http.response("/metrics", is_encrypted=True, authorization=f"Bearer {given}")
+        status, _, body = http.respond("/metrics", is_encrypted=True, authorization=f"Bearer {given}")
         assert status == (200 if given == METRICS_TOKEN else 401)
         shown.append(body.decode())
     logged = "".join(capfd.readouterr()) + caplog.text

@@ -127,7 +127,7 @@ def test_a_missing_value_is_reported_with_all_ways_to_set_it() -> None:
         ("metadata=etcd://a:1,", "host:port"),
         ("metadata=etcd://a:0", "port"),
         ("metadata=etcd://a:1,::1", "such as [::1]:2379"),
-        ("ack_quorum=4", "quorums must nest"),
+        ("ack_quorum=4", "quorums must satisfy"),
     ],
 )
 def test_a_value_that_does_not_fit_is_refused_with_what_would(assignment: str, words: str) -> None:
@@ -234,5 +234,5 @@ def test_hosts_that_only_this_machine_or_that_nobody_can_reach_are_known_in_ever
 def test_an_identity_provider_needs_its_keys_by_a_safe_way_and_an_audience() -> None:
     assert "set jwt_keys and jwt_audience too" in refusal("broker", "id=b", "jwt_issuer=https://id.example")
     named = ("id=b", "jwt_issuer=https://id.example", "jwt_audience=production")
-    assert "a file or by https://" in refusal("broker", *named, "jwt_keys=http://id.example/keys")
+    assert "a file or an https:// URL" in refusal("broker", *named, "jwt_keys=http://id.example/keys")
     assert load("broker", *named, "jwt_keys=/etc/keys.json").settings.jwt_life_max_s == 90_000

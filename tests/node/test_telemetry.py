@@ -96,17 +96,17 @@ def test_a_scrape_proves_its_right_with_a_token_by_https(
     file = tmp_path / "token"
     file.write_text("marked-secret\n")
     server = HttpServer(CollectorRegistry(), list, scrapes=Scrapes(file))
-    answered, _, body = server.response("/metrics", is_encrypted=is_encrypted, authorization=authorization)
+    answered, _, body = server.respond("/metrics", is_encrypted=is_encrypted, authorization=authorization)
     assert answered == status
     assert b"marked-secret" not in body
-    assert server.response("/livez")[0] == 200
+    assert server.respond("/livez")[0] == 200
     file.write_text("")
-    assert server.response("/metrics", is_encrypted=True, authorization="Bearer ")[0] == 401
+    assert server.respond("/metrics", is_encrypted=True, authorization="Bearer ")[0] == 401
 
 
 def test_metrics_are_not_sent_in_plain_text_while_access_is_enforced() -> None:
     server = HttpServer(CollectorRegistry(), list, scrapes=Scrapes(is_enforced=lambda: True))
-    assert [server.response("/metrics", is_encrypted=encrypted)[0] for encrypted in (False, True)] == [403, 200]
+    assert [server.respond("/metrics", is_encrypted=encrypted)[0] for encrypted in (False, True)] == [403, 200]
 
 
 async def test_many_programs_on_one_host_are_answered() -> None:

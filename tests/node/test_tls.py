@@ -104,7 +104,7 @@ def test_a_notice_comes_when_a_tenth_of_the_life_is_left_and_at_most_30_days(
     assert certificate.notices() == []
     assert (registry.get_sample_value("magnetar_certificate_expires_seconds") or 0) > 364 * 86400
     monkeypatch.setattr(tls, "_now", lambda: datetime.now(UTC) + timedelta(days=340))
-    assert "the certificate ends" in certificate.notices()[0]
+    assert "the certificate expires" in certificate.notices()[0]
 
 
 def test_a_key_that_others_can_read_is_refused(authority: KeyPair, tmp_path: Path) -> None:
@@ -115,7 +115,7 @@ def test_a_key_that_others_can_read_is_refused(authority: KeyPair, tmp_path: Pat
 
 
 def test_a_directory_without_certificate_is_refused_with_the_command_that_makes_one(tmp_path: Path) -> None:
-    with pytest.raises(TlsError, match="no such file or directory; `magnetar certs issue` makes them"):
+    with pytest.raises(TlsError, match="no such file or directory; create the files with `magnetar certs issue`"):
         ServerCertificate(tmp_path, CollectorRegistry())
 
 
@@ -129,7 +129,7 @@ def test_a_server_needs_a_certificate_for_its_role_in_its_cluster(authority: Key
     certificate = ServerCertificate(folder, CollectorRegistry())
     certificate.check_cluster("bookie", "test")
     assert certificate.cluster_of("bookie") == "test"
-    with pytest.raises(TlsError, match=r"is for no broker.*identities=`spiffe://test/bookie`"):
+    with pytest.raises(TlsError, match=r"is not for a broker.*identities=`spiffe://test/bookie`"):
         certificate.check_cluster("broker", "test")
     with pytest.raises(TlsError, match=r"for another cluster.*its_cluster=`test` cluster=`production`"):
         certificate.check_cluster("bookie", "production")

@@ -66,6 +66,6 @@ def test_everything_tells_the_same_version() -> None:
 def test_an_error_says_which_side_to_upgrade() -> None:
     assert too_old("client", (1, 2), "broker", (2, 3)) == too_old("client", (3, 4), "broker", (2, 3)) == ""
     older = too_old("client", (1, 1), "broker", (2, 3))
-    assert older == f"the client is too old for this broker: upgrade it to {VERSION} client=`1-1` broker=`2-3`"
+    assert older == f"the client is too old for this broker: upgrade it to {VERSION} (client=`1-1` broker=`2-3`)"
     newer = too_old("client", (4, 5), "broker", (2, 3))
     assert newer.startswith("this broker is too old for the client: upgrade it")

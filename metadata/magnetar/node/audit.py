@@ -71,7 +71,7 @@ class AuditLog:
             except OSError as error:
                 reason = (error.strerror or str(error)).lower()
                 raise AuditFileError(
-                    f"cannot write the audit log: {reason}: name another audit_file file=`{file}`"
+                    f"cannot write the audit log: {reason}; choose another audit_file (file=`{file}`)"
                 ) from None
         self._clock = clock
         self._repeated: dict[tuple[str, ...], _Repeated] = {}
@@ -79,7 +79,7 @@ class AuditLog:
         """The number of tracked rejections for each principal."""
         self._refused = Counter(
             "magnetar_refused_calls",
-            "Calls that no token or grant allows, by whether they were refused or only observed",
+            "Calls that no token or grant allows, by whether they were rejected or only logged",
             ("outcome",),
             registry=registry,
         )

@@ -56,7 +56,10 @@ class Caller:
 class Rule(Enum):
     """Who may call a method. The first nine rules are permissions of clients and operators."""
 
-    TOPIC = "any right on the topic; a method without a topic shows only those on which the caller has one"
+    TOPIC = (
+        "any permission on the topic; a method without a topic shows only the topics on which the caller has a "
+        "permission"
+    )
     DESCRIBE = "the same, or view or operate, which show all topics"
     PRODUCE = "produce, on the topic"
     CONSUME = "consume, on the topic and for the subscription that the request names"
@@ -240,7 +243,7 @@ def _full_name(topic: str) -> str:
 
 _SHOWN_MAX = 3 * NAME_LENGTH_MAX + 2
 
-_SERVERS_ONLY = "only servers of the cluster may make this call: with their certificate, at internal_listen"
+_SERVERS_ONLY = "only servers of the cluster may make this call: connect to internal_listen with a server certificate"
 
 
 def _readable(name: str) -> str:

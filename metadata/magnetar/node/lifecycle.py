@@ -72,7 +72,8 @@ class Stack:
         if not done:
             left = [name for name, _ in reversed(self._stops)]
             log.warning(
-                "stopping took too long, and ends here: nothing confirmed is lost, others wait for the session to end",
+                "shutdown took too long, exiting now: no acknowledged data is lost, but other servers must wait for "
+                "the session to expire",
                 limit_s=limit_s,
                 left=left,
             )

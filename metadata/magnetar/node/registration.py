@@ -84,12 +84,12 @@ class Registration:
             if not waiting:
                 waiting = True
                 log.warning(
-                    "the id is still registered, as after a killed process: waiting for that session to expire",
+                    "the id is still registered, possibly by a killed process: waiting for that session to expire",
                     key=self.key,
                     wait_s=round(self._wait_s(), 1),
                 )
             if asyncio.get_running_loop().time() >= begin + self._wait_s():
-                raise IdInUse(f"the id is in use by a running process: stop it or choose another id key=`{self.key}`")
+                raise IdInUse(f"the id is in use by a running process: stop it or choose another id (key=`{self.key}`)")
             await asyncio.sleep(self._lease_s / POLLS_PER_LEASE)
         self._begin(session)
         self._keeper = asyncio.create_task(self._keep(), name=f"registration {self.key}")

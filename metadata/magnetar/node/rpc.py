@@ -114,7 +114,7 @@ def parse(message_class: type[MessageT], data: bytes) -> MessageT:
     try:
         message.ParseFromString(data)
     except DecodeError:
-        raise malformed(f"the request is not a valid {message_class.DESCRIPTOR.name} length=`{len(data)}`") from None
+        raise malformed(f"the request is not a valid {message_class.DESCRIPTOR.name} (length=`{len(data)}`)") from None
     return message
 
 
@@ -439,10 +439,10 @@ def _streaming(entrance: Entrance, handler: StreamHandler) -> Callable[[Any, Grp
 
 
 def _answering(entrance: Entrance, handler: ServerStreamHandler) -> Callable[[Any, GrpcContext], Awaitable[None]]:
-    async def response(stream: ServerStream) -> None:
+    async def respond(stream: ServerStream) -> None:
         await handler(await entrance.only_request(stream), stream)
 
-    return _streaming(entrance, response)
+    return _streaming(entrance, respond)
 
 
 def _to_client(entrance: Entrance, error: Exception) -> common_pb2.Error | RpcStatusError | None:

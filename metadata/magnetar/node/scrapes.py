@@ -43,7 +43,7 @@ class Scrapes:
     def rejection(self, *, is_encrypted: bool, authorization: str) -> tuple[int, str] | None:
         """Returns an HTTP status and a one-line reason, or None if the scrape is allowed."""
         if not is_encrypted and (self._token_file is not None or self._is_enforced()):
-            return 403, "metrics are not sent in plain text: scrape them by https"
+            return 403, "metrics are not sent in plain text: scrape them over https"
         if self._token_file is None:
             return None
         try:
@@ -54,7 +54,7 @@ class Scrapes:
         given = bearer_token([("authorization", authorization)])
         if token and hmac.compare_digest(given.encode(), token):
             return None
-        return 401, "metrics need the token in metrics_token_file: `Authorization: Bearer TOKEN`"
+        return 401, "metrics require the token in metrics_token_file: send `Authorization: Bearer TOKEN`"
 
     def exposition(self, registry: CollectorRegistry) -> bytes:
         """Returns the metrics for an allowed scrape, without the names of tenants if anyone may scrape."""

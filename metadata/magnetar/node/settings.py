@@ -40,17 +40,17 @@ LEASE_S_MAX = 600.0
 
 
 def is_loopback(host: str) -> bool:
-    """Only this machine reaches it. `host` as in an address, with the brackets of IPv6."""
-    return host == "localhost" or ((number := _number(host)) is not None and number.is_loopback)
+    """Returns whether only this machine can reach the host. An IPv6 host must be in brackets."""
+    return host == "localhost" or ((number := _ip_address(host)) is not None and number.is_loopback)
 
 
 def is_every_interface(host: str) -> bool:
-    """A server can listen on this host, but clients cannot connect to it."""
-    return (number := _number(host)) is not None and number.is_unspecified
+    """Returns whether the host is a wildcard such as 0.0.0.0, which servers can listen on but clients cannot use."""
+    return (number := _ip_address(host)) is not None and number.is_unspecified
 
 
-def _number(host: str) -> IPv4Address | IPv6Address | None:
-    """The IP address that a host is; None for a name. Short forms such as 0 and 127.1 are addresses, too."""
+def _ip_address(host: str) -> IPv4Address | IPv6Address | None:
+    """Parses the host as an IP address, including short forms such as 0 and 127.1. Returns None for a host name."""
     try:
         if host.startswith("["):
             number = IPv6Address(host[1:-1])
@@ -71,7 +71,7 @@ def _address_or_default(value: str) -> str:
 
 def _reachable_or_default(value: str) -> str:
     if value and is_every_interface(split_address(value)[0]):
-        raise ValueError("must name this host, not every interface: others connect to it")
+        raise ValueError("must name this host, not every interface, because others connect to it")
     return value
 
 
@@ -118,22 +118,34 @@ Address = Annotated[str, AfterValidator(_address)]
 PlainAddress = Annotated[
     str,
     AfterValidator(_address_or_default),
-    Field(description="port without TLS; empty, if internal_listen is set: none"),
+    Field(description="The address without TLS. Disabled by default if internal_listen is set."),
 ]
 InternalAddress = Annotated[
-    str, AfterValidator(_address_or_default), Field(description="port with TLS for servers and operators; empty: none")
+    str,
+    AfterValidator(_address_or_default),
+    Field(description=("The TLS address for other servers and operators. Disabled if empty.")),
 ]
-TlsDirectory = Annotated[str, Field(description="directory with tls.crt, tls.key and ca.crt; empty: no TLS")]
-HttpAddress = Annotated[str, AfterValidator(_address_or_default), Field(description="empty: host of listen, port + 1")]
+TlsDirectory = Annotated[
+    str, Field(description=("The directory with tls.crt, tls.key and ca.crt. If empty, TLS is off."))
+]
+HttpAddress = Annotated[
+    str,
+    AfterValidator(_address_or_default),
+    Field(description=("The address of /metrics, /livez and /readyz. If empty, the port after that of listen.")),
+]
 AdvertisedAddress = Annotated[
-    str, AfterValidator(_reachable_or_default), Field(description="address that others connect to; empty: listen")
+    str,
+    AfterValidator(_reachable_or_default),
+    Field(description=("The address that others connect to. If empty, it is derived from the listening address.")),
 ]
 MetadataUrl = Annotated[
-    str, AfterValidator(_metadata_url), Field(description="etcd://host:port[,host:port], or etcds:// for TLS")
+    str,
+    AfterValidator(_metadata_url),
+    Field(description="The metadata store, as etcd://host:port[,host:port]. Use etcds:// for TLS."),
 ]
 Directory = Annotated[Path, BeforeValidator(_directory)]
 Lease = Annotated[
-    float, Field(ge=TTL_S_MIN, le=LEASE_S_MAX, description="time after which the id of a dead process is free again")
+    float, Field(ge=TTL_S_MIN, le=LEASE_S_MAX, description="How long the id of a dead process stays reserved.")
 ]
 
 
@@ -149,12 +161,14 @@ class Listening(Settings):
     advertised_address: AdvertisedAddress = ""
     tls_dir: TlsDirectory = ""
     internal_listen: InternalAddress = ""
-    metrics_token_file: Annotated[str, Field(description="file with the token that scrapes need; empty: none")] = ""
+    metrics_token_file: Annotated[
+        str, Field(description=("A file with the token that /metrics requires. If empty, no token is required."))
+    ] = ""
 
     @model_validator(mode="before")
     @classmethod
     def _no_plain_port_by_default(cls, values: Any) -> Any:
-        """Who protects the links between servers gets a plain port only by naming it."""
+        """Disables the plaintext port if `internal_listen` is set, unless `listen` is also set explicitly."""
         if isinstance(values, dict) and values.get("internal_listen") and "listen" not in values:
             return {**values, "listen": ""}
         return values
@@ -165,27 +179,28 @@ class Listening(Settings):
             raise ValueError("a server needs a port: set listen, or internal_listen for TLS")
         if not self.http_listen and split_address(self.service_listen)[1] == PORT_MAX:
             raise ValueError(
-                f"the port after it is not available for HTTP: set http_listen too listen=`{self.service_listen}`"
+                "HTTP uses the next port by default, but this is the highest port: set http_listen too "
+                f"(listen=`{self.service_listen}`)"
             )
         if self.internal_listen and not self.tls_dir:
             raise ValueError(
-                f"internal_listen needs a certificate: set tls_dir too internal_listen=`{self.internal_listen}`"
+                f"internal_listen needs a certificate: set tls_dir too (internal_listen=`{self.internal_listen}`)"
             )
         if self.metrics_token_file and not self.tls_dir:
             raise ValueError(
-                "a token for scrapes needs a certificate, because it is not sent in plain text: set tls_dir too "
-                f"metrics_token_file=`{self.metrics_token_file}`"
+                "metrics_token_file needs a certificate, because the token must not be sent in plain text: set "
+                f"tls_dir too (metrics_token_file=`{self.metrics_token_file}`)"
             )
         if self.internal_listen and is_every_interface(self.internal_host):
             raise ValueError(
-                "a port on every interface needs an address that other servers can connect to: set advertised_address "
-                f"internal_listen=`{self.internal_listen}`"
+                "a port on every interface needs an address that other servers can connect to: set "
+                f"advertised_address (internal_listen=`{self.internal_listen}`)"
             )
         return self
 
     @property
     def service_listen(self) -> str:
-        """Where its service listens: the plain port, if it has one."""
+        """The address of the role's service: `listen` if it is set, otherwise `internal_listen`."""
         return self.listen or self.internal_listen
 
     @property
@@ -195,7 +210,7 @@ class Listening(Settings):
 
     @property
     def http_address(self) -> str:
-        """Where to listen for HTTP; any free port if that of the service is 0."""
+        """The HTTP address. It defaults to the port after the service's port, or to any free port if that is 0."""
         host, port = split_address(self.service_listen)
         return self.http_listen or f"{host}:{port + 1 if port else 0}"
 
@@ -207,80 +222,110 @@ class Joining(Listening):
     cluster: Name = "magnetar"
     metadata: MetadataUrl = "etcd://127.0.0.1:2379"
     metadata_wait_s: float = Field(
-        default=30.0, ge=0, le=3600, description="time to wait for the metadata store at start-up"
+        default=30.0, ge=0, le=3600, description="How long to wait for the metadata store at startup."
     )
     new_cluster: bool = Field(
-        default=False, description="create this cluster in a metadata store that already has another one"
+        default=False, description="Whether to create this cluster in a metadata store that already holds another one."
     )
     lease_s: Lease = 5.0
 
     @property
     def plain_metadata(self) -> bool:
-        """It reaches the metadata store in plain text."""
+        """Whether the server connects to the metadata store without TLS."""
         return not self.metadata.startswith("etcds://")
 
     @model_validator(mode="after")
     def _tls_to_the_store_has_a_certificate(self) -> Self:
         if not self.plain_metadata and not self.tls_dir:
-            raise ValueError(f"etcds:// needs a certificate: set tls_dir too metadata=`{self.metadata}`")
+            raise ValueError(f"etcds:// needs a certificate: set tls_dir too (metadata=`{self.metadata}`)")
         return self
 
 
 class MetadataSettings(Listening):
-    """The metadata server: one process, one SQLite file, not replicated."""
+    """The settings of the metadata server, which keeps its data in one SQLite file and is not replicated."""
 
     data_dir: Directory
     listen: PlainAddress = "127.0.0.1:2379"
 
 
 class BookieSettings(Joining):
-    """A storage node. `memory_bytes` limits memtables, block cache and queues together."""
+    """The settings of a bookie (a storage node). `memory_bytes` limits memtables, block cache and queues together."""
 
     data_dir: Directory
     listen: PlainAddress = "127.0.0.1:7660"
     rack: str = ""
     memory_bytes: Size = Field(default=128 * MIB, ge=16 * MIB)
-    read_only_at: float = Field(default=0.95, gt=0, le=1, description="share of the disk in use, 0 to 1")
-    writable_at: float = Field(default=0.90, gt=0, le=1, description="share of the disk in use, 0 to 1")
+    read_only_at: float = Field(
+        default=0.95, gt=0, le=1, description="The fraction of the disk in use at which the bookie becomes read-only."
+    )
+    writable_at: float = Field(
+        default=0.90,
+        gt=0,
+        le=1,
+        description="The fraction of the disk in use below which the bookie is writable again.",
+    )
     gc_interval_s: float = Field(default=60.0, gt=0)
     keep_deleted_s: float = Field(
-        default=0.0, ge=0, le=7 * 24 * 3600, description="for backups of the metadata: more than the time between two"
+        default=0.0,
+        ge=0,
+        le=7 * 24 * 3600,
+        description=("How long to keep deleted ledgers. Set it to more than the interval between metadata backups."),
     )
-    failure_file: str = Field(default="", description="keeps it down after a failed fsync; empty: its supervisor must")
+    failure_file: str = Field(
+        default="",
+        description=(
+            "A file that blocks restarts after a failed fsync. If empty, the supervisor must not restart the bookie."
+        ),
+    )
 
     @model_validator(mode="after")
     def _writable_below_read_only(self) -> Self:
         if self.writable_at >= self.read_only_at:
             raise ValueError(
-                "writable_at must be below read_only_at "
-                f"writable_at=`{self.writable_at}` read_only_at=`{self.read_only_at}`"
+                f"writable_at must be below read_only_at (writable_at=`{self.writable_at}` "
+                f"read_only_at=`{self.read_only_at}`)"
             )
         return self
 
 
 class BrokerSettings(Joining):
-    """A broker. A segment is rolled at its size or its age, whichever comes first."""
+    """The settings of a broker. A segment rolls over at `segment_bytes` or `segment_s`, whichever comes first."""
 
     listen: PlainAddress = "127.0.0.1:7650"
-    tls_listen: Annotated[str, AfterValidator(_address_or_default), Field(description="clients' port with TLS")] = ""
+    tls_listen: Annotated[
+        str, AfterValidator(_address_or_default), Field(description=("The TLS address for clients. Disabled if empty."))
+    ] = ""
     tls_advertised_address: AdvertisedAddress = ""
     kafka_listen: Annotated[
-        str, AfterValidator(_address_or_default), Field(description="port for Kafka clients; empty: none")
+        str, AfterValidator(_address_or_default), Field(description="The address for Kafka clients. Disabled if empty.")
     ] = ""
     kafka_advertised_address: AdvertisedAddress = ""
     kafka_namespace: Annotated[str, AfterValidator(_namespace)] = "public/default"
-    kafka_auto_create: bool = Field(default=True, description="create topics that Kafka clients name")
-    kafka_partitions: int = Field(default=1, ge=1, le=64, description="of a topic for which a client names no number")
-    kafka_connections_per_host: int = Field(default=0, ge=0, description="Kafka connections from one host; 0: no limit")
-    audit_file: Annotated[str, Field(description="log of refused calls and changes; empty: stderr")] = ""
+    kafka_auto_create: bool = Field(
+        default=True, description=("Whether to create missing topics that Kafka clients request.")
+    )
+    kafka_partitions: int = Field(
+        default=1,
+        ge=1,
+        le=64,
+        description=("The number of partitions of a new topic if the Kafka client specifies none."),
+    )
+    kafka_connections_per_host: int = Field(
+        default=0, ge=0, description=("The maximum number of Kafka connections from one host, or 0 for no limit.")
+    )
+    audit_file: Annotated[
+        str, Field(description=("The log file for rejected calls and admin changes. If empty, they go to stderr."))
+    ] = ""
     isolate_tenants: Annotated[
         bool | None,
         BeforeValidator(lambda value: None if value == "" else value),
         Field(description="Hide each tenant's names and schemas from others. If empty, true in new clusters."),
     ] = None
-    jwt_issuer: Annotated[str, Field(description="identity provider whose tokens are accepted; empty: none")] = ""
-    jwt_keys: Annotated[str, Field(description="its public keys: a JWKS file, or an https:// address")] = ""
-    jwt_audience: Annotated[str, Field(description="what its tokens for this cluster say")] = ""
+    jwt_issuer: Annotated[
+        str, Field(description=("The issuer (iss) whose tokens are accepted. If empty, no JWT is accepted."))
+    ] = ""
+    jwt_keys: Annotated[str, Field(description="The issuer's public keys, as a JWKS file or an https:// URL.")] = ""
+    jwt_audience: Annotated[str, Field(description="The audience (aud) that tokens for this cluster must have.")] = ""
     jwt_keys_ca_file: Annotated[str, Field(description="The CA of the server at jwt_keys, if it is private.")] = ""
     jwt_keys_token_file: Annotated[str, Field(description="A file with the token that jwt_keys requires.")] = ""
     jwt_life_max_s: float = Field(default=25 * 3600.0, gt=0, description="The maximum lifetime of a token.")
@@ -291,41 +336,52 @@ class BrokerSettings(Joining):
     segment_s: float = Field(default=3600.0, gt=0)
     cache_bytes: Size = Field(default=64 * MIB, ge=1 * MIB)
     pending_bytes: Size = Field(
-        default=24 * MIB, ge=1 * MIB, description="limit for messages accepted and not yet stored, all producers"
+        default=24 * MIB,
+        ge=1 * MIB,
+        description=("The maximum size of all messages that are accepted but not yet stored."),
     )
     max_message_bytes: Size = Field(default=5 * MIB, ge=1 * KIB, le=5 * MIB)
     retention_unsubscribed_s: float = Field(default=7 * 24 * 3600.0, ge=0)
     trim_interval_s: float = Field(default=5.0, gt=0)
     rest_after_s: float = Field(
-        default=600.0, ge=1, description="close the log of a topic after it has been idle for this long"
+        default=600.0, ge=1, description="How long a topic must be idle before the broker closes its log."
     )
     stop_s: float = Field(
-        default=0.0, ge=0, le=3600, description="time limit for handing topics off when it stops; 0: by their number"
+        default=0.0,
+        ge=0,
+        le=3600,
+        description=("The time limit for handing off topics at shutdown. If 0, it depends on the number of shards."),
     )
-    balance: bool = Field(default=True, description="when elected, move shards from busy brokers to idle ones")
-    balance_interval_s: float = Field(default=60.0, ge=1, description="time between two checks of the brokers' loads")
+    balance: bool = Field(
+        default=True, description=("Whether this broker, when elected, moves shards from busy brokers to idle ones.")
+    )
+    balance_interval_s: float = Field(
+        default=60.0, ge=1, description=("The interval between checks of the brokers' loads.")
+    )
     share_after_s: float = Field(
-        default=60.0, ge=1, description="when elected, wait so long before brokers that joined get their part of shards"
+        default=60.0,
+        ge=1,
+        description=("How long the elected broker waits before it moves shards to brokers that joined."),
     )
 
     @model_validator(mode="after")
     def _quorums_nest(self) -> Self:
         if not self.ensemble_size >= self.write_quorum >= self.ack_quorum:
             raise ValueError(
-                "quorums must nest: ensemble_size >= write_quorum >= ack_quorum "
-                f"ensemble_size=`{self.ensemble_size}` write_quorum=`{self.write_quorum}` "
-                f"ack_quorum=`{self.ack_quorum}`"
+                "quorums must satisfy ensemble_size >= write_quorum >= ack_quorum "
+                f"(ensemble_size=`{self.ensemble_size}` write_quorum=`{self.write_quorum}` "
+                f"ack_quorum=`{self.ack_quorum}`)"
             )
         return self
 
     @model_validator(mode="after")
     def _tls_has_what_it_needs(self) -> Self:
         if self.tls_listen and not self.tls_dir:
-            raise ValueError(f"tls_listen needs a certificate: set tls_dir too tls_listen=`{self.tls_listen}`")
+            raise ValueError(f"tls_listen needs a certificate: set tls_dir too (tls_listen=`{self.tls_listen}`)")
         if self.tls_listen and is_every_interface(self.tls_host):
             raise ValueError(
                 "a port on every interface needs an address that clients can connect to: set tls_advertised_address "
-                f"tls_listen=`{self.tls_listen}`"
+                f"(tls_listen=`{self.tls_listen}`)"
             )
         return self
 
@@ -334,14 +390,19 @@ class BrokerSettings(Joining):
         named = {"jwt_issuer": self.jwt_issuer, "jwt_keys": self.jwt_keys, "jwt_audience": self.jwt_audience}
         missing = [key for key, value in named.items() if not value]
         if 0 < len(missing) < len(named):
-            raise ValueError(f"an identity provider needs all three: set {' and '.join(missing)} too")
+            raise ValueError(
+                f"an identity provider needs an issuer, keys and an audience: set {' and '.join(missing)} too"
+            )
         if "://" in self.jwt_keys and not self.jwt_keys.startswith("https://"):
-            raise ValueError(f"keys come from a file or by https://, so that they are not forged: got {self.jwt_keys}")
+            raise ValueError(
+                "jwt_keys must be a file or an https:// URL, so that the keys cannot be forged "
+                f"(jwt_keys=`{self.jwt_keys}`)"
+            )
         return self
 
     @property
     def kafka_host(self) -> str:
-        """The host by which Kafka clients reach `kafka_listen`; it may be every interface."""
+        """The host by which Kafka clients reach `kafka_listen`. It may be a wildcard such as 0.0.0.0."""
         return split_address(self.kafka_advertised_address or self.advertised_address or self.kafka_listen)[0]
 
     @property

@@ -125,19 +125,21 @@ def _read_file(file: Path, role: str, known: Sequence[str]) -> dict[str, Any]:
             data = opened.read(FILE_BYTES_MAX + 1)
     except OSError as error:
         raise SettingsError(
-            f"cannot read the settings file: {(error.strerror or str(error)).lower()} file=`{file}`"
+            f"cannot read the settings file: {(error.strerror or str(error)).lower()} (file=`{file}`)"
         ) from None
     if len(data) > FILE_BYTES_MAX:
-        raise SettingsError(f"the settings file is larger than {FILE_BYTES_MAX} bytes: is it the right one? `{file}`")
+        raise SettingsError(
+            f"the settings file is larger than {FILE_BYTES_MAX} bytes: check that it is the right file (file=`{file}`)"
+        )
     try:
         values = tomllib.loads(data.decode("utf-8-sig"))
     except UnicodeDecodeError:
         raise SettingsError(f"the settings file is not UTF-8 text: file=`{file}`") from None
     except tomllib.TOMLDecodeError as error:
-        raise SettingsError(f"the settings file is not TOML: {str(error).lower()} file=`{file}`") from None
+        raise SettingsError(f"the settings file is not TOML: {str(error).lower()} (file=`{file}`)") from None
     for key, value in values.items():
         if isinstance(value, dict):
-            raise SettingsError(f"the settings of a {role} are not in a table: remove [{key}] file=`{file}`")
+            raise SettingsError(f"the settings of a {role} must not be in a TOML table: remove [{key}] (file=`{file}`)")
         _known(key, known, str(file))
     return values
 

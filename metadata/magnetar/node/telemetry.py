@@ -154,7 +154,7 @@ class HttpServer:
             await asyncio.to_thread(self._server.shutdown)
             self._server.server_close()
 
-    def response(
+    def respond(
         self, path: str, *, purpose: str = "", is_encrypted: bool = False, authorization: str = ""
     ) -> tuple[int, str, bytes]:
         """Returns the status, content type and body for a path."""
@@ -275,7 +275,7 @@ class _Handler(BaseHTTPRequestHandler):
     def do_GET(self) -> None:
         path, _, query = self.path.partition("?")
         self._send(
-            *self.server.owner.response(
+            *self.server.owner.respond(
                 path,
                 purpose=dict(parse_qsl(query)).get("for", ""),
                 is_encrypted=isinstance(self.request, ssl.SSLSocket),

@@ -71,12 +71,12 @@ class ServerCertificate:
         self._problem = ""
         Gauge(
             "magnetar_certificate_expires_seconds",
-            "Time until the certificate in tls_dir ends",
+            "Time until the certificate in tls_dir expires",
             registry=registry,
         ).set_function(lambda: (self._loaded.facts.ends - _now()).total_seconds())
         Gauge(
             "magnetar_certificate_unusable",
-            "1 if the files in tls_dir cannot be used, and the certificate before them still is",
+            "1 if the files in tls_dir cannot be used, so the previous certificate is still in use",
             registry=registry,
         ).set_function(lambda: bool(self._problem))
 
@@ -115,9 +115,9 @@ class ServerCertificate:
             if cluster and principal_of_certificate(uri, cluster) == role:
                 return cluster
         raise TlsError(
-            f"the certificate is for no {role}, so other servers would refuse it: `magnetar certs issue PKI {role}` "
-            f"makes one certificate=`{self._folder / CERTIFICATE_FILE}` "
-            f"identities=`{', '.join(self._loaded.facts.identities)}`"
+            f"the certificate is not for a {role}, so other servers would reject it: create one with `magnetar certs "
+            f"issue PKI {role}` (certificate=`{self._folder / CERTIFICATE_FILE}` "
+            f"identities=`{', '.join(self._loaded.facts.identities)}`)"
         )
 
     def check_cluster(self, role: str, cluster: str = "") -> None:
@@ -125,8 +125,8 @@ class ServerCertificate:
         found = self.cluster_of(role)
         if cluster and found != cluster:
             raise TlsError(
-                "the certificate is for another cluster: issue one with --cluster, by the CA of this cluster "
-                f"certificate=`{self._folder / CERTIFICATE_FILE}` its_cluster=`{found}` cluster=`{cluster}`"
+                "the certificate is for another cluster: issue one from this cluster's CA with --cluster "
+                f"(certificate=`{self._folder / CERTIFICATE_FILE}` its_cluster=`{found}` cluster=`{cluster}`)"
             )
 
     def check_key_type(self) -> None:
@@ -153,8 +153,8 @@ class ServerCertificate:
         if not names(self._loaded.facts, host):
             raise TlsError(
                 f"the certificate does not name the host that others connect to: issue one with --host {host}, or set "
-                f"{setting} certificate=`{self._folder / CERTIFICATE_FILE}` "
-                f"names=`{', '.join(self._loaded.facts.hosts)}`"
+                f"{setting} (certificate=`{self._folder / CERTIFICATE_FILE}` "
+                f"names=`{', '.join(self._loaded.facts.hosts)}`)"
             )
 
     def notices(self) -> list[str]:
@@ -162,7 +162,9 @@ class ServerCertificate:
         facts = self._loaded.facts
         found = []
         if facts.ends - _now() < min(NOTICE_MAX, (facts.ends - facts.begins) / 10):
-            found.append(f"the certificate ends {facts.ends:%Y-%m-%d %H:%M} UTC: replace the files in {self._folder}")
+            found.append(
+                f"the certificate expires {facts.ends:%Y-%m-%d %H:%M} UTC: replace the files in {self._folder}"
+            )
         if self._problem:
             found.append(f"the new certificate is not used: {self._problem}")
         return found
@@ -220,8 +222,9 @@ def _load(folder: Path) -> _Loaded:
         facts = facts_of(certificate)
     except (OSError, ValueError) as error:
         raise TlsError(
-            f"{CERTIFICATE_FILE} and {KEY_FILE} do not belong together, are not PEM files, or need a password: "
-            f"`magnetar certs issue` makes a pair tls_dir=`{folder}` cause=`{getattr(error, 'reason', None) or error}`"
+            f"{CERTIFICATE_FILE} and {KEY_FILE} do not belong together, are not PEM files, or need a password: create "
+            f"a pair with `magnetar certs issue` (tls_dir=`{folder}` "
+            f"cause=`{getattr(error, 'reason', None) or error}`)"
         ) from None
     if ca:
         _check_authority(folder / CA_FILE, ca)
@@ -229,7 +232,7 @@ def _load(folder: Path) -> _Loaded:
         folder / CERTIFICATE_FILE, lambda: certificate_problems(folder / CERTIFICATE_FILE, folder / KEY_FILE, ca)
     )
     if _read(folder) != files:
-        raise TlsError(f"the files are being replaced tls_dir=`{folder}`")
+        raise TlsError(f"the files are being replaced (tls_dir=`{folder}`)")
     # gRPC aborts the process if it gets no root certificates.
     configuration = grpc.ssl_server_certificate_configuration([(key, certificate)], ca or certificate)
     return _Loaded(files, facts, context, configuration, ChannelTls(ca, certificate, key), problems)
@@ -242,8 +245,8 @@ def _check_authority(file: Path, ca: bytes) -> None:
         ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT).load_verify_locations(cadata=ca.decode("ascii", "ignore"))
     except (ssl.SSLError, ValueError):
         raise TlsError(
-            f"{CA_FILE} has something else than certificates in PEM format: if it has several, each begins on a line "
-            f"of its own file=`{file}`"
+            f"{CA_FILE} must contain only certificates in PEM format: begin each certificate on a new line "
+            f"(file=`{file}`)"
         ) from None
 
 
@@ -265,7 +268,7 @@ def _check_private(file: Path) -> None:
     if shared or found.st_uid not in (0, os.geteuid()):
         raise TlsError(
             f"others can read or change the key: run `chmod 600 {file}`, as the user that runs the server "
-            f"mode=`{stat.S_IMODE(found.st_mode):o}`"
+            f"(mode=`{stat.S_IMODE(found.st_mode):o}`)"
         )
 
 
@@ -274,6 +277,6 @@ def _reading(file: Path, read: Callable[[], T]) -> T:
         return read()
     except OSError as error:
         raise TlsError(
-            f"cannot read a file of the certificate: {(error.strerror or str(error)).lower()}; `magnetar certs issue` "
-            f"makes them file=`{file}`"
+            f"cannot read a certificate file: {(error.strerror or str(error)).lower()}; create the files with "
+            f"`magnetar certs issue` (file=`{file}`)"
         ) from None

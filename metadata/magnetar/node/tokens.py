@@ -146,7 +146,7 @@ def _time(claims: Mapping[str, Any], name: str, missing: float | None = None) ->
     """Returns a time claim in seconds since 1970."""
     value = claims.get(name, missing)
     if isinstance(value, bool) or not isinstance(value, int | float) or not abs(value) < TIME_S_MAX:
-        raise TokenProblem(f"this time is missing, or is not a number: {name}")
+        raise TokenProblem(f"a time claim is missing or is not a number: {name}")
     return float(value)
 
 

@@ -183,7 +183,7 @@ class JwtTokens:
             self._keys = read_keys(await asyncio.to_thread(_content, self._source, self._access))
             self._is_read, self._known_at_s = True, begun_s
         except ValueError as problem:
-            raise KeysUnreadable(f"{problem} jwt_keys=`{self._source}`") from None
+            raise KeysUnreadable(f"{problem} (jwt_keys=`{self._source}`)") from None
         finally:
             self._read_at = self._clock()
             self._is_current.set(self._is_read)
@@ -239,14 +239,14 @@ def _content(source: str, access: KeysAccess) -> bytes:
             while len(content) <= DOCUMENT_BYTES_MAX and (piece := opened.read1(DOCUMENT_BYTES_MAX)):
                 content += piece
                 if time.monotonic() > deadline:
-                    raise TimeoutError("the answer takes too long")
+                    raise TimeoutError("the response takes too long")
     except urllib.error.HTTPError as error:
-        raise KeysUnreadable(f"the server answers with an error: status=`{error.code}` jwt_keys=`{source}`") from None
+        raise KeysUnreadable(f"the server responded with an error: status=`{error.code}` jwt_keys=`{source}`") from None
     except OSError as error:
         reason = str(getattr(error, "reason", None) or error.strerror or error).lower()
         raise KeysUnreadable(f"cannot read the keys: {reason}: jwt_keys=`{source}`") from None
     except http.client.HTTPException:
-        raise KeysUnreadable(f"the server's answer is incomplete, or no HTTP: jwt_keys=`{source}`") from None
+        raise KeysUnreadable(f"the server's response is incomplete or is not HTTP: jwt_keys=`{source}`") from None
     if len(content) > DOCUMENT_BYTES_MAX:
-        raise KeysUnreadable(f"a JWKS document has at most {DOCUMENT_BYTES_MAX} bytes jwt_keys=`{source}`")
+        raise KeysUnreadable(f"a JWKS document has at most {DOCUMENT_BYTES_MAX} bytes (jwt_keys=`{source}`)")
     return content

@@ -21,7 +21,7 @@ def too_old(caller: str, theirs: tuple[int, int], server: str, ours: tuple[int, 
     if theirs[1] < ours[0]:
         problem = f"the {caller} is too old for this {server}: upgrade it to {VERSION}"
     elif theirs[0] > ours[1]:
-        problem = f"this {server} is too old for the {caller}: upgrade it, it has version {VERSION}"
+        problem = f"this {server} is too old for the {caller}: upgrade it from version {VERSION}"
     else:
         return ""
-    return f"{problem} {caller}=`{theirs[0]}-{theirs[1]}` {server}=`{ours[0]}-{ours[1]}`"
+    return f"{problem} ({caller}=`{theirs[0]}-{theirs[1]}` {server}=`{ours[0]}-{ours[1]}`)"

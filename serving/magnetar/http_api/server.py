@@ -83,7 +83,7 @@ class BrokerHttpServer:
 
     async def _probe(self, request: Request) -> Response:
         respond = partial(
-            self._probes.response,
+            self._probes.respond,
             request.scope["path"],
             purpose=request.query_params.get("for", ""),
             is_encrypted=request.scope["scheme"] == "https",

@@ -45,8 +45,8 @@ def run_bookie(settings: BookieSettings, on_ready: Callable[[Ready], None], repa
 async def _start(settings: BookieSettings, repair_bookie: str | None, parts: Stack) -> Ready:
     if repair_bookie not in (None, settings.id):
         raise RoleError(
-            "--repair-bookie names another bookie: give it the id of the bookie that you start "
-            f"id=`{settings.id}` repair_bookie=`{repair_bookie}`"
+            f"--repair-bookie names another bookie: give it the id of the bookie that you start (id=`{settings.id}` "
+            f"repair_bookie=`{repair_bookie}`)"
         )
     registry = new_registry()
     failure_file = Path(settings.failure_file) if settings.failure_file else None
@@ -61,7 +61,7 @@ async def _start(settings: BookieSettings, repair_bookie: str | None, parts: Sta
     def rollout_problems() -> list[str]:
         if not repairing:
             return [f"bookie {settings.id} is starting"]
-        gaps = ["the bookie lost entries, and does not know yet which"] if started[0].unknown_below else []
+        gaps = ["the bookie lost entries and has not yet determined which ones"] if started[0].unknown_below else []
         return [*started[0].rollout_problems(), *gaps, *repairing[0].replicator.rollout_problems()]
 
     certificate = await own_certificate("bookie", settings, registry, parts)

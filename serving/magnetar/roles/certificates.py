@@ -25,7 +25,7 @@ class CertificatesError(Exception):
 def create_authority(folder: Path, cluster: str, days: int) -> dict[str, str]:
     """Writes ca.crt and ca.key. Never replaces a CA. Returns the files. Raises CertificatesError."""
     if (folder / CA_KEY_FILE).exists() or (folder / CA_FILE).exists():
-        raise CertificatesError(f"the directory has a CA already, choose another one: directory=`{folder}`")
+        raise CertificatesError(f"the directory already has a CA: choose another directory (directory=`{folder}`)")
     made = new_authority(cluster, days)
     write_files(folder, {CA_KEY_FILE: made.key, CA_FILE: made.certificate})
     return {"certificate": str(folder / CA_FILE), "key": str(folder / CA_KEY_FILE)}
@@ -37,7 +37,7 @@ def issue_certificate(folder: Path, role: str, hosts: Sequence[str], days: int, 
     if not re.fullmatch(r"[\w./-]+", role) or ".." in role or not principal_of_certificate(identity, cluster):
         raise CertificatesError(f"a certificate is for broker, bookie, metadata or operator/NAME: got=`{role}`")
     if not hosts and not role.startswith("operator/"):
-        raise CertificatesError("a server's certificate names the hosts by which others connect: add --host HOST")
+        raise CertificatesError("a server's certificate must name the hosts that others connect to: add --host HOST")
     for host in hosts:
         if not _is_host(host):
             raise CertificatesError(f"--host takes a host name or IP address, without a port: got=`{host}`")
@@ -46,11 +46,11 @@ def issue_certificate(folder: Path, role: str, hosts: Sequence[str], days: int, 
         made = issue(authority, identity, hosts, days)
     except OSError as error:
         raise CertificatesError(
-            f"cannot read the CA, `magnetar certs init {folder}` creates one: {(error.strerror or '').lower()} "
-            f"file=`{error.filename}`"
+            f"cannot read the CA: {(error.strerror or '').lower()}; create one with `magnetar certs init {folder}` "
+            f"(file=`{error.filename}`)"
         ) from None
     except (ValueError, TypeError) as error:
-        raise CertificatesError(f"the CA cannot be used: {error} directory=`{folder}`") from None
+        raise CertificatesError(f"the CA cannot be used: {error} (directory=`{folder}`)") from None
     write_files(folder / role, {CA_FILE: authority.certificate, KEY_FILE: made.key, CERTIFICATE_FILE: made.certificate})
     return {"directory": str(folder / role), "ends": _time(facts_of(made.certificate).ends)}
 
@@ -83,7 +83,7 @@ def certificates_in(folder: Path) -> list[dict[str, Any]]:
             }
         )
     if not found:
-        raise CertificatesError(f"no certificates there: directory=`{folder}`")
+        raise CertificatesError(f"the directory has no certificates: directory=`{folder}`")
     return found
 
 
@@ -110,5 +110,5 @@ def write_files(folder: Path, files: dict[str, bytes]) -> None:
             new.replace(file)
     except OSError as error:
         raise CertificatesError(
-            f"cannot write there: {(error.strerror or str(error)).lower()} directory=`{folder}`"
+            f"cannot write to the directory: {(error.strerror or str(error)).lower()} (directory=`{folder}`)"
         ) from None

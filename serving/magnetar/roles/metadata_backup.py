@@ -81,4 +81,4 @@ def _refusals() -> Iterator[None]:
     except (BackupUnusable, BackupError, MetadataError) as refused:
         raise BackupFailed(str(refused)) from None
     except OSError as error:
-        raise BackupFailed(f"{(error.strerror or str(error)).lower()} file=`{error.filename}`") from None
+        raise BackupFailed(f"{(error.strerror or str(error)).lower()} (file=`{error.filename}`)") from None

@@ -131,7 +131,7 @@ def _send(producer: Producer, number: int, message: ScheduledMessage) -> Receipt
     try:
         event_time = None if time_us is None else EPOCH + timedelta(microseconds=time_us)
     except OverflowError:
-        raise InvalidArgument(f"the event time has no date: microseconds=`{time_us}`") from None
+        raise InvalidArgument(f"the event time is out of range for a date: microseconds=`{time_us}`") from None
     return producer.send_nowait(
         message.payload,
         key=message.key,

@@ -10,6 +10,6 @@ def level_blocker(level: int) -> list[str]:
     if level <= NEWEST_LEVEL:
         return []
     return [
-        f"the cluster's level is {level}, and this version knows up to {NEWEST_LEVEL}: there is no way back to it, "
-        "install a newer one"
+        f"the cluster's feature level is {level}, but this version supports only up to {NEWEST_LEVEL}: the level "
+        "cannot be lowered, so install a newer version"
     ]

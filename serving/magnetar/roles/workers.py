@@ -63,7 +63,9 @@ def _shifted(address: str, number: int, ports: int = PORTS_PER_WORKER) -> str:
     host, port = split_address(address)
     shifted = port + ports * number if port else 0
     if shifted > PORT_MAX:
-        raise RoleError(f"the workers need ports above {PORT_MAX}: choose a lower port or fewer workers `{address}`")
+        raise RoleError(
+            f"the workers need ports above {PORT_MAX}: choose a lower port or fewer workers (address=`{address}`)"
+        )
     return f"{host}:{shifted}"
 
 
@@ -137,7 +139,7 @@ class Worker:
                 reason = self._refusal.removeprefix(LINE_START).decode(errors="replace").strip()
                 raise RoleError(f"worker {self.id} did not start: {reason or 'see its log'}")
             if self._stopping.is_set():
-                raise RoleError(f"worker {self.id} did not stop cleanly: see its log exit_code=`{code}`")
+                raise RoleError(f"worker {self.id} did not stop cleanly: see its log (exit_code=`{code}`)")
             await self._pause(code)
 
     async def _pause(self, code: int) -> None:
@@ -146,10 +148,11 @@ class Worker:
         recent = sum(1 for end in self._ends if end > now - RESTART_WINDOW_S)
         if recent > RESTARTS_MAX:
             raise RoleError(
-                f"worker {self.id} ended {recent} times within {RESTART_WINDOW_S:g} s: see its log exit_code=`{code}`"
+                f"worker {self.id} exited {recent} times within {RESTART_WINDOW_S:g} s: see its log "
+                f"(exit_code=`{code}`)"
             )
         pause_s = min(PAUSE_FIRST_S * 2 ** (recent - 1), PAUSE_MAX_S)
-        log.warning("worker ended and will be restarted", worker=self.id, exit_code=code, pause_s=pause_s)
+        log.warning("worker exited and will be restarted", worker=self.id, exit_code=code, pause_s=pause_s)
         with suppress(TimeoutError):
             async with asyncio.timeout(pause_s):
                 await self._stopping.wait()

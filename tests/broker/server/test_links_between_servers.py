@@ -126,7 +126,7 @@ async def test_health_names_the_bookie_whose_certificate_ends_soon(
     broker = await cluster.start_broker()
     async with connect(broker.address, timeout=20) as client:
         notices = (await client.admin.cluster.health()).notices
-    assert any(notice.startswith("bookie ending: the certificate ends") for notice in notices), notices
+    assert any(notice.startswith("bookie ending: the certificate expires") for notice in notices), notices
 
 
 async def test_the_authority_is_replaced_while_servers_run(

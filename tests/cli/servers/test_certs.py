@@ -52,12 +52,12 @@ def test_show_lists_hosts_identity_and_end(pki: Path, capsys: pytest.CaptureFixt
 @pytest.mark.parametrize(
     ("arguments", "words"),
     [
-        (["init", "PKI"], "has a CA already"),
+        (["init", "PKI"], "already has a CA"),
         (["issue", "PKI", "broker"], "add --host HOST"),
         (["issue", "PKI", "broker", "--host", "a:7750"], "without a port"),
         (["issue", "PKI", "../broker", "--host", "a"], "for broker, bookie, metadata or operator/NAME"),
         (["issue", "PKI/none", "broker", "--host", "a"], "`magnetar certs init"),
-        (["show", "PKI/none"], "no certificates there"),
+        (["show", "PKI/none"], "has no certificates"),
     ],
 )
 def test_a_refusal_is_one_line(pki: Path, capsys: pytest.CaptureFixture[str], arguments: list[str], words: str) -> None:

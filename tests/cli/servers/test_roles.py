@@ -207,7 +207,7 @@ def test_a_second_broker_of_one_id_waits_one_lease_and_is_refused(roles: Roles, 
     first, line = roles.start("broker", "id=twin", "lease_s=1", metadata["url"])
     second = roles.start_silently("broker", "id=twin", "lease_s=1", metadata["url"])
     waits = json.loads(second.process.stderr.readline())
-    assert "the id is still registered, as after a killed process" in waits["event"]
+    assert "the id is still registered, possibly by a killed process" in waits["event"]
     assert (waits["key"], waits["wait_s"]) == ("/magnetar/magnetar/brokers/twin", 3.1)
     words = ("id is in use by a running process", "stop it or choose another id", "twin")
     assert second.end(None).is_refused(1, *words)
@@ -348,7 +348,7 @@ def test_workers_are_brokers_that_start_again_and_stop_together(roles: Roles, me
     assert len(children) == 2
     ended = supervisor.end(signal.SIGTERM)
     assert (ended.code, ended.out) == (0, "")
-    assert "worker ended and will be restarted" in ended.err
+    assert "worker exited and will be restarted" in ended.err
     assert not any(Path(f"/proc/{pid}").exists() for pid in children)
 
 
@@ -397,7 +397,7 @@ async def test_a_worker_that_keeps_ending_is_not_restarted_without_limit(
     monkeypatch.setattr(workers, "PAUSE_FIRST_S", 0.0)
     worker = Worker("b-0", [sys.executable, "-S", "-c", "print('served'); raise SystemExit(7)"])
     async with asyncio.timeout(PATIENCE_S):
-        with pytest.raises(RoleError, match=f"ended {workers.RESTARTS_MAX + 1} times .* exit_code=`7`"):
+        with pytest.raises(RoleError, match=rf"exited {workers.RESTARTS_MAX + 1} times .* \(exit_code=`7`"):
             await worker.run()
     assert capfd.readouterr().out.splitlines().count("served") == workers.RESTARTS_MAX + 1
 
