@@ -17,7 +17,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "bookie {{ $labels.instance }} is not responding"
-          description: Restart it, or see "Lose a bookie". If a second bookie fails, some data becomes unreadable.
+          description: Restart it, or see "Recover from a lost bookie". A second failure makes some data unreadable.
       - alert: MagnetarBrokerDown
         expr: up{job="magnetar-brokers"} == 0
         for: 1m
@@ -194,7 +194,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "{{ $value }} closed ledgers have had too few copies for an hour"
-          description: See "Lose a bookie". `magnetar cluster repair` shows the progress, and whether repair is off.
+          description: See "Recover from a lost bookie". `magnetar cluster repair` shows progress and if repair is off.
       - alert: MagnetarRacksLacking
         expr: >-
           magnetar_repair_ledgers_lacking_racks > 0
