@@ -39,6 +39,7 @@ from magnetar.broker.stats.group_reports import GroupReports
 from magnetar.broker.stats.lag_task import LagTask
 from magnetar.broker.stats.reports import BrokerReports
 from magnetar.broker.stats.shard_owners import ShardOwners
+from magnetar.broker.stats.stored_lags import StoredLags
 from magnetar.broker.topics.delay_limit import DelayLimit
 from magnetar.broker.topics.deletion import TopicDeletions
 from magnetar.broker.topics.lookup import Resolver
@@ -197,7 +198,7 @@ class Broker:
         self.ports = Listeners(settings, self.view, serve, encrypted)
         self.peers = peers or Peers(self.ports.links.connect, self.ports.links.route)
         self._background = BackgroundTasks(settings.id, rng)
-        self._owners = ShardOwners(self, ClusterRecords(store, keyspace), now_us, rng)
+        self._owners = ShardOwners(self, ClusterRecords(store, keyspace), bookies, now_us, rng)
         self.ids = IdBlocks(store, keyspace, rng=rng)
         self.topics = TopicCatalog(store, keyspace, self.ids, now_us, ask_owner=self._owners.ask_ancestor)
         self.ownership = Ownership(
@@ -255,7 +256,13 @@ class Broker:
             lambda shard: self.changes.shard_received(shard),
         )
         self.topics.on_policy = self.served.revisit
-        self.lag_task = LagTask(self.served, self.metrics, parts.now_us, lambda: self.ports.notices(self.access.mode))
+        records = ClusterRecords(store, keyspace)
+        stored = StoredLags(
+            records=records, view=self.view, ownership=self.ownership, served=self.served, topics=self.topics
+        )
+        self.lag_task = LagTask(
+            self.served, self.metrics, stored, parts.now_us, lambda: self.ports.notices(self.access.mode)
+        )
         self.idle_shards = IdleShards(self.served, self.ownership, parts, self.metrics, on_closing=self._closing_idle)
         self.delay_limit = DelayLimit(self.served)
         self.deletions = TopicDeletions(self.topics, self.served, rng)
@@ -355,6 +362,7 @@ class Broker:
             (self.features.follow, "follow the feature level"),
             (self.access.watch_streams, "end streams without a valid token"),
             (self.lag_task.run, "measure consumer lag"),
+            (self.lag_task.stored.run, "read the lag of closed shards"),
             (StallWatch(self.served, self.metrics.returned.stalled_seconds).run, "notice stalled subscriptions"),
             (self.changes.sweep_regularly, "sweep"),
             (self.placement.drainer.run, "drain"),

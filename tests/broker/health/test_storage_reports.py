@@ -51,3 +51,28 @@ async def test_messages_that_wait_for_full_disks_are_a_problem(cluster: Cluster,
         await cluster.fill_disks(0.5)
         await producer.responses(1)
     assert await problems(calls) == ""
+
+
+async def test_a_shard_whose_recovery_waits_for_bookies_is_named_with_them(cluster: Cluster, connect: Connect) -> None:
+    owner = await cluster.start_broker("a")
+    topic = await connect(owner).create_topic()
+    shard = topic.shards[0].shard_id
+    async with ProduceClient(connect(owner)) as producer:
+        await producer.open(shard)
+        await producer.publish(batch(0))
+        await producer.responses(1)
+    calls = connect(await cluster.start_broker("b"))
+    await cluster.kill(owner)
+    for name in ("bookie0", "bookie1"):
+        await cluster.bookies.pop(name).stop()
+        cluster.cut.add(name)
+    await cluster.end_session(owner)
+    reason = "its recovery is waiting for bookies bookie0, bookie1"
+    while reason not in await problems(calls):
+        pass
+    health = await calls.admin("ClusterHealth", pb.ClusterHealthRequest(), pb.ClusterHealthResponse)
+    assert health.unavailable_shards == 1
+    assert [(one.name, one.topic) for one in health.findings if reason in one.text] == [(str(shard), topic.topic)]
+    assert (await calls.describe_topic()).shards[0].stalled_because == reason
+    request = pb.ExplainSubscriptionRequest(topic=topic.topic)
+    assert reason in str(await calls.admin("ExplainSubscription", request, pb.ExplainSubscriptionResponse))

@@ -159,3 +159,31 @@ def test_a_consumer_in_one_shard_attends_the_subscription(monkeypatch: pytest.Mo
     found = measured({("t", "a"): free, ("t", "b"): free, ("t", "c"): small}, {("t", "a"): attended})
     assert found.behind_most["t", "a"] == SubscriptionLag(3, 12, 50, 1)
     assert found.unattended == {("t", "b"): free}
+
+
+@pytest.mark.parametrize("is_killed", [False, True], ids=["stopped", "killed"])
+async def test_a_backlog_is_shown_after_a_restart_without_any_client(
+    cluster: Cluster, connect: Connect, scraped: Scraped, is_killed: bool
+) -> None:
+    await scraped.subscribe("audit")
+    await scraped.publish(10)
+    if is_killed:
+        await cluster.kill(scraped.broker)
+        await cluster.end_session(scraped.broker)
+    else:
+        cluster.brokers.remove(scraped.broker)
+        await scraped.broker.stop()
+    registry = CollectorRegistry()
+    broker = await cluster.start_broker(registry=registry)
+    restarted = Scraped(broker, registry, connect(broker))
+    if is_killed:
+        await eventually(lambda: broker.served.idle_count == 2)
+    await broker.lag_task.stored.refresh()
+    assert await restarted.lags() == {"audit": 20}
+    assert (await restarted.lags("backlog_bytes"))["audit"] > 2_000
+    assert is_killed or len(broker.served) == 0, "cleanly closed shards stay closed"
+    await broker.shard(TOPIC, scraped.shards[0])
+    assert await restarted.lags() == {"audit": 20}, "a shard that was opened counts once"
+    await broker.delete_topic(TOPIC)
+    await eventually(lambda: not broker.lag_task.stored.lags)
+    assert await restarted.lags() == {}

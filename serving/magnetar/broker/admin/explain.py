@@ -9,7 +9,7 @@ from collections.abc import Iterator, Mapping
 from dataclasses import replace
 
 from magnetar.broker.server.limits import for_each_shard
-from magnetar.broker.stats.blockers import decode_blocker, encode_explanation
+from magnetar.broker.stats.blockers import decode_blocker, encode_blocker, encode_explanation
 from magnetar.broker.stats.group_reports import GroupReports
 from magnetar.broker.stats.shard_owners import ShardOwners
 from magnetar.catalog.companion_topics import SCHEDULE_SUBSCRIPTION
@@ -48,7 +48,9 @@ class ExplainAdmin:
         records = [record for record in known if context.allows(Rule.CONSUME, Resource(topic, record.name))]
         names = [record.name for record in records]
         is_whole = not request.subscription
-        shards = [shard.shard_id for shard in layout.shards]
+        reasons = await for_each_shard(self._owners.blocked(shard.shard_id) for shard in layout.shards)
+        blocked = {shard.shard_id: why for shard, why in zip(layout.shards, reasons, strict=True) if why}
+        shards = [shard.shard_id for shard in layout.shards if shard.shard_id not in blocked]
         responses = await for_each_shard(
             self._owners.describe(
                 pb.DescribeShardRequest(
@@ -63,6 +65,7 @@ class ExplainAdmin:
             for shard_id in shards
         )
         by_shard = dict(zip(shards, responses, strict=True))
+        by_shard |= {shard_id: _of_blocked(shard_id, why, names) for shard_id, why in blocked.items()}
         response = pb.ExplainSubscriptionResponse()
         if is_whole:
             is_subscribed = bool(known or await self._groups.of_topic(topic, open_only=request.open_only))
@@ -108,6 +111,13 @@ class ExplainAdmin:
         if record is None:
             raise await self._groups.no_subscription(topic, name)
         return [record]
+
+
+def _of_blocked(shard_id: int, reason: str, subscriptions: list[str]) -> pb.DescribeShardResponse:
+    """Returns the response for a shard that no broker can open, which blocks producers and all subscriptions."""
+    causes = [encode_blocker(Blocker(WaitReason.NOT_STORED.value, shard_id, detail=reason))]
+    described = [pb.SubscriptionDescription(subscription=name, causes=causes) for name in subscriptions]
+    return pb.DescribeShardResponse(causes=causes, subscriptions=described)
 
 
 def _of_publishing(topic: str, responses: Responses, *, is_subscribed: bool) -> list[Explanation]:

@@ -155,6 +155,10 @@ class TopicAdmin:
         metadata = await self._records.shard(shard_id)
         if metadata is None:
             return None
+        if reason := self._owners.why_blocked(metadata):
+            described = await describe_shard(metadata, None)
+            described.stalled_because = reason
+            return described
         if not records_suffice(metadata):
             known = await self._owners.describe(
                 pb.DescribeShardRequest(topic=topic, shard_id=shard_id, segments=True, open_only=open_only)

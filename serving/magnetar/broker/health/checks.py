@@ -38,6 +38,9 @@ from magnetar.wire.names import REDRIVE
 NAMED_PROBLEMS_MAX = 20
 """Problems of one kind that are listed individually; the others are counted."""
 
+SHARD_IDS_MAX = 1_000
+"""Shards with one kind of problem whose ids are listed."""
+
 HELD_BYTES_MIN = 1 << 30
 """A subscription without a consumer that holds less is not listed."""
 
@@ -102,6 +105,10 @@ class Findings:
     unreadable: dict[int, set[int]] = field(default_factory=dict)
     halted: dict[int, set[str]] = field(default_factory=dict)
     """Shards whose open ledger accepts no entries, each with the ledger's missing bookies."""
+    unrecoverable: dict[int, set[str]] = field(default_factory=dict)
+    """Shards whose takeover cannot finish, each with the bookies that it waits for."""
+    topics: dict[int, str] = field(default_factory=dict)
+    """The topic of each shard."""
     undecided: dict[int, set[int]] = field(default_factory=dict)
     """For each shard, the ledgers that have lost too many copies to determine where they end."""
     incomplete: set[int] = field(default_factory=set)
@@ -150,6 +157,8 @@ class Findings:
         living = sum(bookie in self.bookies for bookie in members)
         if record.state is LedgerState.OPEN and living < record.ack_quorum:
             self.halted.setdefault(record.shard_id, set()).update({*members} - {VACANT} - {*self.bookies})
+        if awaited := awaited_bookies(record, self.bookies.values()):
+            self.unrecoverable.setdefault(record.shard_id, set()).update(awaited)
         # A ledger that was deleted after the backup of the metadata cannot be recovered, whatever its bookies are.
         waits = (self.restored is not None or record.possible_bookies) and record.state is LedgerState.IN_RECOVERY
         is_undecided = waits or not is_recoverable(record, self.bookies.values())
@@ -166,12 +175,26 @@ class Findings:
             self.under_replicated.add(task.ledger_id)
 
     def shard(self, record: ShardRecord) -> None:
+        self.topics[record.shard_id] = record.topic
         if record.owner is not None and record.owner not in self.sessions:
             self.orphans.setdefault(record.owner, set()).add(record.shard_id)
 
     @property
     def unavailable_shards(self) -> int:
-        return len(set(self.unreadable).union(self.halted, self.stalled, self.undecided, *self.orphans.values()))
+        blocked = {*self.unreadable, *self.halted, *self.stalled, *self.undecided, *self.unrecoverable}
+        return len(blocked.union(*self.orphans.values()))
+
+    def _of_shards(self, findings: Iterable[Finding]) -> list[Finding]:
+        """Adds the topic to findings about shards. The shards beyond NAMED_PROBLEMS_MAX are listed by id only."""
+        named = []
+        for one in findings:
+            topic = self.topics.get(int(one.name), "")
+            lacks_topic = topic and not one.topic
+            named.append(one._replace(text=f"{one.text} (topic=`{topic}`)", topic=topic) if lacks_topic else one)
+        limited = _limited(named, "shard")
+        if others := ", ".join(one.name for one in named[NAMED_PROBLEMS_MAX:SHARD_IDS_MAX]):
+            limited[-1] = limited[-1]._replace(text=f"{limited[-1].text} (shards=`{others}`)")
+        return limited
 
     def problems(self, ensemble_size: int) -> list[Finding]:
         """Each problem with its remedy; empty if the cluster is healthy."""
@@ -181,11 +204,12 @@ class Findings:
             *self._bookie_problems(ensemble_size),
             *_limited([_cut_off(*names, why) for names, why in sorted(self.cut_off.items())], "bookie"),
             *([Finding(REPAIR_IS_OFF)] if self.under_replicated and not self.repairs else []),
-            *_limited([_unreadable(shard, ledgers) for shard, ledgers in sorted(self.unreadable.items())], "shard"),
-            *_limited([_undecided(shard, min(ids)) for shard, ids in sorted(self.undecided.items())], "shard"),
+            *self._of_shards(_unreadable(shard, ledgers) for shard, ledgers in sorted(self.unreadable.items())),
+            *self._of_shards(_unrecoverable(shard, bookies) for shard, bookies in sorted(self.unrecoverable.items())),
+            *self._of_shards(_undecided(shard, min(ids)) for shard, ids in sorted(self.undecided.items())),
             *_limited([_incomplete(ledger_id) for ledger_id in sorted(self.incomplete)], "ledger"),
-            *_limited([_halted(shard, bookies) for shard, bookies in sorted(self.halted.items())], "shard"),
-            *_limited([_stalled(s, *why) for s, why in sorted(self.stalled.items()) if s not in explained], "shard"),
+            *self._of_shards(_halted(shard, bookies) for shard, bookies in sorted(self.halted.items())),
+            *self._of_shards(_stalled(s, *why) for s, why in sorted(self.stalled.items()) if s not in explained),
             *(
                 Finding(
                     f"broker {owner.broker_id} has no session and owns {number_of(len(shards), 'shard')}: the other "
@@ -293,8 +317,8 @@ class Findings:
         problems += _limited([_filling(b, left_s) for left_s, b in filling if left_s < FULL_SOON_S], "bookie")
         writable = sum(1 for b in self.bookies.values() if b.state is BookieState.WRITABLE)
         if self.vacant:
-            waiting = "wait, they are completed within minutes" if writable >= ensemble_size else "start more bookies"
-            text = f"{number_of(self.vacant, 'ledger')} with fewer copies than configured: {waiting}"
+            waiting = "wait for repair to add the missing copies" if writable >= ensemble_size else "start more bookies"
+            text = f"too few bookies were available while writing {number_of(self.vacant, 'ledger')}: {waiting}"
             problems.append(Finding(text))
         if writable < ensemble_size:
             problems.append(
@@ -359,6 +383,23 @@ def _halted(shard: int, bookies: set[str]) -> Finding:
         "shard",
         str(shard),
     )
+
+
+def awaited_bookies(ledger: LedgerRecord, registered: Collection[BookieRegistration]) -> set[str]:
+    """Returns the bookies without a session that the ledger's recovery waits for, if it is blocked by them."""
+    if ledger.state is not LedgerState.IN_RECOVERY or is_recoverable(ledger, registered):
+        return set()
+    return {*ledger.fragments[-1].bookies} - {VACANT} - {bookie.bookie_id for bookie in registered}
+
+
+def waiting_for(bookies: Collection[str]) -> str:
+    """Returns the reason why a shard whose recovery waits for these bookies cannot be served."""
+    return f"its recovery is waiting for {'bookie' if len(bookies) == 1 else 'bookies'} {', '.join(sorted(bookies))}"
+
+
+def _unrecoverable(shard: int, bookies: set[str]) -> Finding:
+    remedy = f"start {'it' if len(bookies) == 1 else 'them'} again"
+    return Finding(f"shard {shard} cannot be served, because {waiting_for(bookies)}: {remedy}", "shard", str(shard))
 
 
 def _undecided(shard: int, ledger_id: int) -> Finding:

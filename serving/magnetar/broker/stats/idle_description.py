@@ -15,7 +15,7 @@ from magnetar.managed_log.cursors.codec import DamagedCursorEntry, replay_entry
 from magnetar.managed_log.cursors.cursor import Cursor, CursorReplay
 from magnetar.metadata.cluster.cluster_records import segments
 from magnetar.metadata.cluster.shards import ShardMetadata
-from magnetar.metadata.model.records import Segment
+from magnetar.metadata.model.records import Segment, ShardRecord
 from magnetar.shard.dispatch.dispatcher import WaitReason
 from magnetar.shard.subscriptions.explain import Blocker, sentence
 from magnetar.v1 import admin_pb2 as pb
@@ -31,7 +31,7 @@ async def describe_idle(metadata: ShardMetadata, request: pb.DescribeShardReques
     if request.segments:
         response.shard.CopyFrom(shard)
     chain = await segments(metadata)
-    cursors = _cursors(metadata)
+    cursors = None if metadata.ledgers else inline_cursors(metadata.record)
     for name in request.subscriptions:
         described = response.subscriptions.add(subscription=name)
         if cursors is None:
@@ -44,10 +44,9 @@ async def describe_idle(metadata: ShardMetadata, request: pb.DescribeShardReques
     return response
 
 
-def _cursors(metadata: ShardMetadata) -> Mapping[str, Cursor] | None:
-    """Returns the cursors, or None if the record does not contain them or does not show where the log ends."""
-    record = metadata.record
-    if metadata.ledgers or record.cursor_ledger:
+def inline_cursors(record: ShardRecord) -> Mapping[str, Cursor] | None:
+    """Returns the cursors, or None if the record does not contain them."""
+    if record.cursor_ledger:
         return None
     replay = CursorReplay()
     if record.inline_cursors:
@@ -84,11 +83,11 @@ def _position(shard: pb.ShardDescription, chain: Sequence[Segment], floor: int) 
         floor=floor,
         end_offset=shard.end_offset,
         backlog_messages=max(0, shard.end_offset - max(floor, shard.start_offset)),
-        backlog_bytes=sum(_bytes_above(segment, floor) for segment in chain),
+        backlog_bytes=sum(bytes_above(segment, floor) for segment in chain),
     )
 
 
-def _bytes_above(segment: Segment, floor: int) -> int:
+def bytes_above(segment: Segment, floor: int) -> int:
     """Estimates how many bytes of the segment are at or above the offset."""
     above = min(segment.messages, max(0, segment.end_offset - floor))
     return segment.bytes * above // segment.messages if above else 0

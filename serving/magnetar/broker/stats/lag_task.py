@@ -6,6 +6,7 @@ import asyncio
 from collections.abc import Callable, Mapping
 
 from magnetar.broker.stats.lag import LagMeasurement, Lags, lags_of
+from magnetar.broker.stats.stored_lags import StoredLags
 from magnetar.broker.topics.schedules import refused_messages
 from magnetar.node.rpc import Context, UnaryHandler, parse
 from magnetar.placement.served_shards import ServedShards
@@ -21,7 +22,7 @@ TIME_SLICE_S = 0.002
 PAUSE_S = 0.04
 """Pause after each TIME_SLICE_S of measuring, which limits measurements to a twentieth of the broker's time."""
 
-IDLE_MAX = 10_000
+IDLE_MAX = 100_000
 """Maximum number of lagging idle shards that are counted. Beyond this, the earliest closed are dropped."""
 
 NO_SHARD = 0
@@ -36,6 +37,7 @@ class LagTask:
     An idle shard has no log in memory and does not change, so it counts with the lag that it had when it was closed.
 
     Args:
+        stored: The lags of closed shards that this broker has not had open.
         notices: Returns readable notices for the operator of this broker.
     """
 
@@ -43,6 +45,7 @@ class LagTask:
         self,
         served: ServedShards,
         metrics: BrokerMetrics,
+        stored: StoredLags,
         now_us: Callable[[], int],
         notices: Callable[[], list[str]] = list,
     ) -> None:
@@ -50,6 +53,7 @@ class LagTask:
         self.kafka_notices: Callable[[], list[str]] = list
         """Returns the notices about the Kafka port. The Kafka server sets it."""
         self._served = served
+        self.stored = stored
         self._metrics = metrics
         self._now_us = now_us
         self._idle: dict[int, Lags] = {}
@@ -72,7 +76,7 @@ class LagTask:
             del self._idle[shard_id]
         measurement = LagMeasurement(self._now_us())
         pause_at = time() + TIME_SLICE_S
-        for _ in measurement.steps(self._served, {**self._idle, NO_SHARD: self.groups}):
+        for _ in measurement.steps(self._served, {**self.stored.lags, **self._idle, NO_SHARD: self.groups}):
             if time() >= pause_at:
                 await asyncio.sleep(PAUSE_S)
                 pause_at = time() + TIME_SLICE_S
@@ -87,6 +91,7 @@ class LagTask:
     def closing_idle(self, shard: ServedShard) -> None:
         """Remembers the lag of a shard that is being closed as idle. It rejects clients, but this broker keeps it."""
         self._idle.pop(shard.shard_id, None)
+        self.stored.forget(shard.shard_id)
         lags = dict(lags_of(shard, self._now_us()))
         if lags:
             self._idle[shard.shard_id] = lags

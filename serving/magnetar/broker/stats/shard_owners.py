@@ -15,12 +15,15 @@ from typing import Protocol, TypeVar
 
 from google.protobuf.message import Message
 
+from magnetar.broker.health.checks import awaited_bookies, waiting_for
 from magnetar.broker.stats.blockers import causes_in_shard, quota_in_shard
 from magnetar.broker.stats.describe import describe_position, describe_shard, describe_subscription, oldest_age_s
 from magnetar.broker.stats.idle_description import describe_idle
 from magnetar.catalog.drained_records import AncestorState
 from magnetar.catalog.errors import RETRY_AFTER_MS, checked_name, rpc_error_of, topic_name, topic_of_shard
+from magnetar.ledger.transport.bookie_rpc import Bookies
 from magnetar.metadata.cluster.cluster_records import ClusterRecords
+from magnetar.metadata.cluster.shards import ShardMetadata
 from magnetar.node.rpc import Context, RpcError, UnaryHandler, parse, unavailable
 from magnetar.placement.cluster_view import ClusterView
 from magnetar.placement.ownership import Ownership
@@ -57,9 +60,15 @@ class OwningBroker(Protocol):
 
 class ShardOwners:
     def __init__(
-        self, broker: OwningBroker, records: ClusterRecords, now_us: Callable[[], int], rng: random.Random
+        self,
+        broker: OwningBroker,
+        records: ClusterRecords,
+        bookies: Bookies,
+        now_us: Callable[[], int],
+        rng: random.Random,
     ) -> None:
         self._broker = broker
+        self._bookies = bookies
         self._records = records
         self._now_us = now_us
         self._rng = rng
@@ -108,6 +117,20 @@ class ShardOwners:
         for offset in request.positions:
             await describe_position(response, shard, offset, self._now_us(), exact=request.ages)
         return response
+
+    def why_blocked(self, metadata: ShardMetadata) -> str:
+        """Returns which bookies the shard's recovery is waiting for, or "" if missing bookies do not block it.
+
+        Asking the owner of such a shard is useless, because the owner cannot open it.
+        """
+        registered = self._bookies.registered()
+        awaited = {bookie for ledger in metadata.ledgers.values() for bookie in awaited_bookies(ledger, registered)}
+        return waiting_for(awaited) if awaited else ""
+
+    async def blocked(self, shard_id: int) -> str:
+        """Like `why_blocked`, but reads the shard's records unless this broker serves it."""
+        metadata = None if self._broker.served.get(shard_id) is not None else await self._records.shard(shard_id)
+        return "" if metadata is None else self.why_blocked(metadata)
 
     # --- asking the owner ---
 

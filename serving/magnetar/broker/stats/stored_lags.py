@@ -1,0 +1,170 @@
+"""Finds the lag of closed shards that this broker has not had open, so that backlog metrics survive restarts.
+
+Each such shard is reported by one broker: its owner, or its preferred broker if it has no live owner. A closed shard
+does not change, so its record is read once. The broker scans all shard records when it starts and when the set of
+brokers changes, and otherwise reads only the shards whose owner has changed.
+
+A cleanly closed shard has small cursors in its record. The cursors of any other shard are in a ledger, so the broker
+opens that shard once and measures it like every open shard.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Iterable, Sequence
+from contextlib import suppress
+
+from magnetar.broker.stats.idle_description import bytes_above, inline_cursors
+from magnetar.broker.stats.lag import Lags, SubscriptionLag
+from magnetar.catalog.internal_topics import is_internal
+from magnetar.catalog.topics import TopicCatalog
+from magnetar.metadata.cluster.cluster_records import ClusterRecords, segments
+from magnetar.metadata.cluster.shards import ShardNotFound
+from magnetar.metadata.model.records import Segment, ShardRecord, TopicRecord
+from magnetar.metadata.store import MetadataError
+from magnetar.node.rpc import RpcError
+from magnetar.placement.cluster_view import ClusterView
+from magnetar.placement.ownership import Ownership
+from magnetar.placement.served_shards import ServedShards
+from magnetar.wire.names import SCHEDULE_SUFFIX
+
+REFRESH_S = 5.0
+"""Interval between refreshes. The first one waits too, so that shards that clients need are opened first."""
+
+SCANNED_AT_ONCE = 200
+PAUSE_S = 0.05
+"""Pause after each SCANNED_AT_ONCE records, which leaves most of the broker's time to its clients."""
+
+READS_PER_REFRESH = 500
+OPENS_PER_REFRESH = 32
+
+
+class StoredLags:
+    """Keeps the lags of the closed shards that this broker reports.
+
+    Attributes:
+        lags: The lags by shard id. Shards without a backlog have no entry.
+    """
+
+    def __init__(
+        self,
+        *,
+        records: ClusterRecords,
+        view: ClusterView,
+        ownership: Ownership,
+        served: ServedShards,
+        topics: TopicCatalog,
+    ) -> None:
+        self._records = records
+        self._view = view
+        self._ownership = ownership
+        self._served = served
+        self.lags: dict[int, Lags] = {}
+        self._shards_of: dict[str, set[int]] = {}
+        self._to_read: set[int] = set()
+        self._must_scan = True
+        view.on_owner_change(self._owners_changed)
+        view.on_broker_change(self._rescan)
+        topics.on_gap.append(self._rescan)
+        topics.on_topic.append(self._topic_changed)
+
+    async def run(self) -> None:
+        """Refreshes periodically until cancelled."""
+        while True:
+            await asyncio.sleep(REFRESH_S)
+            with suppress(MetadataError):  # The next refresh continues.
+                await self.refresh()
+
+    async def refresh(self) -> None:
+        """Reads the records that may have changed. Raises MetadataError."""
+        if self._ownership.session is None:
+            return
+        if self._must_scan:
+            self._must_scan = False
+            try:
+                await self._scan()
+            except MetadataError:
+                self._must_scan = True
+                raise
+        self._to_read = {shard_id for shard_id in self._to_read if self._is_reported_here(shard_id)}
+        opened = 0
+        for shard_id in [one for one in self._to_read if not self._served.is_busy(one)][:READS_PER_REFRESH]:
+            if opened == OPENS_PER_REFRESH:
+                break
+            opened += await self._read(shard_id)
+            self._to_read.discard(shard_id)
+
+    def forget(self, shard_id: int) -> None:
+        """Drops a shard's lag, because the shard has been opened or is no longer this broker's to report."""
+        for topic, _ in self.lags.pop(shard_id, {}):
+            shards = self._shards_of.get(topic, set())
+            shards.discard(shard_id)
+            if not shards:
+                self._shards_of.pop(topic, None)
+
+    def _rescan(self) -> None:
+        self._must_scan = True
+
+    def _owners_changed(self, shards: Iterable[int]) -> None:
+        for shard_id in shards:
+            self.forget(shard_id)
+            self._to_read.add(shard_id)
+
+    def _topic_changed(self, topic: str, record: TopicRecord | None) -> None:
+        if record is None or record.deleting:
+            for shard_id in list(self._shards_of.get(topic, ())):
+                self.forget(shard_id)
+
+    def _is_reported_here(self, shard_id: int) -> bool:
+        if self._served.get(shard_id) is not None or self._served.unused_epoch(shard_id):
+            return False  # The lag task measures it, or did so when it was closed.
+        owner = self._view.owner(shard_id)
+        return self._ownership.preferred(shard_id) is None if owner is None else owner.owner == self._ownership.session
+
+    async def _scan(self) -> None:
+        unseen, with_open_ledger, scanned = set(self.lags), 0, 0
+        async for record in self._records.shards():
+            if not isinstance(record, ShardRecord):
+                with_open_ledger = record.shard_id  # A shard's ledgers are listed just before its record.
+            elif _may_lag(record) and self._is_reported_here(record.shard_id):
+                unseen.discard(record.shard_id)
+                if record.pages or record.cursor_ledger or record.shard_id == with_open_ledger:
+                    self._to_read.add(record.shard_id)
+                else:
+                    self._keep(record, record.segments)
+            scanned += 1
+            if scanned % SCANNED_AT_ONCE == 0:
+                await asyncio.sleep(PAUSE_S)
+        for shard_id in unseen:
+            self.forget(shard_id)
+
+    async def _read(self, shard_id: int) -> bool:
+        """Reads one shard's lag. Returns whether the shard had to be opened for that."""
+        metadata = await self._records.shard(shard_id)
+        if metadata is None or not _may_lag(metadata.record) or not self._is_reported_here(shard_id):
+            return False
+        if not metadata.ledgers and not metadata.record.cursor_ledger:
+            self._keep(metadata.record, await segments(metadata))
+            return False
+        # A shard that cannot be opened is a health problem, and is tried again after the next scan.
+        with suppress(RpcError, ShardNotFound):
+            await self._served.open(shard_id)
+        return True
+
+    def _keep(self, record: ShardRecord, chain: Sequence[Segment]) -> None:
+        self.forget(record.shard_id)
+        lags = {}
+        for name, cursor in (inline_cursors(record) or {}).items():
+            unread = [segment for segment in chain if segment.messages and segment.end_offset > cursor.floor]
+            if unread and (messages := cursor.backlog(unread[-1].end_offset)):
+                size_bytes = sum(bytes_above(segment, cursor.floor) for segment in unread)
+                lags[record.topic, name] = SubscriptionLag(messages, size_bytes, unread[0].first_time_us)
+        if lags:
+            self.lags[record.shard_id] = lags
+            self._shards_of.setdefault(record.topic, set()).add(record.shard_id)
+
+
+def _may_lag(record: ShardRecord) -> bool:
+    """Returns whether the shard has messages and cursors. Schedules and internal topics never count as lagging."""
+    is_counted = not is_internal(record.topic) and not record.topic.endswith(SCHEDULE_SUFFIX)
+    return is_counted and bool(record.segments or record.pages) and bool(record.inline_cursors or record.cursor_ledger)
