@@ -87,14 +87,14 @@ RECEIVE_MESSAGES_MAX = 1_000_000
 class Receiver(OnlyAsync, Generic[ValueT_co]):
     """Base class of consumers and readers. Receives single messages, lists of messages, or columnar batches."""
 
-    _has_strides = True
+    _has_yield_budget = True
 
     def __init__(self, lifetime: Lifetime, core: ConsumerCore, timeout_s: float, start: Start) -> None:
         self.topic = core.topic
         self._start = parsed_position(start)
         self._lifetime = lifetime
         self._time_slice = lifetime.time_slice
-        self._yield_budget: YieldBudget[Message] = YieldBudget(lifetime.time_slice.strides)
+        self._yield_budget: YieldBudget[Message] = YieldBudget(lifetime.time_slice.budgets)
         self._core = core
         self._receive_queue = core.receive_queue
         self._timeout_s = timeout_s
@@ -282,7 +282,7 @@ class Receiver(OnlyAsync, Generic[ValueT_co]):
             core.assignment is not None and core.assignment.is_due
         ):
             return False
-        if self._has_strides:
+        if self._has_yield_budget:
             self._yield_budget.begin(now, self._receive_queue.messages)
         return True
 
@@ -468,7 +468,7 @@ class QueueConsumer(Consumer[ValueT_co]):
                 ...
     """
 
-    _has_strides = False
+    _has_yield_budget = False
     """Disables the yield budget, so that acknowledgements never wait behind several slow jobs. After a crash, all of
     those jobs would run again.
     """

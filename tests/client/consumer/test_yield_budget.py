@@ -13,24 +13,24 @@ from testing.clock import Clock
 QUICK_S, SLOW_S = 0.000_001, 1.0
 
 
-def strides(durations):
+def budgets(durations):
     """The durations of messages, grouped by the readings of the clock."""
-    now, groups, stride, messages = 1.0, [], YieldBudget([]), iter(durations)
+    now, groups, budget, messages = 1.0, [], YieldBudget([]), iter(durations)
     for first in messages:
-        stride.begin(now, messages)
-        groups.append([first, *stride.messages])
+        budget.begin(now, messages)
+        groups.append([first, *budget.messages])
         now += sum(groups[-1])
     return groups
 
 
-def test_strides_double_up_to_their_limit_and_end_with_a_slow_message():
-    groups = strides([QUICK_S] * 62 + [SLOW_S] + [QUICK_S] * 3)
+def test_budgets_double_up_to_their_limit_and_end_with_a_slow_message():
+    groups = budgets([QUICK_S] * 62 + [SLOW_S] + [QUICK_S] * 3)
     assert [len(group) for group in groups] == [1, 2, 4, 8, 16, 16, 16, 1, 2]
 
 
 @pytest.mark.parametrize("quick", range(40))
-def test_a_handler_that_is_slow_now_and_then_is_never_slow_twice_in_a_stride(quick):
-    groups = strides(([QUICK_S] * quick + [SLOW_S]) * 50)
+def test_a_handler_that_is_slow_now_and_then_is_never_slow_twice_in_a_budget(quick):
+    groups = budgets(([QUICK_S] * quick + [SLOW_S]) * 50)
     assert max(group.count(SLOW_S) for group in groups) == 1
 
 
@@ -51,7 +51,7 @@ def clock(monkeypatch):
 
 
 @pytest.mark.parametrize("call", ["receive", "__anext__"])
-async def test_a_stride_has_no_message_that_was_taken_or_dropped_meanwhile(client, clicks, clock, call):
+async def test_a_budget_has_no_message_that_was_taken_or_dropped_meanwhile(client, clicks, clock, call):
     async with client.stream_consumer("clicks", subscription="s", start=EARLIEST) as consumer:
 
         async def received(count):
@@ -68,7 +68,7 @@ async def test_a_stride_has_no_message_that_was_taken_or_dropped_meanwhile(clien
 
 
 @pytest.mark.parametrize("call", ["receive", "__anext__"])
-async def test_another_event_loop_gets_no_message_of_a_stride(client, clicks, clock, call):
+async def test_another_event_loop_gets_no_message_of_a_budget(client, clicks, clock, call):
     async with client.stream_consumer("clicks", subscription="s", start=EARLIEST) as consumer:
         for _ in range(20):
             await consumer.receive()
@@ -87,7 +87,7 @@ async def test_another_event_loop_gets_no_message_of_a_stride(client, clicks, cl
         pytest.param(lambda one: one._lifetime.forked(), ClientClosed, id="forked"),
     ],
 )
-async def test_a_failure_within_a_stride_is_raised_by_the_next_call(client, clicks, clock, change, error):
+async def test_a_failure_within_a_budget_is_raised_by_the_next_call(client, clicks, clock, change, error):
     async with client.stream_consumer("clicks", subscription="s", start=EARLIEST) as consumer:
         for _ in range(20):
             await consumer.receive()

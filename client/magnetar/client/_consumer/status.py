@@ -66,4 +66,4 @@ class ConsumerStatus:
 
     def _keep_failure(self, error: MagnetarError, unreachable: ShardFetcher | None = None) -> None:
         self.failure, self._unreachable = error, unreachable
-        self.lifetime.time_slice.end_strides()
+        self.lifetime.time_slice.end_budgets()

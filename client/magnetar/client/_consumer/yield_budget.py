@@ -33,12 +33,12 @@ class YieldBudget(Generic[T]):
             cost as much as reading the clock.
     """
 
-    __slots__ = ("_in_turn", "_length", "_quick_until", "messages")
+    __slots__ = ("_in_time_slice", "_length", "_quick_until", "messages")
 
-    def __init__(self, in_turn: list[Callable[[], None]]) -> None:
-        """Creates an empty budget. `in_turn` is the `strides` list of the client's `TimeSlice`."""
+    def __init__(self, in_time_slice: list[Callable[[], None]]) -> None:
+        """Creates an empty budget. `in_time_slice` is the `budgets` list of the client's `TimeSlice`."""
         self.messages: Iterator[T] = _NONE
-        self._in_turn = in_turn
+        self._in_time_slice = in_time_slice
         self._length = 1
         self._quick_until = 0.0
 
@@ -50,7 +50,7 @@ class YieldBudget(Generic[T]):
             self._length *= 2
         self._quick_until = now + QUICK_S
         if self.messages is _NONE:
-            self._in_turn.append(self._end)
+            self._in_time_slice.append(self._end)
         self.messages = islice(messages, self._length - 1)
 
     def _end(self) -> None:

@@ -69,17 +69,17 @@ class TimeSlice:
         loop: The only event loop in which the client can be used. None before the client is entered.
         thread: The caller's thread id. 0 if other tasks have run since the last call.
         ends: When the caller should yield to other tasks.
-        strides: For each consumer with an active yield budget (`_consumer/yield_budget.py`), the function that ends
+        budgets: For each consumer with an active yield budget (`_consumer/yield_budget.py`), the function that ends
             that budget.
     """
 
-    __slots__ = ("ends", "loop", "strides", "thread")
+    __slots__ = ("budgets", "ends", "loop", "thread")
 
     def __init__(self) -> None:
         self.loop: asyncio.AbstractEventLoop | None = None
         self.thread = 0
         self.ends = 0.0
-        self.strides: list[Callable[[], None]] = []
+        self.budgets: list[Callable[[], None]] = []
 
     def begin(self, kind: str) -> None:
         """Starts a time slice, unless one is active.
@@ -100,15 +100,15 @@ class TimeSlice:
         self.ends = time.monotonic() + TIME_SLICE_S
         self.loop.call_soon(self._end)
 
-    def end_strides(self) -> None:
+    def end_budgets(self) -> None:
         """Ends all yield budgets. Call this when one of the client's objects has a failure to raise or is unusable."""
-        while self.strides:
-            self.strides.pop()()
+        while self.budgets:
+            self.budgets.pop()()
 
     def _end(self) -> None:
         self.thread = 0
         self.ends = 0.0
-        self.end_strides()
+        self.end_budgets()
 
 
 class Lifetime:
@@ -191,7 +191,7 @@ class Lifetime:
     def fail(self, error: MagnetarError) -> None:
         """Marks the object as unusable because of this error, without closing it."""
         self.over = error
-        self.time_slice.end_strides()
+        self.time_slice.end_budgets()
 
     def close(self) -> bool:
         """Marks the object as closing. Returns False if it is not open. Raises ClientClosed in another event loop."""
