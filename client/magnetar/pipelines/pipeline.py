@@ -295,7 +295,7 @@ class Pipeline:
         key: str | None = None,
         name: str | None = None,
         errors: Errors = "stop",
-        typed: bool | None = None,
+        typed: bool = False,
     ) -> Callable[[FunctionT], FunctionT]:
         """Returns a decorator that adds a step, which calls the decorated function for each row of a topic.
 
@@ -316,7 +316,7 @@ class Pipeline:
             errors: What happens to a row that cannot be read, or for which the function raises. "stop" ends the run.
                 "dead-letter" sends the row to the topic `<stream>.<pipeline>.dead` and leaves the state unchanged.
             typed: Whether the dates, times, UUIDs and bytes of a row with a schema are Python objects instead of text.
-                The default is True, except for a pipeline whose state was created by a release without this argument.
+                Decimals are exact numbers in either case.
 
         Returns:
             A decorator that registers the function and returns it unchanged.

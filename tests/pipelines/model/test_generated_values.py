@@ -60,7 +60,7 @@ def test_values_arrive_unchanged(server, format, data):
         pipeline, sink = Pipeline("p"), DuckDB(Path(folder, "x.duckdb"), "copies")
         pipeline.stream(name, columns=table.columns if format == "plain" else None)
         pipeline.sql(f"FROM {name}", to=sink, name="query")
-        pipeline.each(name, to="copies", name="function")(lambda row: received.append(row) or row)
+        pipeline.each(name, to="copies", name="function", typed=True)(lambda row: received.append(row) or row)
         run = DryRun(pipeline)
         run.learn(topic, *sample)
         run.use_schema(topic, sample.registered)

@@ -118,7 +118,7 @@ def test_a_dict_in_the_state_keeps_its_integer_keys():
 
 def test_a_function_that_is_not_typed_gets_text_but_still_computes_with_decimals():
     pipeline = Pipeline("p")
-    pipeline.each("rows", to="out", name="f", typed=False)(
+    pipeline.each("rows", to="out", name="f")(
         lambda row: {"year": row["day"][:4], "price": row["price"], "total": row["price"] * 3}
     )
     found = run(pipeline, {"rows": [{"day": date(2025, 1, 1), "price": Decimal("2.50")}]})
@@ -134,7 +134,7 @@ def test_a_deletion_is_passed_on_only_if_results_have_the_keys_of_their_messages
     pipeline = Pipeline("p")
     pipeline.sql("FROM rows", to="by-id", key="id")
     pipeline.sql("FROM rows", to="by-customer", key="customer")
-    pipeline.each("rows", to="copies", name="copy")(lambda row: row)
+    pipeline.each("rows", to="copies", name="copy", typed=True)(lambda row: row)
     pipeline.each("rows", to="closed", name="close")(lambda row: Deletion(row["customer"]))
     row = {"id": 7, "customer": 8}
     assert run(pipeline, {"rows": {"7": row, "8": Deletion(8)}}) == {

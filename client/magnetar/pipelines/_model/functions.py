@@ -204,7 +204,7 @@ def _failed(reason: str, step: EachStep, row: InputRow) -> StepFailed:
 def _decoded(step: EachStep, value: dict[str, Any], shape: Shape) -> dict[str, Any]:
     """Returns a copy of a row that has a schema, because functions may change their row."""
     found: dict[str, Any] = typed(completed(_copied(value), shape), shape)
-    return _as_text(found) if step.typed is False else found
+    return found if step.typed else _as_text(found)
 
 
 def _copied(value: Any) -> Any:

@@ -37,7 +37,7 @@ class EachStep:
     errors: Errors
     function: Function
     takes_state: bool
-    typed: bool | None = None
+    typed: bool = False
 
     @property
     def topics(self) -> list[str]:

@@ -32,7 +32,7 @@ from magnetar.pipelines._runtime.steps import DEAD_LETTERS, MISSING_ROWS, StepsO
 from magnetar.pipelines._runtime.topic_schemas import TopicSchemas
 from magnetar.pipelines._state.changelog import RUN, PipelineLog
 from magnetar.pipelines._state.checkpoint import StateRow
-from magnetar.pipelines._state.store import PIPELINE, POSITIONS, TABLES, TYPED, PipelineState, names_in
+from magnetar.pipelines._state.store import PIPELINE, POSITIONS, TABLES, PipelineState, names_in
 from magnetar.pipelines.pipeline import Pipeline
 
 IDLE_S = 1.0
@@ -189,7 +189,6 @@ class PipelineInstance:
                 await report_lost_state(self._client, self._pipeline, self._options.report)
             self._state.put(PIPELINE, "life", StateRow(secrets.token_hex(4).encode()))
             self._state.put(PIPELINE, "generation", StateRow(b"1"))
-            self._state.put(PIPELINE, TYPED, StateRow(b"1"))
         elif self._options.start is not None and not self._statistics.starts:
             # Not an error: a process that is restarted or on standby has the same arguments as at the first start.
             self._options.report(

@@ -7,7 +7,6 @@ import time
 from bisect import bisect_left, bisect_right
 from collections import Counter
 from collections.abc import Mapping, Sequence
-from dataclasses import replace
 from datetime import UTC, datetime
 from typing import TYPE_CHECKING
 
@@ -24,7 +23,7 @@ from magnetar.pipelines._sql.watermark import NEVER
 from magnetar.pipelines._state.checkpoint import StateRow
 from magnetar.pipelines._state.outbox import add_results, dead_letter
 from magnetar.pipelines._state.result_columns import ResultColumns
-from magnetar.pipelines._state.store import COUNTS, PIPELINE, TYPED, PipelineState, StoredValues
+from magnetar.pipelines._state.store import COUNTS, PipelineState, StoredValues
 from magnetar.pipelines.pipeline import Pipeline
 from magnetar.runtime.clock import wall_clock_us
 
@@ -60,9 +59,9 @@ class StepsOfRun:
     ) -> None:
         self.queries: Queries | None = None
         self._pipeline, self._state, self._columns = pipeline, state, columns
-        typed = TYPED in state.rows(PIPELINE)
-        functions = [replace(step, typed=typed) if step.typed is None else step for step in pipeline.functions]
-        self._functions = {topic: [step for step in functions if step.topic == topic] for topic in pipeline.topics}
+        self._functions = {
+            topic: [step for step in pipeline.functions if step.topic == topic] for topic in pipeline.topics
+        }
         self._shapes: dict[str, Shape] = {}
         """The defaults and aliases of each topic's newest schema."""
         self._targets = {step.target for step in pipeline.steps}

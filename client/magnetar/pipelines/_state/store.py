@@ -35,10 +35,6 @@ TABLES, VERSIONS = "table/", "versions/"
 COUNTS, RESULTS = "counts", "result/"
 COLUMNS, RESULT_COLUMNS, RESULT_KEYS = "columns", "result-columns", "result-keys"
 
-TYPED = "typed"
-"""Key in the `pipeline` space. It is missing if the state was created when functions received dates and times as
-text."""
-
 CLOSED = "closed"
 """Key of the end of the last closed window. The same space holds the first needed row of each shard."""
 
