@@ -146,3 +146,8 @@ def test_a_cluster_without_an_administrator_is_noticed(
 )
 def test_a_refusal_has_the_command_that_gives_the_right(rule: Rule, command: str) -> None:
     assert f"`magnetar access {command}`" in refusal("token:a", rule, Resource("a/b/c"))
+
+
+def test_the_advice_for_a_schedule_names_the_topic_whose_grants_cover_it():
+    advice = refusal("token:shop", Rule.CONSUME, Resource("public/default/reminders.later", "schedule"))
+    assert "grant token:shop consume public/default/reminders`" in advice

@@ -118,7 +118,7 @@ def refusal(principal: str, rule: Rule, resource: Resource | None) -> str:
     least = min(sufficient, key=_ORDER.index)
     # If several actions would suffice, the right one depends on what the caller does next.
     actions = [Action.PRODUCE, Action.CONSUME] if {Action.PRODUCE, Action.CONSUME} <= sufficient else [least]
-    topics = resource.topic if resource is not None and resource.topic else "TOPIC"
+    topics = resource.topic.removesuffix(SCHEDULE_SUFFIX) if resource is not None and resource.topic else "TOPIC"
     if least in OF_THE_CLUSTER:
         topics = f"'{ALL_TOPICS}'"
     commands = " or ".join(f"`magnetar access grant {principal} {action.value} {topics}`" for action in actions)

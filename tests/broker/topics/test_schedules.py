@@ -621,7 +621,7 @@ async def test_times_that_cannot_be_and_clusters_that_are_too_old_are_refused(cl
             ({"deliver_at": now + timedelta(days=367)}, "up to 366 days ahead"),
             ({"deliver_at": now.replace(tzinfo=None)}, "must have a timezone"),
             ({"deliver_at": now, "deliver_after": timedelta(1)}, "pass one of them"),
-            ({"deliver_after": 5}, "must be a timedelta"),
+            ({"deliver_after": "soon"}, "must be a timedelta"),
         ):
             with pytest.raises(InvalidArgument, match=problem):
                 await producer.send(b"1", **due)  # type: ignore[arg-type]
