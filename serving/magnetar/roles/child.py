@@ -10,11 +10,15 @@ import ctypes
 import os
 import signal
 import sys
+import threading
+import time
 
 MAGNETAR = (sys.executable, "-m", "magnetar.cli.main")
 
 PARENT = "MAGNETAR_PARENT"
 """The environment variable with the process id of a child's parent."""
+
+PARENT_CHECK_S = 0.5
 
 PR_SET_PDEATHSIG = 1
 """The option, from Linux's prctl.h, that sets the signal a process receives when its parent exits."""
@@ -33,6 +37,16 @@ def end_with_parent() -> None:
     """
     parent = os.environ.pop(PARENT, "")
     if parent:
-        ctypes.CDLL(None).prctl(PR_SET_PDEATHSIG, signal.SIGTERM)
+        if sys.platform == "linux":
+            ctypes.CDLL(None).prctl(PR_SET_PDEATHSIG, signal.SIGTERM)
+        else:
+            threading.Thread(target=_stop_when_orphaned, args=(int(parent),), name="parent", daemon=True).start()
         if str(os.getppid()) != parent:
             sys.exit(1)
+
+
+def _stop_when_orphaned(parent: int) -> None:
+    """Replaces PR_SET_PDEATHSIG on other systems. A process gets another parent when its parent exits."""
+    while os.getppid() == parent:
+        time.sleep(PARENT_CHECK_S)
+    os.kill(os.getpid(), signal.SIGTERM)

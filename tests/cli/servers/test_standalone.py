@@ -12,6 +12,7 @@ import signal
 import socket
 import subprocess
 import sys
+import time
 import urllib.request
 from collections.abc import Awaitable, Callable, Iterator
 from pathlib import Path
@@ -316,3 +317,32 @@ def test_set_reaches_the_settings_of_the_broker(magnetar, start, tmp_path):
 )
 def test_set_is_rejected_with_a_remedy_if_it_cannot_work(magnetar, tmp_path, assignment, words):
     assert refused(magnetar, tmp_path, words, options=("--set", assignment))
+
+
+WITHOUT_LINUX_CALLS = """
+import os, sys
+del os.posix_fallocate, os.fdatasync
+from magnetar.roles import child
+child.sys = type("OtherSystem", (), {"platform": "darwin"})
+"""
+KILLED_PARENT = """
+import os
+from magnetar.client.sync import connect
+from magnetar.client.testing import standalone
+with standalone() as address, connect(address) as client, client.producer("t") as producer:
+    producer.send(b"x")
+    print(address, flush=True)
+    os._exit(0)
+"""
+
+
+def test_it_serves_and_exits_with_its_parent_without_the_calls_that_macos_lacks(tmp_path):
+    (tmp_path / "sitecustomize.py").write_text(WITHOUT_LINUX_CALLS)
+    environment = {**os.environ, "PYTHONPATH": str(tmp_path), "TMPDIR": str(tmp_path)}
+    ran = subprocess.run([sys.executable, "-c", KILLED_PARENT], env=environment, stdout=subprocess.PIPE, check=True)
+    host, _, port = ran.stdout.decode().strip().rpartition(":")
+    while True:  # The test's timeout limits this loop.
+        with socket.socket() as probe:
+            if probe.connect_ex((host, int(port))):
+                break
+        time.sleep(0.1)

@@ -454,7 +454,7 @@ class _SideFile:
         data = struct.pack(">QI", number, _SIDE_MAGIC)
         os.pwrite(self._descriptor, data + struct.pack(">I", crc32.iscsi(data)), 0)
         if time.monotonic() - self._synced_at >= SIDE_SYNC_S:
-            os.fdatasync(self._descriptor)
+            getattr(os, "fdatasync", os.fsync)(self._descriptor)  # macOS has no fdatasync.
             self._synced_at = time.monotonic()
 
     def close(self) -> None:

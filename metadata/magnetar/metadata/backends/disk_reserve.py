@@ -46,7 +46,10 @@ class DiskReserve:
     def _allocate(self) -> None:
         with self._path.open("wb") as file:
             try:
-                os.posix_fallocate(file.fileno(), 0, RESERVE_BYTES)
+                if hasattr(os, "posix_fallocate"):
+                    os.posix_fallocate(file.fileno(), 0, RESERVE_BYTES)
+                else:  # macOS has no posix_fallocate.
+                    os.write(file.fileno(), bytes(RESERVE_BYTES))
             except OSError:
                 self._path.unlink()
 
