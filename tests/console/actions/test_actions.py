@@ -123,7 +123,7 @@ async def test_shards_are_split_and_merged_and_a_policy_is_set(browser: httpx.As
     assert len(shards) == 2
     await change(browser, f"{TOPIC}/change/merge", shards=" ".join(shards))
     assert len([one for one in (await client.admin.topics.describe("orders")).shards if one.state == "OPEN"]) == 1
-    assert "name two neighbouring shards" in (await change(browser, f"{TOPIC}/change/merge", shards="1"))[0]
+    assert "at least two adjacent shards" in (await change(browser, f"{TOPIC}/change/merge", shards="1"))[0]
     planned, done = await change(browser, f"{TOPIC}/change/policy", retention="36h", split_above="16MB/s")
     assert "keep acknowledged messages 36h topic" in planned
     assert (await client.admin.topics.policy("orders")).retention.total_seconds() == 36 * 3600

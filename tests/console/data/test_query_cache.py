@@ -68,7 +68,7 @@ async def test_an_error_leaves_the_last_answer() -> None:
     assert await responses.get("q", question, every_s=30.0) == Seen(3), "names of topics are not missing for 30 s"
     silent = Question()
     silent.may_response.clear()
-    assert (await QueryCache(0.01).get("q", silent)).problem == "the cluster did not answer within 0.01 s"
+    assert (await QueryCache(0.01).get("q", silent)).problem == "the cluster did not respond within 0.01 s"
 
 
 async def test_memory_is_bounded() -> None:
@@ -85,7 +85,7 @@ async def test_what_is_asked_rarely_may_take_long(monkeypatch: pytest.MonkeyPatc
     monkeypatch.setattr(module, "PAGE_WAIT_S", 30.0)
     silent = Question()
     silent.may_response.clear()
-    assert (await QueryCache(0.01).get("q", silent, every_s=0.3)).problem == "the cluster did not answer within 0.3 s"
+    assert (await QueryCache(0.01).get("q", silent, every_s=0.3)).problem == "the cluster did not respond within 0.3 s"
 
 
 async def test_no_page_waits_again_for_what_took_long(monkeypatch: pytest.MonkeyPatch) -> None:

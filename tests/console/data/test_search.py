@@ -58,7 +58,7 @@ def test_large_messages_are_read_a_few_at_a_time() -> None:
 
 @pytest.mark.parametrize("rest", ["1", "1:-4", "1:2,", "1:2;3:4", "x:1", "1:" + "9" * 30])
 def test_a_place_that_no_search_gave_is_refused(rest: str) -> None:
-    with pytest.raises(ValueError, match="begin a new search"):
+    with pytest.raises(ValueError, match="start a new search"):
         left_of(WHOLE, rest, is_backward=True)
 
 

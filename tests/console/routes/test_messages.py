@@ -227,7 +227,7 @@ async def test_searches_have_limits(
     await publish(client, 300)
     monkeypatch.setattr(search_task, "MESSAGES_MAX", 100)
     page = await browser.get(MESSAGES, params={"contains": "nothing"})
-    assert "The search is not complete: a search ends after 100 messages" in page.text
+    assert "The search is not complete: a search is limited to 100 messages" in page.text
     assert "Search older messages" in page.text
     monkeypatch.setattr(search_task, "WINDOW_BYTES_MAX", 1)
     assert len(ids_on(await browser.get(MESSAGES))) > 0, "messages that are larger than expected come one by one"

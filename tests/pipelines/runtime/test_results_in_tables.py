@@ -183,7 +183,7 @@ async def test_a_table_that_refuses_rows_ends_the_run_until_it_is_changed_or_the
         with pytest.raises(SinkRejected, match=r"duckdb:.*/x: Constraint Error.*--drop 'duckdb:.*/x'"):
             await finish(client, pipeline)
     moved = copying("refused", DuckDB(file, "y"))
-    with pytest.raises(InvalidArgument, match=r"1 results wait for duckdb:.*/x, and no step writes there"):
+    with pytest.raises(InvalidArgument, match=r"1 results are pending for duckdb:.*/x, but no step writes there"):
         await finish(client, moved)
     await finish(client, pipeline, drop=[f"duckdb:{file}/x"])
     await feed(client, "refused-in", [{"n": 1}])
@@ -237,7 +237,7 @@ async def test_a_table_that_is_dropped_while_the_pipeline_runs_gets_the_next_res
     instance = PipelineRun(client, copying("dropped", sink), report=lines.put_nowait)
     running = asyncio.create_task(instance.run())
     async with asyncio.timeout(PATIENCE_S):
-        while "runs: it reads" not in await lines.get():
+        while "is running and reads" not in await lines.get():
             pass
         await feed(client, "dropped-in", [{"n": 1}])
         await asyncio.to_thread(written.wait, PATIENCE_S)
@@ -314,7 +314,10 @@ async def test_no_more_rows_are_taken_while_much_waits_and_a_stop_leaves_it_to_t
         assert taken < 50
         instance.stop()
         await running
-    assert await lines.get() == f"{taken} results wait for the next start: duckdb:{tmp_path}/x.duckdb/x"
+    assert (
+        await lines.get()
+        == f"{taken} pending results will be written after the next start: duckdb:{tmp_path}/x.duckdb/x"
+    )
     assert instance.statistics.pending_results == taken
     sink.is_back = True
     await finish(client, copying("much", sink))

@@ -279,7 +279,7 @@ async def test_a_second_instance_stands_by_and_takes_over(client):
             for _ in range(10):
                 await results.receive()
             standing_by = asyncio.create_task(second.run())
-            assert await lines.get() == "another instance runs; this one stands by"
+            assert await lines.get() == "another instance is running; this one is on standby"
             with pytest.raises(OrderRefused, match="stop it first"):
                 await delete_pipeline(client, "two")
             assert (await describe_pipeline(client, "two")).host == socket.gethostname()
@@ -304,7 +304,7 @@ async def test_a_run_that_ends_by_itself_does_not_stand_by_without_end(client, m
     async with client.stream_consumer("lasting-out", subscription="test", start=EARLIEST) as results:
         async with asyncio.timeout(PATIENCE_S):
             await results.receive()
-        with pytest.raises(OrderRefused, match="another instance runs"):
+        with pytest.raises(OrderRefused, match="another instance is running"):
             await finish(client, pipeline)
     first.stop()
     await running
@@ -326,7 +326,7 @@ async def test_an_owner_that_does_not_answer_is_waited_for(client, monkeypatch):
     await publish(client, "unasked-in", 10)
     await finish(client, counting("unasked"), report=lines.append)
     check_counts(await read(client, "unasked-out"), 10)
-    assert "waiting for the cluster: the owner of a shard does not answer" in lines[0]
+    assert "waiting for the cluster: the broker that owns a shard is not responding" in lines[0]
     silent[state_topic("unasked")] = 1
     with pytest.raises(ClusterUnavailable, match="try again"):
         await describe_pipeline(client, "unasked")
@@ -338,7 +338,7 @@ async def test_a_replaced_instance_cannot_commit(client):
     first = PipelineRun(client, pipeline, report=lines.put_nowait)
     running = asyncio.create_task(first.run())
     async with asyncio.timeout(PATIENCE_S):
-        assert "fenced runs: it reads" in await lines.get()
+        assert "fenced is running and reads" in await lines.get()
         async with PipelineLog(client, pipeline.name):
             await publish(client, "fenced-in", 10)
             assert "taken over" in await lines.get()
@@ -484,7 +484,7 @@ async def test_a_pipeline_with_open_windows_that_has_handled_all_rows_waits_for_
     instance = PipelineRun(client, pipeline, report=lines.put_nowait)
     running = asyncio.create_task(instance.run())
     async with asyncio.timeout(PATIENCE_S):
-        assert "idle runs: it reads" in await lines.get()
+        assert "idle is running and reads" in await lines.get()
         found = await describe_pipeline(client, "idle")
         assert (found.state, found.lag_messages, found.waiting_for) == ("running", 0, ())
         instance.stop()
@@ -736,13 +736,13 @@ async def test_a_table_that_no_step_reads_is_kept_until_it_is_dropped(client):
     joined, alone, lines = "SELECT c.n FROM clicks c JOIN users USING (user)", "SELECT n FROM clicks", []
     assert await run(joined) == 3
     assert await run(alone, report=lines.append) == 3
-    assert [line for line in lines if "--drop public/default/dropped-users lets them go" in line]
+    assert [line for line in lines if "release them with --drop public/default/dropped-users" in line]
     lines.clear()
     assert await run(joined, drop=["public/default/dropped-users"], report=lines.append) == 3
     assert await run(alone, drop=["dropped-users"], report=lines.append) == 3
     used, unknown = [line for line in lines if line.startswith("--drop")]
     assert used == "--drop public/default/dropped-users deletes nothing: a step still has this name, or reads it"
-    assert unknown.endswith("the pipeline has nothing of this name; it has public/default/dropped-users")
+    assert unknown.endswith("no stored state has this name; you can drop public/default/dropped-users")
     lines.clear()
     assert await run(alone, drop=["public/default/dropped-users"], report=lines.append) == 0
     assert [line for line in lines if line.startswith("--drop")] == []
@@ -795,10 +795,13 @@ async def test_a_run_says_that_the_cluster_does_not_answer_and_ends_without_it(m
             async with asyncio.timeout(PATIENCE_S):
                 running = asyncio.create_task(instance.run())
                 said = await lines.get()
-                assert said == "the cluster does not answer: waiting until it is known who runs the pipeline"
+                assert (
+                    said
+                    == "the cluster is not responding: waiting until the check for another running instance completes"
+                )
                 instance.stop()
                 await running
-    assert lines.get_nowait().startswith("ended while the cluster is away")
+    assert lines.get_nowait().startswith("stopped while the cluster was unavailable")
 
 
 async def test_a_slow_function_is_no_outage(client, monkeypatch):
@@ -971,7 +974,7 @@ async def test_state_without_its_step_is_an_error_until_it_is_dropped(client, mo
     await finish(client, counting("renamed"))
     renamed = Pipeline("renamed")
     renamed.each("renamed-in", name="other")(lambda row: None)
-    with pytest.raises(InvalidArgument, match='count has state and no step: name="count" in each'):
+    with pytest.raises(InvalidArgument, match=r'step count has stored state .*: pass name="count" to each'):
         await finish(client, renamed)
     parts, threads, add = [], set(), StateReplay.add
     monkeypatch.setattr(StateReplay, "add", lambda *args: threads.add(threading.current_thread()) or add(*args))
@@ -998,7 +1001,7 @@ def count(row, state):
 
     def check_that_sigterm_ends_it_in_order():
         with ForkedServer(command, stderr=subprocess.PIPE, text=True) as process:
-            while "command runs: it reads" not in process.stderr.readline():
+            while "command is running and reads" not in process.stderr.readline():
                 assert process.poll() is None
             process.terminate()
             assert process.stderr.readline() == "command: 0 rows, 0 results\n"

@@ -68,7 +68,7 @@ def whole_number(values: Values, name: str) -> int | None:
     if not text:
         return None
     if not text.isdecimal() or len(text) > 18:
-        raise ValueError(f"{name} is a whole number: {text!r}")
+        raise ValueError(f"{name} must be a whole number: {text!r}")
     return int(text)
 
 

@@ -72,7 +72,7 @@ def cluster_changes(client: Client) -> Changes:
     async def spread(values: Values, dry_run: bool) -> Outcome:
         goal, throttle = values.get("goal", GOALS[0]), parse_rate(values.get("throttle") or THROTTLE)
         if goal not in GOALS:
-            raise ValueError(f"a goal is one of {', '.join(GOALS)}")
+            raise ValueError(f"the goal must be one of {', '.join(GOALS)}")
         plan = await rebalance.plan(goal=cast("Goal", goal))
         options = ["--goal", goal, *([] if plan.of_brokers else ["--throttle", values.get("throttle") or THROTTLE])]
         words = command("rebalance", "apply", *options)

@@ -30,7 +30,7 @@ def subscription_changes(client: Client, topic: str, name: str) -> Changes:
     async def skip(values: Values, dry_run: bool) -> Outcome:
         count, until, id = whole_number(values, "count"), values.get("until", "").strip(), values.get("id", "").strip()
         if [bool(count), bool(until), bool(id)].count(True) != 1:
-            raise ValueError("name the messages in one field: a number, a time or an id")
+            raise ValueError("fill in exactly one field: a number of messages, a time or a message id")
         time, one = parse_time(until) if until else None, message_id(id) if id else None
         if until and time is None:
             raise ValueError(f"{until!r} is not a time: use one such as 2026-12-20 13:00")
@@ -39,7 +39,9 @@ def subscription_changes(client: Client, topic: str, name: str) -> Changes:
         # Acknowledgements since the preview change which messages are oldest, so the wrong messages would be lost.
         seen = str(await acknowledged()) if count else ""
         if not dry_run and seen != values.get("seen", ""):
-            raise ValueError("messages were acknowledged since the preview: look again, or name a time or an id")
+            raise ValueError(
+                "messages were acknowledged since the preview: preview again, or enter a time or a message id"
+            )
         skipped = await subscriptions.skip(topic, name, count=count, until=time, id=one, dry_run=dry_run)
         option = ("--count", str(count)) if count else ("--id", id) if id else ("--until", until)
         text = f"{name} {'would skip' if dry_run else 'has skipped'} {number_of(skipped, 'message')}"

@@ -115,7 +115,7 @@ class _OfTopic:
     async def merge(self, values: Values, dry_run: bool) -> Outcome:
         shards = values.get("shards", "").replace(",", " ").split()
         if len(shards) < 2 or not all(map(str.isdecimal, shards)):
-            raise ValueError("name two neighbouring shards or more, such as 7 9")
+            raise ValueError("enter at least two adjacent shards, such as 7 9")
         cut = await self._topics.merge(self._topic, map(int, shards), dry_run=dry_run)
         options = [word for shard in shards for word in ("--shard", shard)]
         return _cut(cut, "merge", command("topics", "merge", self._name, *options), dry_run=dry_run)

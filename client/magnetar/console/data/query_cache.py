@@ -111,14 +111,14 @@ class QueryCache:
                 finally:
                     question.took_s = self._now() - began
         except TimeoutError:
-            question.problem = f"the cluster did not answer within {limit_s:g} s"
+            question.problem = f"the cluster did not respond within {limit_s:g} s"
         except NotAuthorized as error:
             question.value, question.answered_at, question.is_refused = None, 0.0, True
             question.problem = str(error)
         except MagnetarError as error:
             question.problem = str(error)
         except Exception as error:
-            log.exception("the console could not ask the cluster")
+            log.exception("the console could not query the cluster")
             question.problem = f"internal error, please report it: {type(error).__name__}: {error}"
         finally:
             question.task = None

@@ -44,24 +44,24 @@ def encoded(history: TrafficHistory) -> bytes:
 def decoded(data: bytes) -> TrafficHistory:
     """Decodes a history file. Raises ValueError if it is not in the format that this version writes."""
     if not data.startswith(MAGIC):
-        raise ValueError("another version has written it")
+        raise ValueError("the file was written by another version")
     stream = zlib.decompressobj()
     try:
         plain = stream.decompress(data[len(MAGIC) :], BYTES_MAX)
     except zlib.error:
-        raise ValueError("it is damaged") from None
+        raise ValueError("the file is damaged") from None
     if not stream.eof:
-        raise ValueError("it is not complete")
+        raise ValueError("the file is incomplete")
     line, _, numbers = plain.partition(b"\n")
     try:
         return _history(json.loads(line), numbers)
     except (KeyError, TypeError, IndexError):
-        raise ValueError("it is damaged") from None
+        raise ValueError("the file is damaged") from None
 
 
 def _history(head: dict[str, Any], numbers: bytes) -> TrafficHistory:
     if head["order"] != sys.byteorder or head["resolutions"] != [[one.step_s, one.points] for one in RESOLUTIONS]:
-        raise ValueError("another version has written it")
+        raise ValueError("the file was written by another version")
     history, start = TrafficHistory(), 0
 
     def values(points: int) -> array[float]:
@@ -70,7 +70,7 @@ def _history(head: dict[str, Any], numbers: bytes) -> TrafficHistory:
         found.frombytes(numbers[start : start + points * found.itemsize])
         start += points * found.itemsize
         if len(found) != points:
-            raise ValueError("it is not complete")
+            raise ValueError("the file is incomplete")
         return found
 
     for key, steps in head["series"][:SERIES_MAX]:
@@ -93,7 +93,7 @@ def read_history(folder: Path) -> TrafficHistory:
     except FileNotFoundError:
         pass
     except (OSError, ValueError) as error:
-        log.warning("the console cannot read its history, and begins a new one: %s file=`%s`", error, file)
+        log.warning("the console cannot read its history and starts a new one: %s (file=`%s`)", error, file)
     return TrafficHistory()
 
 

@@ -144,7 +144,7 @@ class Search:
 def left_of(whole: Left, rest: str, *, is_backward: bool) -> Left:
     """Returns the remaining ranges of the shards that `rest` names. Raises ValueError."""
     if not _REST.fullmatch(rest):
-        raise ValueError("this address is not complete: begin a new search")
+        raise ValueError("the search URL is incomplete: start a new search")
     places = {int(shard): int(offset) for shard, _, offset in (part.partition(":") for part in rest.split(","))}
     return {
         shard: Range(start, min(end, places[shard])) if is_backward else Range(max(start, places[shard]), end)
@@ -166,7 +166,7 @@ def ranges(topic: TopicDescription, key: str = "", shard: int | None = None) -> 
 def from_message(whole: Left, id: MessageId) -> Left:
     """Returns the range of a message's shard from that message onwards. Raises ValueError."""
     if id.shard not in whole:
-        raise ValueError(f"the topic has no shard {id.shard}, or the key belongs to another one")
+        raise ValueError(f"the topic has no shard {id.shard}, or the key belongs to another shard")
     return {id.shard: Range(max(id.offset or 0, whole[id.shard].start), whole[id.shard].end)}
 
 

@@ -142,7 +142,7 @@ class Searches:
                     keep = _with_line if search.wanted > SHOWN_MAX else _found
                     found = await self._windows(topic.topic, windows, filter, budget, keep)
             except TimeoutError:
-                problem = f"a search ends after {SEARCH_S:g} s"
+                problem = f"a search is limited to {SEARCH_S:g} s"
             except _TooLarge:
                 search = search.smaller()
             except MagnetarError as error:
@@ -150,7 +150,7 @@ class Searches:
             else:
                 search = search.after(windows, found)
             if not problem and (budget.messages <= 0 or budget.bytes <= 0):
-                problem = f"a search ends after {MESSAGES_MAX:,} messages or {BYTES_MAX >> 20} MiB"
+                problem = f"a search is limited to {MESSAGES_MAX:,} messages or {BYTES_MAX >> 20} MiB"
         return Result(search.shown(), "" if search.is_over else problem)
 
     async def _windows(

@@ -26,8 +26,8 @@ def checked_certificate(folder: Path) -> None:
     except (OSError, ValueError) as error:
         reason = getattr(error, "reason", None) or getattr(error, "strerror", None) or str(error)
         raise ValueError(
-            f"cannot use the certificate: {reason.lower().replace('_', ' ')}: name the folder with tls.crt and "
-            f"tls.key: folder=`{folder}`"
+            f"cannot use the certificate: {reason.lower().replace('_', ' ')}; specify the folder that contains "
+            f"tls.crt and tls.key (folder=`{folder}`)"
         ) from None
 
 

@@ -55,12 +55,14 @@ def site_of(url: str) -> Site:
         parts = urlsplit(url.strip())
         host = parts.netloc.lower().removesuffix(f":{parts.port}") if parts.port else parts.netloc.lower().rstrip(":")
     except ValueError:
-        raise ValueError(f"this is not an address: write one such as https://console.example: url=`{url}`") from None
+        raise ValueError(f"the URL is not valid: use one such as https://console.example (url=`{url}`)") from None
     is_whole = parts.scheme in PORT_OF and parts.hostname and "@" not in host
     if not is_whole or parts.path not in ("", "/") or parts.query or parts.fragment:
-        raise ValueError(f"the address of a console is https://HOST, or https://HOST:PORT: url=`{url}`")
+        raise ValueError(f"the console's URL must have the form https://HOST or https://HOST:PORT (url=`{url}`)")
     if parts.scheme == "http" and host not in LOOPBACK:
-        raise ValueError(f"people send their tokens to this address, so it begins with https://: url=`{url}`")
+        raise ValueError(
+            f"the console's URL must begin with https://, because users send their tokens to it (url=`{url}`)"
+        )
     port = f":{parts.port}" if parts.port and parts.port != PORT_OF[parts.scheme] else ""
     return Site(parts.scheme, host + port)
 

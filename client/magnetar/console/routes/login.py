@@ -95,7 +95,7 @@ class LoginPages:
     async def _entered(self, token: str) -> str:
         """Logs in and returns the session id. Raises the same errors as `People.log_in`."""
         if self._in_flight >= LOGINS_AT_ONCE:
-            raise LoginError("many people log in at this moment: try again")
+            raise LoginError("too many logins are in progress: try again")
         self._in_flight += 1
         try:
             return await self._people.log_in(token)

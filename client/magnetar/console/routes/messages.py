@@ -23,7 +23,7 @@ from magnetar.console.widgets.page import Page, Remark, remark
 from magnetar.text.position import message_id, parse_position
 
 _BUSY = f"{SEARCHES_AT_ONCE} searches run already: try again in a few seconds"
-_SILENT = f"The cluster did not answer within {SEARCH_S:g} s"
+_SILENT = f"The cluster did not respond within {SEARCH_S:g} s"
 
 
 class MessagePages:
@@ -141,7 +141,7 @@ def _shard(text: str) -> int | None:
     if not text.strip():
         return None
     if not text.strip().isdecimal():
-        raise ValueError("a shard is a number: the topic's page has it")
+        raise ValueError("the shard must be a number: the topic's page lists the shard numbers")
     return int(text)
 
 

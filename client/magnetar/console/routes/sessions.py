@@ -104,8 +104,8 @@ class People:
             identity = await client.admin.access.whoami()
             if identity.mode != "enforce":
                 raise LoginError(
-                    "the cluster does not check tokens, so a login would prove nothing: an administrator can change "
-                    "that with `magnetar access mode enforce`"
+                    "cannot log in because the cluster does not check tokens: an administrator can enable the checks "
+                    "with `magnetar access mode enforce`"
                 )
             if identity.principal == "anonymous":
                 raise WrongToken

@@ -85,7 +85,7 @@ class PipelineInstance:
     async def run(self) -> None:
         # This consumer tells other processes that an instance is running. It receives no messages.
         presence = self._client.stream_consumer(self._log.topic, subscription=RUN, create=False)
-        with self._waiting.on("its state was read"):
+        with self._waiting.on("the pipeline's state is loaded"):
             await self._stack.enter_async_context(presence)
             await self._stack.enter_async_context(self._log)
         await self._begin(self._options.drop)
@@ -104,7 +104,7 @@ class PipelineInstance:
         await self._read_tables(tables)
         ends = None if self._options.wait else await self._sources.ends(self._pipeline.topics)
         if not self._options.stopping:
-            self._options.report(f"{self._pipeline.name} runs: it reads {', '.join(self._pipeline.topics)}")
+            self._options.report(f"{self._pipeline.name} is running and reads {', '.join(self._pipeline.topics)}")
         while not self._options.stopping:
             messages = await self._receive(*tables[:1], timeout_s=0.0)
             messages += await self._receive(*streams[:1], timeout_s=0.0 if messages else IDLE_S)
@@ -118,7 +118,7 @@ class PipelineInstance:
             if time.monotonic() - self._trimmed_at >= TRIM_S:
                 self._trimmed_at = time.monotonic()
                 self._steps.forget_retired(time.time())
-                with self._waiting.on("the state is trimmed"):
+                with self._waiting.on("old commits are deleted from the state topic"):
                     await self._log.trim()
         await self._commit()
         await self._finish()
@@ -144,18 +144,19 @@ class PipelineInstance:
             Queries, self._pipeline, self._state, self._publishing.columns, self._options.memory
         )
         for topic in set(queries.topics) - set(queries.without_columns):
-            with self._waiting.on(f"{topic} has shown its schema"):
+            with self._waiting.on(f"the schema of {topic} is fetched"):
                 registered = await registered_columns(self._client, topic)
             await asyncio.to_thread(queries.add_columns, topic, registered)
         waiting: list[str] = []
         while missing := queries.without_columns:
             for topic in missing:
-                with self._waiting.on(f"{topic} has shown its first rows"):
+                with self._waiting.on(f"the first rows of {topic} are fetched"):
                     sample = await sample_of(self._client, topic)
                 await asyncio.to_thread(queries.learn, topic, *sample)
             if (missing := queries.without_columns) and missing != waiting:
                 self._options.report(
-                    f"no rows yet in {', '.join(missing)}: queries need one, or columns= in a declaration"
+                    f"no rows yet in {', '.join(missing)}: queries need a row to infer the columns; publish one, or "
+                    "declare the topic with columns="
                 )
                 waiting = missing
             if missing:
@@ -185,15 +186,16 @@ class PipelineInstance:
     async def _begin(self, drop: Collection[str]) -> None:
         """Prepares the run. The names of producers and subscriptions are stored before they are used."""
         if not self._state.rows(PIPELINE):
-            with self._waiting.on("it is known whether its state was deleted"):
+            with self._waiting.on("the check for deleted pipeline state completes"):
                 await report_lost_state(self._client, self._pipeline, self._options.report)
             self._state.put(PIPELINE, "life", StateRow(secrets.token_hex(4).encode()))
             self._state.put(PIPELINE, "generation", StateRow(b"1"))
         elif self._options.start is not None and not self._statistics.starts:
             # Not an error: a process that is restarted or on standby has the same arguments as at the first start.
             self._options.report(
-                f"{self._pipeline.name} goes on where it stopped: --from counts for new topics alone, and "
-                f"`magnetar pipelines reset {self._pipeline.name} --from ...` for all"
+                f"{self._pipeline.name} resumes where it stopped, because --from applies only to newly added topics: "
+                f"to change the position in all topics, run `magnetar pipelines reset {self._pipeline.name} --from "
+                "...`"
             )
         if self._state.rows(PIPELINE).get("host") != (host := StateRow(socket.gethostname().encode())):
             self._state.put(PIPELINE, "host", host)
@@ -203,7 +205,7 @@ class PipelineInstance:
             self._options.report, lambda: self._options.stopping or self._has_failed, self._waiting,
         )  # fmt: skip
         report_needless_drops(self._pipeline, self._state, drop, self._options.report)
-        with self._waiting.on("it is known which topics the pipeline holds"):
+        with self._waiting.on("the pipeline's subscriptions are checked"):
             await drop_topics(self._client, self._pipeline, self._state, drop)
             await note_topics(self._client, self._pipeline, self._state, self._options.report)
         if self._state.has_changed:
@@ -228,7 +230,7 @@ class PipelineInstance:
             StepFailed: A step failed. If a function failed on a row, all earlier rows have been completed.
         """
         for topic in self._schemas.changed(messages):
-            with self._waiting.on(f"{topic} has shown its schema"):
+            with self._waiting.on(f"the schema of {topic} is fetched"):
                 schema = await self._schemas.newest(topic)
             await self._in_thread(self._steps.use_schema, topic, schema)
         at = 0
@@ -306,8 +308,8 @@ class PipelineInstance:
         if ahead_s >= AHEAD_S and not self._rows_are_ahead:
             self._rows_are_ahead = True
             self._options.report(
-                f"rows were published {ahead_s:,.0f} s ahead of this machine's clock, and their windows wait for it: "
-                "check this clock and those of the brokers"
+                f"rows were published {ahead_s:,.0f} s ahead of this machine's clock, so their windows stay open "
+                "until the clock catches up: check the clocks of this machine and the brokers"
             )
         elif not ahead_s:
             self._rows_are_ahead = False

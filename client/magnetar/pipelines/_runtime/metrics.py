@@ -23,18 +23,26 @@ class RunCollector(Collector):
     def collect(self) -> Iterator[Metric]:
         run, labels = self._run, ["pipeline"]
         rows = CounterMetricFamily("magnetar_pipeline_rows", "Rows handled", labels=labels)
-        results = CounterMetricFamily("magnetar_pipeline_results", "Results of functions", labels=labels)
-        starts = CounterMetricFamily("magnetar_pipeline_starts", "Times that the stored state was read", labels=labels)
-        pending = GaugeMetricFamily("magnetar_pipeline_pending_results", "Results that wait for a table", labels=labels)
+        results = CounterMetricFamily("magnetar_pipeline_results", "Results returned by functions", labels=labels)
+        starts = CounterMetricFamily("magnetar_pipeline_starts", "Times the state was loaded", labels=labels)
+        pending = GaugeMetricFamily(
+            "magnetar_pipeline_pending_results", "Results not yet written to a table", labels=labels
+        )
         dead = CounterMetricFamily("magnetar_pipeline_dead_letters", "Rows that became dead letters", labels=labels)
-        late = CounterMetricFamily("magnetar_pipeline_late_rows", "Rows after their windows closed", labels=labels)
-        missing = CounterMetricFamily("magnetar_pipeline_missing_rows", "Rows deleted before a read", labels=labels)
+        late = CounterMetricFamily(
+            "magnetar_pipeline_late_rows", "Rows that arrived after their windows closed", labels=labels
+        )
+        missing = CounterMetricFamily(
+            "magnetar_pipeline_missing_rows", "Rows deleted before the pipeline read them", labels=labels
+        )
         size = GaugeMetricFamily("magnetar_pipeline_state_bytes", "Size of the state", labels=labels)
-        behind = GaugeMetricFamily("magnetar_pipeline_lag_messages", "Messages that wait for it", labels=labels)
+        behind = GaugeMetricFamily(
+            "magnetar_pipeline_lag_messages", "Messages that the pipeline has not processed yet", labels=labels
+        )
         closed = GaugeMetricFamily(
             "magnetar_pipeline_event_time_seconds", "Time up to which windows have closed", labels=labels
         )
-        commits = SummaryMetricFamily("magnetar_pipeline_commit_seconds", "Time of a commit", labels=labels)
+        commits = SummaryMetricFamily("magnetar_pipeline_commit_seconds", "Duration of commits", labels=labels)
         of_run = [run.pipeline.name]
         rows.add_metric(of_run, run.rows)
         results.add_metric(of_run, run.results)

@@ -61,7 +61,7 @@ class OutageMonitor:
         self.what = ""
         if self._is_reported:
             self._is_reported, self._reported_at = False, -REPORT_S
-            self._report("the cluster answers again")
+            self._report("the cluster is available again")
 
     def failed(self, error: Exception) -> None:
         """Reports that the cluster is unavailable because of this error."""
@@ -82,7 +82,7 @@ class OutageMonitor:
                     continue
                 if not self._is_reported:
                     self._is_reported = True
-                    self._report(f"the cluster does not answer: waiting until {self.what}")
+                    self._report(f"the cluster is not responding: waiting until {self.what}")
                 if is_ending():  # Cancel repeatedly, because each consumer and producer would wait while closing.
                     is_cut = task.cancel()
         except asyncio.CancelledError:

@@ -102,8 +102,8 @@ class Publishing:
                 confirm(self._state, target, numbers)
             elif target not in names:
                 raise InvalidArgument(
-                    f"{len(numbers):,} results wait for {target}, and no step writes there: "
-                    f"add the step again, or delete them with --drop '{target}'"
+                    f"{len(numbers):,} results are pending for {target}, but no step writes there: add the step "
+                    f"again, or delete them with --drop '{target}'"
                 )
 
     async def open(self, commit: Callable[[], Awaitable[None]]) -> None:
@@ -132,7 +132,7 @@ class Publishing:
     async def arrived(self) -> None:
         """Waits until the topics have stored all results that were sent. Raises the errors of `note_arrivals`."""
         if self._sending is not None:
-            with self._waiting.on("results have arrived in their topics"):
+            with self._waiting.on("the results are published to their topics"):
                 await asyncio.wait([self._sending])
                 self.note_arrivals()
 
@@ -181,7 +181,7 @@ class Publishing:
             await self._write(END_S if ends else AT_ONCE_S, at_once=True)
             if ends and [writer.has for writer in waiting] == former and not self._has_rejected:
                 names = ", ".join(writer.sink.name for writer in waiting)
-                self._report(f"{self.pending:,} results wait for the next start: {names}")
+                self._report(f"{self.pending:,} pending results will be written after the next start: {names}")
                 return
 
     async def _write(self, timeout_s: float, *, at_once: bool = False) -> None:

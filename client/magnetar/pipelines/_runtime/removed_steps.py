@@ -32,8 +32,8 @@ async def report_lost_state(client: Client, pipeline: Pipeline, report: Callable
             for one in await client.admin.subscriptions.list(topic):
                 if former.fullmatch(one.subscription):
                     report(
-                        f"{pipeline.name} starts over, since its state was deleted. {topic} keeps messages for it "
-                        f"until you run: magnetar subscriptions delete {topic} {one.subscription}"
+                        f"{pipeline.name} starts over, because its state was deleted; its old subscription retains "
+                        f"messages in {topic} until you run: magnetar subscriptions delete {topic} {one.subscription}"
                     )
 
 
@@ -52,8 +52,8 @@ def report_needless_drops(
             held.add(rest.partition("/")[0])
     used = {*pipeline.topics, *(step.name for step in pipeline.steps)}
     for name in sorted({*drop} - (held - used)):
-        reason = "a step still has this name, or reads it" if name in used else "the pipeline has nothing of this name"
-        others = f"; it has {', '.join(sorted(held - used))}" if held - used else ""
+        reason = "a step still has this name, or reads it" if name in used else "no stored state has this name"
+        others = f"; you can drop {', '.join(sorted(held - used))}" if held - used else ""
         report(f"--drop {name} deletes nothing: {reason}{others}")
 
 
@@ -89,8 +89,8 @@ async def note_topics(client: Client, pipeline: Pipeline, state: PipelineState, 
     for topic in pipeline.tables:
         if topic not in known and state.rows(f"position/{topic}"):
             raise InvalidArgument(
-                f"the pipeline has read {topic} before, but not as a table: give it another name, or let it begin "
-                f"again: magnetar pipelines reset {pipeline.name} --from earliest"
+                f"the pipeline has read {topic} before, but not as a table: rename the pipeline, or reset it with: "
+                f"magnetar pipelines reset {pipeline.name} --from earliest"
             )
     # A table that no query reads now may be added back. Its stored rows stay valid until it is read as a stream.
     former = [topic for topic in known if topic not in pipeline.topics and state.rows(POSITIONS + topic)]
@@ -111,7 +111,10 @@ async def _topics_without_step(
             with suppress(TopicNotFound, SubscriptionNotFound):
                 await client.admin.subscriptions.describe(topic, subscription)
                 found.append(topic)
-                report(f"no step reads {topic}, but the pipeline keeps its messages: --drop {topic} lets them go")
+                report(
+                    f"no step reads {topic}, but the pipeline's subscription retains its messages: release them "
+                    f"with --drop {topic}"
+                )
     return found
 
 
@@ -129,7 +132,8 @@ def drop_steps(pipeline: Pipeline, state: PipelineState, drop: Collection[str]) 
         if kind == "state" and rest not in names:
             if rest not in drop:
                 raise InvalidArgument(
-                    f'{rest} has state and no step: name="{rest}" in each() keeps it, --drop {rest} deletes it'
+                    f"the step {rest} has stored state but is no longer in the pipeline: "
+                    f'pass name="{rest}" to each() to keep the state, or delete it with --drop {rest}'
                 )
             _forget(state, space)
         if f"{kind}/" == WINDOWS and rest not in with_windows:

@@ -59,7 +59,9 @@ class PipelineRun:
         report: Callable[[str], None] = log.info,
     ) -> None:
         if not pipeline.steps:
-            raise InvalidArgument(f"a pipeline needs steps: add one with each() or sql(): pipeline=`{pipeline.name}`")
+            raise InvalidArgument(
+                f"a pipeline needs at least one step: add one with each() or sql() (pipeline=`{pipeline.name}`)"
+            )
         self.client = client
         self.pipeline = pipeline
         self.options = RunOptions(start=start, drop=drop, memory=memory, wait=wait, report=report)
@@ -88,7 +90,9 @@ class PipelineRun:
             MagnetarError: Another error occurred for which retrying does not help.
         """
         if not await self.waiting.run(self._run(), lambda: self.options.stopping):
-            self.options.report("ended while the cluster is away: the next start goes on from what is stored")
+            self.options.report(
+                "stopped while the cluster was unavailable: the next start resumes from the last commit"
+            )
 
     async def _run(self) -> None:
         while not self.options.stopping:
@@ -98,7 +102,7 @@ class PipelineRun:
                     return
             except ProducerFenced:
                 self.waiting.answered()
-                self.options.report("another instance has taken over; this one stands by")
+                self.options.report("another instance has taken over; this one is on standby")
             except RetriableError as error:
                 self.waiting.failed(error)
                 await asyncio.sleep(RETRY_S)
@@ -116,19 +120,19 @@ class PipelineRun:
 
     async def _is_free(self) -> bool:
         """Waits until no other instance runs. Returns False if this run is stopped first. Raises OrderRefused."""
-        with self.waiting.on("it is known who runs the pipeline"):
+        with self.waiting.on("the check for another running instance completes"):
             await create_state_topic(self.client, self.pipeline.name)
             if not await is_running(self.client, self.pipeline.name):
                 return True
-        self.options.report("another instance runs; this one stands by")
+        self.options.report("another instance is running; this one is on standby")
         looks, began = 0, time.monotonic()
         while looks < STANDBY_LOOKS and not self.options.stopping:
             if not self.options.wait and not looks and time.monotonic() - began >= OTHER_ENDS_S:
                 raise OrderRefused(
-                    "another instance runs, and handles the stored rows: stop it first to handle them here "
-                    f"pipeline=`{self.pipeline.name}`"
+                    "another instance is running and processes the stored rows: stop it first to process them here "
+                    f"(pipeline=`{self.pipeline.name}`)"
                 )
             await asyncio.sleep(STANDBY_S)
-            with self.waiting.on("it is known who runs the pipeline"):
+            with self.waiting.on("the check for another running instance completes"):
                 looks = 0 if await is_running(self.client, self.pipeline.name) else looks + 1
         return not self.options.stopping

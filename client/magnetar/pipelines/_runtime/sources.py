@@ -124,7 +124,7 @@ class PipelineSources:
         return list(dict.fromkeys(topic for topic, cursor in await self._cursors(topics) if cursor.floor))
 
     async def _cursors(self, topics: Sequence[str]) -> list[tuple[str, CursorDescription]]:
-        with self._waiting.on("the topics have shown their ends"):
+        with self._waiting.on("the end offsets of the topics are fetched"):
             return [
                 (topic, cursor)
                 for topic in topics

@@ -135,7 +135,9 @@ class PipelineLog:
         ids, _ = await asyncio.gather(self._producer.send_many(messages), self._producer.flush())
         offset = ids[0].offset
         if offset is None:
-            raise RetriableError(f"the broker does not know where it has stored a commit: topic=`{self.topic}`")
+            raise RetriableError(
+                f"the broker did not report the offset at which it stored a commit (topic=`{self.topic}`)"
+            )
         await _computed(rows, lambda: self.state.committed(changes, offset, sum(map(len, messages))))
         self._shard, self._stored_oldest = ids[0].shard, oldest
 
@@ -160,7 +162,7 @@ class PipelineLog:
                 if await asyncio.to_thread(replay.add_until, self._mark, messages):
                     self.state = replay.whole()
                     return
-        raise RetriableError(f"the state was not read to its end within {READ_TIMEOUT_S:g} s: topic=`{self.topic}`")
+        raise RetriableError(f"could not read the whole state within {READ_TIMEOUT_S:g} s (topic=`{self.topic}`)")
 
 
 async def _computed(rows: int, work: Callable[[], T]) -> T:
@@ -203,7 +205,7 @@ class StateReplay:
         """Returns the state. Raises StateUnreadable if the oldest needed messages were deleted."""
         if self._first is not None and self._first > self._oldest:
             raise StateUnreadable(
-                f"a part of the state was deleted, so the pipeline cannot go on: `magnetar pipelines delete` lets it "
-                f"start over: topic=`{self.topic}` first_offset=`{self._first}` needed=`{self._oldest}`"
+                "a part of the state was deleted, so the pipeline cannot continue: run `magnetar pipelines delete` "
+                f"to start over (topic=`{self.topic}` first_offset=`{self._first}` needed=`{self._oldest}`)"
             )
         return self._state

@@ -64,7 +64,9 @@ async def newest_commit(client: Client, pipeline: str, end: MessageId | None = N
 
 def _newest(topic: str, last: MessageId, part: CommitPart) -> NewestCommit:
     if part.summary is None:
-        raise StateUnreadable(f"an older version wrote the newest commit: run the pipeline once: topic=`{topic}`")
+        raise StateUnreadable(
+            f"an older version wrote the newest commit: run the pipeline once with this version (topic=`{topic}`)"
+        )
     return NewestCommit((last.offset or 0) - part.part, last.shard, part.oldest, StateSummary.decode(part.summary))
 
 

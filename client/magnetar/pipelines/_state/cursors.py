@@ -18,6 +18,7 @@ async def describe_all_shards(client: Client, topic: str, subscription: str) -> 
     found = await client.admin.subscriptions.describe(topic, subscription)
     if found.uncounted_shards or not found.shards:
         raise ClusterUnavailable(
-            f"the owner of a shard does not answer: try again: topic=`{topic}` shards=`{found.uncounted_shards}`"
+            f"the broker that owns a shard is not responding: try again (topic=`{topic}` "
+            f"shards=`{found.uncounted_shards}`)"
         )
     return found

@@ -32,7 +32,10 @@ class StateFull(MagnetarError):
 
 
 def _no_capacity(error: sqlite3.OperationalError) -> StateFull:
-    return StateFull(f"the state does not fit into the folder for temporary files, TMPDIR: {error}")
+    return StateFull(
+        "cannot write the state to the folder for temporary files: free up space or set TMPDIR to another folder "
+        f"({error})"
+    )
 
 
 class StateFile:

@@ -89,7 +89,10 @@ async def describe_pipeline(client: Client, name: str) -> PipelineSummary:
     state, is_run = summary.state(), await is_running(client, name)
     lag, waiting_for = await _lag(client, name, state)
     if away := targets_unavailable(state):
-        waiting_for = tuple(f"{target}: it is away, locked or full; the pipeline's log says why" for target in away)
+        waiting_for = tuple(
+            f"{target}: the target is unavailable, locked or full; see the pipeline's log for the cause"
+            for target in away
+        )
     return PipelineSummary(
         name,
         "running" if is_run else "stopped",
@@ -121,7 +124,10 @@ async def reset_pipeline(client: Client, name: str, start: Position) -> None:
         [begin] = encode(BEGIN, secrets.token_hex(8), 0, 0, [])
         newest = await newest_commit(client, name, await producer.send(begin))
         if newest is None:
-            raise InvalidArgument(f"it has no state: `magnetar run --from` says where it begins: pipeline=`{name}`")
+            raise InvalidArgument(
+                "the pipeline has no state to reset: set its start position with `magnetar run --from` "
+                f"(pipeline=`{name}`)"
+            )
         summary = newest.summary.after_reset(newest.start)
         state = summary.state()
         generation, subscription, tables = generation_in(state), names_in(state, name)[1], topics_in(state, "tables")
@@ -165,7 +171,7 @@ async def check_stopped(client: Client, name: str) -> None:
         if not await is_running(client, name):
             return
         await asyncio.sleep(LOOK_S)
-    raise OrderRefused(f"the pipeline is running: stop it first: pipeline=`{name}`")
+    raise OrderRefused(f"the pipeline is running: stop it first (pipeline=`{name}`)")
 
 
 async def _summary_of(client: Client, name: str) -> StateSummary:
@@ -174,7 +180,7 @@ async def _summary_of(client: Client, name: str) -> StateSummary:
         return StateSummary() if newest is None else newest.summary
     except TopicNotFound:
         raise InvalidArgument(
-            f"no pipeline of this name has run; `magnetar pipelines list` shows them: pipeline=`{name}`"
+            f"no pipeline of this name has run: list the pipelines with `magnetar pipelines list` (pipeline=`{name}`)"
         ) from None
 
 

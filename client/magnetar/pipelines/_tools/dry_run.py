@@ -48,7 +48,10 @@ class DryRun:
         """Infers a topic's columns from its schema and first rows. Raises InvalidArgument."""
         assert self._queries is not None
         if not self._queries.learn(topic, sample, registered):
-            raise InvalidArgument(f"a query needs rows of each topic, or columns= in its declaration: topic=`{topic}`")
+            raise InvalidArgument(
+                "a query needs rows of each topic to infer its columns: provide rows, or declare the topic with "
+                f"columns= (topic=`{topic}`)"
+            )
 
     def use_schema(self, topic: str, schema: TopicSchema) -> None:
         """Applies the defaults, aliases and types of a topic's schema to the rows that functions receive."""

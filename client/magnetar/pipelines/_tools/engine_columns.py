@@ -67,11 +67,11 @@ def columns_of(topic: str, first: Sequence[InputRow]) -> Mapping[str, str]:
     """Infers the DuckDB type of each column from the first rows of a topic. Raises InvalidArgument."""
     if any(row.sent is not None for row in first):
         raise InvalidArgument(
-            f"the messages begin with the id of a schema, but other engines need plain JSON: topic=`{topic}`"
+            f"the messages begin with the id of a schema, but other engines need plain JSON (topic=`{topic}`)"
         )
     types = find_columns(row.payload for row in first).types
     if not types:
-        raise InvalidArgument(f"the topic has no rows yet from which to infer its columns: topic=`{topic}`")
+        raise InvalidArgument(f"the topic has no rows yet from which to infer its columns (topic=`{topic}`)")
     return types
 
 
@@ -91,8 +91,8 @@ def flink_table(topic: str, types: Mapping[str, str], time: str | None, kafka: s
     """
     if time is not None and types.get(time) != "VARCHAR":
         raise InvalidArgument(
-            f"the time must be a column with ISO 8601 text: column=`{time}` type=`{types.get(time)}` "
-            f"columns=`{', '.join(types)}`"
+            f"the time must be a column with ISO 8601 text (column=`{time}` type=`{types.get(time)}` "
+            f"columns=`{', '.join(types)}`)"
         )
     if time is not None:
         types = {**types, time: "TIMESTAMP"}
