@@ -11,8 +11,9 @@ from typing import IO
 import pytest
 
 from magnetar.broker.broker import Broker
-from magnetar.cli.data.consume import PrintOptions, Type, _consume
+from magnetar.cli.data.consume import PrintOptions, _consume
 from magnetar.cli.data.printing import Shape
+from magnetar.cli.framework.command import SubscriptionKind
 from magnetar.client import EARLIEST, Client, QueueConsumer, connect, sync
 from magnetar.client._consumer import buffer_watch
 from magnetar.client._producer.receipts import EndOf
@@ -130,7 +131,7 @@ async def test_a_command_whose_reader_stalls_leaves_messages_to_others(
     monkeypatch.setattr(sys, "stdout", stdout)  # Not in the fixture: pytest sets it again before the test.
     async with client.producer("jobs") as producer:
         await producer.send_many([bytes(1000)] * 400 + [b"last"])
-    options = PrintOptions("jobs", "s", Type.queue, EARLIEST, None, False, Shape.raw, PATIENCE_S)
+    options = PrintOptions("jobs", "s", SubscriptionKind.queue, EARLIEST, None, False, Shape.raw, PATIENCE_S)
     stalled = asyncio.create_task(_consume(client, options))
     await asyncio.to_thread(os.read, reader, 1)
     async with client.queue_consumer("jobs", subscription="s") as other, asyncio.timeout(PATIENCE_S):

@@ -98,7 +98,7 @@ async def test_a_late_acknowledgement_of_a_stream_is_reported_once(
         assert not caplog.records
         await stream.ack_up_to(first)
         await stream.ack_up_to(second)
-        assert [record.getMessage()[:44] for record in caplog.records] == ["a message was acknowledged out of order"]
+        assert [record.getMessage()[:39] for record in caplog.records] == ["a message was acknowledged out of order"]
         await stream.ack_up_to(fourth)
 
 

@@ -81,12 +81,12 @@ def test_the_folder_of_a_certificate_names_the_authority_too(folder: Path, autho
     ("arguments", "words"),
     [
         ({"token": SECRET, "tls": False}, "leave out tls=False"),
-        ({"token": Path("missing")}, "cannot read the token: no such file or directory: token= file=`missing`"),
+        ({"token": Path("missing")}, "cannot read the token: no such file or directory (token= file=`missing`"),
         ({"token": f"secrets/{SECRET}"}, "write token=Path"),
         ({"token": f"{SECRET} {SECRET}"}, "this is not a token: a token has at most"),
-        ({"token": SECRET.encode()}, "a function that returns one: type=`bytes`"),
+        ({"token": SECRET.encode()}, "a function that returns one (type=`bytes`"),
         ({"certificate": "missing"}, "cannot use the certificate: no such file or directory"),
-        ({"context": "missing"}, "cannot read the context: no such file or directory: context= file=`missing`"),
+        ({"context": "missing"}, "cannot read the context: no such file or directory (context= file=`missing`"),
     ],
 )
 def test_what_cannot_be_used_is_refused_before_anything_is_tried(arguments: dict[str, object], words: str) -> None:
@@ -102,7 +102,7 @@ def test_what_cannot_be_used_is_refused_before_anything_is_tried(arguments: dict
         (f'token = "{SECRET}"', "a context can have only the keys server, ca, token_file, certificate"),
         (f"token_file = {SECRET}", "a context must be a TOML file"),
         ("ca = 3", "a value in a context must be a string"),
-        ('token_file = "missing"', "no such file or directory: token_file in "),
+        ('token_file = "missing"', "no such file or directory (token_file in "),
     ],
 )
 def test_a_wrong_context_is_refused_with_its_name_and_without_its_secrets(folder: Path, text: str, words: str) -> None:

@@ -109,7 +109,7 @@ async def test_a_blocked_event_loop_does_not_look_like_a_dead_cluster(
 
 async def test_only_who_may_create_a_topic_does(cluster: ScriptedCluster, client: Client) -> None:
     for wrong in (
-        client.reader("ordres"),
+        client.reader("ordres", create=False),
         client.stream_consumer("ordres", subscription="s", create=False),
         client.queue_consumer("ordres", subscription="s", create=False),
         client.producer("ordres", create=False),

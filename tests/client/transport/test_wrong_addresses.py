@@ -85,4 +85,4 @@ async def test_a_broker_that_is_away_is_waited_for_beside_a_wrong_address(
 def test_an_address_that_cannot_be_is_refused_before_anything_is_tried(servers: str, meant: str) -> None:
     with pytest.raises(InvalidArgument) as refused:
         connect(servers)
-    assert f"such as {meant}: server=`" in str(refused.value)
+    assert f"such as {meant} (server=`" in str(refused.value)
