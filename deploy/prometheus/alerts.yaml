@@ -220,6 +220,13 @@ groups:
         annotations:
           summary: "no bookie has checked for missing copies for 15 minutes"
           description: The bookies cannot reach the metadata store, or it has an unreadable record. See their logs.
+      - alert: MagnetarExpiryPaused
+        expr: magnetar_broker_expiry_paused == 1
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} does not trust its clock, so it deletes and expires nothing by age"
+          description: Synchronise the clocks. `magnetar cluster health` shows which ones differ.
       - alert: MagnetarRebalancingStalls
         expr: >-
           (magnetar_repair_rebalance_problems > 0

@@ -16,6 +16,7 @@ from magnetar.broker.broker import Broker
 from magnetar.client import EARLIEST, LATEST, Client, MagnetarError, RetriableError, connect
 from magnetar.client._transport import connection as client_connection
 from magnetar.ledger.transport.bookie_directory import BookieDirectory
+from magnetar.ledger.transport.probe import read_clock
 from magnetar.metadata.model.keyspace import Keyspace
 from magnetar.node.settings import BookieSettings, BrokerSettings
 from testing.memory_entry_store import MemoryEntryStore
@@ -110,3 +111,13 @@ async def test_a_client_of_an_older_protocol_is_told_the_range_at_once(
             async with client.stream_consumer("t", subscription="s") as consumer:
                 await consumer.receive()
     await broker.stop()
+
+
+async def test_a_bookie_reports_its_clock_to_a_probe(tmp_path: Path) -> None:
+    async with MemoryStore() as store:
+        settings = BookieSettings(id="k", cluster="test", data_dir=tmp_path)
+        bookie = await Bookie.start(settings, store, KEYSPACE, serve=False, open_store=open_memory, now_us=lambda: 77)
+        async with BookieDirectory(store, KEYSPACE, lambda _: bookie.local()) as directory:
+            assert await read_clock(directory, "k", 10) == 77
+            assert await read_clock(directory, "unknown", 10) is None
+        await bookie.stop()

@@ -125,7 +125,7 @@ class Bookie:
             crash=crash,
         )
         reads = Reads(store, self._commits, self._read_conditions, self._metrics)
-        self.handlers = BookieHandlers(store, self._commits, reads, self._is_incomplete)
+        self.handlers = BookieHandlers(store, self._commits, reads, self._is_incomplete, now_us)
         instance_id = identity.cookie.instance_id
         self.collector = Collector(
             settings.id, instance_id, store, self._commits, metadata, keyspace, self._metrics, now_us

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Coroutine, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any, TypeVar
 
 import structlog
@@ -23,6 +23,8 @@ from magnetar.ledger.transport.bookie_rpc import (
     ReadGroup,
     ReadResult,
 )
+from magnetar.ledger.transport.probe import NO_LEDGER
+from magnetar.runtime.clock import wall_clock_us
 from magnetar.runtime.tasks import TaskSet
 from magnetar.wire.envelope import DamagedEnvelope, Envelope, verify
 
@@ -53,12 +55,18 @@ class BookieHandlers:
     """
 
     def __init__(
-        self, store: EntryStore, commits: GroupCommit, reads: Reads, is_incomplete: Callable[[int], bool]
+        self,
+        store: EntryStore,
+        commits: GroupCommit,
+        reads: Reads,
+        is_incomplete: Callable[[int], bool],
+        now_us: Callable[[], int] = wall_clock_us,
     ) -> None:
         self._store = store
         self._commits = commits
         self._reads = reads
         self._is_incomplete = is_incomplete
+        self._now_us = now_us
         self._calls = TaskSet()
 
     def add_all(self, groups: Sequence[AddGroup]) -> PendingResult[list[AddResult]]:
@@ -126,7 +134,8 @@ class BookieHandlers:
             refusal = await self._fence(query.ledger_id, query.epoch, query.token)
             if refusal:
                 return unknown_lac(refusal)
-        return await self._reads.read_lac(query)
+        result = await self._reads.read_lac(query)
+        return replace(result, time_us=self._now_us()) if query.ledger_id == NO_LEDGER else result
 
     def _call(self, work: Coroutine[Any, Any, T], unknown: Callable[[str], T]) -> asyncio.Future[T]:
         if len(self._calls) >= CALLS_MAX:

@@ -343,6 +343,9 @@ class BrokerSettings(Joining):
     max_message_bytes: Size = Field(default=5 * MIB, ge=1 * KIB, le=5 * MIB)
     retention_unsubscribed_s: float = Field(default=7 * 24 * 3600.0, ge=0)
     trim_interval_s: float = Field(default=5.0, gt=0)
+    clock_tolerance_s: float = Field(
+        default=60.0, ge=0, description="pause deletion by age if the clock is off by more than this; 0: never"
+    )
     rest_after_s: float = Field(
         default=600.0, ge=1, description="How long a topic must be idle before the broker closes its log."
     )

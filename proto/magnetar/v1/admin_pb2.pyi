@@ -1030,7 +1030,7 @@ class ReportStorageRequest(_message.Message):
     def __init__(self) -> None: ...
 
 class ReportStorageResponse(_message.Message):
-    __slots__ = ("stalled", "silent_bookies", "overloads")
+    __slots__ = ("stalled", "silent_bookies", "overloads", "clock_problems", "clock_notices")
     class SilentBookiesEntry(_message.Message):
         __slots__ = ("key", "value")
         KEY_FIELD_NUMBER: _ClassVar[int]
@@ -1041,10 +1041,14 @@ class ReportStorageResponse(_message.Message):
     STALLED_FIELD_NUMBER: _ClassVar[int]
     SILENT_BOOKIES_FIELD_NUMBER: _ClassVar[int]
     OVERLOADS_FIELD_NUMBER: _ClassVar[int]
+    CLOCK_PROBLEMS_FIELD_NUMBER: _ClassVar[int]
+    CLOCK_NOTICES_FIELD_NUMBER: _ClassVar[int]
     stalled: _containers.RepeatedCompositeFieldContainer[StalledShard]
     silent_bookies: _containers.ScalarMap[str, str]
     overloads: _containers.RepeatedScalarFieldContainer[str]
-    def __init__(self, stalled: _Optional[_Iterable[_Union[StalledShard, _Mapping]]] = ..., silent_bookies: _Optional[_Mapping[str, str]] = ..., overloads: _Optional[_Iterable[str]] = ...) -> None: ...
+    clock_problems: _containers.RepeatedScalarFieldContainer[str]
+    clock_notices: _containers.RepeatedScalarFieldContainer[str]
+    def __init__(self, stalled: _Optional[_Iterable[_Union[StalledShard, _Mapping]]] = ..., silent_bookies: _Optional[_Mapping[str, str]] = ..., overloads: _Optional[_Iterable[str]] = ..., clock_problems: _Optional[_Iterable[str]] = ..., clock_notices: _Optional[_Iterable[str]] = ...) -> None: ...
 
 class StalledShard(_message.Message):
     __slots__ = ("topic", "shard_id", "reason")

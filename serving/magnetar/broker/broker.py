@@ -27,6 +27,7 @@ from magnetar.broker.admin.reshard import ReshardAdmin
 from magnetar.broker.admin.schemas import SchemaCalls
 from magnetar.broker.admin.service import admin_parts
 from magnetar.broker.changes import ChangeFanOut
+from magnetar.broker.health.clock_task import ClockTask
 from magnetar.broker.health.stall_watch import StallWatch
 from magnetar.broker.server.background import BackgroundTasks
 from magnetar.broker.server.features import EnabledFeatures
@@ -58,7 +59,7 @@ from magnetar.metadata.cluster.ids import IdBlocks
 from magnetar.metadata.cluster.shards import ShardNotFound
 from magnetar.metadata.model.access_records import AccessMode
 from magnetar.metadata.model.keyspace import Keyspace
-from magnetar.metadata.model.levels import DELIVERY, ELASTIC, FEATURES
+from magnetar.metadata.model.levels import CLOCK_CHECKPOINT, DELIVERY, ELASTIC, FEATURES
 from magnetar.metadata.model.records import BrokerRegistration, Owner
 from magnetar.metadata.store import MetadataStore
 from magnetar.node.audit import AuditLog
@@ -211,13 +212,30 @@ class Broker:
             on_session=lambda session: self.changes.session_began(session),
             on_lost=self._session_lost,
         )
+        self.clock = ClockTask(
+            settings=settings,
+            store=store,
+            keyspace=keyspace,
+            bookies=bookies,
+            registry=registry,
+            wall_us=now_us,
+            may_store=lambda: CLOCK_CHECKPOINT in self.features,
+        )
         self._follow_rules(store, keyspace, now_us, registry, identity_provider)
         self.authorizer: Authorizer = authorizer or self.access.authorizer
         ledgers = LedgerClient(bookies, now_us=now_us, rng=rng, settings=_ledger_settings(settings), registry=registry)
         cache = ReadCache(settings.cache_bytes)
         self.metrics.watch(read_cache_hits=lambda: cache.hits, read_cache_misses=lambda: cache.misses)
-        parts = LogParts(ledgers, self.ids, cache, log_settings, now_us, lambda: DELIVERY in self.features)
-        self._make_shard_components(store, keyspace, parts, rng)
+        parts = LogParts(
+            ledgers,
+            self.ids,
+            cache,
+            log_settings,
+            self.clock.now_us,
+            lambda: DELIVERY in self.features,
+            self.clock.is_trusted,
+        )
+        self._make_shard_components(store, keyspace, parts, now_us, rng)
         self._make_placement_and_admin(store, keyspace, bookies, now_us, rng)
         self.changes: ChangeFanOut = self._change_fan_out()
         self._openings = itertools.count(1)
@@ -238,11 +256,11 @@ class Broker:
         audit = AuditLog(registry, Path(self.settings.audit_file) if self.settings.audit_file else None)
         self.access = AccessView(store, keyspace, now_us, audit)
         self.access.identity_provider = identity_provider
-        self._access_admin = AccessAdmin(store, keyspace, self.access, now_us)
+        self._access_admin = AccessAdmin(store, keyspace, self.access, now_us, self.clock.is_trusted)
         self.schemas = SchemaRegistry(store, keyspace, self.settings.kafka_namespace)
 
     def _make_shard_components(
-        self, store: MetadataStore, keyspace: Keyspace, parts: LogParts, rng: random.Random
+        self, store: MetadataStore, keyspace: Keyspace, parts: LogParts, now_us: Callable[[], int], rng: random.Random
     ) -> None:
         """Creates the components that open, serve, close and delete this broker's shards, and that look topics up."""
         self.served = ServedShards(
@@ -266,7 +284,7 @@ class Broker:
         self.idle_shards = IdleShards(self.served, self.ownership, parts, self.metrics, on_closing=self._closing_idle)
         self.delay_limit = DelayLimit(self.served)
         self.deletions = TopicDeletions(self.topics, self.served, rng)
-        self.schedules = Schedules(self.served, self.ownership, self.view, parts.now_us)
+        self.schedules = Schedules(self.served, self.ownership, self.view, now_us)
         self._resolver = Resolver(self.topics, self.ownership, self._owner_address, self._broker_addresses)
         self._topic_watches = TopicWatches(self.topics, self.ownership)
         self._similar_names = SimilarNames(store, keyspace)
@@ -329,6 +347,7 @@ class Broker:
 
     async def _start(self, http_address: str, schedule_target: Callable[[BrokerLinks], ScheduleTarget] | None) -> None:
         await self.features.read()
+        await self.clock.start()
         await self.access.start()
         self._watch_sizes()
         self.changes.subscribe()
@@ -356,6 +375,7 @@ class Broker:
         if self._kafka is not None:
             await self._kafka.serve()
         for work, name in (
+            (self.clock.run, "check the clock"),
             (self._trim_loop, "trim"),
             (self._forget_loop, "forget producers"),
             (self._replaced_loop, "check for replacement"),

@@ -413,9 +413,10 @@ class ManagedLog:
     def age_time_us(self) -> int:
         """Returns the time that determines the age of messages.
 
-        While the log is open, a forward jump of the clock does not make messages expire.
+        While the log is open, a forward jump of the clock does not make messages expire. While the broker does not
+        trust its clock, the result is 0, at which nothing is old.
         """
-        return min(self._shard.now_us(), self.time_us())
+        return min(self._shard.now_us(), self.time_us()) if self._shard.trusts_clock() else 0
 
     def redeliver(self, name: str, change: CursorRedelivery) -> asyncio.Future[None]:
         """Records the delivery counts and delays of messages to be redelivered. Takes effect and raises like `ack`."""

@@ -52,6 +52,7 @@ class LogParts:
     settings: LogSettings
     now_us: Callable[[], int]
     stores_returned: Callable[[], bool] = lambda: True
+    trusts_clock: Callable[[], bool] = lambda: True
 
 
 class Retry:
@@ -75,6 +76,7 @@ class OwnedShard:
         self.client = parts.ledgers
         self.settings = parts.settings
         self.now_us = parts.now_us
+        self.trusts_clock = parts.trusts_clock
         self.stores_returned = parts.stores_returned
         self.released: Released | None = None
         self.closed_cursor: LedgerRecord | None = None

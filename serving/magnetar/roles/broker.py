@@ -3,20 +3,28 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from typing import TYPE_CHECKING
+
+from prometheus_client import CollectorRegistry
 
 from magnetar.broker.broker import Broker
 from magnetar.http_api.schemas import SchemaRest
 from magnetar.metadata.model.access_records import AccessMode
+from magnetar.metadata.model.keyspace import Keyspace
+from magnetar.metadata.store import MetadataStore
 from magnetar.node.audit import AuditFileError
 from magnetar.node.lifecycle import Stack
 from magnetar.node.settings import BrokerSettings
 from magnetar.node.telemetry import new_registry
 from magnetar.roles.connections import bookie_directory
 from magnetar.roles.identity_provider import identity_provider
-from magnetar.roles.kafka import kafka_server
 from magnetar.roles.own_certificate import own_certificate
 from magnetar.roles.process import Ready, join, run_role, start_http, with_cluster_defaults
 from magnetar.roles.schedule_target import LateScheduleTarget
+
+if TYPE_CHECKING:
+    from magnetar.kafka.server import KafkaServer
+    from magnetar.node.tls import ServerCertificate
 
 
 def run_broker(settings: BrokerSettings, on_ready: Callable[[Ready], None]) -> None:
@@ -81,3 +89,19 @@ async def _start(settings: BrokerSettings, parts: Stack) -> Ready:
         "" if kafka is None else kafka.address,
         broker.access.mode is AccessMode.ENFORCE,
     )
+
+
+def kafka_server(
+    settings: BrokerSettings,
+    store: MetadataStore,
+    keyspace: Keyspace,
+    registry: CollectorRegistry,
+    certificate: ServerCertificate | None,
+) -> KafkaServer | None:
+    """Returns the broker's Kafka server, or None if the settings configure no Kafka port."""
+    if not settings.kafka_listen:
+        return None
+    # Imported here to save memory in brokers that have no Kafka port.
+    from magnetar.kafka.server import KafkaServer
+
+    return KafkaServer(store, keyspace, registry, None if certificate is None else certificate.context)

@@ -20,6 +20,7 @@ from magnetar.metadata.cluster.instance import isolates_tenants_by_default, join
 from magnetar.metadata.model.access_records import AccessMode
 from magnetar.metadata.model.codec import DamagedRecord
 from magnetar.metadata.model.keyspace import Keyspace
+from magnetar.metadata.model.levels import NEWEST_LEVEL
 from magnetar.metadata.store import MetadataError, MetadataStore, MetadataUnavailable
 from magnetar.node import lifecycle
 from magnetar.node.logs import configure_logging
@@ -227,3 +228,13 @@ async def with_cluster_defaults(settings: BrokerSettings, store: MetadataStore, 
     if settings.isolate_tenants is not None:
         return settings
     return settings.model_copy(update={"isolate_tenants": await isolates_tenants_by_default(store, keyspace)})
+
+
+def level_blocker(level: int) -> list[str]:
+    """Returns the reasons why this version must not run at this feature level, or an empty list if it may."""
+    if level <= NEWEST_LEVEL:
+        return []
+    return [
+        f"the cluster's feature level is {level}, but this version supports only up to {NEWEST_LEVEL}: the level "
+        "cannot be lowered, so install a newer version"
+    ]

@@ -37,9 +37,9 @@ from magnetar.node.settings_loading import SettingsError, assigned_values, make_
 from magnetar.node.telemetry import HttpServer, new_registry
 from magnetar.node.wording import number_of
 from magnetar.roles.bookie import repair_workers
+from magnetar.roles.broker import kafka_server
 from magnetar.roles.errors import StandaloneError
 from magnetar.roles.identity_provider import identity_provider
-from magnetar.roles.kafka import kafka_server
 from magnetar.roles.own_certificate import own_certificate
 from magnetar.roles.process import RoleError, unless_stopped, with_cluster_defaults
 from magnetar.roles.schedule_target import LateScheduleTarget

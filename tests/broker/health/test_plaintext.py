@@ -2,8 +2,12 @@
 
 from __future__ import annotations
 
-from magnetar.broker.health.plaintext import NAMED_MAX, plain_links, plain_ports
+from prometheus_client import CollectorRegistry
+
+from magnetar.broker.health.plaintext import NAMED_MAX, plain_links, plain_metadata_ports, plain_ports
+from magnetar.metadata.backends.etcd import EtcdMetadata
 from magnetar.metadata.model.records import BookieRegistration, BrokerRegistration
+from magnetar.metadata.server.server import MetadataServer
 
 
 def broker(name: str, internal: str = "", plain_metadata: bool = True) -> BrokerRegistration:
@@ -35,3 +39,10 @@ def test_a_cluster_in_one_process_has_no_connections_between_servers() -> None:
 def test_the_line_is_bounded() -> None:
     [line, _] = plain_links([broker(f"b{number}") for number in range(10, 13 + NAMED_MAX)], [])
     assert "and 3 more in plain text" in line
+
+
+async def test_the_plain_port_of_a_metadata_server_is_named(tmp_path) -> None:
+    async with await MetadataServer.open(tmp_path, "127.0.0.1:0", CollectorRegistry()) as server:
+        async with await EtcdMetadata.open(f"etcd://{server.address}") as store:
+            [notice] = await plain_metadata_ports(store)
+        assert f"plain-text port at http://{server.address}," in notice

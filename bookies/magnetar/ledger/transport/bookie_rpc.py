@@ -130,6 +130,7 @@ class LacResult:
             UNKNOWN if the bookie cannot tell.
         lac: The highest LAC in any stored envelope, or -1 if there is none.
         last_entry: The highest stored entry id, or -1 if there is none.
+        time_us: The bookie's wall clock if the query was for NO_LEDGER, and otherwise 0.
     """
 
     outcome: EntryOutcome
@@ -138,6 +139,7 @@ class LacResult:
     fenced: bool = False
     epoch: int = 0
     message: str = ""
+    time_us: int = 0
 
 
 class PendingResult(Protocol[T_co]):

@@ -226,6 +226,7 @@ def encode_lac_result(request_id: int, result: LacResult) -> Pieces:
         fenced=result.fenced,
         epoch=result.epoch,
         message=result.message,
+        time_us=result.time_us,
     )
     return [message.SerializeToString()]
 
@@ -237,4 +238,6 @@ def lac_results_from_frame(frame: pb.ReadLacResponse) -> Iterator[tuple[int, Lac
 
 def lac_result_from_message(message: pb.LacResult) -> LacResult:
     outcome = _OUTCOMES.get(message.outcome, EntryOutcome.UNKNOWN)
-    return LacResult(outcome, message.lac, message.last_entry, message.fenced, message.epoch, message.message)
+    return LacResult(
+        outcome, message.lac, message.last_entry, message.fenced, message.epoch, message.message, message.time_us
+    )

@@ -18,3 +18,13 @@ async def why_silent(bookies: Bookies, bookie_id: str, timeout_s: float) -> str:
     except TimeoutError:
         return f"no response in {timeout_s:g} s"
     return "" if result.outcome is EntryOutcome.PROVABLY_NOT else result.message or "no response"
+
+
+async def read_clock(bookies: Bookies, bookie_id: str, timeout_s: float) -> int | None:
+    """Returns the bookie's wall-clock time, 0 if its version does not report it, or None if it does not respond."""
+    try:
+        async with asyncio.timeout(timeout_s):
+            result = await bookies.rpc(bookie_id).read_lac(LacQuery(NO_LEDGER, 0, b"-"))
+    except TimeoutError:
+        return None
+    return result.time_us if result.time_us or result.outcome is EntryOutcome.PROVABLY_NOT else None

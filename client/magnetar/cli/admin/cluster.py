@@ -131,7 +131,7 @@ def check_rollout(
     Exits with 1 if they cannot, and with 124 if no broker responds.
     """
     with needs_server():
-        from magnetar.roles.versions import level_blocker
+        from magnetar.roles.process import level_blocker
 
     async def body(client: Client) -> list[str]:
         found = await client.admin.cluster.check_rollout(bookies=bookies)

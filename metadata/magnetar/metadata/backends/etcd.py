@@ -19,6 +19,7 @@ from typing import Self
 from magnetar.etcd import etcd_pb2 as pb
 from magnetar.metadata.backends.etcd_channel import (
     LEASE_GRANT,
+    MEMBER_LIST,
     RANGE,
     TXN,
     Compacted,
@@ -208,6 +209,12 @@ class EtcdMetadata:
         lease = EtcdLease(self._channel, response.id, response.ttl, sent_at)
         self._leases = {held for held in self._leases if not held.lost} | {lease}
         return lease
+
+    async def client_urls(self) -> list[str]:
+        """Returns the URLs that the store's members advertise to clients. Raises MetadataError."""
+        self._channel.check_open()
+        response = await self._channel.ask(MEMBER_LIST, pb.MemberListRequest(), repeatable=True)
+        return [url for member in response.members for url in member.client_urls]
 
     async def close(self) -> None:
         """Ends watches, and stops renewing leases, which then expire at the server."""

@@ -62,6 +62,7 @@ WATCH = Method("/etcdserverpb.Watch/Watch", pb.WatchResponse.FromString)
 LEASE_GRANT = Method("/etcdserverpb.Lease/LeaseGrant", pb.LeaseGrantResponse.FromString)
 LEASE_REVOKE = Method("/etcdserverpb.Lease/LeaseRevoke", pb.LeaseRevokeResponse.FromString)
 LEASE_KEEP_ALIVE = Method("/etcdserverpb.Lease/LeaseKeepAlive", pb.LeaseKeepAliveResponse.FromString)
+MEMBER_LIST = Method("/etcdserverpb.Cluster/MemberList", pb.MemberListResponse.FromString)
 STATUS = Method("/etcdserverpb.Maintenance/Status", pb.StatusResponse.FromString)
 
 LINEARIZABLE: frozenset[str] = frozenset({RANGE.path, TXN.path})

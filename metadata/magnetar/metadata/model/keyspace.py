@@ -11,6 +11,7 @@ instance                            instance id, text           first server of 
 restored                            Restored                    a restore, before all others        by an operator
 level                               cluster's level, decimal    first server; any broker, CAS       never
 isolation                           empty; tenants are isolated first server of the cluster, CAS    never
+clock                               trusted time, decimal text  the broker of a single host         never
 ids/<counter>                       next number, decimal text   a server that needs numbers, CAS    never
 topics/<t>/<n>/<topic>              TopicRecord                 a broker that changes it, CAS       deletion's last step
 subscriptions/<t>/<n>/<topic>/<s>   SubscriptionRecord          any broker, CAS                     with it or its topic
@@ -79,6 +80,7 @@ class KeyKind(Enum):
     INSTANCE = ("instance",)
     RESTORED = ("restored",)
     LEVEL = ("level",)
+    CLOCK = ("clock",)
     TENANT_ISOLATION = ("isolation",)
     COUNTER = ("ids", NAME)
     TOPIC = ("topics", NAME, NAME, NAME)
@@ -229,6 +231,9 @@ class Keyspace:
     def tenant_isolation(self) -> str:
         """Returns the key that exists in clusters whose brokers isolate tenants by default."""
         return self._key(KeyKind.TENANT_ISOLATION)
+
+    def clock(self) -> str:
+        return self._key(KeyKind.CLOCK)
 
     def level(self) -> str:
         return self._key(KeyKind.LEVEL)

@@ -39,7 +39,20 @@ VIEW = "view"
 SCHEMA_MODES = "schema-modes"
 """The schema registry has modes, imported ids, the setting `normalize`, and subjects that are not topic names."""
 
-FEATURE_LEVELS = {ELASTIC: 2, LOSSES: 2, DELIVERY: 3, ACCESS: 4, KAFKA: 4, SCHEMAS: 5, VIEW: 6, SCHEMA_MODES: 7}
+CLOCK_CHECKPOINT = "clock-checkpoint"
+"""A single host stores the time regularly, to detect a jump of its clock across a restart."""
+
+FEATURE_LEVELS = {
+    ELASTIC: 2,
+    LOSSES: 2,
+    DELIVERY: 3,
+    ACCESS: 4,
+    KAFKA: 4,
+    SCHEMAS: 5,
+    VIEW: 6,
+    SCHEMA_MODES: 7,
+    CLOCK_CHECKPOINT: 7,
+}
 """The minimum feature level of each feature."""
 
 FEATURES = tuple(FEATURE_LEVELS)

@@ -80,11 +80,19 @@ FORGOTTEN_AT_ONCE = 50
 class AccessAdmin:
     """Implements the methods of AccessService."""
 
-    def __init__(self, store: MetadataStore, keyspace: Keyspace, view: AccessView, now_us: Callable[[], int]) -> None:
+    def __init__(
+        self,
+        store: MetadataStore,
+        keyspace: Keyspace,
+        view: AccessView,
+        now_us: Callable[[], int],
+        trusts_clock: Callable[[], bool],
+    ) -> None:
         self._store = store
         self._keyspace = keyspace
         self._view = view
         self._now_us = now_us
+        self._trusts_clock = trusts_clock
 
     def methods(self) -> Mapping[str, UnaryHandler]:
         return {
@@ -309,7 +317,9 @@ class AccessAdmin:
         secret, token = new_token(name, request.expires_us, context.caller.principal, now_us)
         key = self._keyspace.token(token.token_id)
         ended = [one for one in self._view.known_tokens() if one.expires_us + LISTED_AFTER_END_US < now_us]
-        forgotten = [Delete(self._keyspace.token(one.token_id)) for one in ended[:FORGOTTEN_AT_ONCE]]
+        forgotten = [
+            Delete(self._keyspace.token(one.token_id)) for one in ended[:FORGOTTEN_AT_ONCE] if self._trusts_clock()
+        ]
         written = await self._store.txn([absent(key)], [Put(key, encode_token(token)), *forgotten])
         if not written.succeeded:
             raise too_many_changes("token", name)

@@ -7,7 +7,7 @@ from collections.abc import Awaitable, Callable, Mapping
 
 from magnetar.broker.health.checks import Finding, Findings, commands_in, without_kafka_port
 from magnetar.broker.health.held_shards import HeldShards, SealedShards
-from magnetar.broker.health.plaintext import plain_links, plain_ports
+from magnetar.broker.health.plaintext import plain_links, plain_metadata_ports, plain_ports
 from magnetar.broker.health.storage_reports import StorageReports
 from magnetar.broker.stats.reports import BrokerReports
 from magnetar.catalog.companion_topics import SCHEDULE_SUBSCRIPTION
@@ -92,6 +92,8 @@ class HealthAdmin:
             findings.plain_links = plain_links(brokers.values(), bookies.values())
             if self._is_enforced():
                 findings.plain_links += plain_ports(brokers.values(), bookies.values())
+        if self._is_enforced():
+            findings.plain_metadata = await plain_metadata_ports(self._store)
         restored = await self._store.get(self._keyspace.restored())
         findings.restored = None if restored is None else decode_restored(restored.value)
         findings.of_bookies = [f"bookie {b.bookie_id}: {notice}" for b in bookies.values() for notice in b.notices]

@@ -28,6 +28,7 @@ from magnetar.broker.admin.subscriptions import SubscriptionAdmin
 from magnetar.broker.admin.topics import TopicAdmin
 from magnetar.broker.admin.traffic import TrafficAdmin
 from magnetar.broker.admin.unused_topics import UnusedTopics
+from magnetar.broker.health.clock_task import ClockTask
 from magnetar.broker.health.held_shards import HeldShards
 from magnetar.broker.health.policy_notices import policy_notices
 from magnetar.broker.health.storage_reports import StorageReports
@@ -64,6 +65,7 @@ class AdministeredBroker(OwningBroker, Protocol):
     served: ServedShards
     lag_task: LagTask
     placement: Placement
+    clock: ClockTask
     idle_shards: IdleShards
     features: EnabledFeatures
     group_reports: GroupReports
@@ -93,7 +95,7 @@ def admin_parts(
         return [*broker.placement.autoscale_task.notices, *policy_notices(broker.served)]
 
     groups = broker.group_reports
-    storage = StorageReports(lambda: broker.served, bookies, store, reports, notices)
+    storage = StorageReports(lambda: broker.served, bookies, store, reports, notices, broker.clock)
     return (
         owners,
         open_ledgers,

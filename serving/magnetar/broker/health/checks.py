@@ -122,9 +122,13 @@ class Findings:
     """Descriptions of scheduled messages that their topics reject."""
     plain_links: list[str] = field(default_factory=list)
     """Descriptions of the connections between servers that are not encrypted yet."""
+    plain_metadata: list[str] = field(default_factory=list)
+    """Descriptions of the metadata store's plaintext ports, which are the first notice."""
     of_bookies: list[str] = field(default_factory=list)
     of_brokers: list[str] = field(default_factory=list)
     """Notices that brokers report about themselves."""
+    wrong_clocks: list[Finding] = field(default_factory=list)
+    """Brokers whose clocks differ from the bookies' clocks."""
     overloads: list[str] = field(default_factory=list)
     """Descriptions of busy shards that cannot be split."""
     silent_brokers: dict[str, str] = field(default_factory=dict)
@@ -202,6 +206,7 @@ class Findings:
         return [
             *([_metadata_unwritable(self.metadata_error)] if self.metadata_error else []),
             *self._bookie_problems(ensemble_size),
+            *_limited(sorted(self.wrong_clocks), "broker"),
             *_limited([_cut_off(*names, why) for names, why in sorted(self.cut_off.items())], "bookie"),
             *([Finding(REPAIR_IS_OFF)] if self.under_replicated and not self.repairs else []),
             *self._of_shards(_unreadable(shard, ledgers) for shard, ledgers in sorted(self.unreadable.items())),
@@ -224,7 +229,7 @@ class Findings:
 
     def notices(self) -> list[Finding]:
         """Returns the findings that are not problems but possible improvements, each with its remedy."""
-        notices: list[Finding] = []
+        notices = _about("cluster", self.plain_metadata)
         if self.versions.possible_level > self.versions.level:
             notices.append(
                 Finding(

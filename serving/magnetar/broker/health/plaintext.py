@@ -4,12 +4,13 @@ from __future__ import annotations
 
 from collections.abc import Collection, Iterable, Sequence
 from itertools import groupby
+from typing import Protocol, runtime_checkable
 
 from magnetar.metadata import listing
 from magnetar.metadata.model.codec import decode_bookie, decode_broker
 from magnetar.metadata.model.keyspace import Keyspace
 from magnetar.metadata.model.records import BookieRegistration, BrokerRegistration
-from magnetar.metadata.store import MetadataStore
+from magnetar.metadata.store import MetadataError, MetadataStore
 
 NAMED_MAX = 20
 """Maximum number of servers named in one notice."""
@@ -41,6 +42,27 @@ def plain_links(brokers: Collection[BrokerRegistration], bookies: Collection[Boo
             "there"
         )
     return found
+
+
+@runtime_checkable
+class RemoteStore(Protocol):
+    """A metadata store that listens on ports of its own."""
+
+    async def client_urls(self) -> list[str]: ...
+
+
+async def plain_metadata_ports(store: MetadataStore) -> list[str]:
+    """Returns at most one notice, naming the plaintext ports that the metadata store advertises."""
+    try:
+        urls = await store.client_urls() if isinstance(store, RemoteStore) else []
+    except MetadataError as error:
+        return [f"could not check whether the metadata store has a plain-text port (cause=`{error}`)"]
+    plain = ", ".join(url for url in urls if url.startswith("http://"))
+    notice = (
+        f"the metadata store has a plain-text port at {plain}, which exposes all metadata: remove listen from the "
+        "metadata server's settings, or the http:// client URL from etcd's"
+    )
+    return [notice] if plain else []
 
 
 def plain_ports(brokers: Iterable[BrokerRegistration], bookies: Iterable[BookieRegistration]) -> list[str]:

@@ -8,7 +8,8 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable, Iterable, Mapping
 
-from magnetar.broker.health.checks import Findings
+from magnetar.broker.health.checks import Finding, Findings
+from magnetar.broker.health.clock_task import ClockTask
 from magnetar.broker.stats.reports import BrokerReports
 from magnetar.ledger.transport.bookie_rpc import Bookies
 from magnetar.ledger.transport.probe import why_silent
@@ -43,7 +44,9 @@ class StorageReports:
         store: MetadataStore,
         reports: BrokerReports,
         notices: Callable[[], Iterable[str]],
+        clock: ClockTask,
     ) -> None:
+        self._clock = clock
         self._served = served
         self._bookies = bookies
         self._store = store
@@ -65,7 +68,10 @@ class StorageReports:
             if reason and len(response.stalled) < STALLED_MAX:
                 response.stalled.add(topic=shard.topic, shard_id=shard.shard_id, reason=reason)
         names = [bookie.bookie_id for bookie in self._bookies.registered()]
-        reasons = await asyncio.gather(*(why_silent(self._bookies, name, BOOKIE_S) for name in names))
+        probes = asyncio.gather(*(why_silent(self._bookies, name, BOOKIE_S) for name in names))
+        reasons, _ = await asyncio.gather(probes, self._clock.check())
+        response.clock_problems.extend(self._clock.problems())
+        response.clock_notices.extend(self._clock.notices())
         response.silent_bookies.update({name: reason for name, reason in zip(names, reasons, strict=True) if reason})
         return response
 
@@ -79,6 +85,8 @@ class StorageReports:
             if isinstance(report, RpcError):
                 findings.silent_brokers[broker] = report.message
                 continue
+            findings.wrong_clocks += [Finding(text, "broker", broker) for text in report.clock_problems]
+            findings.of_brokers += [f"broker {broker}: {notice}" for notice in report.clock_notices]
             findings.overloads += report.overloads
             for stalled in report.stalled:
                 findings.stalled[stalled.shard_id] = (stalled.topic, stalled.reason)

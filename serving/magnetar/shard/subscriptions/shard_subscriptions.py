@@ -220,7 +220,10 @@ class SubscribedShard:
         wait_s = 0.0 if self._expected == {} else UNUSED_AFTER_S
         if asyncio.get_running_loop().time() >= self.grace_ends_at + wait_s:
             with_consumers = [name for name, subscription in self.subscriptions.items() if subscription.consumers]
-            await self._unused.check(with_consumers, self.log.keeping.expire_subscriptions_us, self.log.age_time_us())
+            now_us = self.log.age_time_us()
+            # Without a trusted time, use cannot be recorded. Treating expiry as off clears the stale timestamps
+            # instead.
+            await self._unused.check(with_consumers, self.log.keeping.expire_subscriptions_us if now_us else 0, now_us)
 
     def _note_drained(self, subscriptions: Iterable[str]) -> None:
         for name in subscriptions if self.is_sealed else ():
