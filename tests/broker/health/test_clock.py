@@ -6,7 +6,7 @@ from datetime import timedelta
 
 import pytest
 
-from magnetar.broker.health.clock_check import HOLD_MAX_US, ClockCheck, Reading
+from magnetar.broker.health.clock import HOLD_MAX_US, ClockCheck, Reading
 from magnetar.client import EARLIEST, connect
 from testing.broker_world import Cluster
 

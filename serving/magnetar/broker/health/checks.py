@@ -16,6 +16,7 @@ from dataclasses import dataclass, field
 from datetime import UTC, datetime
 from typing import NamedTuple
 
+from magnetar.broker.stats.blocked_recovery import awaited_bookies, waiting_for
 from magnetar.ledger.ensemble import lacks_racks
 from magnetar.ledger.quorum import is_recoverable
 from magnetar.metadata.model.levels import NEWEST_LEVEL, Versions
@@ -388,18 +389,6 @@ def _halted(shard: int, bookies: set[str]) -> Finding:
         "shard",
         str(shard),
     )
-
-
-def awaited_bookies(ledger: LedgerRecord, registered: Collection[BookieRegistration]) -> set[str]:
-    """Returns the bookies without a session that the ledger's recovery waits for, if it is blocked by them."""
-    if ledger.state is not LedgerState.IN_RECOVERY or is_recoverable(ledger, registered):
-        return set()
-    return {*ledger.fragments[-1].bookies} - {VACANT} - {bookie.bookie_id for bookie in registered}
-
-
-def waiting_for(bookies: Collection[str]) -> str:
-    """Returns the reason why a shard whose recovery waits for these bookies cannot be served."""
-    return f"its recovery is waiting for {'bookie' if len(bookies) == 1 else 'bookies'} {', '.join(sorted(bookies))}"
 
 
 def _unrecoverable(shard: int, bookies: set[str]) -> Finding:

@@ -1,4 +1,4 @@
-"""Checks a broker's clock regularly (`clock_check.py`), and reports the result in health, metrics and the log."""
+"""Checks a broker's clock regularly (`clock.py`), and reports the result in health, metrics and the log."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from contextlib import suppress
 import structlog
 from prometheus_client import CollectorRegistry, Gauge
 
-from magnetar.broker.health.clock_check import ClockCheck, Reading
+from magnetar.broker.health.clock import ClockCheck, Reading
 from magnetar.ledger.transport.bookie_rpc import Bookies
 from magnetar.ledger.transport.probe import read_clock
 from magnetar.metadata.model.codec import decode_counter, encode_counter

@@ -15,7 +15,7 @@ from typing import Protocol, TypeVar
 
 from google.protobuf.message import Message
 
-from magnetar.broker.health.checks import awaited_bookies, waiting_for
+from magnetar.broker.stats.blocked_recovery import awaited_bookies, waiting_for
 from magnetar.broker.stats.blockers import causes_in_shard, quota_in_shard
 from magnetar.broker.stats.describe import describe_position, describe_shard, describe_subscription, oldest_age_s
 from magnetar.broker.stats.idle_description import describe_idle
