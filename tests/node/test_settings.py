@@ -111,7 +111,7 @@ def test_a_missing_value_is_reported_with_all_ways_to_set_it() -> None:
         ("segment_bytes=1", "at least 65536"),
         ("lease_s=soon", "must be a number"),
         ("lease_s=nan", "must be a number"),
-        ("lease_s=0.3", "at least 0.5"),
+        ("lease_s=0.05", "at least 0.1"),
         ("segment_s=0", "more than 0"),
         ("ensemble_size=17", "at most 16"),
         ("new_cluster=perhaps", "true or false"),
@@ -236,3 +236,7 @@ def test_an_identity_provider_needs_its_keys_by_a_safe_way_and_an_audience() -> 
     named = ("id=b", "jwt_issuer=https://id.example", "jwt_audience=production")
     assert "a file or an https:// URL" in refusal("broker", *named, "jwt_keys=http://id.example/keys")
     assert load("broker", *named, "jwt_keys=/etc/keys.json").settings.jwt_life_max_s == 90_000
+
+
+def test_a_short_lease_that_the_first_release_accepted_is_raised_to_the_minimum():
+    assert load("broker", "id=b", "lease_s=0.2").settings.lease_s == 0.5

@@ -37,6 +37,8 @@ METADATA_SCHEMES = ("etcd://", "etcds://")
 METADATA_PORT = 2379
 METADATA_ENDPOINTS_MAX = 16
 LEASE_S_MAX = 600.0
+LEASE_S_MIN = 0.1
+"""The smallest accepted `lease_s`. Values below TTL_S_MIN are raised to it, because stores grant no shorter lease."""
 
 
 def is_loopback(host: str) -> bool:
@@ -145,7 +147,9 @@ MetadataUrl = Annotated[
 ]
 Directory = Annotated[Path, BeforeValidator(_directory)]
 Lease = Annotated[
-    float, Field(ge=TTL_S_MIN, le=LEASE_S_MAX, description="How long the id of a dead process stays reserved.")
+    float,
+    Field(ge=LEASE_S_MIN, le=LEASE_S_MAX, description="How long the id of a dead process stays reserved."),
+    AfterValidator(lambda seconds: max(seconds, TTL_S_MIN)),
 ]
 
 

@@ -258,6 +258,8 @@ class Broker:
         self.access.identity_provider = identity_provider
         self._access_admin = AccessAdmin(store, keyspace, self.access, now_us, self.clock.is_trusted)
         self.schemas = SchemaRegistry(store, keyspace, self.settings.kafka_namespace)
+        if self.settings.isolate_tenants:
+            self.schemas.isolate_tenants(self.access)
 
     def _make_shard_components(
         self, store: MetadataStore, keyspace: Keyspace, parts: LogParts, now_us: Callable[[], int], rng: random.Random

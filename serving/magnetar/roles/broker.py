@@ -74,8 +74,6 @@ async def _start(settings: BrokerSettings, parts: Stack) -> Ready:
         kafka=kafka,
         identity_provider=await identity_provider(settings, registry, parts),
     )
-    if broker.settings.isolate_tenants:
-        broker.schemas.isolate_tenants(broker.access)
     parts.push("broker", broker.stop)
     parts.stop_s = broker.stop_s
     started.append(broker)
