@@ -495,7 +495,7 @@ def test_an_unknown_id_is_an_error_that_names_the_next_step(cluster: Any, words:
 
 
 def test_the_only_broker_is_not_drained(cluster: Any) -> None:
-    assert cluster.call("brokers", "drain", "broker0", "--wait").is_refused(1, "no other broker", "start one")
+    assert cluster.call("brokers", "drain", "broker0", "--wait").is_refused(1, "no other broker", "start or undrain")
     assert cluster.call("brokers", "drain", "broker9", "--dry-run").is_refused(1, "no such broker", "broker0")
     assert asked(cluster, "brokers", "undrain", "broker0", "--dry-run") == {
         "broker": "broker0", "was_draining": False, "dry_run": True,

@@ -176,7 +176,7 @@ def test_every_verb_speaks_json_and_those_of_a_cluster_take_its_address() -> Non
         (["broker", "--workers", "0"], "'--workers': must be at least 1"),
         (["broker", "--set", "id"], "--set needs key=value"),
         (["bookie", "--set", "id=b", "--set", "data_dri=/x"], "did you mean data_dir?"),
-        (["metadata", "--config", "/no/such/file"], "no such file or directory file=`/no/such/file`"),
+        (["metadata", "--config", "/no/such/file"], "no such file or directory (file=`/no/such/file`)"),
     ],
     ids=lambda value: " ".join(value) if isinstance(value, list) else "",
 )

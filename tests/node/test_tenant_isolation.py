@@ -2,13 +2,13 @@
 
 import pytest
 
-from magnetar.metadata.backends.memory import MemoryStore
 from magnetar.metadata.cluster.instance import join_cluster
 from magnetar.metadata.model.codec import encode_text
 from magnetar.metadata.model.keyspace import Keyspace
 from magnetar.metadata.store import Put
 from magnetar.node.settings import BrokerSettings
 from magnetar.roles.process import with_cluster_defaults
+from testing.memory_store import MemoryStore
 
 
 @pytest.mark.parametrize(

@@ -182,6 +182,6 @@ def test_a_row_that_no_topic_takes_ends_the_load_with_its_reason(server, dlt, mo
     published, files = module._publish, []
     monkeypatch.setattr(module, "_publish", lambda *arguments: files.append(1) or published(*arguments))
     pipeline = dlt.pipeline("large", destination=module.topics(servers=server))
-    with pytest.raises(Exception, match=r"too large together.* table=`texts`"):
+    with pytest.raises(Exception, match=r"too large together.* \(table=`texts`\)"):
         pipeline.run([{"text": "x" * (5 << 20)}], table_name="texts")
     assert len(files) == 1

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-import asyncio
 import time
+from datetime import UTC, datetime, timedelta
 from pathlib import Path
 
 import pytest
@@ -130,14 +130,13 @@ async def test_new_connections_get_a_new_certificate_and_open_ones_go_on(
 
 
 async def test_health_names_the_broker_whose_certificate_ends_soon(
-    brokers: list[Broker], certificate: ServerCertificate, authority: KeyPair, tmp_path: Path, ca: Path
+    brokers: list[Broker], ca: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async with connect(brokers[0].tls_address, ca=ca) as client:
         assert not [notice for notice in (await client.admin.cluster.health()).notices if "certificate" in notice]
-        write_certificate(tmp_path / "tls", authority, "127.0.0.1", days=0)  # Valid for the last minutes.
-        await asyncio.to_thread(certificate.reload)
+        monkeypatch.setattr("magnetar.node.tls._now", lambda: datetime.now(UTC) + timedelta(days=340))
         notices = (await client.admin.cluster.health()).notices
-    assert [notice.partition(" ends")[0] for notice in notices if "certificate" in notice] == [
+    assert [notice.partition(" expires")[0] for notice in notices if "certificate" in notice] == [
         "broker broker0: the certificate",
         "broker broker1: the certificate",
     ]

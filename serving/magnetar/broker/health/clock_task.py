@@ -103,7 +103,10 @@ class ClockTask:
                 await self._compare_with_bookies()
         was_trusted, self._was_trusted = self._was_trusted, self.is_trusted()
         if was_trusted and not self._was_trusted:
-            log.warning("the clock is not confirmed, so nothing expires by age", offset_us=self._check.offset_us)
+            # Missing bookies are normal while a cluster starts, and health reports them.
+            is_suspect = self._check.differing or self._check.hold_left_us(self._steady_us())
+            report = log.warning if is_suspect else log.info
+            report("the clock is not confirmed, so nothing expires by age", offset_us=self._check.offset_us)
         elif self._was_trusted and not was_trusted:
             log.info("the clock is confirmed, so data expires by age again")
 
