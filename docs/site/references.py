@@ -14,6 +14,7 @@ from typing import Any
 import typer
 
 from magnetar.cli.verbs import build_app
+from magnetar.node.telemetry import new_registry
 from magnetar.roles.process import SETTINGS
 from testing.metric_families import registry_of_all_roles
 
@@ -110,7 +111,7 @@ def settings() -> str:
 def metrics() -> str:
     rows = {
         (f"`{family.name}{'_total' if family.type == 'counter' else ''}`", family.type, text(family.documentation))
-        for family in registry_of_all_roles().collect()
+        for family in [*registry_of_all_roles().collect(), *new_registry().collect()]
     }
     return table(("Metric", "Type", "Meaning"), sorted(rows))
 

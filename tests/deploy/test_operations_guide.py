@@ -7,17 +7,11 @@ from typing import Any
 
 import pytest
 from docs.manual import OPERATIONS, text_of
-from prometheus_client import CollectorRegistry
 
-from magnetar.bookie.metrics import BookieMetrics
-from magnetar.kafka.network.metrics import KafkaMetrics
-from magnetar.ledger.metrics import LedgerMetrics
-from magnetar.metadata.server.metrics import ServerMetrics
-from magnetar.node.audit import AuditLog
-from magnetar.repair.metrics import RepairMetrics
+from magnetar.node.telemetry import new_registry
 from magnetar.roles.process import SETTINGS
-from magnetar.shard.metrics import BrokerMetrics
 from testing.command_tree import command_tree
+from testing.metric_families import registry_of_all_roles
 
 GUIDE = text_of(OPERATIONS)
 BLOCKS = "".join(re.findall(r"^```sh\n(.*?)^```$", GUIDE, re.MULTILINE | re.DOTALL)).replace("\\\n", " ")
@@ -28,16 +22,8 @@ COMMANDS = sorted(
 
 
 def metric_names() -> set[str]:
-    registry = CollectorRegistry()
-    BrokerMetrics(registry)
-    BookieMetrics(registry, "bookie0")
-    LedgerMetrics.of(registry)
-    RepairMetrics.of(registry)
-    ServerMetrics(registry)
-    AuditLog(registry)
-    KafkaMetrics(registry, lambda: 0)
     names: set[str] = set()
-    for family in registry.collect():
+    for family in [*registry_of_all_roles().collect(), *new_registry().collect()]:
         names |= {family.name, f"{family.name}_total" if family.type == "counter" else f"{family.name}_count"}
     return names
 

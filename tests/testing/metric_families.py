@@ -6,6 +6,7 @@ from tempfile import TemporaryDirectory
 from prometheus_client import CollectorRegistry
 
 from magnetar.bookie.metrics import BookieMetrics
+from magnetar.broker.health.clock_task import ClockMetrics
 from magnetar.kafka.network.metrics import KafkaMetrics
 from magnetar.ledger.metrics import LedgerMetrics
 from magnetar.metadata.server.metrics import ServerMetrics
@@ -23,6 +24,7 @@ def registry_of_all_roles() -> CollectorRegistry:
     registry = CollectorRegistry()
     BookieMetrics(registry, "bookie0")
     BrokerMetrics(registry)
+    ClockMetrics(registry)
     LedgerMetrics.of(registry)
     ServerMetrics(registry)
     RepairMetrics.of(registry)

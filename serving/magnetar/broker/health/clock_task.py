@@ -29,6 +29,16 @@ CHECKPOINT_S = 600.0
 log = structlog.get_logger("magnetar.broker")
 
 
+class ClockMetrics:
+    """The gauges that report the result of the clock check."""
+
+    def __init__(self, registry: CollectorRegistry) -> None:
+        paused = "1 while the broker does not trust its clock, and so deletes and expires nothing by age"
+        self.paused = Gauge("magnetar_broker_expiry_paused", paused, registry=registry)
+        offset = "How far the broker's clock is ahead of the bookies' clocks, or how far it jumped on a single host"
+        self.offset = Gauge("magnetar_broker_clock_offset_seconds", offset, registry=registry)
+
+
 class ClockTask:
     """The clock of a broker's logs.
 
@@ -61,12 +71,9 @@ class ClockTask:
         self._has_checkpoint = False
         self._checkpoint_at = 0.0
         self._was_trusted = True
-        paused = "1 while the broker does not trust its clock, and so deletes and expires nothing by age"
-        Gauge("magnetar_broker_expiry_paused", paused, registry=registry).set_function(lambda: not self.is_trusted())
-        offset = "How far the broker's clock is ahead of the bookies' clocks, or how far it jumped on a single host"
-        Gauge("magnetar_broker_clock_offset_seconds", offset, registry=registry).set_function(
-            lambda: self._check.offset_us / 1e6
-        )
+        metrics = ClockMetrics(registry)
+        metrics.paused.set_function(lambda: not self.is_trusted())
+        metrics.offset.set_function(lambda: self._check.offset_us / 1e6)
 
     def now_us(self) -> int:
         """Returns the time with which to stamp messages."""
