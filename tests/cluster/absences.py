@@ -18,6 +18,7 @@ from collections.abc import Callable
 from typing import Any
 
 from magnetar.client import MessageBatch, QueueConsumer, StreamConsumer
+from magnetar.client._fetcher.stream_fetcher import StreamFetcher
 from magnetar.client._fetcher.subscription_fetcher import SubscriptionFetcher
 from magnetar.client._transport.broker_error import BrokerError
 
@@ -71,8 +72,9 @@ def watch(
 def _cause(feed: Any, refused: BrokerError) -> str:
     if feed._stream._over is not None:
         return BROKEN
-    if refused.message == "the consumer has to wait for ancestors":
+    if refused.message == "blocked by parent shards":
         return ANCESTORS
     if refused.message.startswith("the shard has another owner"):
         return TAKEN
-    return LATE if feed._release_ends is not None and not feed._progress.is_acknowledged else MOVED
+    is_releasing = isinstance(feed, StreamFetcher) and feed._release_ends is not None
+    return LATE if is_releasing and not feed._progress.is_acknowledged else MOVED
