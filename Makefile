@@ -44,7 +44,7 @@ test-delayed: $(VENV)/.dev helm ## The tests with random delays, which find thos
 	$(BIN)/python -m pytest -n 10 --dist worksteal -p testing.delays --delays $(or $(SEED),$(shell date +%s)) $(ONLY)
 
 test-other-python: $(VENV)/.dev $(OTHER_VENV)/.ready ## The client's tests on the newest other Python of this machine
-	$(OTHER_VENV)/bin/python -m pytest -n 2 tests/client
+	$(OTHER_VENV)/bin/python -m pytest -n 2 tests/client --ignore tests/client/schema/test_typing.py  # It needs mypy.
 
 cluster-test: $(VENV)/.dev ## Real processes under load that are killed, paused, cut off and filled; ONLY= selects tests
 	$(BIN)/python -m pytest -s --durations 20 $(or $(ONLY),tests/cluster)
@@ -197,7 +197,7 @@ $(VENV)/debian/.ready: pyproject.toml $(VENV)/debian/etc/pip.conf
 
 $(OTHER_VENV)/.ready: pyproject.toml | $(VENV)/bin/python
 	python=$$(tests/other_python.sh $(BIN)/python) && "$$python" -m venv $(OTHER_VENV)
-	$(OTHER_VENV)/bin/python -m pip install --quiet --disable-pip-version-check -e '.[server,test]'
+	$(OTHER_VENV)/bin/python -m pip install --quiet --disable-pip-version-check -e '.[server,schemas,test]'
 	@touch $@
 
 # Pinned: stubs of this version run with protobuf 6 and 7, so that the client can live beside either.
