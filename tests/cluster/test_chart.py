@@ -152,7 +152,7 @@ def test_the_chart_serves_through_an_upgrade_and_refuses_to_remove_a_bookie_with
     # Two of four: each ledger has three copies, so one of the two has a copy that no other bookie can take over.
     for bookie in (1, 2):
         assert pods.stop("bookie", bookie) == 0
-    until("a bookie is away", lambda: " is unavailable and stores " in pods.run("check").stdout)
+    until("a bookie is unavailable", lambda: " is unavailable and stores " in pods.run("check").stdout)
     for broker in range(pods.replicas["broker"]):
         pods.stop("broker", broker)
     assert pods.run("check").returncode == 0, "without a broker the change may be the repair"
