@@ -10,6 +10,7 @@ import sys
 import pytest
 from compat import pickles
 
+from magnetar.client import Backoff
 from testing.released_version import COMPAT_DATA, released_environment
 
 RELEASE = "9061e203"
@@ -18,7 +19,18 @@ DESCRIPTIONS = {name: one["description"] for name, one in RECORDED.items()}
 
 
 def test_pickles_of_the_release_load():
-    assert pickles.loaded(RECORDED) == DESCRIPTIONS
+    loaded = pickles.loaded(RECORDED)  # This reads every field, including those that were added since the release.
+    for name, expected in DESCRIPTIONS.items():
+        if isinstance(expected, dict):
+            assert expected.items() <= loaded[name].items(), name
+        else:
+            assert loaded[name] == expected, name
+
+
+def test_fields_that_a_pickle_lacks_get_their_defaults():
+    backoff = object.__new__(Backoff)
+    backoff.__setstate__([0.5])
+    assert backoff == Backoff(0.5)
 
 
 @pytest.mark.system

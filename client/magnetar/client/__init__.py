@@ -205,3 +205,4 @@ __all__ = [
 ]
 
 _compat.register_old_paths(_sys.modules[__name__])
+_compat.accept_old_pickles(_sys.modules[__name__])

@@ -1,4 +1,4 @@
-"""Keeps the module paths of released versions working.
+"""Keeps the module paths and pickles of released versions working.
 
 Programs import from the modules that used to define the exported names, and pickles contain those paths. Two things
 keep both working:
@@ -6,13 +6,17 @@ keep both working:
 1. Each old path is registered as another name of the module that replaced it.
 2. Exported classes and the functions that unpickle messages keep their old `__module__`. Otherwise a process that has
    not been upgraded yet could not load a new pickle.
+
+A result class can gain fields at its end. When an older pickle is loaded, those fields get their defaults.
 """
 
 from __future__ import annotations
 
 import sys
+from dataclasses import MISSING, fields, is_dataclass
 from importlib import import_module
 from types import ModuleType
+from typing import Any
 
 _MOVED = {
     "access": "_admin.access",
@@ -48,3 +52,22 @@ def register_old_paths(package: ModuleType) -> None:
             value = getattr(module, name, None)
             if getattr(value, "__module__", None) == module.__name__:
                 value.__module__ = old_path
+
+
+def accept_old_pickles(package: ModuleType) -> None:
+    """Lets the exported dataclasses load pickles that were written before their last fields were added."""
+    for name in package.__all__:
+        value = getattr(package, name)
+        if is_dataclass(value) and "__setstate__" in vars(value):
+            value.__setstate__ = _set_state  # type: ignore[union-attr]
+
+
+def _set_state(instance: Any, state: list[object]) -> None:
+    """Restores a frozen dataclass with slots, which Python pickles as the list of its field values."""
+    for index, field in enumerate(fields(instance)):
+        if index < len(state):
+            object.__setattr__(instance, field.name, state[index])
+        elif field.default is not MISSING:
+            object.__setattr__(instance, field.name, field.default)
+        elif field.default_factory is not MISSING:
+            object.__setattr__(instance, field.name, field.default_factory())
