@@ -1,5 +1,8 @@
 """Companion topics: topics that clients create for a special purpose alongside a source topic.
 
+A dead letter topic holds the messages that consumers failed to process. A schedule topic holds scheduled messages until
+they are due.
+
 Pure: this module does no I/O.
 """
 

@@ -1,7 +1,8 @@
 """The progress of subscriptions in sealed shards: the records under `drained/` in the metadata store.
 
-The owner of a sealed shard writes these records, and the owners of its descendant shards watch them.
-`shard/subscriptions/lineage.py` explains what the records mean.
+A shard is *sealed* when a split or merge replaces it. To preserve key order, its descendants deliver to a subscription
+only once that subscription has consumed the sealed shard. The owner of a sealed shard writes these records, and the
+owners of its descendant shards watch them. `shard/subscriptions/lineage.py` explains what the records mean.
 """
 
 from __future__ import annotations
@@ -20,8 +21,10 @@ from magnetar.metadata.store import Change, KeyValue, MetadataStore
 from magnetar.metadata.txns.subscriptions import drained_txn
 
 RETIRED_KEPT = 100
-"""Number of records kept for shards that have left the layout. If an older layout arrived after a newer one, a shard
-without its record would block other shards.
+"""Number of records kept in memory for shards that have been removed from the topic's layout.
+
+A stale layout that still lists such a shard may arrive late. Without its record, the shard would appear unconsumed and
+would block its descendants.
 """
 
 
@@ -38,7 +41,10 @@ class AncestorState(NamedTuple):
 
 
 AskOwner = Callable[[str, int, str, str], Awaitable[AncestorState]]
-"""Arguments: the topic, the sealed shard, the subscription, and the consumer to make active there ("" for none)."""
+"""A function that asks the owner of a sealed shard for a subscription's progress.
+
+Its arguments are the topic, the sealed shard, the subscription, and the consumer to make active ("" for none).
+"""
 
 
 class OwnedLog(Protocol):
@@ -128,7 +134,8 @@ class DrainedRecords:
         """Writes a subscription's record for a sealed shard. The record is durable on return.
 
         Args:
-            again: Write even if the stored record is identical, so that no delayed request can change it.
+            again: Write even if the stored record is identical. This changes the record's revision, so an earlier write
+                that is still in flight fails its compare-and-set.
 
         Raises:
             LogReleased: Another broker has claimed the shard.

@@ -43,5 +43,8 @@ def is_internal(topic: str) -> bool:
 
 
 def as_internal(record: TopicRecord) -> TopicRecord:
-    """Returns the record of a new internal topic. Its shards never split or merge, since each table belongs to one."""
+    """Returns the record of a new internal topic.
+
+    Its shards never split or merge, because each shard stores a separate table.
+    """
     return replace(record, partitions=len(record.shards), policy=_POLICY)

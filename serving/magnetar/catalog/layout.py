@@ -1,7 +1,7 @@
 """Topic layouts: how a topic's slots are divided among shards, and how a split or merge changes that.
 
-A reshard (a split or a merge) seals the parent shards and creates child shards that cover the same slots. Both before
-and after a reshard, every slot belongs to exactly one open shard.
+A slot is the 16-bit hash of a message key. A reshard (a split or a merge) seals the parent shards and creates child
+shards that cover the same slots. Both before and after a reshard, every slot belongs to exactly one open shard.
 
 Pure: this module does no I/O.
 """
@@ -29,7 +29,7 @@ SHARDS_MAX = 64
 
 OPEN_SHARDS_MAX = 256
 SEALED_SHARDS_MAX = 1_000
-"""Maximum number of sealed shards per topic. Every client opens all of them."""
+"""Maximum number of sealed shards per topic. The number is limited because every client opens all of them."""
 
 CHILDREN_MAX = 8
 PARENTS_MAX = 4
@@ -198,7 +198,10 @@ def cut(
 
 
 def quiet_s(scaling: Scaling, now_us: int) -> int:
-    """Returns how long adjacent shards must be quiet before a merge. Each day without a mistaken merge halves it."""
+    """Returns how long adjacent shards must be quiet before a merge.
+
+    The time is halved for each day on which no merge had to be undone by a split.
+    """
     days = max(0, now_us - scaling.quiet_us) // DAY_US
     return max(QUIET_S, scaling.quiet_s >> days)
 

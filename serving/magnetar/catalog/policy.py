@@ -86,7 +86,8 @@ def policy_of(record: TopicRecord, policies: Mapping[str, Policy]) -> Policy:
         return default_of(record)
     applied = _applied(record.policy, *(policy or _UNSET for policy in wider), default_of(record))
     if record.purpose is TopicPurpose.SCHEDULE:
-        return replace(applied, keeping=DEFAULT.keeping)  # Its messages are waiting to be published.
+        # Retention must not drop scheduled messages before they are published.
+        return replace(applied, keeping=DEFAULT.keeping)
     return applied
 
 

@@ -34,8 +34,10 @@ class ProducerNames:
 
         The first epoch is derived from the topic's creation time, so it is higher than the epochs of a deleted topic
         with the same name. Producers of that topic may still be running and would otherwise be mistaken for this
-        connection. The first epoch also grows with the layout epoch, which a restore from backup raises, because shards
-        know the epochs of names that are missing from the backup.
+        connection.
+
+        The first epoch also grows with the topic's layout epoch, which a restore from backup raises. A name that was
+        registered after the backup has no record, but shards still remember its epoch and would reject a lower one.
 
         Args:
             newest_known: Register only if this is still the newest epoch. A request may arrive long after its client
@@ -67,5 +69,8 @@ class ProducerNames:
 
 
 def named_producer_id(topic: str, name: str) -> bytes:
-    """The id of a named producer: 128 bits of BLAKE2b over topic and name, which contain no zero byte."""
+    """Returns the id of a named producer: a 128-bit BLAKE2b hash of the topic and the name.
+
+    Neither string can contain a zero byte, so a zero byte separates them unambiguously.
+    """
     return blake2b(f"{topic}\0{name}".encode(), digest_size=PRODUCER_ID_BYTES, person=b"magnetar-name").digest()

@@ -42,8 +42,9 @@ class SubscriptionRecords:
     ) -> SubscriptionRecord | None:
         """Like `get`, but never returns a stale record.
 
-        A change is reported only once, and a shard that missed it would skip messages. The read is therefore confirmed
-        with a write transaction, unless it returns the record that a watch has already `reported`.
+        The watch reports each change only once. A shard that reacted by reading a stale record would miss the change
+        permanently, and could skip messages. The read is therefore confirmed with a write transaction, unless it
+        returns the record that a watch has already `reported`.
 
         Raises MetadataUnavailable, or RpcError if reads remain stale.
         """
@@ -113,8 +114,8 @@ class SubscriptionRecords:
     ) -> SubscriptionRecord:
         """Creates a subscription. The record is durable on return.
 
-        If the subscription was already created with the same `mark`, returns the existing record. An empty mark matches
-        nothing.
+        `mark` is a unique request ID that makes retries safe. If the subscription was already created with the same
+        `mark`, returns the existing record. An empty mark matches nothing.
 
         Raises RpcError(ALREADY_EXISTS or TOPIC_NOT_FOUND) and the errors of `check_free`.
         """
@@ -177,8 +178,8 @@ class SubscriptionRecords:
     async def seek(self, topic: str, name: str, start: StartPosition, mark: bytes) -> SubscriptionRecord:
         """Moves the subscription to a position in all shards. Each shard applies the returned record.
 
-        The record is durable on return. A seek that was already made with this mark is not repeated, so newer seeks
-        stay in effect.
+        The record is durable on return. A seek that was already made with the same `mark` (a unique request ID) is not
+        repeated, so newer seeks stay in effect.
 
         Raises RpcError(SUBSCRIPTION_NOT_FOUND or TOPIC_NOT_FOUND), MetadataUnavailable and the errors of `check_free`.
         """
@@ -229,7 +230,8 @@ class SubscriptionRecords:
                 left = await self.get(topic, name)
                 if left is not None and left.subscription_id == record.subscription_id:
                     raise
-                return record  # The delete took effect. A retry by the caller would find no such subscription.
+                # The delete took effect. Report success, because a retry would fail with SUBSCRIPTION_NOT_FOUND.
+                return record
         raise too_many_changes("subscription", name)
 
 

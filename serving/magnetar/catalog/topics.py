@@ -1,7 +1,8 @@
 """Creates, lists, watches and deletes topics in the metadata store. Changes use compare-and-set.
 
 A topic and its shards are created in one transaction. While a topic is marked as being deleted, no part of it is
-served. No subscription or producer can be added either, because those transactions compare the topic's record.
+served. No subscription or producer can be added either, because the transactions that add them fail if the topic's
+record has changed.
 """
 
 from __future__ import annotations
@@ -238,7 +239,8 @@ class TopicCatalog:
         if role.purpose is not TopicPurpose.SCHEDULE:
             return await self._try_create(topic, 1, by_use=True, role=role)
         source = await self._cache.read_usable(role.source)
-        # An unchanged source is not being deleted. This matters because deleting it also deletes its schedule topic.
+        # Require that the source topic is unchanged, and therefore not being deleted. Otherwise the new schedule topic
+        # could outlive the deletion of its source.
         still = self._cache.is_unchanged(source)
         return await self._try_create(
             topic, companion_topics.schedule_shards(source.record), role=role, compares=[still]
@@ -297,7 +299,7 @@ class TopicCatalog:
         """
         record = await self.get(topic)
         if record.purpose is TopicPurpose.SCHEDULE:
-            raise topic_not_found(topic)  # Its messages are not published yet.
+            raise topic_not_found(topic)  # A schedule topic is hidden, because its messages are not published yet.
         if record.partitions:
             return record
         await self.check_kafka_allowed(topic)
@@ -471,14 +473,15 @@ class TopicCatalog:
         transaction can compare.
 
         Raises:
-            RpcError: The topic still has shards or a schedule topic. A stale read may have hidden them, or the topic's
-                deletion mark. A new topic with the same name would receive the messages waiting in the schedule topic.
+            RpcError: The topic still has shards or a schedule topic. An earlier step can miss them if it read stale
+                records of them or of the topic. The topic's record must stay until they are gone, or a new topic with
+                the same name would receive the old scheduled messages.
         """
         refused = 0
         while refused < CAS_ATTEMPTS:
             stored = await self._cache.read(topic)
             if stored is None or not stored.record.deleting:
-                return  # It is deleted; a record that is not marked is a new topic of that name.
+                return  # The topic is already deleted. An unmarked record belongs to a new topic with the same name.
             some, others = stored.record.shards[:SHARDS_COMPARED], stored.record.shards[SHARDS_COMPARED:]
             shards = [self._keyspace.shard(shard.shard_id) for shard in some]
             compares = [self._cache.is_unchanged(stored), *(absent(key) for key in shards)]

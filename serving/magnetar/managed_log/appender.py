@@ -1,5 +1,8 @@
 """Appends to a shard's log: groups batches into entries, writes them to the open ledger, and rolls ledgers.
 
+To *link* a ledger is to add it to the shard's metadata record. An entry is *confirmed* once enough bookies (storage
+servers) have fsynced it and all earlier entries.
+
 The write side has these states and transitions:
 
 - CLOSED: No ledger is open. When a batch is waiting, a ledger is linked and the state becomes OPEN.
@@ -8,14 +11,14 @@ The write side has these states and transitions:
 - LEAVING: The ledger takes no more entries, and its last entries are being confirmed. The state becomes OPEN in the
   next ledger if one was linked earlier, CLOSED once the ledger's end is recorded in the metadata, or LOST.
 - LOST: This broker recovers the ledger. The state becomes OPEN or CLOSED, or the shard is released.
-- FINISHED: The log is being closed, or the shard is sealed (other shards own its slots, and its end is final).
+- FINISHED: The log is being closed, or the shard was sealed by a split or merge and accepts no more messages.
 
 Rules:
 
 1. No entry is written to a ledger until the transaction that links the ledger has returned and the last entry of the
    previous ledger is confirmed (or the recovery of the previous ledger is recorded in the metadata).
 2. A ledger is closed only after the appender has permanently stopped writing to it.
-3. Batching is self-clocking: while few entries are in flight, queued batches are sent immediately. Otherwise they wait
+3. Batching needs no timer: while few entries are in flight, queued batches are sent immediately. Otherwise they wait
    until they fill an entry.
 4. At most one task runs the transitions above, and only while one is in progress. An idle log has no task.
 """
@@ -236,7 +239,7 @@ class Appender:
         """Stops accepting batches, waits until all appends are confirmed, and permanently stops writing to the ledger.
 
         Args:
-            slow_members_s: How long to wait for bookies beyond the ack quorum.
+            slow_members_s: How long to wait for the remaining replicas once the ack quorum has stored every entry.
 
         Returns:
             The closed segment, which the caller must commit, or None if no ledger is open.
@@ -458,7 +461,7 @@ class Appender:
         return RollRules(segment_bytes, int(settings.segment_s * 1_000_000), settings.link_ahead)
 
     async def _open(self) -> None:
-        """CLOSED -> OPEN."""
+        """Creates a ledger and starts writing to it (CLOSED -> OPEN)."""
         await self._take_last_time()
         if self._shard.record.next_ledger:
             await self._shard.change(self._link_next)
@@ -514,7 +517,7 @@ class Appender:
         return self.state is WriteState.LEAVING
 
     async def _switch(self) -> None:
-        """OPEN -> LEAVING -> OPEN in the next ledger. The old ledger is closed only after the switch."""
+        """Switches to the next ledger, and only then closes the old ledger (OPEN -> LEAVING -> OPEN)."""
         left = self._leave()
         if not await self._drain(left):
             return
@@ -525,7 +528,7 @@ class Appender:
         await self._commit_end(end, await self._closed(left))
 
     async def _close(self) -> None:
-        """OPEN -> LEAVING -> CLOSED, or OPEN if the next ledger was linked meanwhile."""
+        """Closes the open ledger (OPEN -> LEAVING -> CLOSED, or OPEN if the next ledger was linked meanwhile)."""
         left = self._leave()
         if not await self._drain(left):
             return

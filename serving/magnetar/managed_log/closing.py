@@ -14,13 +14,13 @@
   leaves closed ledgers and the same owner, and costs a recovery of each open ledger.
 - `delete`: ServedShards calls it when the topic is deleted. It leaves nothing, and costs one transaction for every 16
   segments.
-- `abandon`: ServedShards calls it when another way failed or took too long, or when bookies were fenced. It leaves open
-  ledgers that hold everything that was confirmed, and the next owner has to recover them.
+- `abandon`: ServedShards calls it when one of the other methods failed or took too long, or when bookies were fenced.
+  It leaves open ledgers that hold everything that was confirmed, and the next owner has to recover them.
 - `release`: The log calls it when another broker has claimed the shard or a component of the log has failed. The result
   and the cost are the same as for `abandon`, and the broker is notified.
 
-The first three store everything that was accepted before they return, so there is nothing to recover when the log is
-next opened. No broker appends to a shard whose record says SEALED, because its end is final.
+`close`, `close_idle` and `hand_off` store everything that was accepted before they return, so there is nothing to
+recover when the log is next opened. No broker appends to a shard whose record says SEALED, because its end is final.
 
 Pure: this module does no I/O.
 """
@@ -53,7 +53,8 @@ class FinishedCursors:
     Attributes:
         state: The encoded entries that hold the complete state.
         inline: The same state, if it is small enough for the shard record. The cursor ledger is then deleted.
-        closed: Otherwise, the uncommitted CLOSED record of the cursor ledger, or None if the ledger was not open.
+        closed: If the state is too large for `inline`, the uncommitted CLOSED record of the cursor ledger, or None if
+            the ledger was not open.
     """
 
     state: tuple[bytes, ...]

@@ -17,7 +17,7 @@ from magnetar.metadata.model.records import LedgerRecord, Owner, ShardRecord
 from magnetar.metadata.txns.shards import ShardChange, ShardTxn
 
 HAND_OFF_SLOW_MEMBERS_S = 0.1
-"""How long a hand-off waits for bookies beyond the ack quorum. Producers are blocked during this time."""
+"""How long a hand-off waits for slow replicas after the ack quorum has responded. Producers wait meanwhile."""
 
 INHERITED_BYTES_MAX = 2 << 20
 """Maximum bytes of cursor and producer state sent with a hand-off. Larger state is read from the cursor ledger."""

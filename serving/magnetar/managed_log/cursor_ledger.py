@@ -1,5 +1,8 @@
 """The cursor ledger of a shard, which durably stores cursor changes together with the producer table.
 
+A cursor records what one subscription has acknowledged. The producer table holds the sequence numbers with which the
+shard detects duplicates. A *roll* replaces the ledger with a new ledger that starts with a snapshot of both.
+
 Rules:
 
 1. One group of changes is stored at a time. Changes that are queued in the meantime form the next group and share one
@@ -12,8 +15,9 @@ Rules:
    parts of the snapshot are stored in the new ledger. (4) One transaction makes the new ledger the `cursor_ledger`,
    deletes the old ledger and clears the inline state. The futures of the changes in the snapshot then complete. A crash
    before (4) leaves the old state intact, and a crash after (4) leaves the new state intact.
-4. While this broker owns the shard, the state in memory is at least as new as the stored state. A lost ledger is
-   therefore handled with a roll, whose transactions fail if another broker owns the shard.
+4. While this broker owns the shard, the state in memory is at least as new as the stored state. If the writer loses its
+   ledger, nothing needs to be read back: the broker stores the state from memory with a roll, whose transactions fail
+   if another broker owns the shard.
 """
 
 from __future__ import annotations
@@ -163,8 +167,8 @@ class CursorLedger:
     def _take_waiting(self) -> bool:
         """Marks the queued group as being stored, and returns whether a snapshot was requested with it.
 
-        Take the table's changes after this call. The table may hold more changes by then, and their future completes
-        with the next group. A group whose ledger was lost stays in `_storing` until a roll.
+        Take the table's changes after this call. They may by then include newer changes. Those are stored early, but
+        their future completes only with the next group. A group whose ledger was lost stays in `_storing` until a roll.
         """
         if self._queued is not None:
             self._storing.append(self._queued)
@@ -223,8 +227,8 @@ class CursorLedger:
     def _must_roll(self, writer: WriterTask) -> bool:
         """Returns whether the ledger must be rolled before the next write.
 
-        Below the hard size limit, the next ledger must already be linked. Changes therefore continue to be written to
-        the current ledger while the metadata store is unresponsive.
+        Below the hard size limit, a full ledger is rolled only if the next ledger is already linked. Changes therefore
+        continue to be written to the current ledger while the metadata store is unresponsive.
         """
         too_long = writer.length >= self._shard.settings.segment_bytes_hard
         return too_long or (self._is_full(writer) and self._shard.record.next_cursor != 0)
@@ -241,7 +245,7 @@ class CursorLedger:
         self._writer = self._open_writer(self._shard.record.cursor_ledger)
 
     async def _link_next(self) -> None:
-        """Performs step 1 of a roll, unless it is already done."""
+        """Links a new ledger as `next_cursor`, unless one is already linked. This is the first step of a roll."""
 
         def link(ledger: LedgerRecord, record: ShardRecord) -> ShardChange | None:
             if record.next_cursor:
@@ -273,7 +277,9 @@ class CursorLedger:
             new.abandon()
             await self._shard.change(self._drop_next)
             await retry.wait()
-        self._broken = True  # Once the change is applied, a new owner does not fence the old ledger.
+        # After this change, a new owner no longer fences the old ledger. The old ledger's bookies can then no longer
+        # tell whether this broker owns the shard, so `writer` must stop exposing that ledger.
+        self._broken = True
         await self._shard.change(self._make_current)
         if self._writer is not None:
             self._writer.abandon()
@@ -287,7 +293,7 @@ class CursorLedger:
         return ShardChange(replace(record, next_cursor=0), delete_ledgers=(gone,))
 
     def _make_current(self, record: ShardRecord) -> ShardChange:
-        """Returns the change for step 4 of a roll."""
+        """Returns the last change of a roll, which makes the new ledger current and deletes the old state."""
         current = replace(record, cursor_ledger=record.next_cursor, next_cursor=0, inline_cursors=b"")
         return ShardChange(current, delete_ledgers=self._shard.linked(record.cursor_ledger))
 
@@ -297,7 +303,7 @@ class CursorLedger:
         """Makes all state durable for a clean close, and rejects further changes.
 
         Args:
-            slow_members_s: How long to wait for bookies beyond the ack quorum.
+            slow_members_s: How long to wait for the remaining replicas once the ack quorum has stored every entry.
         """
         self._finishing = True
         producers, covered_offset = await self._producers()
@@ -308,7 +314,7 @@ class CursorLedger:
             return FinishedCursors(state, inline=state[0])
         while True:
             if self._has_no_state() or covered_offset != self.covered_offset or self._broken:
-                await asyncio.shield(self.store_snapshot())  # A trim may share the future.
+                await asyncio.shield(self.store_snapshot())  # Shielded because a trim may await the same future.
                 await self._drain()
             if self._writer is None:
                 return FinishedCursors(state)

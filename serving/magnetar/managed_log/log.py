@@ -114,9 +114,9 @@ class ManagedLog:
     async def _return_to_end(self) -> None:
         """Durably rewinds cursors that are beyond the end of the log, before any message gets an offset there.
 
-        A cursor can be beyond the end only after a data loss that an operator accepted. Without the rewind,
-        subscriptions would skip new messages, and the producer table would be considered complete for offsets that it
-        does not cover.
+        A cursor can be beyond the end only after a data loss that an operator accepted. New messages then reuse the
+        lost offsets. Without the rewind, subscriptions would skip new messages, and the producer table would be
+        considered complete for offsets that it does not cover.
         """
         end, table = self.end_offset, self._cursors.table
         beyond = [
@@ -229,7 +229,8 @@ class ManagedLog:
         """Returns the first offset at or above `floor` that is followed by at most `kept_bytes`. Raises ReadFailed."""
         await self._reads.learn_sizes(floor)
         near = offset_within(self.backlog_bytes, floor, self.end_offset, kept_bytes)
-        await self._reads.learn_sizes(near)  # `near` is in the right page, but that page's segments differ in size.
+        # `near` was estimated from whole pages of segments. Load the segment sizes of its page and repeat the search.
+        await self._reads.learn_sizes(near)
         return offset_within(self.backlog_bytes, floor, self.end_offset, kept_bytes)
 
     def open_bytes_held(self) -> dict[str, int]:
@@ -332,7 +333,8 @@ class ManagedLog:
         try:
             found = await self._reads.offset_at(time_us)
         except OffsetTrimmed:
-            found = 0  # The last segment that began before this time was deleted meanwhile, so the rest is later.
+            # The last segment that began before `time_us` was trimmed meanwhile, so all remaining messages are newer.
+            found = 0
         return max(self.start_offset, found)
 
     async def publish_time_of(self, offset: int) -> int:
@@ -414,12 +416,15 @@ class ManagedLog:
         """Returns the time that determines the age of messages.
 
         While the log is open, a forward jump of the clock does not make messages expire. While the broker does not
-        trust its clock, the result is 0, at which nothing is old.
+        trust its clock, the result is 0, so that no message counts as expired.
         """
         return min(self._shard.now_us(), self.time_us()) if self._shard.trusts_clock() else 0
 
     def redeliver(self, name: str, change: CursorRedelivery) -> asyncio.Future[None]:
-        """Records the delivery counts and delays of messages to be redelivered. Takes effect and raises like `ack`."""
+        """Records the delivery counts and delays of messages to be redelivered.
+
+        Durability and errors are the same as for `ack`.
+        """
         self._cursors.check_changeable()
         if self._cursors.table.redeliver(name, change):
             return self._cursors.persist_changes()
@@ -428,7 +433,7 @@ class ManagedLog:
     def set_outgoing(self, name: str, done: Sequence[Range], outgoing: OutgoingList) -> asyncio.Future[None]:
         """Acknowledges the messages `done`, which a schedule has published, and records the next list to publish.
 
-        The schedule publishes `outgoing` once the list is stored. Takes effect and raises like `ack`.
+        The schedule publishes `outgoing` once the list is stored. Durability and errors are the same as for `ack`.
         """
         self._cursors.check_changeable()
         self._cursors.table.set_outgoing(name, done, outgoing)
@@ -543,8 +548,8 @@ class ManagedLog:
     def leave_bookies(self, bookies: Collection[str]) -> None:
         """Ends the log's open ledgers that use these bookies, because only closed ledgers can be re-replicated.
 
-        A writer replaces an ensemble member only for later entries, and only if a spare bookie is available for the
-        ledger. Call this repeatedly until no ledger uses these bookies.
+        Replacing a bookie within the open ledger would not be enough: earlier entries would stay on the old bookie, and
+        there may be no spare bookie. Call this repeatedly until no ledger uses these bookies.
         """
         self._end_ledgers(lambda ledger: not ledger.bookies().isdisjoint(bookies))
 
@@ -580,7 +585,7 @@ class ManagedLog:
         try:
             await self._trimmer.trim()
         except ReadFailed:
-            return  # the next call of trim() raises it
+            return  # The next call of trim() raises this error.
 
     # --- ending the log (`closing` lists all the ways) ---
 

@@ -48,7 +48,8 @@ def substitutes(
     Returns one payload if messages were lost but no entry is known to have held them.
     """
     if ledger.purpose is LedgerPurpose.CURSOR:
-        # Changes after the last known change may be lost without a trace, so cursors may be missing.
+        # Even if no entry is known to be lost, the ledger may have had further entries. At least one substitute is
+        # written, which tells the next replay that cursors may be missing.
         return [NO_CHANGES] * max(count, 1)
     start, end = lost_offsets(segment, before, after)
     if count == 0 and start == end:

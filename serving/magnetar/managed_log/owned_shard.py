@@ -274,7 +274,8 @@ class OwnedShard:
                     "the log is waiting for bookies", shard=self.shard_id, purpose=purpose.name, problem=str(error)
                 )
                 await retry.wait()
-                # A bookie that came back empty meanwhile accepts only ledgers with newer ids.
+                # Use a new id. A bookie that restarted with an empty disk during the wait rejects the ledgers whose ids
+                # were allocated before it restarted.
                 ledger_id = await self._new_ledger_id()
             else:
                 self._missing_bookies = ""
@@ -320,8 +321,9 @@ class OwnedShard:
     async def begin_recovery(self, ledger_id: int, on_silence: Callable[[], None] | None = None) -> LedgerRecord | None:
         """Marks a ledger of this shard IN_RECOVERY, so that the current owner can recover it.
 
-        Returns the ledger's record, or None if the ledger is not open. The ledger's epoch does not exceed the epoch of
-        the next claim, so a broker that claims the shard in the meantime also recovers the ledger.
+        Returns the ledger's record, or None if the ledger is not open. The ledger's epoch is raised only as far as the
+        epoch that the shard's next owner would get. A broker that claims the shard in the meantime is therefore not
+        fenced out, and can recover the ledger too.
         """
 
         def build(record: ShardRecord) -> ShardChange | None:
@@ -351,7 +353,8 @@ class OwnedShard:
                 return recovered
             except RecoveryUndecided as error:
                 if isinstance(error, RecoverySuperseded):
-                    with suppress(MetadataUnavailable):  # an unresponsive store proves nothing
+                    # A store that does not respond does not mean that the shard is lost.
+                    with suppress(MetadataUnavailable):
                         await self.check_owned()
                 made += 1
                 if made == attempts:

@@ -158,7 +158,7 @@ async def inherit(shard: OwnedShard, inherited: Inheritance | None) -> TakenOver
 
 
 class _Plan:
-    """Builds the metadata change of step 3 and tracks the resulting end of the log."""
+    """Builds the metadata change that closes the recovered ledgers, and tracks the resulting end of the log."""
 
     def __init__(self, shard: OwnedShard) -> None:
         record = shard.record

@@ -87,7 +87,7 @@ class SegmentReads:
             source.index.add(entry_id, entry.first_offset, entry.publish_time_us)
 
     def changed(self, ledger: LedgerRecord) -> None:
-        """The ensemble of a ledger that is not closed has changed."""
+        """Records that an unclosed ledger is now stored on a different set of bookies."""
         source = self._sources.get(ledger.ledger_id)
         if source is not None:
             source.reader.update(ledger)

@@ -12,8 +12,8 @@ class LogSettings:
     Attributes:
         segment_bytes: The size at which a segment ends. Segments are larger if the log retains a lot of data.
         segment_s: The age at which a non-empty segment ends.
-        vacant_s: The age at which an open ledger with a vacant replica slot ends, if a new ledger would have no vacant
-            slot.
+        vacant_s: The age at which an open ledger that has too few bookies ends, provided that a new ledger would get
+            enough bookies.
         link_ahead: The fraction of `segment_bytes` at which the next ledger is created.
         segment_bytes_hard: The size to which a segment may grow while no next ledger can be linked. Appends then wait.
         retention_unsubscribed_s: How long messages are retained if there is no subscription.
@@ -26,7 +26,7 @@ class LogSettings:
         cursor_ledger_snapshots: A cursor ledger also grows to this multiple of its snapshot size before it is rolled,
             so that large state is not copied often.
         replay_bytes: The approximate maximum that the next owner reads to rebuild the producer table.
-        replay_pause_s: The next owner reads the data stored during this interval instead, if that exceeds
+        replay_pause_s: The minimum interval between snapshots of the producer table. It takes precedence over
             `replay_bytes`.
         inline_bytes: The maximum size of cursor state that is stored in the shard record on a clean close.
         read_bytes: The size of one read from bookies.

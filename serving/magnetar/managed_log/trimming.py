@@ -118,7 +118,8 @@ class Trimmer:
         oldest = await self._oldest()
         boundary = await self._boundary(oldest)
         if trimmable_below(oldest, boundary) > trimmable_below(oldest, self._covered_offset()):
-            await asyncio.shield(self._cursors.store_snapshot())  # Acknowledgements share the future.
+            # Shielded because acknowledgements await the same future.
+            await asyncio.shield(self._cursors.store_snapshot())
         count = trimmable_below(oldest, min(boundary, self._covered_offset()))
         if count == 0:
             return 0

@@ -38,9 +38,9 @@ class BrokerLinks:
         return address if broker is None else address_at(broker, PortKind.SERVERS)
 
     def connect(self, address: str) -> Channel:
-        """Takes an address that `route` returned."""
+        """Opens a channel to an address that `route` returned."""
         if self._tls is not None and address == self.here:
-            # The certificate names the host that others use.
+            # Verify the certificate against the advertised host name, which is the name that it contains.
             name = self._own.internal_address.rpartition(":")[0].strip("[]")
             return RenewedChannel(address, self._tls, (*CHANNEL_OPTIONS, ("grpc.ssl_target_name_override", name)))
         if self._tls is not None:

@@ -1,4 +1,4 @@
-"""A broker's watch-based view of the cluster: live brokers, drained brokers and shard owners. It is only a hint."""
+"""A broker's watch-based view of the cluster: live brokers, drained brokers and shard owners. It may be stale."""
 
 from __future__ import annotations
 
@@ -250,7 +250,8 @@ def preferred_broker(shard_id: int, brokers: Iterable[str]) -> str | None:
     """The broker that should serve a shard, derived from its id and the brokers' names. None without brokers.
 
     It is a hint that needs no agreement. Shard ids are consecutive, so each broker gets equally many of the shards of a
-    topic. When a broker leaves, its shards are spread evenly over the others, since n and n - 1 have no common divisor.
+    topic. When one of n brokers leaves, the ids of its shards are n apart. Because n and n - 1 have no common divisor,
+    those ids spread evenly over the remaining n - 1 brokers.
     """
     ordered = sorted(brokers)
     return ordered[shard_id % len(ordered)] if ordered else None

@@ -1,7 +1,7 @@
 """Tracks bookies that must not keep open ledgers because an operator drained them or the auditor declared them lost.
 
-The information comes from watches and is only a hint. Closed ledgers are copied off these bookies. Open ledgers are
-never copied, so the owners of their shards close them.
+The information comes from watches and may be stale. Closed ledgers are copied off these bookies. Open ledgers are never
+copied, so the owners of their shards close them.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ class LeavingBookies:
         )
 
     async def start(self) -> None:
-        """Raises MetadataUnavailable."""
+        """Starts the watches. Raises MetadataUnavailable."""
         for follower in self._followers:
             await follower.start()
 

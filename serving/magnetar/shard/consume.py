@@ -1,5 +1,7 @@
 """The Consume stream: one per client and broker, shared by many subscriptions and readers.
 
+A *handle* is the number by which the stream identifies one consumer or reader on one shard.
+
 One task reads and handles frames, and another task writes responses and deliveries. Opening a handle can take a long
 time, because the broker may have to take over the shard. Each open therefore runs in its own task, and requests for a
 handle wait until the handle is open.
@@ -296,8 +298,8 @@ class ConsumeSession:
         self._had_turn: dict[int, None] = {}
         """Handles that have delivered messages since the outbox was last full."""
         self._resuming: asyncio.Handle | None = None
-        # Kept in start order. When tasks are cancelled in this order, a lock finds each one at the front of its
-        # waiters.
+        # Kept in start order, which makes cancelling them all cheap: each cancelled task is then first in the queue of
+        # the lock that it waits for, so the lock need not search for it.
         self._tasks: dict[asyncio.Task[None], None] = {}
         self._acks_in_flight = 0
         self._waiting_requests = 0
@@ -490,13 +492,15 @@ class ConsumeSession:
             )
         shard = await self._broker.shard(topic, request.shard_id)
         if consumer.state is not OpenConsumerState.OPENING:
-            return  # The client closed the consumer and may have deleted the subscription. A new one would be unused.
+            # The client has closed the consumer, and may also have deleted the subscription. Continuing could recreate
+            # a subscription that nobody uses.
+            return
         start = start_position_from_message(request.start)
         subscription = await shard.subscription(name, kind, start, create=True, former=request.subscription_id)
         if request.positions > subscription.positions:
             # The consumer has seen a seek that this broker has not. If this broker is a former owner, it would deliver
-            # from the old position. The current owner can also know of fewer seeks: after a restore, or if the previous
-            # owner did not store the last seek.
+            # from the old position. The mismatch alone does not prove that, because the current owner can also know of
+            # fewer seeks: after a restore, or if the previous owner did not store the last seek.
             await shard.confirm_owner()
         await subscription.until_turn(request.consumer, stands_by=request.stands_by)
         # During the wait, the shard may have moved or the subscription may have been deleted. Those events close only
@@ -677,7 +681,10 @@ class ConsumeSession:
         self._free, self._had_turn = {}, {}
 
     def _resume_deliveries(self) -> None:
-        """Resumes held-back handles in groups, since a few may refill the outbox and each has to check its shard."""
+        """Resumes the handles that were waiting for outbox capacity, a few at a time.
+
+        Resuming a handle costs a check of its shard, which is wasted if the first few handles fill the outbox again.
+        """
         self._resuming = None
         for handle in list(islice(self._held_back, LET_IN_AT_ONCE)):
             del self._held_back[handle]
@@ -698,7 +705,7 @@ class ConsumeSession:
                 try:
                     await self._stream.write(data)
                 except GONE:
-                    return  # The client is gone; reading ends too.
+                    return  # The client has disconnected, which also ends the reader task.
                 self.outbox.written(delivered)
                 self._progress.set()
             if self._ending:

@@ -1,5 +1,8 @@
 """Queues the outgoing items of a Consume stream and packs them into frames.
 
+A *handle* identifies one consumer or reader on the stream. A *notice* tells it about a change, for example that it has
+caught up or has reached the end of the shard.
+
 Rules:
 
 1. A frame holds at most FRAME_BYTES_MAX bytes, or exactly one delivery. Clients process a frame one kind of item at a
@@ -136,7 +139,7 @@ class Outbox:
         self.notify(broker_pb2.ConsumerNotice(handle=handle, active=True))
 
     def notify(self, notice: broker_pb2.ConsumerNotice) -> None:
-        """Queues a notice. Not for notices that say that everything has been delivered."""
+        """Queues a notice. Caught-up and end-of-shard notices have their own methods."""
         self._enqueue(_Item(notice.handle, Kind.NOTICE, lambda frame: frame.notices.append(notice)))
 
     def failed(self, handle: int, refused: RpcError) -> None:

@@ -1,5 +1,8 @@
 """The Produce stream: one per client and broker, shared by many producers.
 
+A *handle* is the number by which the stream identifies one producer on one shard. Its *window* is the number of bytes
+that it may have in flight.
+
 A reader task checks each batch and appends it to the log of its shard. A writer task sends all waiting responses in one
 frame, so an idle client gets its response immediately and a busy client gets large frames. Opening a producer can take
 a long time, because the broker may have to take over the shard. Each open therefore runs in its own task.
@@ -84,8 +87,9 @@ class OpenProducerState(Enum):
     OPENING = 1
     OPEN = 2
     PAUSED = 5
-    """The shard may be about to be split or merged. Batches are dropped until that is decided; then the handle is
-    closed.
+    """The shard may be about to be split or merged.
+
+    Batches are dropped until the outcome is known, and then the handle is closed.
     """
     FAILING = 3
     """A batch was rejected. The error is held until the batches pushed before it have their responses."""
@@ -202,7 +206,7 @@ class ProduceSession:
         self.older_client = ""
         self._stream = stream
         self._broker = broker
-        # None: closed by an error, and not yet closed by the client.
+        # None marks a handle that an error has closed, but that the client has not closed yet.
         self._producers: dict[int, OpenProducer | None] = {}
         self._opening = TaskSet()
         self._wake = Wakeup()
@@ -450,11 +454,13 @@ class ProduceSession:
         3. The broker reads the shard's owner. Otherwise, a broker that had been replaced without noticing would open
            the new connection while the old connection continues on the next owner.
 
-        The order matters: the record shows that the epoch was registered, and this broker still owned the shard after
-        that. On a later owner no epoch counts as opened, so that owner rejects an older connection in its own step 2.
-        An epoch that was opened in this table has already passed the check, and so has an epoch that this broker had
-        opened on a parent shard when it performed the split or merge. If the metadata store does not respond, the
-        client retries.
+        Step 2 must precede step 3. Together they show that the epoch was registered while this broker still owned the
+        shard. Any later owner starts with no opened epochs, so it reads the name's record too, finds this epoch or a
+        newer one, and rejects the older connection.
+
+        The check is needed only once per epoch. An epoch that was opened in this table has already passed the check,
+        and so has an epoch that this broker had opened on a parent shard when it performed the split or merge. If the
+        metadata store does not respond, the client retries.
         """
         newest = await self._broker.producer_epoch(topic, request.name)
         if newest < request.epoch:
@@ -539,7 +545,7 @@ class ProduceSession:
                     return
                 await self._wake.wait()
         except GONE:
-            return  # The client is gone; reading ends too.
+            return  # The client has disconnected, which also ends the reader task.
         except Exception:
             log.exception("writing to a client failed", peer=self._stream.peer)
             reader.cancel()

@@ -1,8 +1,9 @@
 """A shard served by this broker: its log, its producer table and its subscriptions.
 
 The subscriptions are in `subscriptions/shard_subscriptions.py`. This module connects the three parts and makes no
-decisions itself. The producer table is rebuilt from the log when the shard is opened, and then tracks the log: when a
-group of batches becomes durable, it is first added to the table and then reported to its producers.
+decisions itself. The producer table, which detects duplicate batches, is rebuilt from the log when the shard is opened,
+and then tracks the log: when a group of batches becomes durable, it is first added to the table and then reported to
+its producers.
 """
 
 from __future__ import annotations
@@ -35,8 +36,10 @@ from magnetar.v1 import common_pb2
 from magnetar.wire.batch import parse_header, slots
 
 RETURN_S = 300.0
-"""How long producers have to reconnect after a shard is opened, before the broker may forget them. They may resend
-batches that are already stored, and they appear to have been idle for a long time if this broker's clock is ahead.
+"""How long producers have to reconnect after a shard is opened, before the broker may forget them.
+
+If this broker's clock is ahead, active producers appear to have been idle for a long time. Forgetting them immediately
+would let the batches that they resend be stored twice.
 """
 
 log = structlog.get_logger("magnetar.shard")

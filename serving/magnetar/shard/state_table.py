@@ -101,7 +101,7 @@ class StateLog:
                 for batch in entry.batches:
                     self._replay(bytes(batch.batch))
             offset = entries[-1].end_offset
-            await asyncio.sleep(0)  # A read from the cache does not suspend.
+            await asyncio.sleep(0)  # Let other tasks run, because a read from the cache does not suspend.
 
     def _replay(self, batch: bytes) -> None:
         columns = decode_batch(batch)
@@ -233,7 +233,7 @@ class StateLog:
         for _, stored in waiting:
             if not stored.done():
                 stored.set_exception(refused)
-                stored.exception()  # The caller may be gone.
+                stored.exception()  # Mark the exception as retrieved, because the caller may no longer be waiting.
 
     # --- rewriting ---
 

@@ -49,7 +49,7 @@ def encode_changes(changes: Iterable[CursorChange]) -> list[bytes]:
     size = 0
     for change in changes:
         stored = _store_change(change)
-        change_size = stored.ByteSize() + 8  # its tag and its length
+        change_size = stored.ByteSize() + 8  # allows for the protobuf tag and length
         if size and size + change_size > PART_BYTES_MAX:
             payloads.append(cursor_pb2.CursorEntry(delta=delta).SerializeToString())
             delta, size = cursor_pb2.CursorDelta(), 0

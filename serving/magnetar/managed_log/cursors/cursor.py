@@ -79,7 +79,7 @@ class CursorAcked:
         floor: The new ack floor, or 0 for no change.
         ranges: The acknowledged ranges (start <= offset < end), ascending and not adjacent.
         returned: The redeliveries, which are applied after the acknowledgements.
-        outgoing: If set, replaces the list of messages that a schedule is publishing.
+        outgoing: If set, replaces the list of messages that the scheduler of a schedule topic is publishing.
     """
 
     subscription: str
@@ -155,7 +155,7 @@ class Cursor:
             so it distinguishes a message that failed before a seek from a message that failed after the seek.
         returned: The delivery counts and delays of messages to be redelivered. The dispatcher ends the delays when they
             expire.
-        outgoing: The messages that a schedule is publishing.
+        outgoing: The messages that are being published, if this is the cursor of a schedule topic.
     """
 
     __slots__ = ("_acked", "floor", "name", "outgoing", "positions", "returned", "seeks", "subscription_id", "type")
@@ -279,7 +279,8 @@ class Cursor:
     def _apply_outgoing(self, outgoing: OutgoingList) -> None:
         self.outgoing = outgoing
         if outgoing.offsets:
-            self._pass_time(outgoing.first_number)  # Message numbers are never behind the clock.
+            # Message numbers are derived from the clock in microseconds, so the first number serves as the list's time.
+            self._pass_time(outgoing.first_number)
 
     def _pass_time(self, time_us: int) -> None:
         """Ends the delays that had already expired when a change was stored.
@@ -378,8 +379,8 @@ class _WaitingAck:
                 delay = (pack_slots(part, self.slots), self.time_us) if due_us else ()
                 yield CursorAcked(subscription, returned=(CursorRedelivery(part, count, due_us, lost, *delay),))
         if self.outgoing is not None:
-            # This comes last. If it were stored without the previous list's acknowledgements, the messages of that list
-            # would be published again.
+            # The new outgoing list must be stored after the acknowledgements. If a crash left the new list stored
+            # without the acknowledgements of the previous list, the previous list's messages would be published again.
             yield CursorAcked(subscription, outgoing=self.outgoing)
 
 
@@ -470,7 +471,10 @@ class CursorTable:
         return to_store
 
     def set_outgoing(self, subscription: str, done: Sequence[Range], outgoing: OutgoingList) -> None:
-        """Acknowledges the published messages `done` and sets the next list. Publish it only after this is stored."""
+        """Acknowledges the published messages `done` and sets the next list.
+
+        The caller may publish the new list only after this change is stored.
+        """
         cursor = self.cursor(subscription)
         cursor._ack(0, done)
         cursor.outgoing = outgoing
@@ -629,7 +633,7 @@ class CursorReplay:
             self.table.apply(change)
 
     def snapshot_part(self, part: SnapshotPart) -> None:
-        """Raises ValueError if a complete snapshot does not parse."""
+        """Adds one part of a snapshot. Raises ValueError if the completed snapshot cannot be parsed."""
         if part.part == 0:
             self._parts = [part]
         elif self._parts and (self._parts[0].snapshot_id, len(self._parts)) == (part.snapshot_id, part.part):

@@ -2,8 +2,9 @@
 
 Rules:
 
-1. Counts are bit-sliced: plane p holds bit p of every count, so a few bitmap operations update the counts of a whole
-   batch. A message has a count from when it is first nacked or released until it is acknowledged.
+1. Counts are bit-sliced: bitmap number p (a *plane*) contains the offsets whose count has bit p set, so a few bitmap
+   operations update the counts of a whole batch. A message has a count from when it is first nacked or released until
+   it is acknowledged.
 2. A nacked or released message is *delayed* until it is due and the change is stored. The next consumer therefore never
    sees a count that a new owner of the shard would not know.
 3. Due times are rounded up (`due_at`). Messages that failed together are therefore redelivered together, and a cursor
@@ -35,7 +36,7 @@ Each delayed message takes about 10 bytes of memory, or over 100 bytes in a key-
 """
 
 DELAYED_FEW = 10_000
-"""Replaces DELAYED_MAX while the broker has too many delayed messages. Subscriptions with few of them continue."""
+"""The lower limit that replaces DELAYED_MAX while the broker as a whole has too many delayed messages."""
 
 DUE_STEP_US = 100_000
 SUSPECT_COUNT = 2
@@ -56,10 +57,10 @@ class CursorRedelivery:
     Attributes:
         count: The amount to add to each message's delivery count. It is 0 or a power of two.
         due_us: The earliest time of redelivery, or 0 if the change does not set a delay.
-        lost: With a count, whether the consumer that held the messages was lost. Without a count, whether their most
-            recent delivery ended that way.
+        lost: Whether the messages' consumer disconnected while holding them. If `count` is 0, this refers to their most
+            recent delivery.
         slots: The slot of each message in offset order, two bytes each. It is used for delays in a key-ordered queue.
-        time_us: With a delay, the owner's time when the delay began.
+        time_us: When the delay began, by the clock of the shard's owner. Set only if there is a delay.
     """
 
     offsets: BitMap64

@@ -1,9 +1,13 @@
 """The list of messages that a schedule is publishing, as stored in the schedule's cursor.
 
+A *schedule* is a companion topic that holds scheduled messages until they are due. The broker that owns its shard then
+publishes them to the target topic, one list at a time.
+
 1. A list is stored before any of its messages is published. The next list follows once all of those messages are stored
    in their topic and acknowledged in this cursor. A new owner therefore finds the list and republishes the remainder.
-2. Each message has a number, which the target topic uses to deduplicate it. Numbers increase and are never reused, even
-   after cursors are lost, because they are never behind the clock.
+2. Each message has a number, which the target topic uses to deduplicate it. Numbers increase, and a list never starts
+   below the current time in microseconds. Even if the cursor with the last number is lost, the clock therefore keeps
+   numbers from being reused.
 
 Pure: this module does no I/O.
 """
@@ -38,7 +42,7 @@ class OutgoingList:
         return OutgoingList(max(self.next_number, now_us), tuple(offsets), to_itself)
 
     def behind(self, number: int) -> OutgoingList:
-        """Returns the rest of the list after `number`, when earlier messages are published and that one is skipped."""
+        """Returns the part of the list after the message `number`. Used to skip a message that was rejected."""
         return OutgoingList(number + 1, self.offsets[number + 1 - self.first_number :], self.to_itself)
 
     def done(self) -> OutgoingList:

@@ -5,8 +5,8 @@ Rules:
 1. The segments of a shard are contiguous and do not overlap. Every closed segment holds messages. Only the last segment
    may be open, and it may be empty.
 2. The shard record lists the newest segments. When SEGMENTS_PER_PAGE closed segments precede the last two, they are
-   moved into a page, which only trimming changes. So as long as there are pages, the record lists a closed segment,
-   from which the end of the log is known.
+   moved into a *page*, a separate metadata record that only trimming changes. The last two segments stay in the shard
+   record, and at least one of them is closed, so the end of the log can be determined without reading a page.
 3. The log begins at the record's `start_offset`, which is the first offset of the oldest segment. If there is no
    segment, this is also the end of the log.
 
@@ -113,7 +113,7 @@ class Chain:
         return self._pages.get(record.first_page) or PageNeeded(record.first_page)
 
     def sized_at(self, offset: int) -> Segment | PageNeeded | None:
-        """Like `segment_at`, but once it returns a segment, `bytes_above` knows all segment sizes above this offset."""
+        """Like `segment_at`, but first requests every page whose size is unknown, so that `bytes_above` can use it."""
         pages = range(self._record.first_page, self._record.first_page + self._record.pages)
         unread = next((page for page in pages if page not in self._page_bytes), None)
         return self.segment_at(offset) if unread is None else PageNeeded(unread)

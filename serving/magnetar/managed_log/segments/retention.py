@@ -1,8 +1,8 @@
 """Retention: computes a shard's trim offset and the time of the next check.
 
 1. Messages that a subscription has not acknowledged are retained.
-2. `retention_us` and `retention_bytes` retain additional messages below that point. If both are set, a message is
-   dropped when it is too old or when `retention_bytes` of data follow it.
+2. `retention_us` and `retention_bytes` retain messages even after all subscriptions have acknowledged them. If both are
+   set, a message is dropped when it is too old or when `retention_bytes` of data follow it.
 3. If there is no subscription, no message is acknowledged. Each message is retained for `unsubscribed_us`, or for the
    TTL if that is shorter, and beyond that for as long as the retention rules require. `retention_bytes` also limits
    these messages.
@@ -24,11 +24,15 @@ from magnetar.metadata.model.records import Segment
 LOOK_AGAIN_US = 24 * 3600 * 1_000_000
 """The longest interval between checks of an idle log with messages.
 
-The rules may have changed in the meantime, or subscriptions may have been missed.
+The check is needed because the broker may have missed a change to the retention rules or the subscriptions.
 """
 
 LOOK_AGAIN_LEAST_US = 600 * 1_000_000
-"""The shortest interval between two TTL checks, which is needed because publish times are only estimates."""
+"""The shortest interval between two TTL checks of an idle log.
+
+Publish times are estimates that can be too early. Without a minimum, the log would be reopened again and again for a
+message that has not expired yet.
+"""
 
 
 @dataclass(frozen=True, slots=True)

@@ -2,13 +2,14 @@
 
 Rules:
 
-1. The load of a shard is the mean of its shares of the cluster's bytes/s and messages/s, so the whole cluster has a
+1. The load of a shard is the mean of its fractions of the cluster's bytes/s and messages/s, so the whole cluster has a
    load of 1.0. A broker's load is the sum over its shards.
 2. Nothing moves while the busiest broker is less than TRIGGER above the average. Once it exceeds that, moves continue
    until it is less than TARGET above the average. The gap between the two thresholds keeps fluctuating loads from
    moving shards back and forth.
 3. A move takes a shard from the busiest broker to the least busy broker, if that brings their loads closer together. It
-   picks the largest shard that fits into half their difference. A shard that has moved stays for COOL_DOWN_S.
+   picks the largest shard whose load is at most half the difference between the two brokers. A shard that has moved
+   stays for COOL_DOWN_S.
 4. A round has at most MOVES_PER_ROUND moves. A broker that accepts no shards receives none and is excluded from the
    average.
 5. Nothing moves while the cluster's traffic is below WORTH_BYTES_PER_S, because a hand-off would cost more than it
@@ -126,7 +127,7 @@ class Levels:
         return min(among or self.loads, key=lambda broker: (self.loads[broker], broker))
 
     def move_largest(self, source: str, target: str) -> int | None:
-        """Moves the largest shard that fits into half the difference; None if none fits."""
+        """Moves the largest shard whose load is at most half the gap between the brokers. Returns None if none fits."""
         capacity = (self.loads[source] - self.loads[target]) / 2 * ROUNDING
         place = bisect_right(self._movable[source], (capacity, 0)) - 1
         if place < 0:

@@ -57,7 +57,7 @@ class BalanceTask:
         shard_moves_task: ShardMovesTask,
         interval_s: float | None,
     ) -> None:
-        """`interval_s`: None switches balancing off."""
+        """Creates the task. An `interval_s` of None turns automatic balancing off."""
         self._election = election
         self._view = view
         self._served = served
@@ -113,7 +113,7 @@ class BalanceTask:
         self.loads.sample(asyncio.get_running_loop().time(), map(totals_of, self._served))
 
     async def lead(self) -> None:
-        """Until it is cancelled: waits to be elected, and does the leader's work while it is the leader."""
+        """Campaigns for leadership and runs the leader's duties while elected, until cancelled."""
         try:
             while True:
                 await self._election.campaign()
@@ -188,7 +188,7 @@ async def measured_loads(view: ClusterView, peers: Peers) -> list[BrokerLoad]:
 
 
 async def reported_loads(peers: Peers, broker: LiveBroker) -> BrokerLoad:
-    """Raises RpcError."""
+    """Returns the shard loads that one broker reports. Raises RpcError."""
     method = ADMIN_SERVICE + "ReportLoads"
     response = await peers.call(broker.address, method, pb.ReportLoadsRequest(), pb.ReportLoadsResponse)
     loads = (

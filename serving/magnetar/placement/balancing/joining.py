@@ -1,12 +1,13 @@
 """Decides when a broker that has joined the cluster receives its share of the shards.
 
-A broker starts without shards, and would otherwise receive only the shards of new topics. The elected broker therefore
-moves an even share to it:
+A broker starts without shards, and would otherwise receive only the shards of new topics. The broker that is elected as
+the cluster's balancer therefore moves an even share to it:
 
 1. The elected broker waits until no broker has joined or left for `quiet_s`. Brokers that start together thus receive
    their shares together, and nothing moves between the steps of a rolling restart, where the next step would move it
    again.
-2. A broker waits for other brokers for at most PATIENCE times `quiet_s`, so a crash-looping broker cannot block it.
+2. A new broker waits at most PATIENCE times `quiet_s` for the cluster to become stable, so another broker that keeps
+   crashing cannot delay its share forever.
 3. A broker that keeps leaving waits longer each time, because each departure interrupts its topics.
 4. Each broker is considered once. A newly elected broker does not know which brokers were already considered, so all of
    them wait again, but only brokers with less than half of an even share receive shards (`newcomers`).

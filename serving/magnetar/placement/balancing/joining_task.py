@@ -1,4 +1,6 @@
-"""Moves a share of the shards to brokers that have joined, while this broker is elected. `joining.py` decides when.
+"""Moves a share of the shards to brokers that have joined the cluster.
+
+The task runs on the broker that is elected as balancer. `joining.py` decides when shards move.
 
 The moves come from a rebalancing plan (`planner.py`) that has the new brokers as its targets. They are executed as
 hand-offs, one at a time. A rebalancing that an operator requested takes priority.
@@ -121,5 +123,5 @@ class JoiningTask:
         return {owner.broker_id: owner.session for owner in owners if not self._view.drained(owner.broker_id)}
 
     def _snapshot(self, loads: Mapping[int, ShardLoad] | None = None) -> BrokerSnapshot:
-        """Builds a snapshot from the watches. It may be stale, because each hand-off checks the records."""
+        """Builds a snapshot from the watches. Stale data is harmless, because each hand-off rechecks the records."""
         return BrokerSnapshot(0, self._accepting(), dict(self._view.owned()), {}, loads=loads or {})

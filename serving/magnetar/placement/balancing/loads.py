@@ -1,7 +1,9 @@
-"""The traffic of each shard that is served here: moving averages, for balancing, plans and scaling. Pure.
+"""Moving averages of the traffic of this broker's shards, used for balancing and autoscaling.
 
-An average covers the time for which the shard was served here, and recent traffic weighs more. So a shard that has just
-arrived counts with its full load, not as if it had been idle before.
+Recent traffic weighs more than old traffic. An average covers only the time for which this broker has served the shard,
+so a shard that has just arrived counts with its full load, not as if it had been idle before.
+
+Pure: this module does no I/O.
 """
 
 from __future__ import annotations
@@ -15,7 +17,7 @@ HALF_LIFE_S = 60.0
 """Half-life of the averages. A burst moves no shard, while a new sustained load shows within a few minutes."""
 
 SAMPLE_S_MIN = 0.5
-"""Requests that come sooner are answered from the last sample."""
+"""Minimum interval between samples. Requests within this interval get the previous sample."""
 
 QUIET_BYTES_PER_S = 1.0
 """A shard with less traffic than this is not reported."""
@@ -67,7 +69,8 @@ class Loads:
         for shard_id, *counted in shards:
             totals = tuple(counted)
             meter = former.get(shard_id)
-            if meter is None or any(map(lt, totals, meter.totals)):  # It was opened, perhaps again.
+            # The shard is new, or was reopened and its counters restarted.
+            if meter is None or any(map(lt, totals, meter.totals)):
                 meter = _Meter((0,) * len(totals), [0.0] * len(totals))
             self._meters[shard_id] = meter
             if elapsed_s > 0.0:

@@ -98,7 +98,7 @@ class RunningShardMoves(OperationProgress[ShardOperation, ShardMove]):
 
     @property
     def only_failures_left(self) -> bool:
-        """All moves that remain have failed before, so the next attempt can wait."""
+        """Whether all remaining moves have failed before, in which case the next attempt should be delayed."""
         return len(self._problems) == len(self._queue)
 
     def keep_progress(self, now_us: int) -> None:

@@ -58,7 +58,7 @@ class ShardMovesTask(OperationLoop[ShardOperation, ShardMove, RunningShardMoves]
         return min(pauses, default=None)
 
     async def _advance(self, held: HeldOperation[RunningShardMoves], leader: Compare) -> float:
-        """Returns the pause before the next pass, in seconds."""
+        """Runs one pass over the operation, and returns the seconds to wait before the next pass."""
         core, before = held.core, held.core.operation
         if core.is_running:
             await self._hand_off_some(core)
@@ -95,7 +95,7 @@ class ShardMovesTask(OperationLoop[ShardOperation, ShardMove, RunningShardMoves]
             await asyncio.sleep(max(0.0, PACE_S - (loop.time() - began)))
 
     async def _owners(self, shards: Sequence[int]) -> dict[int, str]:
-        """Raises MetadataUnavailable."""
+        """Reads the current owners of the shards. Raises MetadataUnavailable."""
         found = await read_shards(self._store, self._keyspace, shards)
         records = [shard.record for shard in found]
         return {record.shard_id: record.owner.broker_id for record in records if record.owner is not None}
@@ -105,7 +105,7 @@ class ShardMovesTask(OperationLoop[ShardOperation, ShardMove, RunningShardMoves]
         return {broker_id for broker_id in brokers if not self._view.drained(broker_id)}
 
     async def _move(self, move: ShardMove, reason: str) -> None:
-        """Raises RpcError."""
+        """Performs the operation's next move. Raises RpcError."""
         try:
             await self._hand_off_task.move(move.shard_id, move.target, reason)
         except Exception as error:

@@ -1,7 +1,7 @@
 """Plans which shards to move so that all brokers have an even share of the load and of the shards.
 
 The balancer makes a few moves at a time, and only in a busy cluster. A plan contains all moves at once, including moves
-of quiet shards. It measures load as the balancer does: the mean of a shard's shares of the cluster's bytes/s and
+of quiet shards. It measures load as the balancer does: the mean of a shard's fractions of the cluster's bytes/s and
 messages/s. Planning has two steps:
 
 1. Shards with traffic move until the loads are even, or until no shard would bring two brokers closer together.
@@ -65,7 +65,7 @@ class BrokerSnapshot:
         return sorted(name for name in self.sessions if name not in self.leaving and name not in self.draining)
 
     def placed(self) -> dict[str, set[int]]:
-        """The shards of each broker that counts."""
+        """Returns the shards of each live broker that is neither stopping nor drained."""
         placed: dict[str, set[int]] = {name: set() for name in self.counted()}
         for shard_id, owner in self.owners.items():
             if owner.broker_id in placed and self.is_alive(owner):
@@ -207,7 +207,7 @@ def _notes(
 
 
 def _why_not(snapshot: BrokerSnapshot, broker_id: str) -> str:
-    """Why a broker accepts no shards, in words; empty if it does."""
+    """Returns the reason why a broker accepts no shards, or "" if it accepts them."""
     if broker_id not in snapshot.sessions:
         return "gone"
     if broker_id in snapshot.leaving:
@@ -216,7 +216,7 @@ def _why_not(snapshot: BrokerSnapshot, broker_id: str) -> str:
 
 
 def objection(snapshot: BrokerSnapshot, move: ShardMove) -> str:
-    """Why this shard must not move there now, in words; empty if it may."""
+    """Returns the reason why this move is not allowed now, or "" if it is allowed."""
     owner = snapshot.owners.get(move.shard_id)
     if owner is None:
         return "it has no owner: its topic was deleted, or no client has used it yet"
@@ -234,7 +234,7 @@ def objection(snapshot: BrokerSnapshot, move: ShardMove) -> str:
 
 
 def objections(snapshot: BrokerSnapshot, moves: Sequence[ShardMove], revision: int) -> list[str]:
-    """Why a plan of that revision cannot be applied, in words: changes since then, and moves that are not allowed."""
+    """Returns the reasons why a plan created at `revision` cannot be applied: later changes and invalid moves."""
     if revision > snapshot.revision:
         return [
             f"the plan belongs to another cluster: its revision is {revision}, this one has reached {snapshot.revision}"

@@ -132,7 +132,7 @@ class DispatchTask:
             core.read_failed(read)
             self._trimmed(trimmed)
             # `_trimmed` may have stopped this task. A cancellation takes effect at the next await that suspends, and
-            # without this one there might never be any.
+            # without this sleep the loop might never suspend.
             await asyncio.sleep(0)
         except ReadFailed as error:
             core.read_failed(read)
@@ -157,7 +157,7 @@ class DispatchTask:
                 core.read_failed(read)
 
     def _pass_others(self, batches: list[LoadedBatch]) -> None:
-        """Skips failed messages that were republished for a different subscription only."""
+        """Skips the dead letters that were republished to this topic for a different subscription only."""
         for batch in batches:
             only = only_subscription(batch.data, batch.count)
             if only and only != self._subscription:

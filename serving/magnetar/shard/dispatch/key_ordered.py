@@ -1,26 +1,29 @@
 """Dispatch for a key-ordered queue subscription, in which only one consumer at a time holds a slot's messages.
 
-Order is kept per slot rather than per key, so anything that blocks a key also blocks the few other keys in its slot.
-Rules:
+A slot is the 16-bit hash of a key. `dispatcher.py` defines the message states *pending*, *waiting*, *delayed* and
+*withheld*. Order is kept per slot rather than per key, so anything that blocks a key also blocks the few other keys in
+its slot. Rules:
 
 1. Groups of slots are assigned evenly to the consumers. When a consumer attaches or detaches, as few groups as possible
    move.
 2. A slot is *draining* while some of its messages are pending at a consumer that it is not assigned to. No message of
    the slot is delivered until those messages are acknowledged or released.
 3. A message is held back if its slot is draining, if an earlier message of its slot is waiting, or if its consumer has
-   no allowance. These messages wait together with the messages to be redelivered, and go out lowest offset first, each
-   to the consumer of its slot. The next message delivered from a slot is therefore always its earliest unacknowledged
-   message.
+   no *allowance* (it is out of credit or holds too many messages). These messages wait together with the messages to be
+   redelivered, and go out lowest offset first, each to the consumer of its slot. The next message delivered from a slot
+   is therefore always its earliest unacknowledged message.
 4. A delayed message causes later messages of its slot to be withheld. Its slot is stored with the delay, so a new owner
    need not read the message first. Only messages that were nacked before their slot was known have to be read. Messages
-   withheld behind a delay are kept apart from the waiting messages. Otherwise one failing key would soon stop all keys
-   because of rule 6.
+   withheld behind a delay are kept apart from the waiting messages. Otherwise one failing key would soon reach the
+   limit on waiting messages (rule 6 below), which stops all keys.
 5. Slots that are blocked by the shard's ancestors are withheld in the same way, starting with their first message.
-6. Look-ahead stops when `look_ahead()` messages are waiting. Below that limit, no slot blocks another. So that one busy
-   key cannot use up the limit, new messages are withheld if their slot already has `slot_waiting_max` waiting messages.
+6. The dispatcher scans past blocked messages to find deliverable ones. This *look-ahead* stops when `look_ahead()`
+   messages are waiting. Below that limit, no slot blocks another. So that one busy key cannot use up the limit, new
+   messages are withheld if their slot already has `slot_waiting_max` waiting messages.
 7. A consumer may limit how many messages of one slot it holds (see `slot_limit.py`). The excess is withheld too.
 8. A delayed message withholds nothing if its consumer reported that it has no key. The broker cannot tell by itself,
-   because it does not unpack batches. The report is not stored, so a new owner applies rule 4 until the delay ends.
+   because it does not unpack batches. The report is not stored, so a new owner withholds the later messages of the slot
+   until the delay ends.
 
 Whole batches are processed with bytes.translate and integer bit sets. Messages are handled individually only when they
 are waiting or their slot is draining.
@@ -64,15 +67,19 @@ WITHHELD_SPAN_MAX = 4_000_000
 """How many offsets beyond the first withheld message are examined. This bounds the memory used by withheld messages."""
 
 BLOCKED_PARTS_MAX = 40_000
-"""A further bound on that memory while ancestors block slots, which may be most slots. It counts parts: each slot takes
-about 500 bytes for its messages within a part of SLOT_PART offsets.
+"""A second bound on the memory used by withheld messages, for when ancestor shards block many slots.
+
+The log is divided into parts of SLOT_PART offsets. A slot takes about 500 bytes for each part in which it has withheld
+messages, and this constant limits the total number of such parts.
 """
 
 SLOT_PART = 65_536
 
 DELAYED_READ_MAX = 1_000
-"""Maximum number of delayed messages with an unknown slot that are read before delivery starts. A larger number comes
-from a subscription that was not key-ordered, and all of its delays then end immediately.
+"""Maximum number of delayed messages with an unknown slot that are read before delivery starts.
+
+More can exist only if the subscription was not key-ordered when they were nacked. In that case all delays end
+immediately instead.
 """
 
 RELEASED_MAX = 1_000

@@ -31,15 +31,17 @@ RANGE_IN_BITS_MAX = 16 * CHUNK
 """Acknowledged ranges up to this length are joined and handled as bitmaps, longer ones separately as ranges."""
 
 DUE_AT_ONCE_MAX = 10_000
-"""No further delays end while this many messages are waiting. An isolated offset takes far more memory in the waiting
-set than in the cursor.
+"""Delayed messages stay delayed, even if due, while this many messages are waiting.
+
+An isolated offset takes far more memory in the waiting set than in the cursor.
 """
 
 
 class QueueCursor(CursorView, Protocol):
     """The part of a cursor that a queue dispatcher uses.
 
-    The dispatcher also ends delays in the cursor, a change that no later owner needs to know about.
+    The dispatcher also ends delays in the cursor. That change is not stored, because the shard's next owner can see
+    from the due times which delays have expired.
     """
 
     @property
@@ -52,8 +54,8 @@ class QueueDispatch(Dispatch):
     If two consumers disconnect while holding a message, the broker treats it as a possible poison message, called a
     *suspect*. A consumer initially receives only one suspect, so that the messages that were prefetched along with it
     are tried separately. Suspects keep their place in the delivery order, so the messages behind the next suspect also
-    wait. The longer a consumer survives, the more suspects it may hold. Otherwise a consumer that collects several
-    messages before acknowledging them would wait forever.
+    wait. The longer a consumer survives, the more suspects it may hold. With a fixed limit of one, a consumer that
+    collects several messages before acknowledging them would wait forever.
 
     Redeliveries go first, lowest offset first. `RoundRobin` keeps the order of the consumers. A pass never iterates
     over all consumers, because there may be thousands.
@@ -194,7 +196,10 @@ class QueueDispatch(Dispatch):
         return [(offset, offset + 1) for offset in sorted(state.suspects)] if self._has_suspect(state) else []
 
     def trust(self) -> bool:
-        """Doubles the suspect limit of consumers that have survived with suspects. Returns whether there are any."""
+        """Doubles the suspect limit of consumers that have survived with suspects.
+
+        Returns whether any such consumer exists.
+        """
         tried = [state for state in self.consumers.values() if not state.is_lost and self._has_suspect(state)]
         for state in tried:
             state.suspects_max = min(2 * state.suspects_max, CONSUMER_UNACKED_MAX)
@@ -329,7 +334,7 @@ class QueueDispatch(Dispatch):
     def _hold(self, state: DispatchConsumer, start: int, end: int) -> None:
         """Makes the messages in the range pending at this consumer, unless they are already pending or delayed.
 
-        Below the position, that leaves exactly the waiting messages.
+        Among the offsets below the scan position, only waiting messages meet this condition.
         """
         selection = self.cursor.unacked_selection(start, end - start)
         if selection is None:

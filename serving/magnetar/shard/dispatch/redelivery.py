@@ -21,7 +21,10 @@ TRUSTED_AFTER_S = 10.0
 """How long a consumer must survive while holding suspects before its suspect limit is doubled."""
 
 DELAYS_CHECKED_S = (0.1, 1.0)
-"""Minimum and maximum interval between clock checks while messages are delayed. The clock may jump."""
+"""Minimum and maximum interval between clock checks while messages are delayed.
+
+A single long timer would not notice if the clock jumped.
+"""
 
 
 class ReturnCause(StrEnum):
@@ -81,7 +84,7 @@ class RedeliveryQueue:
     def add(
         self, core: QueueDispatch, consumer: int, given: GivenBack, cause: ReturnCause = ReturnCause.NACK
     ) -> asyncio.Future[None]:
-        """Counts and delays in the cursor the given messages that the consumer holds, and takes them from it.
+        """Takes the given messages back from the consumer, and records their delivery counts and delays in the cursor.
 
         Returns a shared future that completes when the change is stored. Errors from the log propagate.
         """
@@ -128,7 +131,8 @@ class RedeliveryQueue:
         core.end_delays(now_us)
         self._task.wake()
         if (first_us := self._cursor.returned.first_us) is not None:
-            # The timer is also set for messages that are already due, because only a limited number end at once.
+            # The timer is also set for messages that are already due, because each call releases only a limited number
+            # of them.
             least, most = DELAYS_CHECKED_S
             wait_s = min(max((first_us - now_us) / 1e6, least), most)
             self._delay_timer = asyncio.get_running_loop().call_later(wait_s, self.end_delays)

@@ -1,5 +1,7 @@
 """Assigns a shard's slots to the consumers of a key-ordered queue, and tracks the slot of each message.
 
+A slot is the 16-bit hash of a message key.
+
 Pure: this module does no I/O.
 """
 

@@ -27,8 +27,9 @@ class StreamDispatch(Dispatch):
     picks a successor among the eligible consumers, by default the one that attached first. The successor starts at the
     cursor's ack floor with a new cursor epoch.
 
-    While the shard is blocked by its ancestors, a consumer is eligible only if it has *followed* them: it has read all
-    ancestors to their ends under the same seek count that this shard's cursor has applied.
+    After a split or merge, the shard is blocked until the messages in its ancestor shards are acknowledged. During that
+    time a consumer is eligible only if it has *followed* the ancestors, meaning that it has itself read all of them to
+    their ends. It must have done so since the last seek: its seek count must equal that of this shard's cursor.
 
     Attributes:
         is_released: Whether the active consumer was asked to release the shard. It receives nothing more, and detaches
@@ -73,7 +74,7 @@ class StreamDispatch(Dispatch):
             self._replace_active(consumer)
 
     def release(self) -> None:
-        """The active consumer was asked to release the shard."""
+        """Records that the active consumer was asked to release the shard."""
         assert self.active is not None
         self.is_released = True
 

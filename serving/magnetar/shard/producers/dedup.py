@@ -1,5 +1,10 @@
-"""Deduplication: decides which batches from a shard's producers are new. Each shard has one table, rebuilt from its
-log.
+"""Deduplication: decides which batches from a shard's producers are new.
+
+Each shard has one table, rebuilt from its log.
+
+Each message has a sequence number, and each batch names in `previous` the last sequence that its producer sent to the
+shard before it. A batch is *pushed* once it is queued in the log, and *persisted* once it is durable. An *opening* is
+one Open request of a producer. A named producer gets a higher *epoch* each time its name is registered.
 
 Rules:
 
@@ -144,7 +149,8 @@ class ProducerOpened:
     """The result of opening a producer.
 
     Attributes:
-        ready: Whether the broker may respond now. If not, `ProducerTable.persisted` returns the opening once it may.
+        ready: Whether the broker may respond now. If not, `ProducerTable.persisted` returns the opening when the
+            response is due.
         superseded: An earlier opening that was waiting for its response and will not get one, or 0 if there is none.
     """
 
@@ -310,7 +316,7 @@ class ProducerTable:
             return Verdict.PENDING
         if header.previous == producer.pushed:
             return _APPEND
-        # A chain without any known sequence was forgotten, before or after a takeover.
+        # If no sequence is known, the producer was dropped from the table, by this owner or by an earlier one.
         return Verdict.MUST_OPEN if producer.pushed == NO_SEQUENCE else Verdict.OUT_OF_ORDER
 
     def _stale(self, producer: _Producer, epoch: int) -> Verdict:

@@ -1,5 +1,8 @@
 """The producer state that a shard created by a split or merge inherits from its parents.
 
+The child needs this state to detect duplicates: a producer may resend messages that a parent has already stored. A slot
+is the 16-bit hash of a message key.
+
 1. A new child shard has stored nothing itself. For each producer it has a list of slot ranges, each with the last
    sequence that ancestors stored in that range and the epoch under which they stored it.
 2. For each slot, the child takes the higher of the parent's own last sequence and the sequence that the parent

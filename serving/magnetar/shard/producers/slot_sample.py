@@ -1,7 +1,8 @@
 """Samples which slots of a busy shard receive its traffic, so that a split can divide the traffic evenly.
 
-Older traffic has less weight: its weight halves every HALF_LIFE_US. Quiet shards are not sampled, because thousands of
-them must cost nothing. Batches without keys are not counted, because their producers spread them across all shards.
+A slot is the 16-bit hash of a message key. Older traffic has less weight: its weight halves every HALF_LIFE_US. Quiet
+shards are not sampled, because a broker may have thousands of them. Batches without keys are not counted, because their
+producers spread them across all shards.
 
 Pure: this module does no I/O.
 """

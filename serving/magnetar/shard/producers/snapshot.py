@@ -62,7 +62,7 @@ def encoded_chunks(states: Iterable[ProducerState]) -> Iterator[bytes]:
     size = 0
     for state in states:
         entry = _entry(state)
-        entry_size = entry.ByteSize() + 4  # its tag and its length
+        entry_size = entry.ByteSize() + 4  # allows for the protobuf tag and length
         if size + entry_size > CHUNK_BYTES_MAX:
             yield chunk.SerializeToString()
             chunk, size = cursor_pb2.ProducerTableChunk(), 0

@@ -1,5 +1,7 @@
 """Decides which messages of a schedule topic are published next, and when the other messages are checked again.
 
+A schedule topic holds the scheduled messages of another topic, the target, until they are due.
+
 Each unacknowledged message of the shard is in exactly one of these states:
 
 - delayed: The cursor holds it until it is due or must be checked again.
@@ -14,8 +16,8 @@ Rules:
 1. A message that is due soon is delayed until exactly its due time, and then read once more to be published. A message
    that is due later is delayed for most of the remaining time (see `look_at`). A cursor therefore has few distinct
    times to remember, and a message that is due in a month is read about five times.
-2. Messages are always rechecked well before any of them is due. It is therefore safe to read due messages first, then
-   new messages, and then early messages.
+2. A recheck is always scheduled well before the message is due, so rechecks are the least urgent work. The scheduler
+   can therefore read due messages first, then new messages, and then early messages.
 3. Due messages are read in offset order, so messages with the same due time become ready in the order in which they
    were sent. Messages that become due during a scan wait for the next scan. Otherwise they could starve the end of a
    long log.
@@ -77,7 +79,8 @@ class PublishNext(NamedTuple):
 class ScheduleCursor(Protocol):
     """The part of a cursor that the scheduler uses.
 
-    The scheduler also ends delays in the cursor, a change that no later owner needs to know about.
+    The scheduler also ends delays in the cursor. That change is not stored, because the shard's next owner can see from
+    the due times which delays have expired.
     """
 
     @property
@@ -94,8 +97,9 @@ class ScheduleCursor(Protocol):
 def look_at(now_us: int, due_us: int) -> int:
     """Returns when to reread a message that is not due yet: its due time rounded up, or an earlier time.
 
-    An earlier time encodes, in its last digits, the base-2 logarithm of its distance to the earliest possible due time,
-    measured in steps of DUE_STEP_US.
+    The cursor stores only this time. So that `first_due` can tell how urgent a recheck is, the last digits of an
+    earlier time encode how long after it the message can be due at the earliest. They hold the base-2 logarithm of that
+    interval, measured in steps of DUE_STEP_US.
     """
     if due_us - now_us < EXACT_US:
         return -(-due_us // DUE_STEP_US) * DUE_STEP_US

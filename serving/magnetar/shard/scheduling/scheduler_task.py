@@ -1,8 +1,8 @@
 """Runs the scheduler for one shard of a schedule topic: reads its log and publishes the messages that are due.
 
 A message is acknowledged once its target topic has stored it. An owner that is being replaced may publish its outgoing
-list at the same time as the new owner. Both use the same sequence numbers, so the target topic stores each message only
-once. The old owner cannot store any further list.
+list (the stored list of messages that it is about to publish) at the same time as the new owner. Both use the same
+sequence numbers, so the target topic stores each message only once. The old owner cannot store any further list.
 """
 
 from __future__ import annotations
@@ -39,7 +39,7 @@ from magnetar.wire.entry import EntryBatch
 
 READ_BYTES_MAX = 1 << 20
 CLOCK_CHECKED_S = 1.0
-"""Maximum interval between clock checks. The clock may jump."""
+"""Maximum interval between clock checks. A single long timer would not notice if the clock jumped."""
 
 STORING_S = 0.01
 """How long to wait before rechecking a delay that is due but has not been stored yet."""
@@ -202,7 +202,7 @@ class SchedulerTask:
                     await self._publish(messages)
                 case ReadAt(offset, alone):
                     await self._read(core, offset, alone=alone)
-                    await asyncio.sleep(0)  # A read from the cache does not suspend.
+                    await asyncio.sleep(0)  # Let other tasks run, because a read from the cache does not suspend.
                 case None:
                     oldest = await self._oldest() if self._wastes_space() else []
                     await (self._publish(oldest, to_itself=True) if oldest else self._wait(core))
@@ -323,8 +323,9 @@ class SchedulerTask:
         while left and (refused := await self._send(topic, list(left.items()))) is not None:
             number, problem = refused
             self._postpone(BitMap64([left[number].offset]), problem)
-            # Publishing continues only after this is stored. Otherwise a new owner would resend the rejected message
-            # with a number below the number of a later message, and it would count as already stored.
+            # Publishing continues only after the shortened list is stored. Otherwise a new owner could find the old
+            # list and resend the rejected message after a message with a higher number. The target topic would treat
+            # the resent message as a duplicate, and it would be lost.
             outgoing = outgoing.behind(number)
             await asyncio.shield(self._published([m for n, m in left.items() if n < number], outgoing))
             left = {n: m for n, m in left.items() if n > number}
@@ -342,7 +343,8 @@ class SchedulerTask:
             try:
                 return await self._target.publish(topic, self._producer, numbered)
             except PublisherReplaced:
-                # An owner that was replaced without noticing it must not end the producer of the new one.
+                # Check ownership first: a broker that has been replaced without noticing must not fence the new owner's
+                # producer.
                 await self._check_owned()
 
     async def _check_owned(self) -> None:

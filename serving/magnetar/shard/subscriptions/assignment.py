@@ -5,8 +5,8 @@ same consumers, so together they produce a balanced assignment without coordinat
 consumers, the assignment is briefly uneven. A shard still has only one active consumer, because only its owner decides.
 
 If there are more consumers than shards, only the consumers that started first get a shard, so a new standby changes
-nothing. The start time is the consumer's own, because every owner must see the same value. A wrong clock can cause an
-unnecessary move, but nothing worse.
+nothing. Each consumer reports its start time by its own clock, because every owner must see the same value. A wrong
+clock can cause an unnecessary move, but nothing worse.
 
 A shard without an active consumer goes to the chosen consumer immediately. A shard that another consumer holds is moved
 only after the set of consumers has been stable:

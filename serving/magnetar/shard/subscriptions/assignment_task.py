@@ -6,9 +6,9 @@
 4. If the active consumer has not closed its handle shortly after its release timeout, the owner makes another consumer
    active anyway.
 
-Sealed shards and shards that are waiting for their ancestors (see `lineage.py`) are not moved, because another rule
-takes precedence. A shard also stays with a consumer that does not support releasing it, or that has stopped delivery
-because it is about to close.
+Sealed shards and shards that are waiting for their ancestors (see `lineage.py`) are not moved, because preserving key
+order across a split or merge takes precedence over balance. A shard also stays with a consumer that does not support
+releasing it, or that has stopped delivery because it is about to close.
 """
 
 from __future__ import annotations
@@ -107,8 +107,8 @@ class AssignmentTask:
     def came_back(self, name: str) -> None:
         """Records that this consumer was active when it lost the shard, so its application may still hold messages.
 
-        A new owner has no active consumer until it has read that the ancestors are fully consumed. This consumer then
-        continues as the active one.
+        After a change of owner, no consumer is active until the new owner has verified that the ancestor shards are
+        fully consumed. This consumer then becomes active again.
         """
         if self.core.active is None:
             self._successor = name

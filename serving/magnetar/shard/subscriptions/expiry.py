@@ -2,8 +2,8 @@
 
 1. While a topic's policy lets subscriptions expire, the owners of its shards write a last-used timestamp about once a
    day into the record of each subscription that has a consumer.
-2. The owner of the topic's first open shard decides about the subscriptions without a consumer. Idle time counts from
-   the first timestamp, which that owner writes, so a new policy deletes nothing immediately.
+2. The owner of the topic's first open shard deletes the subscriptions that have expired. Idle time counts from the
+   first timestamp, which that owner writes, so a new policy deletes nothing immediately.
 3. A timestamp may be up to a day old. A subscription is therefore deleted up to a day later than the policy specifies,
    and never earlier.
 4. While the policy does not let subscriptions expire, no timestamps are written. A subscription that is used during
@@ -22,7 +22,10 @@ NOTE_AGE_US = 24 * 3600 * 1_000_000
 """Maximum age of the last-used timestamp of a subscription that is still in use."""
 
 NOTED_US = NOTE_AGE_US - 3600 * 1_000_000
-"""Minimum time between two timestamp updates. The next check, an hour later, is still within NOTE_AGE_US."""
+"""Minimum time between two timestamp updates.
+
+It is less than NOTE_AGE_US, so that an hourly check renews the timestamp before it reaches that age.
+"""
 
 
 def evaluated(record: SubscriptionRecord, expire_us: int, now_us: int, *, is_used: bool) -> SubscriptionRecord | None:

@@ -1,7 +1,8 @@
 """The grace period in which the consumers of a shard's former owner may reconnect.
 
-During this period a queue delivers nothing, because the messages that those consumers hold must not go to other
-consumers. For a stream, the shard is reserved for the consumer that was active.
+When a shard moves to another broker, the new owner does not know which messages consumers still hold until they
+reconnect. During this period a queue delivers nothing, because the messages that those consumers hold must not go to
+other consumers. For a stream, the shard is reserved for the consumer that was active.
 """
 
 from __future__ import annotations

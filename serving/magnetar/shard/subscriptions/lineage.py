@@ -4,13 +4,13 @@ The messages of a key span a sequence of shards: first the ancestors, which were
 itself. To preserve their order, a subscription receives nothing from the shard until it has fully consumed all
 ancestors, meaning that everything in them is durably acknowledged. The owner of a sealed shard stores each
 subscription's progress in a `Drained` record. A key-ordered queue waits per slot, so a failing message blocks only its
-own slot.
+own slot (the 16-bit hash of its key).
 
 1. All ancestors count, not only the parents, because an empty intermediate shard says nothing about the shards before
    it. Ancestors count for as long as they are in the layout, and a shard leaves the layout only after its parents.
-2. A record counts only if its `seeks` equals the `seeks` of the cursor in the shard itself. Otherwise, a seek that only
-   one of the two shards has applied would let newer messages overtake older ones. Without a record, the whole ancestor
-   counts as unconsumed.
+2. A record counts only if its `seeks` (the number of subscription-wide seeks applied) equals that of the cursor in the
+   shard itself. Otherwise, a seek that only one of the two shards has applied would let newer messages overtake older
+   ones. Without a record, the whole ancestor counts as unconsumed.
 3. A subscription that started at LATEST after an ancestor was sealed needs nothing from that ancestor, unless a record
    with the same `seeks` says otherwise. It therefore starts at the end of that ancestor, regardless of clocks.
 4. A record lists the remaining slots only after all messages in its shard have been examined. Otherwise it could

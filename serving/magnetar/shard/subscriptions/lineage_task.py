@@ -1,6 +1,7 @@
 """Tracks a subscription's progress in the ancestors of a shard. `lineage.py` decides which ancestors block the shard.
 
-The task runs while consumers are attached:
+Ancestors are the shards from which splits and merges created this shard. Their owners store each subscription's
+progress in `Drained` records. The task runs while consumers are attached:
 
 1. It reads the ancestors' records and then receives their changes, even while no consumer is attached. Otherwise, if
    the subscription were rewound in the meantime, the next consumer would receive newer messages before older ones.
@@ -240,9 +241,10 @@ class LineageTask:
     async def _ask_owners(self, undrained: Sequence[int]) -> None:
         """Queries the ancestors' owners, and passes the first ancestor's active consumer on to the others.
 
-        The parents of a merge may have different active consumers. If none of these consumers acknowledges its last
-        messages, no consumer reaches the end of all parents. All descendants name the same consumer, or they would move
-        a shard back and forth between consumers.
+        The parents of a merge may have different active consumers. A consumer may continue in the merged shard only if
+        it has read all parents itself, or if all their messages are acknowledged. If each consumer leaves its last
+        messages unacknowledged, neither happens, so the parents are given to a single consumer. All descendants must
+        choose the same consumer, or they would move a parent back and forth.
         """
         first, *others = undrained
         consumer = await self._ask(first, "")

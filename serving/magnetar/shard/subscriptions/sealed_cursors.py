@@ -1,4 +1,7 @@
-"""Records the progress of subscriptions in a sealed shard for its owner, retrying until the metadata store responds.
+"""Stores how far each subscription has consumed a sealed shard, retrying until the metadata store responds.
+
+A shard is sealed when a split or merge replaces it. To preserve key order, its descendants wait for these records
+before they deliver messages.
 
 1. When a subscription has fully consumed the shard, that is recorded immediately.
 2. For a key-ordered queue, the slots that still have messages are also recorded, so that the shard's descendants can

@@ -142,8 +142,8 @@ class SubscribedShard:
         async with self._subscription_changes:
             known = self.subscriptions.get(name)
             if known is not None and known.type is kind:
-                # Other consumers were waiting too. All of them attach before any is sent messages that another one
-                # holds.
+                # Let the other waiting consumers attach before delivery starts. Otherwise one consumer could be sent
+                # messages that another consumer still holds.
                 return known
             began_us = self._now_us()
             record = await self._open_record(name, kind, start if create else None, former)
@@ -178,7 +178,8 @@ class SubscribedShard:
             revision: The revision up to which the watch may not have reported changes.
         """
         async with self._subscription_changes:
-            # A read may be stale, and a subscription that it does not show would have no cursor to keep its messages.
+            # The listing must not be stale. A subscription that it missed would get no cursor, and its messages could
+            # be trimmed.
             found = await self._topics.subscriptions.all(self.topic, max(revision, self.log.record_revision))
             records = {record.name: record for record in found}
             for name in [name for name in self.log.cursors if name not in records]:
@@ -287,10 +288,12 @@ class SubscribedShard:
     async def seek(self, name: str, floor: int, mark: bytes = b"") -> None:
         """Moves the subscription's cursor, whether or not it has consumers. The move is durable on return.
 
-        A seek that was already made here with this mark is not repeated. Raises RpcError(SUBSCRIPTION_NOT_FOUND).
+        A seek that was already made here with the same `mark` (a unique request ID) is not repeated. Raises
+        RpcError(SUBSCRIPTION_NOT_FOUND).
         """
         async with self._subscription_changes:
-            # A stale record would lack a seek of the whole subscription, which would undo this one later.
+            # Read the current record. A stale record could hide an earlier seek of the whole subscription, which would
+            # then be applied later and undo this seek.
             record = await self._topics.subscriptions.current(self.topic, name)
             if record is None:
                 raise subscription_not_found(self.topic, name)
@@ -341,8 +344,10 @@ class SubscribedShard:
     async def seek_by(
         self, consumer: ConsumerPort, subscription: Subscription, position: StartPosition, mark: bytes
     ) -> Attached:
-        """Performs a consumer's seek. A seek with a mark, which is the same in all shards, moves the whole
-        subscription.
+        """Performs a consumer's seek.
+
+        To move the whole subscription, the consumer sends the seek to every shard with the same mark (a unique request
+        ID).
 
         In a topic that was never resharded, each shard moves its cursor independently, without the metadata store.
         Otherwise the subscription's record is changed and every shard follows it, including shards that the consumer
@@ -360,7 +365,8 @@ class SubscribedShard:
         is_whole = bool(mark) and not isinstance(position, AtOffset)
         if not is_whole and await self._was_resharded():
             await self.subscription_changed(subscription.name)
-            # The consumer may have repeated this seek elsewhere and continued.
+            # The closed consumer may have retried the seek on another connection and consumed further. Applying the
+            # seek now would move it back.
             if not subscription.is_attached(consumer):
                 raise unavailable(
                     f"the consumer was closed: open it and seek again (subscription=`{subscription.name}`)"

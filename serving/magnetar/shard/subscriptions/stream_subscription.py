@@ -131,7 +131,10 @@ class StreamSubscription(Subscription):
         self._assignment.changed()
 
     def unite(self, consumer: str) -> None:
-        """Moves the sealed shard to this consumer if the active one received the last message UNITED_AFTER_S ago."""
+        """Moves the sealed shard to this consumer if the active one received the last message UNITED_AFTER_S ago.
+
+        This lets one consumer read all parents of a merge, so that it can continue in the merged shard.
+        """
         port = self._named.get(consumer)
         if port is None or self._ended is None or self._core.is_drained:
             return
@@ -152,5 +155,8 @@ class StreamSubscription(Subscription):
         return True
 
     def _holds_back(self) -> bool:
-        """A consumer that has read the ancestors to their ends becomes active even while they block the shard."""
+        """Returns whether consumers must wait for the ancestor shards.
+
+        A consumer that has itself read the ancestors to their ends does not wait, and becomes active immediately.
+        """
         return self._core.is_blocked and self._core.active is None

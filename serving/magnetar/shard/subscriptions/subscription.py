@@ -463,8 +463,8 @@ class Subscription(ABC):
     def _follow_layout(self, layout: TopicRecord) -> None:
         """Passes the layout to the lineage task, unless this is a queue that has never been key-ordered.
 
-        Such a queue reads no `Drained` records, so it would store the slots of every ancestor as if none had been fully
-        consumed.
+        Such a queue reads no `Drained` records. Its lineage task would therefore regard every ancestor as unconsumed,
+        and keep a set of blocked slots for each of them in vain.
         """
         if self._lineage is not None and (self._keeps_order or self._lineage.is_following):
             self._lineage.layout_changed(layout)
@@ -500,7 +500,7 @@ class Subscription(ABC):
         return None
 
     def drained(self) -> None:
-        """Notes that everything in the sealed shard is durably acknowledged and that the record of this is stored."""
+        """Notes that the sealed shard is fully and durably acknowledged, and that its `Drained` record says so."""
         self._core.is_drained = True
         self._task.wake()
 

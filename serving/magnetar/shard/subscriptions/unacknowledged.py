@@ -80,7 +80,7 @@ def _bits(offsets: BitMap64, start: int, count: int) -> int:
 
 
 def end_of(cursor: Cursor, count: int, end: int) -> int:
-    """The lowest offset below which `count` messages are not acknowledged; `end` if there are fewer."""
+    """Returns the offset that follows the first `count` unacknowledged messages, or `end` if there are fewer."""
     low, high = cursor.floor, end
     while low < high:
         middle = (low + high) // 2
