@@ -43,8 +43,10 @@ OFFERED = {
     "OffsetDelete": (0, 0),
     "DescribeCluster": (0, 1),
 }
-"""The lowest and highest version of each API. The highest versions are those of Kafka 2.8, because some clients infer
-the broker's release from single versions, or have the release as a setting.
+"""The lowest and highest version of each API.
+
+The highest versions are those of Kafka 2.8, because some clients infer the broker's release from the versions of a few
+APIs, or have the release as a setting, and then expect every API version of that release.
 """
 
 DOCSTRING = '''"""Kafka's messages by API key. Pure. `make kafka-tables` generates them from its jar of clients."""

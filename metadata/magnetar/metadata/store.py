@@ -1,11 +1,11 @@
 """The interface of the metadata store: a small, ordered, transactional key-value store with leases and watches.
 
-The interface covers what etcd v3 and an MVCC table in SQLite have in common. Every engine follows these rules:
+The interface covers what etcd v3 and an MVCC table in SQLite have in common. Every implementation follows these rules:
 
 1. The revision increases by one with each transaction that changes something. Every key records the revision that
    created it (`create_revision`) and the last revision that changed it (`mod_revision`).
-2. A transaction compares revisions and applies either all of its operations or none. It is durable when the call
-   returns.
+2. A transaction has *compares*, which are conditions on the revisions of keys. It applies all of its operations if
+   every compare holds, and otherwise none. It is durable when the call returns.
 3. A watch delivers every change after its start revision, in order and grouped by revision, or an explicit `Reset`.
 4. A call that raises `MetadataUnavailable` has an *unknown* outcome and may still take effect. The caller must read
    again.
@@ -101,7 +101,8 @@ def exists(key: str) -> Compare:
 def created_at(key: str, create_revision: int) -> Compare:
     """Returns a compare that holds if the key exists and was created at `create_revision`.
 
-    This is used to check that a session is still alive.
+    A server's session is identified by the create revision of its registration key, so this compare can check that the
+    session is still alive.
     """
     return Compare(key, CompareTarget.CREATE, create_revision)
 

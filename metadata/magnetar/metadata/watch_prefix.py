@@ -94,7 +94,8 @@ class Follower:
         while True:
             try:
                 revision = await self._list() if listed_at is None else listed_at
-                listed_at = None  # List again however the watch ends: a delivered change may not have been applied.
+                # Whatever ends the watch, list the keys again, because the callback may have failed to apply a change.
+                listed_at = None
                 pause_s = RETRY_S
                 await self._watch(revision)
             except MetadataError:

@@ -22,7 +22,7 @@ SERVER_ROLES = frozenset({"broker", "bookie", "metadata"})
 
 
 class PortKind(Enum):
-    """The kind of port on which a call arrived. Each port has its own server object, so this is reliable."""
+    """The kind of port on which a call arrived. A caller cannot fake it, because each port has its own gRPC server."""
 
     PLAIN = "plain"
     """`listen`: plaintext, and neither side is authenticated."""
@@ -54,7 +54,7 @@ class Caller:
 
 
 class Rule(Enum):
-    """Who may call a method. The first nine rules are permissions of clients and operators."""
+    """Who may call a method. The rules from TOPIC to OPERATE name the permissions that a client or operator needs."""
 
     TOPIC = (
         "any permission on the topic; a method without a topic shows only the topics on which the caller has a "
@@ -145,7 +145,7 @@ opened on a stream, but never per message.
 
 
 Decided: TypeAlias = Callable[[Caller, Rule, Resource | None, str | None], None]
-"""Receives each decision about a call or about something opened on a stream, with the result of Authorize.
+"""Receives the result of Authorize for each call, and for each producer, consumer or reader opened on a stream.
 
 It is not called for the items of a list, which is filtered to what the caller may see.
 """

@@ -84,8 +84,9 @@ class Stack:
 def limit_malloc_arenas() -> None:
     """Limits glibc's allocator, if it is in use, to ARENAS_MAX arenas.
 
-    By default glibc creates eight arenas per core, and releases none of an arena's memory while one of its blocks is in
-    use. With the storage and gRPC threads, that retains hundreds of megabytes after a burst of large frames.
+    By default glibc creates eight arenas (memory pools) per core, and releases none of an arena's memory while one of
+    its blocks is in use. With the storage and gRPC threads, that retains hundreds of megabytes after a burst of large
+    frames.
     """
     with suppress(OSError, AttributeError):
         ctypes.CDLL(None).mallopt(MALLOPT_ARENA_MAX, ARENAS_MAX)
@@ -101,7 +102,7 @@ def run(main: Callable[[asyncio.Event], Coroutine[Any, Any, None]]) -> None:
         with asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:
             runner.run(_with_signals(main))
     finally:
-        STDERR.flush()  # The log must be complete before the caller prints why the process exits.
+        STDERR.flush()  # Flush the log before the caller prints why the process exits.
 
 
 def _allow_open_files() -> None:

@@ -1,4 +1,4 @@
-"""A server's session, which is its single leased key in the metadata store.
+"""Registers a server under a leased key in the metadata store. The lifetime of that key is called a *session*.
 
 The create revision of the key identifies the session, so a transaction can check whether the session still exists. When
 the lease is lost, the server is notified and registers again, either with a new session or, if the key still exists,
@@ -121,7 +121,7 @@ class Registration:
         """Returns how long to wait for a previous session to expire.
 
         The previous process may have been granted a longer lease than it requested, and the store takes time to remove
-        it.
+        an expired lease.
         """
         granted_s = self._lease_s if self._lease is None else max(self._lease_s, self._lease.ttl_s)
         return granted_s + granted_s / POLLS_PER_LEASE + EXPIRY_S
@@ -140,7 +140,8 @@ class Registration:
     async def _try_register(self) -> int | None:
         """Tries once to register and returns the session, or None.
 
-        The caller must begin the session immediately, because updates are held back only until this returns.
+        The caller must record the session before its next `await`. The lock that blocks `update` is released on return,
+        and an update that finds no session would not be written.
         """
         async with self._writing:
             return await self._register_once()
@@ -178,7 +179,7 @@ class Registration:
             self._lost_session, self.session = self.session, None
             self._on_lost()
             session = await self._register_again()
-            # Log at the same level as the loss, so that the log also shows the recovery.
+            # Use the same log level as for the lost session, so that a log that shows the loss also shows the recovery.
             log.warning("registered again", key=self.key, session=session)
             self._begin(session)
 

@@ -189,8 +189,8 @@ class ServerStream(Context):
 
     Attributes:
         needs: The permission that the call as a whole requires, as far as it is known.
-        on_permissions_changed: Set by a handler that opens several things on the stream and ends each of them
-            separately.
+        on_permissions_changed: Set by a handler that opens several producers or consumers on the stream and ends each
+            of them separately.
     """
 
     def __init__(
@@ -413,8 +413,8 @@ def _unary(entrance: Entrance, handler: UnaryHandler) -> Callable[[Any, GrpcCont
         entrance.answered(stream, request)
         return response
 
-    # gRPC keeps an aborted call, this frame and the error in a reference cycle until the cycle collector runs. The
-    # request and the frames that parsed it must stay out of that cycle.
+    # gRPC keeps an aborted call, this stack frame and the error in a reference cycle until the cycle collector runs.
+    # Keep the request and the stack frames that parsed it out of that cycle, so that their memory is freed immediately.
     async def call(_requests: Any, context: GrpcContext) -> bytes:
         try:
             return await answer(context)

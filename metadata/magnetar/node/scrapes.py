@@ -1,4 +1,4 @@
-"""Controls who may read /metrics, which reveals topic and subscription names. Probes need no permission."""
+"""Controls who may read /metrics, which reveals topic and subscription names. /livez and /readyz need no permission."""
 
 from __future__ import annotations
 

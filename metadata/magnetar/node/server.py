@@ -44,7 +44,7 @@ SERVER_OPTIONS: tuple[tuple[str, int], ...] = (
     ("grpc.max_concurrent_streams", STREAMS_PER_CONNECTION_MAX),
     ("grpc.max_metadata_size", METADATA_BYTES_MAX),
     ("grpc.keepalive_time_ms", 20_000),
-    # The first timeout detects clients whose host is gone. gRPC uses the second if only the client process is stalled.
+    # keepalive_timeout_ms detects a client whose host is gone, and ping_timeout_ms a client whose process is stalled.
     ("grpc.keepalive_timeout_ms", 10_000),
     ("grpc.http2.ping_timeout_ms", 10_000),
     ("grpc.keepalive_permit_without_calls", 1),

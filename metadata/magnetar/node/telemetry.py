@@ -41,7 +41,7 @@ HEARTBEAT_S = 1.0
 STUCK_AFTER_S = 15.0
 """/livez fails if the event loop has not run for this long."""
 ROLLOUT = "rollout"
-"""/readyz?for=rollout asks whether the next process may be restarted."""
+"""During a rolling restart, /readyz?for=rollout asks whether the next process may be restarted."""
 REQUEST_TIMEOUT_S = 10.0
 """The time limit for a whole request, from the connection to the end of the response."""
 CONNECTIONS_MAX = 32
@@ -199,7 +199,9 @@ class _Server(ThreadingHTTPServer):
         with self._lock:
             self._waiting.append((request, client_address, time.monotonic()))
         self._begin_waiting()
-        with self._lock:  # Limit only connections that had to wait, so that one address cannot lock out the others.
+        # Apply the limit only after trying to start the connection. Otherwise one address could fill the queue and lock
+        # out other addresses, whose connections need not wait.
+        with self._lock:
             is_full = len(self._waiting) > WAITING_MAX
             last = self._waiting.pop() if is_full else None
         if last is not None:

@@ -33,7 +33,7 @@ CA_FILE = "ca.crt"
 RELOAD_S = 10.0
 FILE_BYTES_MAX = 1 << 20
 NOTICE_MAX = timedelta(days=30)
-"""A certificate is reported when its remaining validity is below both this and a tenth of its lifetime."""
+"""Operators are warned when a certificate's remaining validity is below both this and a tenth of its lifetime."""
 
 log = structlog.get_logger("magnetar.tls")
 T = TypeVar("T")
@@ -195,7 +195,8 @@ class ServerCertificate:
     def _check_not_worse(self, new: _Loaded) -> None:
         """Raises TlsError if the new certificate fails a check that the current one passed.
 
-        Other failures are allowed, because a certificate that is only shown to clients need not be signed by `ca.crt`.
+        A check that both certificates fail is ignored, because a certificate that is only shown to clients need not be
+        signed by `ca.crt`.
         """
         for check, problem in new.problems.items():
             if check not in self._loaded.problems:

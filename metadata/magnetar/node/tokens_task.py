@@ -1,8 +1,8 @@
 """Authenticates callers by tokens from an identity provider, whose keys are read from a file or over HTTPS.
 
 No call waits for the provider. A token with an unknown key is rejected with a retryable error, and the keys are
-reloaded. Because anyone can name any key, this happens at most once every UNKNOWN_KEY_S. If the keys cannot be read,
-the old keys stay in use.
+reloaded. Because anyone can send a token with a made-up key id, such a reload happens at most once every UNKNOWN_KEY_S.
+If the keys cannot be read, the old keys stay in use.
 """
 
 from __future__ import annotations
@@ -138,8 +138,10 @@ class JwtTokens:
         return next(iter(self._keys.values()))
 
     def _unknown_key(self, claims: JwtClaims) -> NoReturn:
-        """Raises RpcError if the provider may have the key by now, and otherwise TokenProblem, which makes clients
-        exit.
+        """Raises the error for a token whose key is unknown.
+
+        The error is a retryable RpcError if the provider may have added the key since the keys were last read.
+        Otherwise it is TokenProblem, which clients do not retry.
         """
         if self._clock() - self._read_at >= UNKNOWN_KEY_S:
             self._wanted.set()

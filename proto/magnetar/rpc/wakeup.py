@@ -10,8 +10,8 @@ class Wakeup:
 
     A notification is lost if no task is waiting, so do not `await` between checking the condition and calling `wait`.
 
-    This class needs a third of the function calls of an `asyncio.Event`, which matters because each message wakes about
-    a dozen tasks.
+    This class makes a third as many function calls as `asyncio.Event`, which matters because each message wakes about a
+    dozen tasks.
     """
 
     __slots__ = ("_create_future", "_waiter")

@@ -1,7 +1,8 @@
 """Converts the columns of a batch to a pyarrow RecordBatch. This is the only module here that needs pyarrow.
 
-A column of payloads or keys has the layout of Arrow's binary type: offsets into one buffer. The batch's own buffer is
-used. Arrow's bitmaps have the same bit order as selections, lowest bit first.
+A column of payloads or keys has the layout of Arrow's binary type: offsets into one buffer. Arrow can therefore use the
+batch's buffer without a copy. Arrow's bitmaps have the same bit order as the bitmaps of `selection.py`, lowest bit
+first.
 """
 
 from __future__ import annotations

@@ -1,6 +1,6 @@
 """The batch format. A batch holds messages that a producer packed together.
 
-Brokers read only the header. Consumers also read the body.
+Brokers read only the header. Consumers also read the body. A *slot* is the 16-bit hash of a key (see `slots.py`).
 
 The header is big-endian and has 72 bytes:
 
@@ -115,7 +115,10 @@ ENCRYPTION_KEY = 6
 ORIGIN = 7
 KEY_TYPE = 8
 FOR_SUBSCRIPTION = 12
-"""Extension that names the only subscription that receives the messages. Readers see the messages too."""
+"""Extension that names the only subscription that receives the messages.
+
+Readers, which have no subscription, see the messages too.
+"""
 MUST_UNDERSTAND = 0x8000
 KAFKA_RECORDS = 9 | MUST_UNDERSTAND
 """Extension that marks the body as a Kafka record batch. Only brokers create such batches."""
@@ -124,7 +127,10 @@ COUNT_MAX = 1_000_000
 """Maximum number of messages in a batch."""
 
 BODY_BYTES_MAX = 64 << 20
-"""Maximum uncompressed size of a body. Brokers and consumers share it, so consumers can read every stored batch."""
+"""Maximum uncompressed size of a body.
+
+Brokers and consumers use the same limit, so consumers can read every stored batch.
+"""
 
 _START = struct.Struct(">HBxII")
 _FIELDS = struct.Struct(">HBxIHH16sQqqII")
@@ -363,8 +369,8 @@ def restamp(data: bytes, *, previous: int, epoch: int | None = None, last: int |
 class BatchBody:
     """The messages of a batch. Each column is decoded in bulk on first use and then cached.
 
-    With a selection, the lists contain only the selected messages. A list column is None if no message in the batch has
-    such a value. The constructor and `properties` raise MalformedBatch.
+    With a selection (see `selection.py`), the lists contain only the selected messages. A list column is None if no
+    message in the batch has such a value. The constructor and `properties` raise MalformedBatch.
     """
 
     def __init__(

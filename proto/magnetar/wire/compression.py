@@ -74,7 +74,8 @@ def _decompress_lz4(data: bytes | memoryview, size: int) -> bytes:
 def _decompress_zstd(data: bytes | memoryview, size: int) -> bytes:
     _check_expansion(data, size, _ZSTD_EXPANSION_MAX)
     try:
-        # The library allocates the size that the frame declares, so that must equal the size that the caller limited.
+        # The library allocates the size that the frame declares, so check it against `size`, which the caller has
+        # limited.
         claimed = zstandard.frame_content_size(data)
         if claimed != size:
             raise DecompressionFailed(f"the zstd frame declares a different size (size=`{size}` frame=`{claimed}`)")

@@ -7,9 +7,10 @@ The format is big-endian:
     for each batch: batch length u32, selection length u32
     for each batch: its selection, its bytes
 
-Only selected messages count, and they have consecutive offsets starting at the first offset. A control entry has no
-batches and uses no offsets. Its first offset is the offset of the next message. A lost entry has no batches either. It
-replaces entries that no bookie had, and covers the offsets of the messages in them.
+A selection is a bitmap of the messages in a batch that belong to the log (see `selection.py`). Only these messages have
+offsets. They have consecutive offsets starting at the first offset. A control entry has no batches and uses no offsets.
+Its first offset is the offset of the next message. A lost entry has no batches either. It is a placeholder for entries
+of which every replica was lost, and covers the offsets of the messages in them.
 """
 
 from __future__ import annotations

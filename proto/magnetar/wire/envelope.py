@@ -1,11 +1,12 @@
-"""The envelope of a ledger entry. The same bytes are sent, stored, read and verified.
+"""The envelope: a ledger entry with its header and checksum. The same bytes are sent, stored, read and verified.
 
 The header is big-endian and has 40 bytes:
 
     version u8 = 1 | flags u8 = 0 | reserved u16 = 0 | ledger_id u64 | entry_id u64 | lac i64 | length u64 | crc32c u32
 
-The payload follows. The checksum covers everything else: the 36 bytes before it and the payload. Only one byte string
-may ever exist for a given ledger and entry, so flags and reserved must be zero, and other values are rejected.
+The payload follows. The checksum covers everything else: the 36 bytes before it and the payload. All replicas of an
+entry must be identical byte for byte, so the format allows only one encoding: flags and reserved must be zero, and
+other values are rejected.
 """
 
 from __future__ import annotations
@@ -31,7 +32,8 @@ class Envelope(NamedTuple):
     """The header of an entry.
 
     Attributes:
-        lac: The last entry that was known to be confirmed when this entry was added, or -1 if there was none.
+        lac: "Last add confirmed": the last entry that was known to be confirmed when this entry was added, or -1 if
+            there was none.
         length: The total payload bytes in the ledger, up to and including this entry.
     """
 

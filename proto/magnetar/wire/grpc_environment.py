@@ -8,7 +8,7 @@ Variables that are already set are left unchanged.
   raises an error.
 - GRPC_EXPERIMENTS: Makes the thread that waits on a connection also read from it. By default, other threads read the
   data and hand it over, which makes a round trip 25% longer. grpcio prints a warning for an experiment that it does not
-  know.
+  know, so this variable is set only for versions up to NEWEST_KNOWN.
 """
 
 import os

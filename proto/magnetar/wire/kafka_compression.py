@@ -91,7 +91,8 @@ def _lz4(data: memoryview, size_bytes_max: int) -> tuple[bytes, bool]:
 
 
 def _zstd(data: memoryview, size_bytes_max: int) -> tuple[bytes, bool]:
-    # The library does not report a truncated frame. A frame that follows the data decodes only if the data is complete.
+    # The library does not report a truncated frame. To detect one, append a known frame, which decodes only if the data
+    # before it is complete.
     with suppress(zstandard.ZstdError):
         marked = _zstd_frames(b"".join((data, _END_FRAME)), size_bytes_max + len(_END_MARK))
         if len(marked) > size_bytes_max + len(_END_MARK):

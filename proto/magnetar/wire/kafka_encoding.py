@@ -44,7 +44,8 @@ _UNTIMED = [b"\0\0" + _varint[index] for index in range(SLICE)]
 def records_of_body(body: BatchBody, first_offset: int, publish_time_ms: int) -> Iterator[bytes]:
     """Yields the selected messages as record batches with consecutive offsets, at most SLICE messages in each.
 
-    The caller can let other tasks run between record batches. MalformedBatch is raised when the first one is requested.
+    The caller can let other tasks run between record batches. MalformedBatch is raised when the first record batch is
+    requested.
 
     If no message has an event time, the record batches use log append time, and all records have the publish time.
     """

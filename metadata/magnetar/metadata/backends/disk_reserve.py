@@ -1,8 +1,8 @@
 """Reserves disk space so that the metadata database still works when the disk is full.
 
-Freeing space takes some space: deletions are first written to SQLite's log, and opening the database creates that log.
-A small file next to the database therefore holds space in reserve while enough is free. The file is deleted when a
-write runs out of space, and recreated when the disk has space again.
+Even deleting records needs disk space: deletions are first written to SQLite's log, and opening the database creates
+that log. A small file next to the database therefore holds space in reserve while the disk has enough free space. The
+file is deleted when a write runs out of space, and recreated when the disk has space again.
 """
 
 from __future__ import annotations

@@ -1,7 +1,11 @@
 """The metadata store backed by etcd v3 or by a server that implements its API.
 
-Reads are linearizable. They are retried, including at other endpoints, until their deadline. A transaction is sent only
-once: if its response is lost, only the store knows whether it was applied.
+Reads use etcd's linearizable mode, and a response that is older than a revision that this client had already seen is
+rejected. Callers must still allow for stale reads: after a pause or a leader change, etcd can return data that lacks a
+recent write of another client. `cluster/linearizable.py` offers a check that is never stale.
+
+A read is retried until its deadline, at other endpoints if necessary. A transaction is sent only once: if its response
+is lost, only the store knows whether it was applied.
 """
 
 from __future__ import annotations
@@ -155,7 +159,7 @@ class EtcdMetadata:
         return RangeResult(tuple(items), page.revision, page.more)
 
     async def _pages(self, prefix: str, after: str, limit: int) -> AsyncIterator[RangeResult]:
-        """Yields at least one page, all as of the first page's revision.
+        """Yields one or more pages of keys. Every page is read at the revision of the first page.
 
         `more` is set on the last page if the limit was reached.
         """
@@ -198,7 +202,8 @@ class EtcdMetadata:
         """Grants a lease. The TTL is rounded up to whole seconds, and etcd may raise it to its own minimum."""
         check_ttl(ttl_s)
         self._channel.check_open()
-        # A retry is harmless: a lease whose response was lost has no keys and expires.
+        # A retry is harmless. If the first request granted a lease and its response was lost, that lease has no keys
+        # and simply expires.
         response, sent_at = await self._channel.ask_timed(
             LEASE_GRANT, pb.LeaseGrantRequest(ttl=math.ceil(ttl_s)), repeatable=True
         )

@@ -2,8 +2,8 @@
 
 One task owns the connection. The task checks an endpoint (it must be an etcd member of the same cluster as before, and
 have a leader), makes the connection available to calls, and repeats the check every `ping_s`. It disconnects when a
-check or a call fails. Disconnecting closes the connection's streams, and their owners reopen them on the next
-connection. Calls in flight get another `attempt_s` to receive their responses.
+check or a call fails. Disconnecting closes the connection's streams, and the watches and leases that used those streams
+reopen them on the next connection. Calls in flight get another `attempt_s` to receive their responses.
 
 A request that got no response may have been applied, so only requests that are safe to apply twice are retried.
 """
@@ -44,7 +44,7 @@ CHANNEL_OPTIONS: Options = (
     ("grpc.service_config_disable_resolution", 1),
 )
 METADATA = (("hasleader", "true"),)
-"""Makes a member without a leader reject calls and close streams, instead of not responding."""
+"""gRPC headers that make an etcd member without a leader reject calls and close streams, instead of hanging."""
 
 log = structlog.get_logger("magnetar.metadata.etcd_channel")
 ResponseT = TypeVar("ResponseT", bound=EtcdResponse)
@@ -83,7 +83,10 @@ class Times:
     attempt_s: float = 2.0
     """The timeout for one endpoint to respond to a request that can be retried at another endpoint."""
     call_s: float = 5.0
-    """The timeout for connecting, and again for the response. For a retryable request, it covers both together."""
+    """The timeout for getting a connection, and separately for getting the response.
+
+    A retryable request has this much time in total, for all of its attempts.
+    """
     ping_s: float = 2.0
     """The interval between checks of the connected endpoint."""
 
@@ -112,8 +115,8 @@ class Exhausted(MetadataUnavailable):
 class NotPermitted(MetadataUnavailable):
     """etcd's users or roles do not allow the request, and nothing was changed.
 
-    The request is retried as if there had been no response, so running servers continue until an operator has corrected
-    the permissions.
+    The request is retried as if there had been no response, so that running servers wait instead of failing until an
+    operator has corrected the permissions.
     """
 
 
@@ -214,7 +217,7 @@ def _closed_or(cancelled: asyncio.CancelledError, cancels_before: int) -> BaseEx
 
 
 class Connection:
-    """A channel to one endpoint, until it is disconnected."""
+    """A gRPC channel to one endpoint. It cannot be used again after `disconnect`."""
 
     def __init__(self, index: int, endpoint: str, identity: StoreIdentity, tls: ChannelTls | None) -> None:
         self.index = index

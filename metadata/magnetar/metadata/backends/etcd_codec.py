@@ -56,8 +56,9 @@ def parse(data: bytes, from_bytes: Callable[[bytes], ResponseT]) -> ResponseT:
 class StoreIdentity:
     """The identity of the responding store and its highest known revision.
 
-    The first response determines the identity. Reads are linearizable, so if a response has a lower revision than was
-    known when its request was sent, the store has been replaced or restored to an older state.
+    The first response determines the identity. A store's revision never decreases. If a response has a lower revision
+    than this client knew when it sent the request, the response is stale, or the store has been replaced or restored
+    from a backup. Such a response is rejected.
     """
 
     def __init__(self) -> None:
@@ -92,7 +93,8 @@ class StoreIdentity:
 def prefix_range(prefix: str) -> tuple[bytes, bytes]:
     """Returns the `key` and `range_end` that select all keys starting with `prefix`.
 
-    UTF-8 never contains the byte 255, so the last byte can always be incremented.
+    `range_end` is the prefix with its last byte incremented. That byte cannot overflow, because UTF-8 never contains
+    the byte 255.
     """
     start = prefix.encode()
     if not start:
@@ -150,8 +152,8 @@ def next_page_keys(asked: int, found: Sequence[KeyValue]) -> int:
 def txn_request(compares: Sequence[Compare], operations: Sequence[Operation]) -> pb.TxnRequest:
     request = pb.TxnRequest(compare=[_compare(c) for c in compares], success=[_operation(o) for o in operations])
     if not operations:
-        # Without an operation, a member compares against its local data, which may be stale. A linearizable read makes
-        # it consult the leader.
+        # If a transaction has no operations, an etcd member evaluates the compares against its local data, which may be
+        # stale. Adding a linearizable read makes the member consult the leader.
         read = pb.RequestOp(range=pb.RangeRequest(key=ALL_KEYS, count_only=True))
         request.success.append(read)
         request.failure.append(read)

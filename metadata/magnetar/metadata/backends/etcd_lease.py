@@ -25,7 +25,10 @@ RESPONSE_WAITS = 4
 """The TTL divided by this is the timeout for a renewal, after which the renewal is sent to the next endpoint."""
 
 REVOKE_S = 1.5
-"""The timeout for revoking a lease. A stopping process waits no longer, because the lease expires anyway."""
+"""The timeout for revoking a lease.
+
+A stopping process does not wait longer than this, because the lease expires anyway.
+"""
 
 CLOCK_LOOK_S = 1.0
 """How often the clock is read. Polling is needed because event loop timers stop while the system is suspended."""
@@ -36,9 +39,9 @@ log = structlog.get_logger("magnetar.metadata.etcd_lease")
 class LeaseTerm:
     """The period during which a lease is guaranteed to be alive.
 
-    The server counts from when it handles a renewal, which is after the renewal was sent. The holder counts from when
-    it sent the last acknowledged renewal, and subtracts a margin. The holder's period therefore always ends before the
-    server's. A lost lease stays lost.
+    The server counts the TTL from when it handles a renewal, which is after the renewal was sent. The holder counts
+    from when it sent the last acknowledged renewal, and subtracts a margin. The holder's period therefore always ends
+    before the server's. A lost lease stays lost.
 
     Pure: this class does no I/O.
     """

@@ -16,7 +16,7 @@ from magnetar.runtime.backoff import ExponentialBackoff
 EVENTS_WAITING_MAX = 16
 """The maximum number of events queued for a slow reader. Further events wait at the server."""
 FRAGMENTS_BYTES_MAX = 64 << 20
-"""A group of fragments larger than this resets the watch."""
+"""etcd splits a large response into fragments. If their total size exceeds this, the watch ends with a Reset."""
 CHANGE_BYTES = 64
 """The overhead of a change in addition to its key and value."""
 
@@ -31,7 +31,8 @@ class WatchPosition:
     """Tracks the position of a watch and interprets the responses on its stream.
 
     1. A stream starts at the revision after the last completely delivered revision.
-    2. Fragments are held until the last fragment arrives, and are dropped if the stream breaks first.
+    2. The fragments of a large response are held until the last fragment arrives, and are dropped if the stream breaks
+       first.
     3. Only responses for this watch advance the position. A stream-wide progress response does not, because etcd before
        3.5.8 can send it ahead of events with lower revisions.
 
@@ -103,7 +104,7 @@ class WatchPosition:
                 )
             if self._held and found.revision < self._held[-1].revision:
                 raise BadResponse(f"it sent changes out of order: revision=`{found.revision}`")
-            if found.revision >= self.next_revision:  # Earlier ones were delivered before.
+            if found.revision >= self.next_revision:  # Changes with lower revisions have already been delivered.
                 self._held.append(found)
                 self._held_bytes += CHANGE_BYTES + len(event.kv.key) + len(event.kv.value)
 

@@ -1,8 +1,9 @@
-"""The recent changes of an in-process engine, and the watches that read them.
+"""The recent changes of the in-process store, and the watches that read them.
 
 A watch does not buffer changes; it stores only the revision that it has reached. Memory use is therefore bounded by the
 history, however slow a reader is. A watch that falls behind the oldest retained revision receives a Reset and ends. The
-position of an up-to-date watch also advances on changes outside its prefix, so a quiet prefix never gets a Reset.
+position of an up-to-date watch also advances on changes outside its prefix, so a watch does not fall behind merely
+because its own keys never change.
 """
 
 from __future__ import annotations

@@ -1,9 +1,10 @@
-"""Leases of the engines that run in this process.
+"""Tracks the leases of the SQLite engine and decides when they expire.
 
-A lease whose holder is in this process is *held*: it lives until it is revoked or the store closes, because the holder
-and the store pause and resume together. A lease whose holder is in another process has a deadline that only
-`keep_alive` extends. The engine checks for expired leases every TICK_S. If a check is more than LATE_S late, this
-process was suspended and holders could not reach it, so every lease is reset to its full TTL.
+A lease whose holder is in this process is *held*: it lives until it is revoked or the store closes. It needs no
+deadline, because the holder cannot crash or be suspended unless the store is too. A lease whose holder is in another
+process has a deadline that only `keep_alive` extends. The engine checks for expired leases every TICK_S. If a check is
+more than LATE_S late, this process was suspended and holders could not reach it, so every lease is reset to its full
+TTL.
 """
 
 from __future__ import annotations
@@ -29,7 +30,7 @@ def check_ttl(ttl_s: float) -> None:
 
 
 class HeldLease:
-    """A `store.Lease` held in this process. However it ends, it is marked as lost before its keys are deleted."""
+    """A `store.Lease` held in this process. It is always marked as lost before its keys are deleted."""
 
     def __init__(self, lease_id: int, ttl_s: float, revoke: Callable[[int], Awaitable[None]]) -> None:
         self._lease_id = lease_id

@@ -1,8 +1,8 @@
 """The in-process metadata store, backed by one unreplicated SQLite file.
 
-This module converts the engine's versions, whose keys are bytes, to the keys and changes of `store`. Watches run in the
-event loop and read only recent changes. A watch that falls further behind receives a Reset, so no older history is
-kept.
+This module converts the rows of `sqlite_engine.py`, whose keys are bytes, to the types of `store.py`, whose keys are
+text. Watches run in the event loop and read only recent changes. No older history is kept, and a watch that would need
+it receives a Reset.
 """
 
 from __future__ import annotations
@@ -53,8 +53,8 @@ class SqliteStore:
         """Opens or creates the database and locks it against other processes.
 
         Args:
-            drop_leases: Whether to delete every leased key because the holders exited with the previous process.
-                Otherwise each lease is reset to its full TTL.
+            drop_leases: Whether to delete every leased key. Use this if all lease holders exited with the previous
+                process. Otherwise each lease is reset to its full TTL.
 
         Raises:
             MetadataError: The database cannot be used. The one-line message tells the operator what to change.
@@ -118,7 +118,7 @@ class SqliteStore:
     ) -> None:
         await self.close()
 
-    # In the thread.
+    # These functions run in the engine's thread.
 
     def _txn(self, tables: Tables, compares: Sequence[Compare], operations: Sequence[Operation]) -> TxnResult:
         if not all(_holds(tables, compare) for compare in compares):

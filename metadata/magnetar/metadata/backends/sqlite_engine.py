@@ -2,11 +2,12 @@
 
 The thread takes all queued requests, runs them in arrival order, and commits them as one SQLite transaction with one
 sync. Then it responds to all of them. A hundred concurrent transactions therefore cost one sync, and each still sees
-the effects of the earlier ones. The event loop reports the changes after the commit and before the responses.
+the effects of the earlier ones. The event loop passes the changes to the `RevisionListener` after the commit and before
+the callers get their responses.
 
-On a full disk, the group of requests uses the reserve (`disk_reserve.py`). Once the reserve is used up, the group
-fails, but the engine remains usable. After any other disk error the state of the database is unknown, because a failed
-sync cannot be retried. The engine then raises MetadataUnavailable until it is reopened.
+On a full disk, the group of requests uses the reserved disk space (`disk_reserve.py`). Once the reserve is used up, the
+group fails, but the engine remains usable. After any other disk error the state of the database is unknown, because a
+failed sync cannot be retried. The engine then raises MetadataUnavailable until it is reopened.
 """
 
 from __future__ import annotations
@@ -34,7 +35,7 @@ from magnetar.runtime.files import sync_directory
 GROUP_REQUESTS_MAX = 256
 WAITING_REQUESTS_MAX = 10_000
 RECENT_VERSIONS_MAX = 10_000
-"""About this many of the newest versions are reported when a database is opened."""
+"""When a database is opened, about this many of the newest key versions are passed to the listener."""
 
 log = structlog.get_logger("magnetar.metadata.sqlite_engine")
 T = TypeVar("T")
@@ -115,9 +116,9 @@ class SqliteEngine:
         """Opens or creates the database and locks it against other processes.
 
         Args:
-            drop_leases: Whether to delete every leased key because the holders exited with the previous process.
-                Otherwise each lease is reset to its full TTL.
-            serving: Whether to begin a new term.
+            drop_leases: Whether to delete every leased key. Use this if all lease holders exited with the previous
+                process. Otherwise each lease is reset to its full TTL.
+            serving: Whether a metadata server opens the database, which increments `DatabaseFacts.term`.
 
         Raises:
             MetadataError: The database cannot be used. The one-line message tells the operator what to change.
@@ -146,7 +147,10 @@ class SqliteEngine:
         writes: bool = False,
         on_commit: Callable[[T], None] | None = None,
     ) -> T:
-        """Returns the result of `run` when it is durable. `run` may raise a MetadataError before its first change."""
+        """Calls `run` in the engine's thread, and returns its result once its changes are durable.
+
+        `run` may raise a MetadataError before its first change.
+        """
         self.check_open()
         if self._waiting >= WAITING_REQUESTS_MAX:
             raise MetadataUnavailable(f"the metadata store has too many waiting requests: waiting=`{self._waiting}`")
@@ -221,7 +225,7 @@ class SqliteEngine:
         await self._broke.wait()
         return self._broken
 
-    # In the event loop.
+    # These methods run in the event loop.
 
     def _deliver(self, group: list[_Request], revisions: list[Revision]) -> None:
         if self._broken:
@@ -255,7 +259,7 @@ class SqliteEngine:
                     leases=len(self._ended_leases),
                 )
 
-    # In the thread.
+    # These methods run in the engine's thread.
 
     def _run_thread(self, drop_leases: bool, serving: bool) -> None:
         try:

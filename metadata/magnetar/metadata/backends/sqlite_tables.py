@@ -2,8 +2,8 @@
 
 - `versions` holds every version of every key since the last compaction. `place` is the order in which they were
   written. A version ends at revision `until`, when its key is changed or deleted; the current version has no end. A
-  deletion is stored as a version without a value that ends where it begins, so that reads never see it but watches
-  always do.
+  deletion is stored as a version that has no value and whose `until` equals its `revision`, so that reads never see it
+  but watches always do.
 - `leases` holds the live leases. Their deadlines are kept only in memory.
 - `facts` holds the format, the revision, the compacted revision, the ids, and the number of times a server has served
   this database.
@@ -113,7 +113,7 @@ class KeyChange(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class Revision:
-    """All changes of one request, in its order."""
+    """All changes of one request, in the order in which the request made them."""
 
     number: int
     changes: tuple[KeyChange, ...]
@@ -207,7 +207,7 @@ class Tables:
         self._next_lease_id = facts["next_lease"]
         self.leases: dict[int, float] = dict(self._connection.execute("SELECT lease_id, ttl_s FROM leases"))
 
-    # One SQLite transaction has any number of requests. Each of them becomes one revision, or none.
+    # One SQLite transaction contains any number of requests. Each request that changes a key becomes one revision.
 
     def begin(self) -> None:
         self._connection.execute("BEGIN IMMEDIATE")
@@ -282,7 +282,7 @@ class Tables:
             yield _to_revision(number, changes)
 
     def first_of_newest(self, versions_max: int) -> int:
-        """Returns the revision from which the newest complete revisions total about `versions_max` versions."""
+        """Returns the revision at which the newest `versions_max` versions begin, rounded to a whole revision."""
         query = "SELECT revision FROM versions INDEXED BY versions_in_order ORDER BY revision DESC LIMIT 1 OFFSET ?"
         row = self._connection.execute(query, (versions_max,)).fetchone()
         return max(self.compacted, 0 if row is None else row[0] + 1)

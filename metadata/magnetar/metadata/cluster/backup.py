@@ -3,8 +3,8 @@
 The file is compressed with gzip and consists of JSON lines: a header, `[key, value in base64]` for each record in key
 order, and a trailer with the record count. Leased keys are omitted, because their holders register again.
 
-A restored store holds an earlier state than bookies, brokers and clients remember, and no number may be used twice.
-A restore therefore makes these changes:
+A restored store holds an earlier state than bookies, brokers and clients remember, and the ids and epochs that were
+allocated after the backup must not be allocated again. A restore therefore makes these changes:
 
 | what | change | what would happen otherwise |
 |---|---|---|
@@ -19,8 +19,9 @@ A restore therefore makes these changes:
 
 Subscription seeks are also numbered. `txns/subscriptions.py` derives the next seek number from the layout epoch.
 
-The same backup may be restored again after servers have used the numbers from the first restore. A restore therefore
-skips numbers one more time for each minute since the backup was made.
+The same backup may be restored again after servers have used the numbers from the first restore. The amounts above
+therefore grow with each minute that has passed since the backup, so a later restore starts at higher numbers than an
+earlier restore did.
 
 Pure: this module does no I/O.
 """  # noqa: E501 - a row of a table is one line
@@ -65,7 +66,7 @@ LINE_BYTES_MAX = 4 << 20
 SMALL_IDS_SKIPPED = 1 << 20
 """The number of schema ids and Kafka node ids to skip. It is small because clients have only 31 bits for them."""
 SMALL_IDS_SKIPPED_AGAIN = 16
-"""The number of additional schema ids and Kafka node ids to skip for each further minute."""
+"""The number of additional schema ids and Kafka node ids to skip for each minute of the backup's age."""
 SKIP_AGAIN_US = 60_000_000
 SESSIONS_FROM = 1 << 62
 COUNTERS = (COUNTER_SHARD, COUNTER_LEDGER, COUNTER_SUBSCRIPTION, COUNTER_KAFKA_NODE, COUNTER_KAFKA_PRODUCER)
@@ -171,14 +172,14 @@ def _decoded(value: str) -> bytes:
 
 
 def skips(header: BackupHeader, now_us: int) -> int:
-    """Returns how many times a restore at `now_us` skips numbers, at least once."""
+    """Returns the multiplier for the amounts that a restore adds to ids and epochs: 1 + the backup's age in minutes."""
     return 1 + max(0, now_us - header.copied_us) // SKIP_AGAIN_US
 
 
 def first_records(keyspace: Keyspace, skips: int = 1) -> dict[str, bytes]:
     """Returns the counters and the feature level to restore if the backup lacks them.
 
-    Numbers are still skipped, because they may have been allocated since the backup.
+    These counters are advanced like the others, because their first ids may have been allocated since the backup.
     """
     counters = {keyspace.counter(name): _skipped(name, FIRST_ID, skips) for name in COUNTERS}
     level = encode_counter(NEWEST_LEVEL)

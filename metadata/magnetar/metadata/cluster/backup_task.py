@@ -183,8 +183,9 @@ async def restore(
     Raises BackupUnusable, BackupError, MetadataError or OSError.
 
     Args:
-        joined: Bookies that joined after the backup. They get cookies that name no specific directory, so each bookie's
-            existing directory is accepted and an empty directory is rejected.
+        joined: Bookies that joined after the backup. The backup lacks their cookies (the records that identify their
+            data directories), so the restore stores cookies that accept each bookie's existing directory but not an
+            empty directory.
     """
     contents = _read(file, now_us)
     header = contents.backup.header
@@ -221,7 +222,8 @@ async def restore(
         await filling.flush()
     except MetadataUnavailable:
         if await store.get(instance) is None:
-            raise  # Otherwise the restore is complete, and a second attempt would be rejected.
+            # If the key exists, the restore is complete. Report success, because a second attempt would be rejected.
+            raise
     return contents.backup
 
 
@@ -299,7 +301,7 @@ class _Contents:
 
     Attributes:
         early: The counters, the feature level and the instance id, as a restore stores them.
-        bookies: All bookies that have a cookie.
+        bookies: All bookies whose data directory is recorded in the backup.
     """
 
     backup: Backup

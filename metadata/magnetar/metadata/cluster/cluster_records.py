@@ -1,4 +1,4 @@
-"""Reads the records of the cluster's shards, ledgers and copies, to plan, move or show them."""
+"""Reads the records of all shards, ledgers and copy tasks, for repair, rebalancing and the admin API."""
 
 from __future__ import annotations
 
@@ -81,7 +81,7 @@ class ClusterRecords:
             closed.append(stored.record)
             if len(closed) == limit:
                 break
-        # A ledger that was closed between the two reads is in both.
+        # A ledger that was closed between the two reads appears in both results.
         already = {ledger.ledger_id for ledger in closed}
         still_open = _by_id(ledger for ledger in open_ledgers if ledger.ledger_id not in already)
         merged = heapq.merge(closed, still_open, key=lambda ledger: ledger.ledger_id)
@@ -89,7 +89,8 @@ class ClusterRecords:
 
     async def ledger(self, ledger_id: int) -> tuple[LedgerRecord, str] | None:
         """Returns a ledger and its topic, or None if the ledger does not exist."""
-        # Read a third time, because a ledger that is closed between the first two reads appears in neither.
+        # Closing a ledger moves its record. If that happens between the first two reads, both miss it, so look among
+        # the closed ledgers again.
         return await self._closed(ledger_id) or await self._not_closed(ledger_id) or await self._closed(ledger_id)
 
     async def _closed(self, ledger_id: int) -> tuple[LedgerRecord, str] | None:
@@ -121,7 +122,7 @@ async def segments(metadata: ShardMetadata) -> list[Segment]:
         try:
             found.extend(await metadata.page(number))
         except PageNotFound:
-            continue  # Trimmed meanwhile.
+            continue  # Retention has deleted the page since the shard was read.
     return [*found, *record.segments]
 
 

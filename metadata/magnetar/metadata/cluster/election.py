@@ -59,7 +59,7 @@ class Election:
         return self._term != 0 and self._lease is not None and not self._lease.lost
 
     def still_leader(self) -> Compare:
-        """Returns a compare that holds until this term ends."""
+        """Returns a compare that holds until this candidate loses its current leadership."""
         assert self._term, "not elected"
         return created_at(self._key, self._term)
 
@@ -80,7 +80,8 @@ class Election:
                     return
                 found = await self._store.get(self._key)
                 if found is not None and found.lease_id == lease.lease_id:
-                    self._term = found.create_revision  # A transaction with a lost reply elected this candidate.
+                    # An earlier transaction elected this candidate, but its response was lost.
+                    self._term = found.create_revision
                     return
                 if found is not None:
                     await self._wait_changed(found)
@@ -128,7 +129,7 @@ class Election:
         try:
             async with asyncio.timeout(LISTED_AGAIN_S):
                 async for event in watch:
-                    # The watch is for a prefix, which other elections may share.
+                    # The watch covers a prefix, so it may also report the keys of other elections.
                     if not isinstance(event, Changes) or any(change.key == self._key for change in event.changes):
                         return
         except TimeoutError:

@@ -1,4 +1,4 @@
-"""Unique numbers in a cluster, reserved from the metadata store in blocks."""
+"""Allocates ids that are unique in the cluster. They are reserved from the metadata store in blocks."""
 
 from __future__ import annotations
 

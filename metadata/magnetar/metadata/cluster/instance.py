@@ -1,4 +1,7 @@
-"""Reads or creates a cluster's instance id, and prevents a misspelled name from creating a new cluster."""
+"""Reads or creates a cluster's instance id, and prevents a misspelled name from creating a new cluster.
+
+The instance id distinguishes clusters that have the same name.
+"""
 
 from __future__ import annotations
 

@@ -1,7 +1,8 @@
 """Evaluates compares against the current state of the store.
 
 A read may be stale, and so may a transaction without a write, which is served like a read. A transaction that writes
-goes through the store's log, even if it only deletes a key that never exists. This module deletes the key of ledger 0.
+goes through the store's replicated log and is never stale, even if the write has no effect. This module therefore adds
+such a write to the compares: it deletes the key of ledger 0, which never exists.
 """
 
 from __future__ import annotations

@@ -1,19 +1,23 @@
 """Loads, claims and changes a shard's metadata on behalf of its owner.
 
+A shard's owner is the one broker that serves it. A broker becomes the owner by *claiming* the shard, which raises the
+shard's epoch. Owners are identified by their *session*: one registration of a broker, which ends when its lease
+expires.
+
 Every change is one compare-and-set transaction (`txns/shards.py`). If the transaction does not report success:
 
 1. If there was no response, the outcome is unknown. Wait and read the shard again until the store responds.
 2. If a compare failed, read the shard again immediately.
 3. If the shard record has changed and all of the shard's records match what the transaction writes, the transaction was
-   applied. (A claim was applied only if its random mark is stored in the `owned/` key, because two claims by one
-   session write identical records.)
+   applied. A claim needs one more check, because two claims by one session write identical records. Each claim stores a
+   random value, its *mark*, in the `owned/` key, and was applied only if that key holds its mark.
 4. If the shard record still has its old mod_revision, nothing has been applied *yet*. Send the transaction again. The
-   first attempt may still be in flight, but both compare the same revisions, so at most one is applied.
-5. Any other state was written by another broker or task, so the ownership or the claim is lost.
+   first attempt may still be in flight, but both attempts compare the same revisions, so at most one is applied.
+5. In any other case, another broker or task has written the records, so the ownership or the claim is lost.
 
-A caller that is cancelled between sending and reading does not know what is stored, and no later read proves that the
-transaction will not still be applied. ShardMetadata then rejects further changes, and the caller must load and claim
-the shard again.
+A caller that is cancelled between sending and reading does not know what is stored. A later read cannot settle the
+question, because the transaction may be applied after that read. ShardMetadata then rejects further changes, and the
+caller must load and claim the shard again.
 """
 
 from __future__ import annotations
@@ -63,7 +67,7 @@ __all__ = [
 ]
 
 CLAIM_ATTEMPTS_MAX = 10
-"""The maximum number of consecutive failed claims while each read shows that the shard can be claimed."""
+"""The maximum number of attempts to claim a shard that appears to have no live owner."""
 
 READS_AT_ONCE = 16
 MARK_BYTES = 16
@@ -80,7 +84,7 @@ class ShardNotFound(Exception):
 
 
 class PageNotFound(Exception):
-    """The page of older segments does not exist: it was trimmed."""
+    """The page of older segments does not exist: retention has deleted it."""
 
 
 class ClaimLost(Exception):
@@ -177,7 +181,8 @@ class ShardMetadata:
     ) -> Self:
         """Loads a shard that its former owner handed off to this session in this epoch. No claim is needed.
 
-        This takes one range read. If this session also claims the shard, changes through one of the two objects fail.
+        This takes one range read. If the same session also claims the shard through another ShardMetadata object, only
+        one of the two objects can commit changes.
 
         Raises:
             ClaimLost: The shard was not handed off to this session.
@@ -215,7 +220,7 @@ class ShardMetadata:
         *,
         rng: random.Random,
     ) -> list[Self]:
-        """Atomically claims as many of the leading shards as fit into one transaction, with a single request.
+        """Atomically claims shards from the start of the list, as many as fit into one transaction.
 
         Returns:
             The claimed shards, or an empty list if any of them has a live owner or has changed since it was read.
@@ -452,7 +457,9 @@ class ShardMetadata:
 
     async def _check_new_owner(self, owner: Owner | None, silence: _Silence) -> None:
         if owner is not None and owner != self.record.owner and not await self._is_alive(owner, silence):
-            self._outcome_unknown = False  # A transaction that is still in flight also compares that session.
+            # The outcome is now known: the transaction requires that session to be alive, so it can no longer be
+            # applied.
+            self._outcome_unknown = False
             raise SessionEnded(owner, "the session of the new owner has expired")
 
     def _lose(self, snapshot: ShardSnapshot | None) -> None:
@@ -479,7 +486,7 @@ class ShardMetadata:
         if record.epoch != self.epoch or record.owner is None or record.owner.broker_id != self.session.broker_id:
             raise OwnershipLost(self.shard_id, record.owner, record.epoch)
 
-    # Reading records that are not stored with the shard's. All of these raise MetadataUnavailable.
+    # Reading records that are not stored under the shard's prefix. All of these raise MetadataUnavailable.
 
     async def closed_ledger(self, ledger_id: int) -> LedgerRecord | None:
         found = await self._store.get(self._keyspace.ledger(ledger_id))
@@ -498,7 +505,7 @@ class ShardMetadata:
             raise PageNotFound(f"no such page of segments: shard=`{self.shard_id}` page=`{number}`")
         return decode_page(found.value)
 
-    # The steps.
+    # The steps that the module docstring lists.
 
     def _check_outcome_known(self) -> None:
         if self._outcome_unknown:
@@ -625,7 +632,10 @@ def _all_open(ledgers: Iterable[LedgerRecord]) -> bool:
 
 
 def _rebase(base: ShardSnapshot, current: ShardSnapshot, change: ShardChange) -> ShardChange:
-    """Applies a change of `base` to `current`. Raises StaleChange if the same record has changed since `base`."""
+    """Adapts a change that was computed from the snapshot `base` to the newer snapshot `current`.
+
+    Raises StaleChange if the same record has changed since `base`.
+    """
     touched = [ledger.ledger_id for ledger in change.put_ledgers + change.delete_ledgers]
     stale = any(base.ledgers.get(ledger_id) != current.ledgers.get(ledger_id) for ledger_id in touched)
     if change.record == base.record and not change.delete_shard:

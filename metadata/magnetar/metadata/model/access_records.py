@@ -1,4 +1,4 @@
-"""The access control records: grants, tokens, and the mode in which brokers apply them.
+"""The access control records: grants, tokens, and the access mode, which says whether brokers enforce grants.
 
 Pure: this module does no I/O.
 """

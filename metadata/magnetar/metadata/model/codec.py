@@ -264,7 +264,7 @@ def _check_ledger(record: LedgerRecord) -> None:
     _check(all(a < b for a, b in pairwise(starts)), kind, "order of fragments")
 
 
-# Copies, and the reasons for them.
+# Copy tasks, and the drained or lost bookies that cause them.
 
 
 def encode_copy(task: CopyTask) -> bytes:
@@ -400,7 +400,10 @@ def decode_operation(data: bytes) -> Operation:
 
 
 def encode_moves(moves: Sequence[Move]) -> bytes:
-    """Encodes a page of moves. Each name is stored once, because a page has a thousand moves among a few servers."""
+    """Encodes a page of moves.
+
+    Each server name is stored only once, because a thousand moves repeat the same few names.
+    """
     names = sorted({name for move in moves for name in (move.source, move.target)})
     numbers = {name: number for number, name in enumerate(names)}
     return pb.MovePage(bookies=names, moves=[_move_to_message(move, numbers) for move in moves]).SerializeToString(

@@ -3,10 +3,11 @@
 Pure: this module does no I/O.
 
 All keys begin with `/magnetar/<cluster>/`. Numbers are written as 16 lower-case hexadecimal digits, so that keys sort
-in numeric order. A part of a key is never empty and never contains a `/`, so that no name can form a different key.
-In the table, CAS stands for compare-and-set, and the last column says when the key is deleted.
+in numeric order. A part of a key is never empty and never contains a `/`, so that no name can form a different key. In
+the table, CAS stands for compare-and-set, `<t>/<n>` for tenant and namespace, and the last column says when the key is
+deleted. `records.py` explains the records.
 
-key                                 record                      written by                          dies
+key                                 record                      written by                          deleted
 instance                            instance id, text           first server of the cluster, CAS    never
 restored                            Restored                    a restore, before all others        by an operator
 level                               cluster's level, decimal    first server; any broker, CAS       never
@@ -25,8 +26,8 @@ drained/<shard>/<subscription id>   Drained                     the owner of the
 shards/<shard>/record               ShardRecord                 its owner; a claimer                deletion's last step
 shards/<shard>/ledgers/<ledger>     LedgerRecord, not CLOSED    the shard's owner; a claimer        closed: to ledgers/
 pages/<shard>/<page>                older segments              the shard's owner                   trimmed
-ledgers/<ledger>                    LedgerRecord, CLOSED        the shard's owner; repair, CAS      when unlinked
-index/<bookie>/<ledger>             empty: bookie has a role    with each change of the ledger      with the role
+ledgers/<ledger>                    LedgerRecord, CLOSED        the shard's owner; repair, CAS      when trimmed
+index/<bookie>/<ledger>             empty: may store entries    with each change of the ledger      when the bookie left
 brokers/<broker>                    BrokerRegistration, leased  the broker                          with its session
 bookies/<bookie>                    BookieRegistration, leased  the bookie                          with its session
 cookies/<bookie>                    Cookie                      the bookie, at its first start      decommissioned
@@ -36,9 +37,9 @@ drains/brokers/<broker>             empty: it is drained        any broker, for 
 elections/<name>                    leader's name, leased       a candidate that finds it absent    with its lease
 copies/<ledger>/<replica slot>      CopyTask                    the closing owner; auditor, CAS     done, or not needed
 drains/bookies/<bookie>             Drain                       any broker, for an operator, CAS    undrained, removed
-losses/<bookie>                     Loss                        the auditor, CAS                    it returned, removed
+losses/<bookie>                     Loss                        the auditor, CAS                    bookie back, removed
 repair                              RepairSettings              any broker, for an operator, CAS    never
-operations/<operation>              Operation                   any broker; its runner, CAS         after many newer
+operations/<operation>              Operation                   any broker; its runner, CAS         when it is old
 moves/<operation>/<page>            its moves                   any broker; its runner, CAS         with the operation
 schemas/id/<schema>                 Schema                      any broker, with its hash           never
 schemas/hash/<sha-256>              its id, decimal text        any broker, with the counter, CAS   never
@@ -65,7 +66,10 @@ NUMBER_MAX = (1 << 64) - 1
 NAME = "*"
 NUMBER = "#"
 VACANT_SLOT = "-"
-"""Stands for a vacant replica slot in a copy's key. Bookie ids begin with a letter, digit or `_`, so none is "-"."""
+"""Replaces the bookie id in the key of a copy task if no bookie holds the replica.
+
+It cannot be mistaken for a bookie id, because those begin with a letter, digit or `_`.
+"""
 _NUMBER_DIGITS = 16
 _NUMBER_ALPHABET = frozenset("0123456789abcdef")
 
@@ -225,7 +229,7 @@ class Keyspace:
         return self._key(KeyKind.INSTANCE)
 
     def restored(self) -> str:
-        """Returns the key that exists while metadata restored from a backup may be unaware of some ledgers."""
+        """Returns the key that marks metadata as restored from a backup, and thus as possibly lacking some ledgers."""
         return self._key(KeyKind.RESTORED)
 
     def tenant_isolation(self) -> str:
@@ -244,7 +248,7 @@ class Keyspace:
     def election(self, name: str) -> str:
         return self._key(KeyKind.ELECTION, name)
 
-    # Copies, and the reasons for them.
+    # Copy tasks, and the drained or lost bookies that cause them.
 
     def copy(self, ledger_id: int, replica_slot: str) -> str:
         return self._key(KeyKind.COPY, ledger_id, VACANT_SLOT if replica_slot == VACANT else replica_slot)

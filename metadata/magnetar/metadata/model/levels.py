@@ -1,8 +1,8 @@
 """The cluster's feature level, which determines the formats and semantics that servers of any version may use.
 
 1. Each broker lists the features that it supports in its registration.
-2. A feature is used once all registered brokers support it and the cluster has reached the feature's level. Until the
-   first use, older versions can read everything that is stored, so a downgrade is safe.
+2. A feature is used once all registered brokers support it and the cluster has reached the feature's level. Until a new
+   feature is first used, older versions can read everything that is stored, so a downgrade is safe.
 3. An operator raises the level, up to what all brokers support. The level never decreases. A cluster without a stored
    level is at the first level. A new cluster starts at the level of the version that creates it.
 
@@ -79,8 +79,7 @@ class Versions:
         return max(self.level, min(map(level_known, self.brokers.values()), default=NEWEST_LEVEL))
 
     def too_old(self, level: int) -> list[str]:
-        """Returns the brokers that do not support this level, or all brokers if the level is newer than this
-        version."""
+        """Returns the brokers that do not support this level, or all brokers if this process does not know it."""
         return sorted(broker for broker, features in self.brokers.items() if level_known(features) < level)
 
     def enabled(self) -> list[str]:

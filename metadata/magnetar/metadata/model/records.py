@@ -3,6 +3,10 @@
 Records are immutable, so a change produces a new record. `codec.py` converts them to and from their stored form.
 `keyspace.py` lists the key and the writer of each record.
 
+A shard's log is a chain of *segments*. Each segment is one *ledger*: an append-only sequence of entries that is
+replicated on several bookies (storage servers). Those bookies are the ledger's *ensemble*, and each position in the
+ensemble is a *replica slot*. A *cursor* is the acknowledgement state of one subscription in one shard.
+
 Pure: this module does no I/O.
 """
 
@@ -12,10 +16,10 @@ from dataclasses import dataclass, replace
 from enum import Enum
 
 NO_ENTRY = -1
-"""Last entry id, or LAC, of a ledger without entries."""
+"""The id of the last entry, or of the last confirmed entry (LAC), of a ledger that has no such entry."""
 
 VACANT = ""
-"""A replica slot that no bookie fills. It never acknowledges and counts as UNKNOWN."""
+"""A replica slot that no bookie fills. In quorums it counts like a bookie that never responds."""
 
 IDS_SKIPPED = 1 << 32
 """A restore from a backup adds this to the counters of ids."""
@@ -151,14 +155,14 @@ class ShardRecord:
     Attributes:
         segments: The segments, oldest first. If a ledger is open for appending, it is the last segment.
         next_ledger: An empty OPEN ledger, created in advance, that becomes the next segment; 0 if there is none.
-        cursor_ledger: The cursor ledger; 0 if there is none.
+        cursor_ledger: The ledger to which the subscriptions' cursors are written; 0 if there is none.
         next_cursor: The next cursor ledger; 0 if there is none.
-        inline_cursors: The cursors as one encoded CursorEntry, stored by a clean close, which deletes the cursor
-            ledger.
+        inline_cursors: The cursors as one encoded CursorEntry, if the owner closed the shard cleanly. A clean close
+            stores the cursors here and deletes the cursor ledger.
         kept_from: Deletion was requested for the messages below this offset. They are deleted once no subscription
             needs them.
-        lost_ends: A counter that increases when the log may have lost its tail, because an operator gave the tail up or
-            restored the metadata from a backup. Offsets are reused in that case.
+        lost_ends: A counter that increases when the log may have lost its tail, because an operator accepted the loss
+            of its last entries or restored the metadata from a backup. Offsets are reused in that case.
     """
 
     shard_id: int
@@ -193,7 +197,7 @@ class Fragment:
 
 @dataclass(frozen=True, slots=True)
 class CopyClaim:
-    """A claim on a ledger for a copy in progress.
+    """Records that a ledger is being copied to a bookie, which reserves the ledger for that one copy.
 
     Attributes:
         target: The bookie that may store entries of the ledger.
@@ -216,7 +220,7 @@ class LedgerRecord:
         length: The total payload bytes of all entries. Meaningful when the ledger is CLOSED.
         copy: The claim of a copy in progress. Only a CLOSED ledger can have a claim.
         possible_bookies: Non-empty if a restore stored this record. The ledger's writer may have replaced bookies after
-            the backup, so any of these bookies may have confirmed entries.
+            the backup, so any of these bookies may store entries that were confirmed to producers.
     """
 
     ledger_id: int
@@ -260,7 +264,7 @@ class LedgerRecord:
     def roles(self) -> frozenset[str]:
         """Returns every bookie that may store entries, which are the bookies with an index key for this ledger.
 
-        This includes the target of a claim, although the target does not yet count as a copy.
+        This includes the target of a copy in progress, although that bookie does not yet count as a replica.
         """
         return self.bookies() if self.copy is None else self.bookies() | {self.copy.target}
 
@@ -314,7 +318,7 @@ class Scaling:
     Attributes:
         split_us: When the topic was last split.
         merged_us: When the topic was last merged.
-        quiet_s: How long adjacent shards must be quiet before they are merged; 0 means the default.
+        quiet_s: How long adjacent shards must have little traffic before they are merged; 0 means the default.
         quiet_us: When `quiet_s` was last increased.
     """
 
@@ -375,8 +379,8 @@ class TopicRecord:
     """The record of a topic.
 
     Attributes:
-        cuts: The most recent splits and merges, oldest first. They hold the history of retired shards, which are
-            removed from the layout.
+        cuts: The most recent splits and merges, oldest first. They preserve the history of sealed shards that have been
+            deleted and are no longer in the layout.
         by_use: Whether the topic was auto-created on first use.
         source: For a topic with a `purpose`, the topic that it serves.
         partitions: If not 0, Kafka clients depend on the shard count, so the shards never split or merge.
@@ -444,7 +448,8 @@ class SubscriptionRecord:
             and at `start` in the other shards.
         begun_us: The time of the last whole-subscription seek; 0 if there was none.
         seeks: The number of whole-subscription seeks.
-        seek_marks: The random marks of the subscription's creation and of the most recent seeks, newest last.
+        seek_marks: The random ids of the request that created the subscription and of the most recent seek requests,
+            newest last. They keep a retried request from being applied twice.
         used_us: When the subscription last had a consumer. Recorded at most once a day, while subscription expiry is
             enabled; 0 if not recorded.
     """
@@ -464,7 +469,7 @@ class SubscriptionRecord:
 
 @dataclass(frozen=True, slots=True)
 class Drained:
-    """Records that a subscription has acknowledged everything in a sealed shard except for some slots.
+    """Records that a subscription has acknowledged all of a sealed shard, except for some slots (key hashes).
 
     Attributes:
         seeks: The number of the subscription's seeks that this record takes into account.
@@ -568,7 +573,7 @@ class CopyTask:
     Attributes:
         replica_slot: The slot, identified by the bookie that fills it, or VACANT for a vacant slot.
         target: The bookie that receives the copy; "" if not assigned yet. If it is the slot's own bookie, that bookie
-            completes its own copy. Otherwise the target replaces the slot's bookie.
+            fetches the entries that its own copy lacks. Otherwise the target replaces the slot's bookie.
         operation: The rebalance that the task belongs to; "" if none.
         first_entry: The first entry known to be missing or damaged on the bookie.
         last_entry: The last such entry. The range is empty if this is less than `first_entry`.
@@ -593,7 +598,7 @@ class CopyTask:
 
 @dataclass(frozen=True, slots=True)
 class Drain:
-    """An operator drains the bookie: it gets no new ledgers, and its copies are moved away."""
+    """Records that an operator is draining a bookie. The bookie gets no new ledgers, and its copies are moved away."""
 
     bookie_id: str
     since_us: int = 0
@@ -601,10 +606,10 @@ class Drain:
 
 @dataclass(frozen=True, slots=True)
 class Loss:
-    """Records that a bookie has had no session since `since_us`.
+    """Records that a bookie has not been registered since `since_us`.
 
     Attributes:
-        given_up: Whether the bookie has been given up, so that its copies are re-replicated.
+        given_up: Whether repair has stopped waiting for the bookie, so that its copies are re-replicated.
     """
 
     bookie_id: str
@@ -618,7 +623,7 @@ class RepairSettings:
 
     Attributes:
         enabled: Whether new copies may start. Operators turn this off for maintenance.
-        delay_s: How long the auditor waits for a single lost bookie to return.
+        delay_s: How long repair waits for a single lost bookie to return.
         bytes_per_s: The combined rate limit for all copies to one bookie.
     """
 

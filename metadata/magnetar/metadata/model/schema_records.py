@@ -92,7 +92,10 @@ class SchemaRecord:
 
 @dataclass(frozen=True, slots=True)
 class SubjectVersion:
-    """One version of a subject. A `deleted` version no longer counts, but its number is not reused."""
+    """One version of a subject.
+
+    A `deleted` version is ignored by compatibility checks, but its number is not reused.
+    """
 
     schema_id: int
     deleted: bool = False

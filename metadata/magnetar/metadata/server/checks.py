@@ -121,8 +121,8 @@ class _Spans:
 def _check_overlaps(operations: Iterable[RequestOp]) -> tuple[set[bytes], _Spans]:
     """Rejects a key that is put twice, or both put and deleted. Returns the put keys and the deleted spans.
 
-    etcd does not detect a put inside an unbounded deletion, and some such transactions crash it. This server rejects
-    them like any other overlap.
+    etcd does not detect a put into a deleted range that has no upper bound, and some such transactions crash etcd. This
+    server rejects them like any other overlap.
     """
     puts: set[bytes] = set()
     deletes = _Spans()
@@ -133,7 +133,7 @@ def _check_overlaps(operations: Iterable[RequestOp]) -> tuple[set[bytes], _Spans
         if operation.HasField("txn"):
             then_puts, then_deletes = _check_overlaps(operation.txn.success)
             else_puts, else_deletes = _check_overlaps(operation.txn.failure)
-            # Only one of the two branches is taken: they may put the same key.
+            # Only one of the two branches is taken, so both may put the same key.
             if not puts.isdisjoint(then_puts | else_puts) or any(key in deletes for key in then_puts | else_puts):
                 raise RequestRejected(EtcdReason.DUPLICATE_KEY)
             puts |= then_puts | else_puts

@@ -214,7 +214,7 @@ def _holds(tables: Tables, compare: Compare) -> bool:
         if not _holds_for(compare, version):
             return False
     if nothing:
-        # "No value" cannot be expressed, so a compare of values is false.
+        # As in etcd, a compare of values always fails if the key is absent.
         return compare.target != Compare.COMPARE_TARGET_VALUE and _holds_for(compare, _ABSENT)
     return True
 

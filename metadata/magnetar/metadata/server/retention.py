@@ -1,6 +1,6 @@
 """Decides how much history to keep: the last hour, unless that is too large.
 
-The server calls it every few seconds. Pure: this module does no I/O.
+The server calls `Retention.compact_at` every few seconds. Pure: this module does no I/O.
 """
 
 from __future__ import annotations

@@ -1,5 +1,7 @@
 """One stream of the Watch service, which reads requests and serves its ready watches in rounds, a page at a time.
 
+A watch is *ready* if it has revisions left to send, and *synced* if it has none (see `watches.py`).
+
 Each round sends the responses that were queued at its start, and then one page for a watch that was ready at its start.
 As a result, the response that confirms a watch's creation precedes its first event, and no event follows the response
 that confirms its cancellation. Responses queued later wait for the next round; otherwise a client that keeps sending

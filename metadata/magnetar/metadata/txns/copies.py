@@ -1,27 +1,29 @@
 """Builds the transactions that claim, finish and abandon a copy of a closed ledger.
 
-Every copy of a closed ledger, whatever its reason, is driven by a task (`copies/<ledger>/<replica slot>`). The rules
-are:
+Repair, draining and rebalancing all copy a ledger through a task (`copies/<ledger>/<replica slot>`). The replica slot
+is the position in the ledger's list of bookies that the copy will fill. The elected *auditor* assigns each task to a
+*target* bookie, and the *replicator* on that bookie copies the entries. The rules are:
 
 1. Only a CLOSED ledger is copied. Its record is stored at `ledgers/<id>`, and it is never reopened.
-2. The copy is claimed in the ledger's record before the first byte is written. From then on the target bookie has a
-   role in the ledger and an index key, so its garbage collector keeps the copied entries. A ledger has at most one
-   claim at a time.
-3. The fragments change only in the transaction that ends the claim, after every entry has been verified on the target.
-   That transaction replaces the old bookie. The old bookie is never removed earlier, so the number of copies never
-   drops.
-4. Every transaction compares the revisions of the ledger's record and of the task. If two processes work on one ledger,
-   at most one succeeds, even if their views are outdated. The other process may be a replicator that was paused and
-   resumes after its copy was assigned to another bookie, an auditor from an earlier term, or the owner trimming the
-   ledger. After a failed comparison, the caller reads both records again.
-5. After a lost response, the caller reads again. A claim belongs to the caller if it has the caller's mark. A copy is
-   finished if its task no longer exists or has been replaced by a different task.
+2. Before it writes the first byte, the replicator stores a *claim* in the ledger's record. From then on the record and
+   an index key both name the target bookie, so that bookie's garbage collector keeps the copied entries. A ledger has
+   at most one claim at a time.
+3. The ledger's fragments, which list the bookies that store its entries, change only in the transaction that ends the
+   claim, after every entry has been verified on the target. That transaction replaces the old bookie. The old bookie is
+   never removed earlier, so the number of copies never drops.
+4. Every transaction compares the revision of the task, and all except `change_task` also compare the revision of the
+   ledger's record. A transaction therefore fails if another process has changed a record that it relies on, and the
+   caller then reads both records again. This stops a paused replicator whose copy has been assigned to another bookie,
+   an auditor that acts on outdated records after it was replaced, and a copy of a ledger that retention has deleted.
+   `change_task` needs no compare of the ledger, because it changes neither the fragments nor a claim.
+5. After a lost response, the caller reads again. A claim belongs to the caller if it contains the random value (`mark`)
+   that the caller chose. A copy is finished if its task no longer exists or has been replaced by a different task.
 
-A replicator that has lost its claim does no harm. It may still add entries to its own store, but it has no role in the
-ledger, so its next garbage collection deletes the entries and rejects adds while doing so. The new target verifies its
-own copy.
+A replicator that has lost its claim does no harm. It may still add entries to its own store, but the ledger's record no
+longer names its bookie, so its next garbage collection deletes the entries and rejects adds while doing so. The new
+target verifies its own copy.
 
-A bookie that completes its own copy (`task.completes`) already has a role and needs no claim.
+A bookie that completes its own copy (`task.completes`) is already named in the record and needs no claim.
 
 Pure: this module does no I/O.
 """
@@ -98,14 +100,19 @@ def create_task(keyspace: Keyspace, ledger: StoredLedger, task: CopyTask) -> Cop
 
 
 def change_task(keyspace: Keyspace, old: StoredTask, new: CopyTask) -> CopyTxn:
-    """Builds a transaction that changes only the task: its problem or, while there is no claim, its target."""
+    """Builds a transaction that changes only the task, for example to record why it is stalled.
+
+    The ledger's record is not compared, so the transaction does not notice a concurrent claim. Use it to change the
+    target only of a task that takes no claim (`task.completes`). For any other task, use `give_up`.
+    """
     return CopyTxn([_same_task(keyspace, old)], [Put(_task_key(keyspace, old), encode_copy(new))])
 
 
 def drop_orphan(keyspace: Keyspace, old: StoredTask) -> CopyTxn:
     """Builds the transaction that deletes a task whose ledger record does not exist.
 
-    The ledger must have been trimmed, because closed ledgers are never reopened.
+    Tasks exist only for closed ledgers, and those are never reopened. A missing record therefore means that the ledger
+    has been deleted.
     """
     compares = [unchanged(keyspace.ledger(old.task.ledger_id), 0), _same_task(keyspace, old)]
     return CopyTxn(compares, [Delete(_task_key(keyspace, old))])

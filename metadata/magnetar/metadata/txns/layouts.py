@@ -1,8 +1,9 @@
 """Builds the transactions that change a topic's set of shards.
 
-Both transactions compare and write the topic's record, as topic deletion does. They are therefore totally ordered, and
-a transaction built on an older layout can never be applied. Changes to an existing shard are built by
-`shards.commit_txn`, which compares all of the shard's records.
+There are two: `reshard_txn` splits or merges shards, and `retire_txn` deletes a sealed shard. Both compare and write
+the topic's record, as topic deletion does. They are therefore totally ordered, and a transaction built on an older
+layout can never be applied. Changes to an existing shard are built by `shards.commit_txn`, which compares all of the
+shard's records.
 
 Pure: this module does no I/O.
 """

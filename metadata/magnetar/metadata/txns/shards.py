@@ -3,7 +3,7 @@
 Each transaction compares the mod_revision of every record that it changes. Except for creation, each also compares and
 writes the shard record, even if that record is unchanged. The transactions of a shard are therefore mutually exclusive:
 of two transactions built on the same snapshot, at most one can be applied, and the shard record's mod_revision shows
-whether either was.
+whether one of them has been applied.
 
 Pure: this module does no I/O.
 """
@@ -41,7 +41,10 @@ from magnetar.metadata.store import (
 )
 
 CLAIMED_BYTES_MAX = TXN_BYTES_MAX // 2
-"""The size limit for the records in a transaction with several claims. The rest is left for keys and compares."""
+"""The size limit for the records in a transaction with several claims.
+
+The remainder of the transaction's size limit is left for keys and compares.
+"""
 
 
 @dataclass(frozen=True, slots=True)
@@ -53,7 +56,7 @@ class ShardChange:
             session hands the shard off to that broker in the next epoch, so that the new owner needs no claim.
         put_ledgers: The new records of created and changed ledgers. A CLOSED ledger moves to `ledgers/`.
         delete_ledgers: Open or closed ledgers to delete. Their index keys are taken from the stored record.
-        put_pages: Pages to write, as (number, segments) pairs.
+        put_pages: Pages of older segments to write, as (number, segments) pairs.
         put_copies: Copy tasks for the entries missing from the replica slots of ledgers that this change closes.
         delete_shard: Whether to also delete the shard record and the subscriptions' progress in the shard. No ledger or
             page of the shard may remain.
@@ -192,12 +195,13 @@ def claim_txn(
     in the new epoch. It is applied only if `session` is alive and the old owner's session is not.
 
     Args:
-        mark: Stored in the `owned/` key. Two claims by one session write identical records, and the mark shows which
-            claim was applied.
+        mark: A random value that is stored in the `owned/` key. Two claims by one session write identical records, and
+            the mark shows which claim was applied.
         from_owner_alive: Whether the old owner knows about the claim and is therefore allowed to be alive.
     """
     old = snapshot.record
-    # A recovery without a claim raises a ledger's epoch above the shard's, and bookies refuse any lower epoch.
+    # A ledger's epoch can be above the shard's if the ledger was recovered without a claim. Bookies reject lower
+    # epochs, so the new epoch must exceed the ledgers' epochs too.
     epoch = max(old.epoch, *(ledger.epoch for ledger in snapshot.ledgers.values()), 0) + 1
     record = replace(old, epoch=epoch, owner=session)
     ledgers = {i: ledger.with_state(LedgerState.IN_RECOVERY, epoch) for i, ledger in snapshot.ledgers.items()}
@@ -222,7 +226,7 @@ def claims_together(claims: Sequence[ShardTxn]) -> tuple[list[Compare], list[Ope
 
 
 def first_together(claims: Sequence[ShardTxn]) -> int:
-    """Returns how many of the leading claims fit into one transaction, at least one."""
+    """Returns how many claims from the start of the list fit into one transaction, at least one."""
     operations = compares = size_bytes = 0
     for count, claim in enumerate(claims):
         operations += len(claim.operations)

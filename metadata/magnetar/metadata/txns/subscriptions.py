@@ -3,9 +3,10 @@
 - Seek: Any broker can move the subscription in all shards of the topic's current layout. The transaction compares the
   topic's record, as a split or merge does, so seeks and reshards are totally ordered. A shard whose `born_epoch` is
   greater than the subscription's `layout_epoch` was created after the seek.
-- Drained: The owner of a sealed shard records what the subscription has left to consume. The transaction compares the
-  shard's record, which changes when another owner claims the shard, and the record that it replaces. As a result,
-  neither a former owner nor a delayed request from the current owner can undo a later write.
+- Progress (the `Drained` record): The owner of a sealed shard, which is a shard that was split or merged, records what
+  the subscription has left to consume. The transaction compares the shard's record, which changes when another owner
+  claims the shard, and the previous `Drained` record. As a result, neither a former owner nor a delayed request from
+  the current owner can undo a later write.
 
 Pure: this module does no I/O.
 """
@@ -27,7 +28,7 @@ from magnetar.metadata.model.records import (
 from magnetar.metadata.store import Compare, Operation, Put, unchanged
 
 MARKS_KEPT = 32
-"""The number of seek marks kept in a subscription's record.
+"""The number of marks (random ids of seek requests) kept in a subscription's record.
 
 The marks ensure that a resent seek request is not applied twice, even after newer seeks.
 """
@@ -43,8 +44,9 @@ def sought(
     `mark` is a random value shared by all requests for this seek.
 
     A shard ignores a seek whose number is not greater than the number in its cursor. After a restore from a backup,
-    cursors may have applied seeks that the record lacks. Seek numbers therefore restart from a value derived from the
-    layout epoch, which each restore increases by EPOCHS_SKIPPED.
+    cursors may have applied seeks that the restored record lacks, so shards would ignore the record's next number. To
+    stay above those seeks, the numbers continue from a value derived from the layout epoch, which each restore
+    increases by EPOCHS_SKIPPED.
     """
     restored_seeks = topic.layout_epoch // EPOCHS_SKIPPED * EPOCHS_SKIPPED
     return replace(
@@ -60,7 +62,8 @@ def sought(
 def is_from_before_restore(subscription_id: int, topic: TopicRecord) -> bool:
     """Returns whether the topic was restored from a backup after a subscription received this id.
 
-    A restore advances the layout epoch and the id counter by the same number of steps.
+    A restore adds n * EPOCHS_SKIPPED to the layout epoch and n * IDS_SKIPPED to the id counter. The epoch therefore
+    reveals n, and with it the lowest id that can have been allocated after the restore.
     """
     return subscription_id < topic.layout_epoch // EPOCHS_SKIPPED * IDS_SKIPPED
 

@@ -1,7 +1,7 @@
 """Links a Protobuf schema with the files that it imports.
 
 A schema is either a base64-encoded descriptor or the text of a `.proto` file. Only text needs protoc. Brokers send
-descriptors to clients, so a client compiles only if its broker is too old for that.
+descriptors to clients, so a client compiles only if its broker is too old to send them.
 """
 
 from __future__ import annotations
@@ -65,7 +65,8 @@ class _Files:
             return
         file = decoded_file(text)
         if file is None:
-            # A comment may name a file too, so these are only offered to protoc, not linked.
+            # The search also finds file names in comments, so these files are only made available to protoc, and not
+            # linked.
             offered = _Files()
             offered._add_builtin(set(_BUILTIN_NAME.findall(text)))
             file = compile_text(text, (offered._files | self._files).values())

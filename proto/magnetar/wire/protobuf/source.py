@@ -18,7 +18,7 @@ from typing import Final, NamedTuple
 ENTRY_MARK: Final = "no_standard_descriptor_accessor"
 """A message option that has no effect on the wire format."""
 
-# An unterminated string or comment is one token, or the search would restart at each later quote.
+# An unterminated string or comment is matched as one token. Otherwise the search would restart at each later quote.
 _TOKEN = re.compile(
     r"""//[^\n]*|/\*.*?(?:\*/|\Z)|(?P<code>"(?:[^"\\\n]|\\.)*+"?|'(?:[^'\\\n]|\\.)*+'?|\w+|\S)""", re.DOTALL
 )
