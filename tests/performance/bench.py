@@ -280,14 +280,16 @@ def encrypted(bench: Bench) -> Judged:
 
 
 def kafka_port(bench: Bench) -> Judged:
-    peer = peers.Peer("confluent-kafka", servers.magnetar, "", queues=False, seeks=True)
-    with bench.folder() as folder:
+    with bench.folder() as folder, servers.magnetar(Path(folder), fsync=True) as address:
+        side = peers.Side(sys.executable, "confluent-kafka", address)
+        loads = (peers.PUBLISH_SMALL, peers.PUBLISH_LARGE, peers.READ_SMALL, peers.READ_LARGE, peers.ONE_AT_A_TIME)
         try:
-            row = peers.peer_row(peer, Path(folder), True, bench.length.of(10.0, 1.0), sys.executable)
+            measured = peers.measure([side], loads, peers.Rounds(1, 1, bench.length.of(5.0, 0.5)))
+            small, large, consumed, read, one = (rates[0] for _, (rates,) in measured)
         except peers.Failed as failed:
             raise Failed(str(failed)) from None
-    small, consumed, _, large, read, p50, _ = row
-    return f"publish {small:,.0f} / {large:,.0f} /s, consume {consumed:,.0f} / {read:,.0f} /s, p50 {p50:.1f} ms", None
+    rates = f"publish {small:,.0f} / {large:,.0f} /s, consume {consumed:,.0f} / {read:,.0f} /s"
+    return f"{rates}, p50 {1e3 / one:.1f} ms", None
 
 
 # --- faults ---

@@ -1,186 +1,195 @@
-"""Magnetar beside others from Python, in one run: `make bench-peers`.
+"""Compares Magnetar with Kafka, Pulsar and NATS on equal terms: `make bench-peers`.
 
-    python tests/performance/peers/run.py [--only WORDS] [--seconds N] [--data-dir DIR]
-
-Three copies of everything on this machine, one client process. Each peer runs twice: synced to the disk before the
-answer, and with its own defaults; Magnetar always syncs. The ratios say how many times as fast as the peer Magnetar is,
-for a latency how many times as long the peer takes. Messages are sent one by one at both (send_nowait here), since
-that is what the peers have; send_many is measured beside it. Kafka's clients also run at Magnetar's port for them.
-What a peer needs is fetched into MAGNETAR_PEERS_CACHE, by default ~/.cache/magnetar-peers; for a peer that cannot be
-fetched, or does not start, one line says so.
+Both clusters run at the same time, with three fsynced copies and their default caches. Each workload alternates between
+them in short rounds, and the first rounds only warm the servers up. Each backlog is read once, and both sides read the
+same number of messages. The peers are downloaded into MAGNETAR_PEERS_CACHE (by default ~/.cache/magnetar-peers).
 """
 
 from __future__ import annotations
 
 import argparse
 import json
-import math
+import re
 import subprocess
 import sys
 import tempfile
-from collections.abc import Callable
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager
-from dataclasses import dataclass, replace
-from functools import partial
+from dataclasses import dataclass
 from pathlib import Path
+from statistics import median
 
 import fetching
 import servers
 
 CLIENTS = Path(__file__).parent / "clients.py"
 CLIENT_S_MAX = 180.0
-COLUMNS = (
-    "publish 100 B /s", "consume 100 B /s", "queue 100 B /s", "publish 1 KiB /s", "consume 1 KiB /s",
-    "latency p50 ms", "latency p99 ms",
-)  # fmt: skip
-LATENCIES = 5
-"""The first of the columns in which less is better."""
-NOT_MEASURED = {"messages": math.nan, "elapsed_s": 1.0}
+KAFKA_TOOLS = ("org.apache.kafka:kafka-tools:4.4.0", "org.slf4j:slf4j-nop:1.7.36")
+JAVA_BYTES_PER_S = 25_000_000
+"""Kafka's tool sends a number of records instead of running for a time. This rate converts seconds into records."""
 
-Row = list[float]
+
+class Failed(Exception):
+    """A client failed. The message is one line."""
+
+
+@dataclass(frozen=True, slots=True)
+class Load:
+    title: str
+    workload: str
+    topic: str
+    size: int
+    partitions: int = 1
+
+    def topic_of(self, round_number: int) -> str:
+        """Each round has its own topic, so that no backlog is read twice. The topic with many partitions is reused."""
+        return self.topic if self.partitions > 1 else f"{self.topic}-{round_number}"
+
+
+PUBLISH_SMALL = Load("Publish 100 B", "publish", "small", 100)
+PUBLISH_LARGE = Load("Publish 1 KiB", "publish", "large", 1024)
+PUBLISH_WIDE = Load("Publish 100 B with keys to 64 partitions", "publish", "wide", 100, 64)
+ONE_AT_A_TIME = Load("Publish 1 KiB, one at a time (p50)", "latency", "one", 1024)
+JAVA_SMALL = Load("`kafka-producer-perf-test`, 100 B", "java", "java-small", 100)
+JAVA_LARGE = Load("`kafka-producer-perf-test`, 1 KiB", "java", "java-large", 1024)
+READ_SMALL = Load("Read a backlog of 100 B messages", "consume", "small", 100)
+READ_LARGE = Load("Read a backlog of 1 KiB messages", "consume", "large", 1024)
+QUEUE = Load("Read 100 B messages as a queue", "queue", "small", 100)
+WRITES, READS = (PUBLISH_SMALL, PUBLISH_LARGE, ONE_AT_A_TIME), (READ_SMALL, READ_LARGE)
 
 
 @dataclass(frozen=True, slots=True)
 class Peer:
-    """A client, and the cluster for it.
-
-    default   what its defaults do about syncing
-    by_kafka  it can be a client of Magnetar
-    seeks     its load can consume the large messages alone, which follow the small ones
-    """
-
+    name: str
     client: str
     cluster: Callable[..., AbstractContextManager[str]]
-    default: str
-    default_syncs: bool = False
-    queues: bool = True
-    by_kafka: bool = False
-    seeks: bool = False
+    loads: tuple[Load, ...]
 
 
 PEERS = (
-    Peer("nats-py", servers.nats, "synced every 2 minutes"),
-    Peer("confluent-kafka", servers.kafka, "never synced", queues=False, by_kafka=True, seeks=True),
-    Peer("aiokafka", servers.kafka, "never synced", queues=False, by_kafka=True),
-    Peer("pulsar-client", servers.pulsar, "synced, as its bookkeeper.conf has it", default_syncs=True),
+    Peer("Kafka", "confluent-kafka", servers.kafka, (*WRITES, PUBLISH_WIDE, JAVA_SMALL, JAVA_LARGE, *READS)),
+    Peer("Kafka", "aiokafka", servers.kafka, (*WRITES, *READS)),
+    Peer("Pulsar", "pulsar-client", servers.pulsar, (*WRITES, *READS, QUEUE)),
+    Peer("NATS", "nats-py", servers.nats, (*WRITES, *READS, QUEUE)),
 )
 
-KAFKA_PORTS = {
-    "at magnetar's Kafka port": servers.magnetar,
-    "at magnetar's Kafka port with a cache of 1 GiB": partial(servers.magnetar, cache_bytes=1 << 30),
-}
-"""Kafka serves these loads from the page cache. A broker reads from bookies what its own cache does not have."""
+
+@dataclass(frozen=True, slots=True)
+class Rounds:
+    warm_up: int
+    measured: int
+    seconds: float
 
 
-class Failed(Exception):
-    """A workload that did not end well; the message is one line."""
+@dataclass(frozen=True, slots=True)
+class Side:
+    """A running cluster, and the client that is used with it."""
+
+    python: str
+    client: str
+    servers: str
+
+    def prepare(self, topic: str, load: Load) -> None:
+        self._call("prepare", topic=topic, partitions=load.partitions)
+
+    def run(self, topic: str, load: Load, seconds: float, count: int) -> dict[str, float]:
+        """Runs one round, and returns the number of `messages` and their `rate` per second."""
+        if load.workload == "java":
+            return self._producer_perf_test(topic, load.size, int(seconds * JAVA_BYTES_PER_S / load.size))
+        options = {"partitions": load.partitions, "size": load.size, "seconds": seconds, "count": count}
+        return json.loads(self._call(load.workload, topic=topic, **options))
+
+    def _call(self, workload: str, **options: object) -> str:
+        arguments = [f"--{name}={value}" for name, value in options.items()]
+        return output_of([self.python, str(CLIENTS), self.client, workload, f"--servers={self.servers}", *arguments])
+
+    def _producer_perf_test(self, topic: str, size: int, count: int) -> dict[str, float]:
+        output = output_of([
+            "java", servers.HEAP, "-cp", f"{fetching.jars(*KAFKA_TOOLS)}/*",
+            "org.apache.kafka.tools.ProducerPerformance", "--bootstrap-server", self.servers, "--topic", topic,
+            "--num-records", str(count), "--record-size", str(size), "--throughput", "-1",
+            "--command-property", "acks=all", f"batch.size={256 << 10}",
+        ])  # fmt: skip
+        summary = re.search(rf"^{count} records sent, ([\d.]+) records/sec.*99th", output, re.MULTILINE)
+        if summary is None:
+            raise Failed(f"kafka-producer-perf-test did not send all {count} records")
+        return {"messages": count, "rate": float(summary[1])}
 
 
-def peer_row(peer: Peer, folder: Path, fsync: bool, seconds: float, python: str = "") -> Row:
-    """`python` has the peer's client; by default it is fetched."""
-    with peer.cluster(folder, fsync=fsync) as addresses:
-
-        def figures(workload: str, size: int = 0, last: float = 0) -> dict[str, float]:
-            command = [python or str(fetching.python()), str(CLIENTS), peer.client, workload, "--servers", addresses]
-            return ran([*command, "--size", str(size), "--seconds", str(seconds), "--last", str(last)])
-
-        figures("prepare")
-        figures("publish", 100)  # Java is slow until it has compiled what is busy.
-        small, consumed = figures("publish", 100), figures("consume")
-        queued = figures("queue") if peer.queues else NOT_MEASURED
-        large = figures("publish", 1024)
-        read = figures("consume", last=large["messages"]) if peer.seeks else NOT_MEASURED
-        one = figures("latency", 1024)
-    rates = (each["messages"] / each["elapsed_s"] for each in (small, consumed, queued, large, read))
-    return [*rates, one["p50_ms"], one["p99_ms"]]
-
-
-def magnetar_row(folder: Path, mode: str, seconds: float) -> Row:
-    def figures(*arguments: str) -> dict[str, float]:
-        command = [sys.executable, "-m", "magnetar.cli.main", "bench", *arguments, "--seconds", str(seconds)]
-        result = ran([*command, "--local", "3,1", "--data-dir", str(folder), "--output", "json"])
-        return {**result, **result["latency_ms"]}  # type: ignore[dict-item]
-
-    small, large = (figures("publish", "--mode", mode, "--size", size) for size in ("100", "1024"))
-    form = "batches" if mode == "many" else "messages"
-    consumed, queued = (figures(verb, "--size", "100", "--form", form) for verb in ("consume", "queue"))
-    read, one = figures("consume", "--size", "1024", "--form", form), figures("latency", "--size", "1024")
-    return [*(each["msgs_per_s"] for each in (small, consumed, queued, large, read)), one["p50"], one["p99"]]
-
-
-def ran(command: list[str]) -> dict[str, float]:
-    """The JSON that it prints. Raises Failed."""
+def output_of(command: list[str]) -> str:
     try:
         done = subprocess.run(command, capture_output=True, text=True, timeout=CLIENT_S_MAX)
     except subprocess.TimeoutExpired:
-        raise Failed(f"did not end within {CLIENT_S_MAX:g} s") from None
+        raise Failed(f"the client did not finish within {CLIENT_S_MAX:g} s") from None
     if done.returncode:
         raise Failed(" ".join(done.stderr.strip().splitlines()[-1:]))
-    found: dict[str, float] = json.loads(done.stdout or "{}")
-    if found and not found["messages"]:
-        raise Failed(f"{command[2]} {command[3]} moved no message")
-    return found
+    return done.stdout
 
 
-def ratios(own: Row, theirs: Row) -> str:
-    shown = [theirs[at] / own[at] if at >= LATENCIES else own[at] / theirs[at] for at in range(len(COLUMNS))]
-    return " | ".join("" if math.isnan(ratio) else f"{ratio:.1f}x" for ratio in shown)
+def measure(sides: Sequence[Side], loads: Sequence[Load], rounds: Rounds) -> Iterator[tuple[Load, list[list[float]]]]:
+    """Yields each load with the rates of its measured rounds, as one list per side."""
+    stored: dict[str, int] = {}
+    for load in loads:
+        rates: dict[Side, list[float]] = {side: [] for side in sides}
+        for number in range(rounds.warm_up + rounds.measured):
+            topic, counts = load.topic_of(number), []
+            # The order alternates, because a server may still be flushing while the other side is measured.
+            for side in sides if number % 2 else reversed(sides):
+                if topic not in stored:
+                    side.prepare(topic, load)
+                result = side.run(topic, load, rounds.seconds, stored.get(topic, 0))
+                rates[side].append(result["rate"])
+                counts.append(int(result["messages"]))
+            stored.setdefault(topic, min(counts))
+        yield load, [rates[side][rounds.warm_up :] for side in sides]
 
 
-def figures_of(row: Row) -> str:
-    return " | ".join(
-        "none" if math.isnan(figure) else f"{figure:,.0f}" if at < LATENCIES else f"{figure:.1f}"
-        for at, figure in enumerate(row)
+def row(load: Load, ours: list[float], theirs: list[float]) -> str:
+    ratios = [own / other for own, other in zip(ours, theirs, strict=True)]
+    own, other = (
+        f"{1e3 / rate:.1f} ms" if load.workload == "latency" else f"{float(f'{rate:.3g}'):,.0f} /s"
+        for rate in (median(ours), median(theirs))
     )
+    return f"| {load.title} | {own} | {other} | {median(ratios):.2f} ({min(ratios):.2f} to {max(ratios):.2f}) |"
+
+
+def compare(peer: Peer, folder: Path, rounds: Rounds, peer_fsync: bool) -> None:
+    """Prints the table of one peer. Kafka's clients are used on both sides. Otherwise each side uses its own client."""
+    python, same_client = str(fetching.python()), peer.cluster is servers.kafka
+    for name in ("peer", "magnetar"):
+        (folder / name).mkdir()
+    with (
+        peer.cluster(folder / "peer", fsync=peer_fsync) as theirs,
+        servers.magnetar(folder / "magnetar", fsync=True, kafka=same_client) as ours,
+    ):
+        own = Side(python, peer.client, ours) if same_client else Side(sys.executable, "magnetar", ours)
+        print(f"\n| Workload | Magnetar, {own.client} | {peer.name}, {peer.client} | Relative speed (range) |")
+        print("|---|---|---|---|", flush=True)
+        for load, rates in measure([own, Side(python, peer.client, theirs)], peer.loads, rounds):
+            print(row(load, *rates), flush=True)
 
 
 def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--only", default="", help="peers whose name has these words")
-    parser.add_argument("--seconds", type=float, default=5.0, help="of each workload")
-    parser.add_argument("--data-dir", type=Path, default=Path(), help="on the disk to measure")
-    asked = parser.parse_args()
-    print(f"| | {' | '.join(COLUMNS)} |\n|---|{'---|' * len(COLUMNS)}", flush=True)
-    with tempfile.TemporaryDirectory(prefix="magnetar-peers-", dir=asked.data_dir.resolve()) as folder:
-        try:
-            own = magnetar_row(Path(folder), "nowait", asked.seconds)
-            print(f"| magnetar, synced, send_nowait and messages | {figures_of(own)} |", flush=True)
-            many = magnetar_row(Path(folder), "many", asked.seconds)
-            print(f"| magnetar, synced, send_many and batches() | {figures_of(many)} |", flush=True)
-        except Failed as failed:
-            print(f"magnetar itself could not be measured: {failed}", file=sys.stderr)
-            return 1
-        for peer in PEERS:
-            if asked.only in peer.client:
-                compare(peer, own, Path(folder), asked.seconds)
-    return 0
-
-
-def compare(peer: Peer, own: Row, folder: Path, seconds: float) -> None:
-    """Prints the rows of a peer, and how Magnetar compares."""
-    at_magnetar = {
-        name: measured(replace(peer, cluster=cluster), f"{name}, synced", folder, True, seconds)
-        for name, cluster in (KAFKA_PORTS.items() if peer.by_kafka else ())
-    }
-    for fsync, name in ((True, "synced"), (peer.default_syncs, f"defaults: {peer.default}")):
-        theirs = measured(peer, name, folder, fsync, seconds)
-        if theirs is not None:
-            print(f"| magnetar by that | {ratios(own, theirs)} |", flush=True)
-            for port, row in at_magnetar.items():
-                if row is not None:
-                    print(f"| {peer.client} {port} by that | {ratios(row, theirs)} |", flush=True)
-
-
-def measured(peer: Peer, name: str, folder: Path, fsync: bool, seconds: float) -> Row | None:
-    """Prints a row, or why there is none."""
-    home = Path(tempfile.mkdtemp(dir=folder))
-    try:
-        row = peer_row(peer, home, fsync, seconds)
-    except (Failed, fetching.NotFetched, servers.NotStarted, subprocess.SubprocessError, OSError) as failed:
-        print(f"| {peer.client}, {name}: {' '.join(str(failed).split())} |", flush=True)
-        return None
-    print(f"| {peer.client}, {name} | {figures_of(row)} |", flush=True)
-    return row
+    parser.add_argument("--only", default="", help="compare only the clients whose name contains this text")
+    parser.add_argument("--seconds", type=float, default=3.0, help="the length of a round")
+    parser.add_argument("--warm-up", type=int, default=2, help="the number of rounds that are not counted")
+    parser.add_argument("--rounds", type=int, default=3, help="the number of measured rounds")
+    parser.add_argument("--no-peer-fsync", action="store_true", help="let the peers confirm without an fsync")
+    parser.add_argument("--data-dir", type=Path, default=Path(), help="a directory on the disk to measure")
+    arguments = parser.parse_args()
+    rounds, status = Rounds(arguments.warm_up, arguments.rounds, arguments.seconds), 0
+    peers = [peer for peer in PEERS if arguments.only in peer.client]
+    if not peers:
+        parser.error(f"--only must match one of {', '.join(peer.client for peer in PEERS)}")
+    for peer in peers:
+        with tempfile.TemporaryDirectory(prefix="magnetar-peers-", dir=arguments.data_dir.resolve()) as folder:
+            try:
+                compare(peer, Path(folder), rounds, not arguments.no_peer_fsync)
+            except (Failed, fetching.NotFetched, servers.NotStarted, subprocess.SubprocessError, OSError) as error:
+                print(f"cannot compare with {peer.name} and {peer.client}: {error}", file=sys.stderr)
+                status = 1
+    return status
 
 
 if __name__ == "__main__":

@@ -88,11 +88,11 @@ def kafka(folder: Path, *, fsync: bool, nodes: int = NODES) -> Iterator[str]:
 
 
 @contextmanager
-def magnetar(folder: Path, *, fsync: bool, **settings: object) -> Iterator[str]:
-    """For Kafka clients: one broker with these settings, and three bookies. It always syncs."""
+def magnetar(folder: Path, *, fsync: bool, kafka: bool = True) -> Iterator[str]:
+    """Runs one broker and three bookies, and yields the address for Kafka clients or for native clients."""
     assert fsync
-    with Cluster(folder, bookies=NODES, brokers=1, kafka=True, settings={"broker": settings}) as cluster:
-        yield cluster.kafka_servers
+    with Cluster(folder, bookies=NODES, brokers=1, kafka=kafka) as cluster:
+        yield cluster.kafka_servers if kafka else cluster.servers
 
 
 @contextmanager
