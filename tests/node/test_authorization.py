@@ -155,7 +155,8 @@ async def test_a_stream_ends_with_the_token_of_its_caller(request_of_client: byt
 async def test_strangers_may_check_the_health_and_nothing_else(channel: grpc.aio.Channel) -> None:
     assert await channel.unary_unary("/grpc.health.v1.Health/Check")(b"") == b"\x08\x01"
     watch = channel.unary_stream("/grpc.health.v1.Health/Watch")(b"")
-    assert await watch.code() is grpc.StatusCode.UNIMPLEMENTED
+    assert await watch.read() == b"\x08\x01"
+    watch.cancel()
     reflection = channel.stream_stream("/grpc.reflection.v1alpha.ServerReflection/ServerReflectionInfo")()
     assert await reflection.code() is grpc.StatusCode.PERMISSION_DENIED
 

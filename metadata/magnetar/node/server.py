@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import errno
 import resource
 import socket
@@ -36,6 +37,8 @@ IDLE_MS_MAX = 60_000
 """The idle timeout for connections on the client port. A client reconnects when it makes its next call."""
 CONNECTIONS_MAX = 10_000
 """The connection limit. It is also capped at half of the open file limit, to leave descriptors for the storage."""
+HEALTH_WATCHES_MAX = 1000
+"""The limit on concurrent health watches per port. It is needed because callers without a token may watch."""
 
 SERVER_OPTIONS: tuple[tuple[str, int], ...] = (
     ("grpc.so_reuseport", 0),
@@ -62,7 +65,7 @@ class RunningServer:
 
     async def stop(self, grace_s: float) -> None:
         """Rejects new calls, and cancels running calls after `grace_s` seconds."""
-        self._health.is_serving = False
+        self._health.stopping.set()
         await self.server.stop(grace_s)
 
 
@@ -142,23 +145,41 @@ async def serve(
 
 
 class Health:
-    """The `grpc.health.v1` service for probes. Watch is omitted, because it would let anyone keep calls open."""
+    """The `grpc.health.v1` service for probes and load balancers."""
 
     def __init__(self, names: Sequence[str]) -> None:
-        self.is_serving = True
+        self.stopping = asyncio.Event()
         self._names = {"", *names}
+        self._watches = asyncio.Semaphore(HEALTH_WATCHES_MAX)
 
     def service(self) -> Service:
         descriptor = health_pb2.DESCRIPTOR.services_by_name["Health"]
-        return Service(descriptor, {"Check": self._check}, {"Check": Rule.ANYONE})
+        methods = {"Check": self._check, "Watch": self._watch}
+        return Service(descriptor, methods, dict.fromkeys(methods, Rule.ANYONE))
 
     async def _check(self, data: bytes, _context: Context) -> bytes:
-        name = parse(health_pb2.HealthCheckRequest, data).service
-        if name not in self._names:
+        if not self._is_known(data):
             raise RpcStatusError(grpc.StatusCode.NOT_FOUND, "this server has no such service")
-        status = health_pb2.HealthCheckResponse
-        response = status(status=status.SERVING if self.is_serving else status.NOT_SERVING)
-        return bytes(response.SerializeToString())
+        return _health_response("NOT_SERVING" if self.stopping.is_set() else "SERVING")
+
+    async def _watch(self, data: bytes, stream: ServerStream) -> None:
+        """Sends the status now, and again when the server stops. The call then ends, so it does not delay the stop."""
+        if len(data) > METADATA_BYTES_MAX:  # The request stays in memory for as long as the call lasts.
+            raise RpcStatusError(grpc.StatusCode.INVALID_ARGUMENT, "the service name is too long")
+        if self._watches.locked():
+            raise RpcStatusError(grpc.StatusCode.RESOURCE_EXHAUSTED, "this port has too many health watches: use Check")
+        async with self._watches:
+            if not self.stopping.is_set():
+                await stream.write(_health_response("SERVING" if self._is_known(data) else "SERVICE_UNKNOWN"))
+                await self.stopping.wait()
+            await stream.write(_health_response("NOT_SERVING"))
+
+    def _is_known(self, request: bytes) -> bool:
+        return parse(health_pb2.HealthCheckRequest, request).service in self._names
+
+
+def _health_response(status: str) -> bytes:
+    return bytes(health_pb2.HealthCheckResponse(status=status).SerializeToString())
 
 
 def _reflection(names: Sequence[str]) -> Service:
