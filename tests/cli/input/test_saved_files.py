@@ -146,7 +146,6 @@ def test_lines_are_sent_byte_for_byte_unless_an_encoding_is_named() -> None:
 @pytest.mark.parametrize(
     ("data", "words"),
     [
-        (TABLE.encode("cp1252"), r"line 2: this is not UTF-8 \(byte 0xfc\): name the encoding"),
         (b"PK\x03\x04...", "an Excel workbook: .*save the sheet as CSV"),
         (gzip.compress(TABLE.encode(), mtime=0)[:-9], "ends early: the file is truncated"),
         (zstandard.compress(TABLE.encode())[:-9], "ends early: the file is truncated"),
@@ -302,3 +301,18 @@ def test_a_small_file_that_unpacks_to_a_huge_line_is_refused_in_bounded_memory(p
     packed = pack(bytes(20 * ROW_BYTES_MAX))
     with pytest.raises(MalformedInput, match="the row has no end within"):
         read(packed, format=Format.jsonl)
+
+
+@pytest.mark.parametrize("block", [1, 3, 1000])
+def test_rows_in_an_unnamed_code_page_are_sent_unchanged_with_a_warning(block):
+    data = "city,n\nZürich,1\nBern,é".encode("cp1252")
+    text = TextInput(Reading(Format.csv))
+    blocks = [*(data[at : at + block] for at in range(0, len(data), block)), b""]
+    assert [row for part in blocks for rows, _ in text.feed(part) for row in rows] == data.splitlines()[1:]
+    assert "--encoding cp1252" in text.unusual_messages()[0]
+
+
+@pytest.mark.parametrize("options", [{"sent_as": SentAs.json}, {"encoding": "utf-8"}])
+def test_rows_that_must_be_utf_8_are_not_sent_in_another_encoding(options):
+    with pytest.raises(MalformedInput, match=r"line 2: this is not UTF-8 \(byte 0xfc\): name the encoding"):
+        list(TextInput(Reading(Format.csv, **options)).feed(TABLE.encode("cp1252")))

@@ -35,10 +35,15 @@ class NotInEncoding(MalformedInput):
 
 
 class Decoder:
-    """Converts input to UTF-8 incrementally. `encoding` is None until it is known."""
+    """Converts input to UTF-8 incrementally. `encoding` is None until it is known.
 
-    def __init__(self, encoding: str | None) -> None:
+    With `lenient`, input that was assumed to be UTF-8 but is not passes through unchanged, and `passed_through` is set.
+    """
+
+    def __init__(self, encoding: str | None, *, lenient: bool = False) -> None:
         self.encoding = encoding
+        self.passed_through = False
+        self._lenient = lenient and encoding is None
         self._first = b""
         self._begun = False
         self._incremental: codecs.IncrementalDecoder | None = None
@@ -92,6 +97,11 @@ class Decoder:
         try:
             text = self._incremental.decode(data, final)
         except UnicodeDecodeError as error:
+            if self._lenient and self.encoding == "utf-8":
+                self.passed_through = True
+                self._incremental.reset()
+                yield data
+                return
             good = max(0, error.start - before)
             if self.encoding == "utf-8":
                 yield data[:good]

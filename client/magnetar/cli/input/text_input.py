@@ -48,7 +48,9 @@ class TextInput:
         self._begins_as = ""
         self._reading = reading
         self._unpacker = Unpacker()
-        self._decoder = Decoder(reading.encoding)
+        # Version 0.1.0 sent the rows of a CSV file in any encoding unchanged, and scripts may rely on that.
+        sends_rows_unchanged = reading.format is Format.csv and reading.sent_as is SentAs.text
+        self._decoder = Decoder(reading.encoding, lenient=sends_rows_unchanged)
         self._line_ends = LineEnds(any_bytes=any_bytes)
         self._rows = Rows(
             reading.format,
@@ -122,6 +124,11 @@ class TextInput:
     def unusual_messages(self) -> list[str]:
         """Returns notes on anomalies that are known only at the end of the input."""
         found = []
+        if self._decoder.passed_through:
+            found.append(
+                "warning: the input is not UTF-8, and its rows were sent byte for byte; this is deprecated, so name "
+                "the encoding, for example with --encoding cp1252"
+            )
         if self._rows.repeated_headers:
             rows = number_of(self._rows.repeated_headers, "row")
             sent = "sent as messages" if self._reading.key_column is None else "not sent"
