@@ -126,8 +126,8 @@ class AccessView:
     def authorize(self, caller: Caller, rule: Rule, resource: Resource | None) -> str | None:
         """Implements `authorizer.Authorize`.
 
-        On the port for servers, certificates are enforced in every access mode, because clients without a certificate
-        have never used that port.
+        On the port for servers, certificates are enforced in every access mode, because that port has always required
+        them, so enforcing them locks no client out.
         """
         if self.mode is not AccessMode.ENFORCE and caller.port is not PortKind.SERVERS:
             return None
@@ -142,7 +142,10 @@ class AccessView:
             self._audit.refused(caller, problem, rule, resource, observed=observed)
 
     def _administered(self, caller: Caller, request: Any) -> None:
-        """See `authorizer.Administered`. In a cluster without access control all callers have the same name."""
+        """Writes an administrative request to the audit log. Implements `authorizer.Administered`.
+
+        With access control off, callers cannot be told apart, so the request is logged only if there is an audit file.
+        """
         if self.mode is not AccessMode.OFF or self._audit.has_file:
             self._audit.administered(caller, request)
 
@@ -226,7 +229,8 @@ class AccessView:
             found = await self._store.get(self._keyspace.token(token_id))
         except MetadataError:
             raise unavailable("the token cannot be checked because the metadata store does not respond") from None
-        # The read may be stale. This broker's view already contains every older token that has not been revoked.
+        # Trust the read only if it is newer than this broker's view. An older token that the view lacks was revoked,
+        # and a stale read must not bring it back.
         if found is None or found.mod_revision <= self._revision:
             return self._tokens.get(token_id)
         self._records[found.key] = record = self._decoded(found)
@@ -271,7 +275,8 @@ class AccessView:
 
     def _listed(self, found: Sequence[tuple[str, Record]]) -> None:
         self._records = dict(found)
-        self._apply(self._follower.revision)  # The newest record may have been deleted, so its revision is not used.
+        # Use the listing's revision. The records' own revisions would miss a deletion that came after them.
+        self._apply(self._follower.revision)
 
     def _changed(self, changes: Sequence[Change]) -> None:
         for change in changes:

@@ -583,7 +583,7 @@ class Broker:
             await asyncio.sleep(FORGET_INTERVAL_S)
             for shard in self.served:
                 shard.forget_producers()
-                await asyncio.sleep(0)  # A large table takes a while: let others run between two.
+                await asyncio.sleep(0)  # A large producer table takes a while, so yield after each shard.
 
 
 def _ledger_settings(settings: BrokerSettings) -> LedgerSettings:

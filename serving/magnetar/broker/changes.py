@@ -112,7 +112,8 @@ class ChangeFanOut:
         self._resolver.everything_changed()
         self._drainer.changed()
         if self._is_serving():
-            # A shard of a session that ended earlier may have waited for the broker that has just gone.
+            # Recheck all shards without a live owner. The broker that has just left may have been the preferred broker
+            # for some of them, and not have claimed them yet.
             self._take_over(self._ownership.ended())
             if self._deletions.unfinished:
                 self._sweep_wanted.set()  # A shard that is taken over may belong to a topic that is being deleted.
@@ -218,8 +219,8 @@ class ChangeFanOut:
     async def sweep(self) -> None:
         """Does the work that watches may have missed.
 
-        Takes over shards whose owner is gone or that a claim left behind, opens schedules that no broker owns, and
-        resumes topic deletions.
+        Takes over shards whose owner is gone or that were claimed but never opened, opens schedules that no broker
+        owns, and resumes topic deletions.
         """
         if self._ownership.session is None:
             return

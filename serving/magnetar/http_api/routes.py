@@ -316,7 +316,11 @@ async def _delete_config(call: Call) -> Any:
 
 @_route("GET", "/mode", "/mode/{subject}")
 async def _get_mode(call: Call) -> Any:
-    """Returns the mode that applies. Confluent's 40409 for an inherited mode would break released callers."""
+    """Returns the mode that applies to the subject.
+
+    Confluent's registry responds with error 40409 if the mode is inherited. Earlier Magnetar releases returned the
+    mode, and callers rely on that.
+    """
     return {"mode": (await call.registry.configuration.effective(call.context, call.request.subject)).mode.value}
 
 

@@ -46,7 +46,7 @@ class SchemaRest:
 
     @property
     def _broker(self) -> Broker:
-        """Raises SchemaProblem."""
+        """The broker. Raises SchemaProblem if it is not ready."""
         broker = self._started()
         problems = ["the broker is starting"] if broker is None else broker.problems()
         if broker is None or problems:
@@ -87,7 +87,7 @@ class SchemaRest:
             return status, error_body(code, rpc_error.message)
 
     async def _context(self, request: HttpRequest) -> Context:
-        """Raises RpcError."""
+        """Authenticates the caller and returns the request's context. Raises RpcError."""
         authorizer = self._broker.authorizer
         port = PortKind.CLIENTS if request.is_encrypted else PortKind.PLAIN
         caller = Caller(ANONYMOUS, request.peer, port, f"{request.method} {request.path.partition('/')[0]}")

@@ -142,14 +142,15 @@ class BrokerHttpServer:
             raise problem
         kind = request.headers.get("content-type", "").partition(";")[0].strip().lower()
         if body and not kind.endswith("json") and kind != "application/octet-stream":
-            # Any web page can make its visitors' browsers send forms and plain text, but not the accepted types.
+            # Prevents cross-site request forgery: a web page can make a browser send forms and plain text to any site,
+            # but not the content types that are accepted here.
             raise SchemaProblem(
                 RegistryCode.UNSUPPORTED_BODY, "send the body as JSON, with the header Content-Type: application/json"
             )
 
 
 def _is_local(host: str) -> bool:
-    """Returns whether a Host header is one that a foreign web page cannot cause."""
+    """Returns whether the Host header is safe from DNS rebinding, as localhost and IP addresses are."""
     name = host
     with suppress(ValueError):
         name = (urlsplit(f"//{host}").hostname or "").removesuffix(".")

@@ -1,11 +1,12 @@
 """Shard ownership: the broker's session, and the claims that the broker makes under that session.
 
-1. The broker's session is its registration key. Without a session the broker claims nothing, but continues to serve
-   open shards.
+1. The broker's session is its registration key in the metadata store, which disappears when the broker's lease expires.
+   To *claim* a shard is to write that session into the shard's record as the owner. Without a session the broker claims
+   nothing, but continues to serve open shards.
 2. A shard is claimed at first use. If another live session owns it, requests are redirected to that broker. Otherwise
-   the preferred broker for the shard's id claims it, and the other brokers redirect to the preferred broker. This
-   preference and all watches are hints: the claim transaction decides, and a broker whose claim fails reads the record
-   again.
+   the shard's *preferred broker*, which is computed from the shard's id, claims it, and the other brokers redirect to
+   the preferred broker. This preference and all watches are hints: the claim transaction decides, and a broker whose
+   claim fails reads the record again.
 3. After losing a session, the broker writes its new session into the records of the shards that it still serves,
    without changing their epoch.
 4. A stopping broker announces this in its registration and claims no more shards. It hands off each shard in the
@@ -113,7 +114,7 @@ class Ownership:
 
     @property
     def session(self) -> Owner | None:
-        """None while the session is lost."""
+        """The current session, or None while the broker has no session."""
         return self._session
 
     @property
@@ -147,7 +148,8 @@ class Ownership:
         for attempt in range(CLAIM_ATTEMPTS):
             session = self.require_session()
             metadata = await ShardMetadata.load(self._store, self._keyspace, shard_id, rng=self._rng)
-            # The first attempt trusts the view if it shows the owner as gone. The claim transaction verifies that.
+            # If the watches show that the owner is gone, the first attempt assumes so. The claim transaction verifies
+            # it.
             await self._check_claimable(metadata.record, preferred_or_not, ask_store=attempt > 0)
             try:
                 await metadata.claim(session)
@@ -279,7 +281,8 @@ class Ownership:
         """Returns the given shards that another broker owns, according to the watches.
 
         A shard can be claimed from a live owner if the next owner finds that owner unresponsive. Without a session the
-        result is empty: the broker finds out with its next session, or from its bookies.
+        result is empty: the broker then learns of lost shards when it gets a new session, or when bookies report that
+        its ledgers are fenced.
         """
         if self._session is None:
             return []

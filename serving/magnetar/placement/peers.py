@@ -37,7 +37,7 @@ class Peers:
     def __init__(
         self, connect: Callable[[str], Channel] = open_channel, route: Callable[[str], str] = as_registered
     ) -> None:
-        """`route` returns where to connect to a broker, by its registered address."""
+        """`route` maps a broker's registered address to the address to connect to."""
         self._connect = connect
         self._route = route
         self._channels: OrderedDict[str, Channel] = OrderedDict()

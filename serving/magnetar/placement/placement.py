@@ -118,7 +118,7 @@ class Placement:
         await self.hand_off_task.stop()
 
     async def _hand_off(self, shard: ServedShard) -> bool:
-        """Hands the shard off to the broker that is preferred without this one. Returns False if it is still open."""
+        """Hands the shard off to its preferred broker among the others. Returns False if it is still open."""
         await self.hand_off_task.wait_while_handing_off(shard.shard_id)
         if shard.released.is_set():
             return True

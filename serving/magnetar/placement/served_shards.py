@@ -73,7 +73,8 @@ CLOSED_PER_COLLECTION = 50
 
 A closed shard leaves about 60 KiB of old objects in reference cycles, which the garbage collector examines only once in
 several hours. The broker therefore runs it explicitly, but only once at least as many shards have been closed as are
-open. The open shards determine the cost: about a second for a few hundred, during which no request is served.
+open. A collection takes longer the more shards are open: about a second for a few hundred shards, during which no
+request is served.
 """
 
 READ_TOPICS_S = 300.0
@@ -224,8 +225,8 @@ class ServedShards(ShardTable):
         try:
             topic = await self._topics.get(metadata.record.topic)
         except RpcError:
-            # A topic that is being deleted is not served, and after this claim only this broker can delete the shard.
-            # The read may show the deletion of an older topic of the same name, which had different shards.
+            # If the topic is being deleted, this broker must delete the shard, because it has just claimed it. First
+            # check that the marked topic lists this shard: a stale read may return an older topic with the same name.
             marked = await self._topics.marked(metadata.record.topic)
             if marked is not None and shard_of(marked, metadata.shard_id) is not None:
                 await delete_shard(metadata)
@@ -341,7 +342,7 @@ class ServedShards(ShardTable):
                 records = {record.name: record for record in await self._topics.subscriptions.all(shard.topic)}
                 cursors = [served.log.cursors.keys() for served in self.of_topic(shard.topic)]
                 for name in {name for names in cursors for name in names ^ records.keys()}:
-                    for callback in self._topics.on_subscription:  # As the watch does.
+                    for callback in self._topics.on_subscription:  # Report the change as the watch would have.
                         callback(shard.topic, name, records.get(name))
 
         now = asyncio.get_running_loop().time()
@@ -380,7 +381,7 @@ class ServedShards(ShardTable):
             try:
                 await shard.log.renew_session(session)
             except (SessionEnded, LogReleased):
-                return  # Either this session expired too and the next one renews the shard, or the shard was released.
+                return  # Either the shard was released, or this session expired too and the next session will renew it.
 
         await self.for_each(one)
 

@@ -52,13 +52,13 @@ class ServingState(Enum):
     OPENING = 1
     """The shard is being claimed and its log is being opened. Requests wait for it."""
     SERVING = 2
-    """Its log is open. This includes a hand-off: the shard itself redirects its clients."""
+    """The shard's log is open. A shard stays in this state during a hand-off, and redirects its clients itself."""
     CLOSING = 3
-    """Its log is being closed, or the closed shard is being handed off."""
+    """The shard's log is being closed, or the closed shard is being handed off."""
     IDLE = 4
     """This broker owns the shard and all its ledgers are closed. Only its row is kept in memory."""
     DELETING = 5
-    """It is being deleted with all its ledgers. Requests are refused."""
+    """The shard is being deleted with all its ledgers. Requests are rejected."""
 
 
 TRANSITIONS: dict[ServingState | None, set[ServingState]] = {

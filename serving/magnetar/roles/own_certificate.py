@@ -44,7 +44,7 @@ async def own_certificate(
 
 
 def _check(certificate: ServerCertificate, role: str, settings: Listening) -> None:
-    """Raises TlsError."""
+    """Checks that the certificate suits the role and its configured ports. Raises TlsError."""
     if isinstance(settings, BrokerSettings) and settings.tls_listen:
         certificate.check_key_type()
         certificate.check_names(settings.tls_host)

@@ -297,7 +297,7 @@ async def _security(
 
 
 def _broker_settings(standalone: Standalone, bookies: int, security: StandaloneSecurity | None) -> BrokerSettings:
-    """Raises SettingsError."""
+    """Derives the broker's settings from the standalone server's options. Raises SettingsError."""
     write_quorum = min(ENSEMBLE_MAX, bookies)
     listen = f"{standalone.host}:{standalone.port}"
     if security is None:
@@ -359,7 +359,7 @@ async def _start_bookies(
             memory_bytes=BOOKIE_MEMORY_BYTES,
             lease_s=STANDALONE_LEASE_S,
         )
-        # It does not listen: the broker is in this process.
+        # The bookie opens no port, because the broker is in the same process.
         bookie = await Bookie.start(settings, store, keyspace, registry=registry, serve=False)
         parts.push(settings.id, bookie.stop)
         bookies[settings.id] = bookie

@@ -88,14 +88,15 @@ class StandaloneSecurity:
             parts.push("certificate", partial(_end, task))
 
     def _renew_certificate(self) -> None:
-        """Raises CertificatesError."""
+        """Creates the CA if it is missing, and issues a new certificate if needed. Raises CertificatesError."""
         try:
             self._folder.mkdir(mode=0o700, exist_ok=True)
         except OSError as error:
             raise CertificatesError(f"cannot create `{self._folder}`: {(error.strerror or '').lower()}") from None
         if not (self._folder / CA_FILE).exists():
             if not self.tls_dir.exists():
-                # The first start was killed between writing the two files. This key has signed nothing.
+                # A key without a certificate is left if the first start was killed between writing the two. It has
+                # signed nothing, so it can be replaced.
                 (self._folder / CA_KEY_FILE).unlink(missing_ok=True)
             create_authority(self._folder, self._keyspace.cluster, CA_DAYS)
         if not self._has_certificate():

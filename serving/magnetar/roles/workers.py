@@ -210,6 +210,6 @@ async def _lines(stream: asyncio.StreamReader) -> AsyncIterator[bytes]:
 
 
 def _write(file: TextIO, line: bytes) -> None:
-    with suppress(OSError):  # Its reader has gone, or the disk is full.
+    with suppress(OSError):  # The output pipe was closed, or the disk is full.
         file.write(line.decode(errors="replace"))
         file.flush()

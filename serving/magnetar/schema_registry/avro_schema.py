@@ -113,7 +113,7 @@ def _parsed(schema: SchemaText) -> Any:
 
 
 def _check_unions(schema: Any) -> None:
-    """Raises InvalidSchema."""
+    """Raises InvalidSchema if any union has more than UNION_MAX types."""
     if isinstance(schema, list):
         if len(schema) > UNION_MAX:
             raise invalid(SchemaType.AVRO, f"a union may have at most {UNION_MAX} types (types=`{len(schema)}`)")

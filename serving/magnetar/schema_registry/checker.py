@@ -86,7 +86,9 @@ class SchemaChecker:
             return record.text == schema.record.text or schema.matches(await self.forms(schema_id), match)
         except SchemaProblem as problem:
             if problem.code is RegistryCode.INVALID_SCHEMA:
-                return False  # An older broker stored a text that protoc rejects, so it is not this valid schema.
+                # An older broker stored a schema that protoc rejects. It cannot equal the submitted schema, which is
+                # valid.
+                return False
             raise
 
     async def find_version(self, schema: CheckedSchema, versions: Mapping[int, SubjectVersion], match: Match) -> int:

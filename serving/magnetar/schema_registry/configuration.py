@@ -63,7 +63,7 @@ class Configuration:
         if mode is current is RegistryMode.READWRITE and not self._may_write(context, subject):
             return  # Some clients request this mode before they register a schema.
         if mode is RegistryMode.IMPORT:
-            context.check(Rule.OPERATE, Resource())  # All tenants share the ids.
+            context.check(Rule.OPERATE, Resource())  # An import chooses schema ids, which all tenants share.
             subject = self._readable(context, subject)
             if not force and current is not mode and await self._has_versions(subject):
                 raise SchemaProblem(

@@ -18,7 +18,10 @@ TenantsOf = Callable[[Caller], Collection[str] | None]
 
 
 def isolated_tenants(access: AccessView, caller: Caller) -> Collection[str] | None:
-    """Implements `TenantsOf` for a cluster that isolates tenants. Certificates name operators and servers."""
+    """Implements `TenantsOf` for a cluster that isolates tenants.
+
+    Callers with a certificate are operators or servers, and may read all schemas.
+    """
     if not access.is_enforced or caller.port is PortKind.SERVERS:
         return None
     return {grant.topics.partition("/")[0] for grant in access.grants_of(caller.principal)}

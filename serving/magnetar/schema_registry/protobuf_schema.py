@@ -36,8 +36,8 @@ _LENGTH_DELIMITED = (_F.TYPE_STRING, _F.TYPE_BYTES, _F.TYPE_MESSAGE)
 def canonical_protobuf(schema: SchemaText) -> Canonical:
     """Compiles a new schema. Raises InvalidSchema or CompilerUnavailable.
 
-    A descriptor keeps the order of its nested types. Text is numbered as Java's serialisers number it, which do not
-    count the entry types of `map<>` fields.
+    Payloads identify a nested type by its index. A schema given as a descriptor keeps its indexes. A schema given as
+    text gets the indexes that Java's serialisers use, which skip the entry types generated for `map<>` fields.
     """
     file = _descriptor(schema)[0]
     if decoded_file(schema.text) is not None:
@@ -59,7 +59,8 @@ def _canonical(file: FileDescriptorProto, text: str) -> Canonical:
     descriptor = file.SerializeToString(deterministic=True)
     options = adapt_source(text).custom_options
     identity = "\n".join([proto_text(file), *options])
-    if not file.public_dependency and not file.weak_dependency:  # These hold positions in the list of imports.
+    # Public and weak imports are stored as indexes into the list of imports, so sorting would break them.
+    if not file.public_dependency and not file.weak_dependency:
         file.dependency.sort()
     normalized = "\n".join([proto_text(file), *sorted(options)])
     _move_map_entries_last(file.message_type)

@@ -1,8 +1,8 @@
 """Registers, imports, reads and deletes schemas on behalf of a caller.
 
-1. Registering a schema again, under any subject, returns its first id. The transaction that stores a schema compares
-   the id counter and the subject's next version. Two brokers therefore never store the same schema twice, and a new
-   version is always checked against its actual predecessor.
+1. Registering a schema again, under any subject, returns its first id. The transaction that stores a schema fails if
+   the id counter has changed or the subject's next version number was taken. Two brokers therefore never store the same
+   schema twice, and a new version is always checked against its actual predecessor.
 2. An id never changes its meaning and stays readable, because messages that use it may be retained for years. Deletion
    removes only versions of a subject. An import takes only unused ids, and moves the counter past them.
 3. A version cannot be deleted while another subject references it.
@@ -141,7 +141,7 @@ class SchemaRegistry:
         A version of 0 selects the next number. Importing the same version again changes nothing. A dry run accepts
         missing references, since an earlier item of the same import may provide them.
         """
-        context.check(Rule.OPERATE, Resource())  # All tenants share the ids.
+        context.check(Rule.OPERATE, Resource())  # An import chooses schema ids, which all tenants share.
         subject = self._permissions.check(context, Rule.DESCRIBE, wanted.subject)
         schema_id = wanted.schema_id
         if not 0 < schema_id < SCHEMA_ID_MAX or wanted.version > SCHEMA_ID_MAX:
@@ -221,7 +221,8 @@ class SchemaRegistry:
         versions = visible(subject, await self._store.versions(subject), with_deleted=with_deleted)
         checked = await self._checked(context, schema, with_deleted=with_deleted)
         normalize = normalize or (await self._store.effective_settings(subject)).normalize
-        # Serialisers send a descriptor for a schema that was registered as text, which numbers its maps differently.
+        # A serialiser may send the descriptor of a schema that was registered as text. The two forms order the entry
+        # types of map fields differently, which Match.LOOKUP ignores.
         others = [Match.LOOKUP] if checked.forms.descriptor else [Match.NORMALIZED] * normalize
         for match in (Match.EXACT, *others):
             if number := await self._checker.find_version(checked, versions, match):

@@ -69,7 +69,7 @@ def one_line(text: str, characters_max: int) -> str:
 
 
 def parsed_json(type: SchemaType, text: str) -> Any:
-    """Raises InvalidSchema."""
+    """Parses the text of a schema as JSON. Raises InvalidSchema."""
     try:
         return json.loads(text, parse_constant=_reject_constant, parse_float=_finite)
     except RecursionError:

@@ -1,7 +1,8 @@
 """Reads the registry's records from the metadata store, and builds the transactions that change them.
 
-The id counter is also the fence for references. A transaction that adds a reference or deletes a version compares the
-counter and rewrites it. A schema therefore cannot start to reference a version while another broker deletes it.
+The id counter also serializes changes to references. Every transaction that adds a reference or deletes a version does
+a compare-and-set on the counter, so only one of two concurrent transactions succeeds. A schema therefore cannot start
+to reference a version while another broker deletes it.
 """
 
 from __future__ import annotations
@@ -99,7 +100,7 @@ class SchemaStore:
         return record
 
     async def record(self, schema_id: int) -> SchemaRecord:
-        """Raises SchemaProblem if there is no such schema."""
+        """Returns the schema with this id. Raises SchemaProblem if there is none."""
         record = await self.find(schema_id)
         if record is None:
             raise no_schema(schema_id)

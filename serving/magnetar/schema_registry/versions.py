@@ -26,7 +26,7 @@ def active(versions: Versions) -> dict[int, SubjectVersion]:
 def visible(
     subject: str, versions: Versions, *, with_deleted: bool, no_subject: RegistryCode = RegistryCode.NO_SUBJECT
 ) -> dict[int, SubjectVersion]:
-    """Returns at least one version."""
+    """Returns the subject's versions, with the deleted ones if requested. Raises SchemaProblem if there are none."""
     found = dict(versions) if with_deleted else active(versions)
     if not found:
         raise SchemaProblem(no_subject, f"there is no such subject (subject=`{subject}`)")

@@ -218,7 +218,7 @@ class StateLog:
         needed = max(self._rewrite_bytes_min, REWRITE_FACTOR * self._table_bytes)
         if self._log_bytes > needed and not self._rewriting:
             self._rewriting, self._log_bytes = True, 0
-            # Changes that are being stored have higher offsets than this one.
+            # The rewrite can begin at this change, because all changes still in flight have higher offsets.
             asyncio.get_running_loop().call_soon(self._rewrite, list(self.table), first_offset)
 
     def pause(self) -> None:

@@ -258,7 +258,7 @@ class AccessAdmin:
         may_operate = any(Action.OPERATE in grant.actions for grant in self._view.grants_of(principal))
         if not self._view.is_enforced or not may_operate or not is_locked_out([], brokers := await self._brokers()):
             return []
-        # Read from the store: another broker may have created the next token a moment ago.
+        # Read from the store: another broker may have created a replacement token a moment ago.
         stored = {item.key: item async for item in listing.items(self._store, self._keyspace.access_prefix())}
         before = self._records_of_operators(stored.values())
         for key in revoked:
@@ -348,7 +348,7 @@ class AccessAdmin:
 
 
 def _checked(message: pb.Grant, *, is_revoked: bool) -> GrantRecord:
-    """Raises RpcError(INVALID_ARGUMENT)."""
+    """Validates a grant from a request and returns its record. Raises RpcError(INVALID_ARGUMENT)."""
     try:
         grant = replace(
             grant_from_message(message),

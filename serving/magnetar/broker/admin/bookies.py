@@ -1,7 +1,8 @@
 """Admin handlers for bookies: list, drain, undrain and decommission.
 
-A drain is a record in the metadata store, which the auditor and the shard owners watch. Any broker can write the
-record, and it does not depend on any broker staying alive.
+Draining a bookie moves all its ledgers to other bookies. A drain is a record in the metadata store, which the auditor
+(the bookie elected to coordinate repair) and the shard owners watch. Any broker can write the record, and it does not
+depend on any broker staying alive.
 """
 
 from __future__ import annotations
@@ -122,7 +123,7 @@ class BookieAdmin:
         return repair_pb2.UndrainBookieResponse(changed=found is not None, ledgers=ledgers).SerializeToString()
 
     async def decommission(self, data: bytes, _context: Context) -> bytes:
-        """Deletes the bookie's cookie, and its drain and loss records.
+        """Deletes the bookie's cookie (its identity record), and its drain and loss records.
 
         A broker that has not yet seen the bookie's session end may place a new ledger on it meanwhile. The auditor then
         treats the bookie as lost, because it has no cookie.

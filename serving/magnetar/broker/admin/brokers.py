@@ -1,7 +1,7 @@
 """Admin handlers for brokers: list, drain and undrain.
 
-A drain is a record in the metadata store, which the drained broker watches (`placement/transfer/drainer.py`). Any
-broker can write the record.
+Draining a broker moves all its shards to other brokers. A drain is a record in the metadata store, which the drained
+broker watches (`placement/transfer/drainer.py`). Any broker can write the record.
 """
 
 from __future__ import annotations
@@ -110,7 +110,7 @@ class BrokerAdmin:
 
 
 def _known(brokers: Mapping[str, tuple[Owner, BrokerRegistration]], broker_id: str) -> Owner:
-    """Raises RpcError."""
+    """Returns the session of the named broker. Raises RpcError if there is no such broker."""
     if broker_id not in brokers:
         known = ", ".join(sorted(brokers))
         raise operation_refused(f"there is no such broker: choose one of {known} (broker=`{broker_id}`)")

@@ -24,7 +24,10 @@ class LevelAdmin:
         return {"ClusterLevel": self.cluster_level}
 
     async def cluster_level(self, data: bytes, context: Context) -> bytes:
-        """Reports or raises the feature level. Any client may read it, as it must before it schedules messages."""
+        """Reports or raises the feature level.
+
+        Any client may read the level, because a client has to check it before scheduling messages.
+        """
         request = parse(pb.ClusterLevelRequest, data)
         if request.raise_it:
             context.check(Rule.OPERATE, Resource())

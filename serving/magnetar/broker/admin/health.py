@@ -67,7 +67,7 @@ class HealthAdmin:
         for _ in range(READINGS_MAX):
             findings = await self._read()
             if findings.lost_bookies.keys().isdisjoint(bookie.bookie_id for bookie in self._bookies.registered()):
-                break  # Otherwise a bookie that was counted as lost has started since.
+                break  # Repeat only if a bookie that was counted as lost has started meanwhile.
         await asyncio.gather(self._add_unattended(findings), self._storage.add_to(findings))
         problems, notices = findings.problems(self._ensemble_size), findings.notices()
         return pb.ClusterHealthResponse(

@@ -81,7 +81,7 @@ class LossAdmin:
         """Reports what would be lost, without changing anything."""
         holdings, silent = await take_stock(record, self._bookies, joined=await self._joined())
         lost = holdings.lost()
-        # The state of a ledger from a backup is known only once a recovery has decided it.
+        # A record restored from a backup may be outdated, so its ledger needs recovery even if nothing looks lost.
         waits = bool(holdings.deleted or record.possible_bookies)
         needed = bool(lost or holdings.unplaced() or waits) and record.state is not LedgerState.OPEN
         if record.state is not LedgerState.CLOSED:
@@ -155,7 +155,7 @@ class LossAdmin:
         return {self._keyspace.parse_cookie(item.key) async for item in self._records.under(prefix)}
 
     async def _check_unchanged(self, ledger: StoredLedger) -> None:
-        """Raises RecoveryUndecided."""
+        """Raises RecoveryUndecided if the ledger's record has changed since it was read."""
         ledger_id = ledger.record.ledger_id
         still = unchanged(self._keyspace.ledger(ledger_id), ledger.revision)
         if not (await compare_with_present(self._store, self._keyspace, still)).succeeded:

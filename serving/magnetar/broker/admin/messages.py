@@ -281,7 +281,10 @@ async def _skip(shard: ServedShard, name: str, request: pb.SkipMessagesRequest) 
 
 
 def _needs_end(request: pb.SkipMessagesRequest, end: int) -> bool:
-    """Returns whether the result depends on there being no later messages, which a replaced broker cannot know."""
+    """Returns whether the request depends on where the log ends.
+
+    If so, the broker must first confirm that it still owns the shard, because a new owner may have later messages.
+    """
     if request.ranges:
         return any(found.end_offset > end for found in request.ranges)
     return request.WhichOneof("what") != "offset" or request.offset >= end

@@ -158,7 +158,7 @@ def _order(request: CutRequest) -> ReshardRequest:
 
 
 def _split(request: pb.SplitShardRequest, record: TopicRecord, sample: SlotSample) -> ReshardPlan:
-    """Raises CannotReshard."""
+    """Plans the split that the request describes. Raises CannotReshard."""
     shard_id, parts = request.shard_id, request.parts or PARTS
     if request.HasField("key"):
         return layout.isolate(record, shard_id, slot_of(request.key.encode()))

@@ -98,7 +98,7 @@ class TopicAdmin:
         prefix, size = request.prefix or self._seen_namespace(context.caller), page_size(request.limit)
         names: list[str] = []
         after, more, read = request.after, True, size
-        while more and not names:  # Clients stop at an empty page.
+        while more and not names:  # Keep reading, because clients treat an empty page as the last.
             page, more = await self._topics.page(prefix, after, read)
             names = [name for name in page if context.allows(Rule.DESCRIBE, Resource(name))]
             after = page[-1] if page else after
@@ -116,7 +116,7 @@ class TopicAdmin:
                 break
             epoch = record.layout_epoch + 1  # The cache may not have the reshard yet.
         else:
-            # If it is current, no reshard happened and a retry is useless.
+            # If the record is still current, no reshard caused the mismatch, and a retry would not help.
             if not await self._topics.is_current(record):
                 raise unavailable(f"the topic's shards are being split or merged: try again (topic=`{topic}`)")
         return pb.DescribeTopicResponse(topic=described).SerializeToString()

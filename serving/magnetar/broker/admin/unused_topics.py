@@ -77,7 +77,7 @@ class UnusedTopics:
         """Returns whether the shard has never had a message. Raises RpcError(UNAVAILABLE)."""
         metadata = await self._records.shard(shard_id)
         if metadata is None:
-            return True  # It has left the layout meanwhile.
+            return True  # The shard was removed from the topic meanwhile.
         if records_suffice(metadata):
             return (await describe_shard(metadata, None)).end_offset == 0
         known = await self._owners.describe(pb.DescribeShardRequest(topic=topic, shard_id=shard_id, segments=True))

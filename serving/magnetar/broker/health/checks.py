@@ -2,9 +2,10 @@
 
 Brokers additionally report the subscriptions that retain messages and have no consumer.
 
-A bookie without a session counts as missing, although it may come back or be replaced. A bookie that was restarted with
-an empty directory has a session, but lacks every ledger that it still has to copy. Until it knows which ledgers those
-are, all older ledgers count as missing on that bookie.
+A server has a *session* while it keeps renewing its registration in the metadata store. A bookie without a session
+counts as missing, although it may come back or be replaced. A bookie that was restarted with an empty directory has a
+session, but lacks every ledger that it still has to copy. Until it knows which ledgers those are, all older ledgers
+count as missing on that bookie.
 """
 
 from __future__ import annotations
@@ -124,7 +125,7 @@ class Findings:
     plain_links: list[str] = field(default_factory=list)
     """Descriptions of the connections between servers that are not encrypted yet."""
     plain_metadata: list[str] = field(default_factory=list)
-    """Descriptions of the metadata store's plaintext ports, which are the first notice."""
+    """Descriptions of the metadata store's plaintext ports. They are listed before all other notices."""
     of_bookies: list[str] = field(default_factory=list)
     of_brokers: list[str] = field(default_factory=list)
     """Notices that brokers report about themselves."""
@@ -164,7 +165,8 @@ class Findings:
             self.halted.setdefault(record.shard_id, set()).update({*members} - {VACANT} - {*self.bookies})
         if awaited := awaited_bookies(record, self.bookies.values()):
             self.unrecoverable.setdefault(record.shard_id, set()).update(awaited)
-        # A ledger that was deleted after the backup of the metadata cannot be recovered, whatever its bookies are.
+        # Restored metadata may list a ledger that was deleted after the backup. Its recovery cannot finish even if all
+        # of its bookies are running.
         waits = (self.restored is not None or record.possible_bookies) and record.state is LedgerState.IN_RECOVERY
         is_undecided = waits or not is_recoverable(record, self.bookies.values())
         if record.state is not LedgerState.CLOSED and not missing and is_undecided:

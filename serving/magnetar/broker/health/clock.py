@@ -1,13 +1,14 @@
 """Decides whether a broker may trust its wall clock, and which time it uses while it may not.
 
-Deleting by age is irreversible, so the wall clock needs a witness:
+Deleting by age is irreversible, so the wall clock must be confirmed by a second source of time, called a witness:
 
 1. In a cluster, the witnesses are the bookies. The clock is trusted if the broker and the bookies that agree with it
-   outnumber the other bookies. A bookie that does not respond counts against the clock, and a bookie that is too old to
-   report its time does not count at all.
-2. On a single host all servers share one clock, so the witness is that clock's own past. A jump suspends trust for as
-   long as the jump, but at most for HOLD_MAX_US.
-3. Between two checks, the time of the last check advances with the monotonic clock. A jump thus ends trust at once.
+   outnumber the other bookies. A bookie that does not respond counts against the clock, and a bookie whose version is
+   too old to report its time does not count at all.
+2. On a single host all servers share one clock, so the witness is that clock's own past. A jump suspends trust for a
+   time equal to the size of the jump, but at most for HOLD_MAX_US.
+3. Between two checks, the expected time is the time of the last check plus the elapsed monotonic time. A wall clock
+   that jumps differs from the expected time, and so loses trust immediately.
 
 An "origin" is a wall-clock time minus the monotonic time at which it was read. It is constant while a clock runs
 normally, so clocks that were read at different moments are compared by their origins.
@@ -22,7 +23,7 @@ from statistics import median_high
 from typing import NamedTuple
 
 DOWNTIME_MAX_US = 3600 * 1_000_000
-"""A single host that starts later than this after its last checkpoint cannot tell the downtime from a jump."""
+"""The longest gap since the last stored time that a single host treats as downtime and not as a clock jump."""
 
 HOLD_MAX_US = 24 * 3600 * 1_000_000
 """The longest time for which a single host distrusts its clock after a jump."""
@@ -60,8 +61,9 @@ class ClockCheck:
     def time_us(self, wall_us: int, steady_us: int) -> int:
         """Returns the time with which to stamp messages.
 
-        If a majority of bookies agrees on another time, it is their time. In any other doubt it is the later of the
-        candidates, because a message that is stamped too early would be deleted too early.
+        If a majority of bookies agrees on another time, their time is used. If the clock is untrusted for another
+        reason, the later of the wall-clock time and the expected time is used, because a message that is stamped too
+        early would be deleted too early.
         """
         jump_us = self._jump_us(wall_us, steady_us)
         is_wrong = jump_us < -self._tolerance_us or (self._is_outvoted and jump_us > self._tolerance_us)

@@ -18,7 +18,7 @@ from magnetar.metadata.store import MetadataStore
 from magnetar.shard.subscriptions.lineage import undrained
 
 HELD_US = 24 * 3600 * 1_000_000
-"""A day: a sealed shard that is held for longer is reported."""
+"""A sealed shard is reported if a subscription has not consumed it after this long (one day)."""
 
 SHARDS_MAX = 100
 """Maximum number of shards, oldest first, for which subscription records are read."""
@@ -71,7 +71,7 @@ class HeldShards:
     async def _holding(self, layout: TopicRecord, shard_id: int, child_id: int) -> list[str]:
         """Returns the subscriptions that have not fully consumed the shard."""
         if not {shard_id, child_id} <= {shard.shard_id for shard in layout.shards}:
-            return []  # It has retired since.
+            return []  # The shard has been removed from the topic meanwhile.
         drained = {
             self._keyspace.parse_drained(item.key)[1]: decode_drained(item.value)
             async for item in listing.items(self._store, self._keyspace.drained_prefix(shard_id))

@@ -19,7 +19,10 @@ CHECK_S = 5.0
 """Interval between checks of all subscriptions."""
 
 STALLED_CHECKS = 3
-"""Number of consecutive checks that must find the same state. The first two may straddle a pause of the process."""
+"""Number of consecutive checks that must find no progress.
+
+Two are not enough, because the whole process may have been paused between them.
+"""
 
 CHECKED_AT_ONCE = 100
 """Number of subscriptions checked before yielding to the broker's other tasks."""

@@ -1,6 +1,7 @@
 """Checks whether messages can be stored. Brokers report their stalled shards and the bookies that do not respond.
 
-The records show neither. A bookie may have a session while a firewall or proxy blocks a broker from reaching it.
+Neither problem is visible in the metadata store. A bookie may have a session while a firewall or proxy blocks a broker
+from reaching it.
 """
 
 from __future__ import annotations

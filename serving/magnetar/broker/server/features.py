@@ -31,7 +31,7 @@ class EnabledFeatures:
         return FEATURE_LEVELS[feature] <= self._level
 
     async def read(self) -> None:
-        """Raises MetadataUnavailable."""
+        """Reads the feature level, and calls `on_raised` if it has increased. Raises MetadataUnavailable."""
         level = await read_level(self._store, self._keyspace)
         if level > self._level:
             self._level = level

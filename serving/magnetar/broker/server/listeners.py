@@ -42,7 +42,7 @@ class Listeners:
         self.links = BrokerLinks(view, self, tls)
 
     async def open(self, services: Sequence[Service], authorizer: Authorizer) -> None:
-        """Raises ListenError."""
+        """Opens the configured ports. Raises ListenError."""
         settings = self._settings
         if settings.listen:
             address_for = partial(self._address_for, PortKind.PLAIN) if settings.internal_listen else as_registered

@@ -57,7 +57,7 @@ def past_cut(cut: Reshard) -> admin_pb2.PastCut:
 
 
 def records_suffice(metadata: ShardMetadata) -> bool:
-    """Returns whether the records are complete, because with no owner and no open ledger nothing can be appended."""
+    """Returns whether the records fully describe the shard, as they do if it has no owner and no open ledger."""
     return not metadata.ledgers and metadata.record.owner is None
 
 

@@ -1,7 +1,7 @@
 """Describes a shard that no broker has open from its records, so that inspecting the shard does not open it.
 
 A cleanly closed shard has its cursors in its record if they are small. Larger cursors are in a ledger, which is not
-read. The messages of the shard's subscriptions are then reported as not counted, which is different from zero.
+read. The backlog of the shard's subscriptions is then reported as unknown ("not counted") and not as zero.
 """
 
 from __future__ import annotations
@@ -22,9 +22,9 @@ from magnetar.v1 import admin_pb2 as pb
 
 
 async def describe_idle(metadata: ShardMetadata, request: pb.DescribeShardRequest) -> pb.DescribeShardResponse:
-    """Returns what the owner would respond, as far as the records allow.
+    """Builds the description that the shard's owner would return, using only the metadata records.
 
-    Ages are not computed, and are always reported as 0.
+    No message is read, so the ages of unacknowledged messages are not known. They are reported as 0.
     """
     shard = await describe_shard(metadata, None)
     response = pb.DescribeShardResponse(idle=True)

@@ -99,7 +99,7 @@ def lags_of(shard: ServedShard, now_us: int) -> Iterator[tuple[SubscriptionKey, 
     """Yields the subscriptions that lag in this shard. Cursors may be added and removed during the iteration.
 
     A schedule's subscription does not count as lagging, because its messages are waiting until they are due. Neither
-    does a table's subscription, which retains the messages that the table needs.
+    does the subscription of an internal topic, which only retains the messages of a state table.
     """
     if shard.schedule is not None or is_internal(shard.topic):
         return
@@ -124,7 +124,10 @@ def _add(lags: dict[SubscriptionKey, SubscriptionLag], key: SubscriptionKey, lag
 
 
 def _behind_most(lags: Lags) -> dict[SubscriptionKey, SubscriptionLag]:
-    """The subscriptions that lead by each metric: one message from last week matters as much as a million new ones."""
+    """Returns the subscriptions that are furthest behind by messages, by bytes and by age.
+
+    Each metric is ranked separately, because one week-old message can matter as much as a million new ones.
+    """
     shown = {
         *nlargest(SHOWN_MAX, lags, key=lambda key: lags[key].messages),
         *nlargest(SHOWN_MAX, lags, key=lambda key: lags[key].size_bytes),

@@ -21,7 +21,7 @@ log = structlog.get_logger("magnetar.broker")
 
 
 class OpenLedgers:
-    """`served` returns the shards that this broker serves."""
+    """Collects the sizes of open ledgers from all brokers. `served` returns this broker's shards."""
 
     def __init__(self, served: Callable[[], Iterable[ServedShard]], reports: BrokerReports) -> None:
         self._served = served

@@ -187,7 +187,7 @@ class ShardOwners:
             return refused.owner
 
     async def find_here(self, topic: str, shard_id: int) -> ServedShard:
-        """Raises RpcError(NOT_OWNER) if another broker serves the shard."""
+        """Returns the shard, opening it if necessary. Raises RpcError(NOT_OWNER) if another broker serves it."""
         return await self._broker.shard(topic, shard_id)
 
     async def call(self, address: str, method: str, request: Message, response: type[ResponseT]) -> ResponseT:

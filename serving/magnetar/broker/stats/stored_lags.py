@@ -4,8 +4,8 @@ Each such shard is reported by one broker: its owner, or its preferred broker if
 does not change, so its record is read once. The broker scans all shard records when it starts and when the set of
 brokers changes, and otherwise reads only the shards whose owner has changed.
 
-A cleanly closed shard has small cursors in its record. The cursors of any other shard are in a ledger, so the broker
-opens that shard once and measures it like every open shard.
+A cleanly closed shard has its cursors in its record if they are small. The cursors of any other shard are in a ledger,
+so the broker opens that shard once and measures it like every open shard.
 """
 
 from __future__ import annotations
@@ -117,7 +117,7 @@ class StoredLags:
 
     def _is_reported_here(self, shard_id: int) -> bool:
         if self._served.get(shard_id) is not None or self._served.unused_epoch(shard_id):
-            return False  # The lag task measures it, or did so when it was closed.
+            return False  # LagTask measures this shard, or measured it when it was closed.
         owner = self._view.owner(shard_id)
         return self._ownership.preferred(shard_id) is None if owner is None else owner.owner == self._ownership.session
 

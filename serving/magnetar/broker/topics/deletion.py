@@ -5,8 +5,8 @@
    claims and deletes the shards that no running broker owns.
 3. When no shard is left, one transaction deletes the topic's subscriptions, its producers and its record.
 
-The topic's schedule is deleted before step 2. No schedule can be created after step 1, because creating one compares
-the topic's record.
+The topic's schedule (the companion topic with its scheduled messages) is deleted before step 2. No schedule can be
+created after step 1, because the transaction that creates one fails if the topic's record has changed.
 
 The mark survives a broker crash during the deletion. Every broker remembers the marked topics, and resumes their
 deletion in each sweep.

@@ -75,8 +75,8 @@ class Resolver:
     async def resolve(self, data: bytes, context: Context) -> bytes:
         """Returns a topic's layout, creating the topic if requested.
 
-        The topic is created only if the caller may publish to it, because released clients request the creation of
-        every topic that they read.
+        The topic is created only if the caller may publish to it, because older clients request the creation of every
+        topic that they read, and a read permission must not create topics.
         """
         request = parse(broker_pb2.ResolveRequest, data)
         topic = topic_name(request.topic)
@@ -93,8 +93,10 @@ class Resolver:
         return self._response(record, context)
 
     async def _keep_dead_letters(self, topic: str, context: Context) -> None:
-        """Creates the redrive subscription for callers that may only publish. Those that may consume do it
-        themselves."""
+        """Creates the subscription that retains dead letters, on behalf of a caller that may only publish.
+
+        A caller that may also consume creates this subscription itself.
+        """
         if context.allows(Rule.CONSUME, Resource(topic, REDRIVE)):
             return
         if await self._topics.subscriptions.get(topic, REDRIVE) is None:
@@ -155,7 +157,7 @@ class Resolver:
                 changed.set()
 
     def everything_changed(self) -> None:
-        """Every watch checks its layout again: changes may have been missed, or the session is lost."""
+        """Makes every watch recheck its layout, because changes may have been missed or the session was lost."""
         self._shared.clear()
         for watches in self._by_topic.values():
             for changed in watches:
@@ -228,7 +230,7 @@ class Resolver:
 
 
 def _role(request: broker_pb2.ResolveRequest) -> Role | None:
-    """Raises RpcError(INVALID_ARGUMENT)."""
+    """Returns the requested purpose of a companion topic, or None. Raises RpcError(INVALID_ARGUMENT)."""
     if not request.purpose:
         return None
     try:

@@ -1,6 +1,7 @@
 """This broker's handling of schedules, the topics in which scheduled messages wait until they are due.
 
-The owner of a schedule's shard publishes the messages that are due. No client opens the shard for that, so brokers do:
+The owner of a schedule's shard publishes the messages that are due. Shards normally open when a client uses them, but
+no client is involved when a message becomes due. Brokers therefore open these shards themselves:
 
 1. A shard without an owner, for example after a clean stop of all brokers, is opened at the next sweep.
 2. A shard that this broker has claimed is opened once, to find out when its next message is due.
@@ -78,7 +79,7 @@ class Schedules:
     # --- for metrics and health ---
 
     def closing_idle(self, shard: ServedShard) -> None:
-        """The shard is being closed because nothing is due soon."""
+        """Called when a shard is closed as idle because none of its messages is due soon."""
         if shard.schedule is not None:
             self._idle[shard.shard_id] = shard.schedule.messages
 

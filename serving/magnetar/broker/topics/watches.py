@@ -110,7 +110,7 @@ class TopicWatches:
             watch.wake.set()
 
     async def _update(self, watch: _WatchedTopics) -> None:
-        """Raises RpcError without a session, MetadataUnavailable."""
+        """Brings the watch's topics up to date. Raises MetadataUnavailable, or RpcError if there is no session."""
         watch.wake.clear()
         self._ownership.require_session()
         if not watch.is_listed:
@@ -159,7 +159,7 @@ def _is_offered(record: TopicRecord) -> bool:
 
 
 def _patterns(request: broker_pb2.WatchTopicsRequest) -> TopicPatterns:
-    """Raises RpcError(INVALID_ARGUMENT)."""
+    """Validates and returns the patterns of a watch request. Raises RpcError(INVALID_ARGUMENT)."""
     if not 1 <= len(request.patterns) <= PATTERNS_MAX:
         raise invalid_argument(f"a watch needs 1 to {PATTERNS_MAX} patterns (patterns=`{len(request.patterns)}`)")
     try:

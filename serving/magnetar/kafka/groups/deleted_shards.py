@@ -13,9 +13,9 @@ from magnetar.metadata.model.records import TopicRecord
 async def deleted_shards(topics: TopicCatalog, named: Mapping[str, AbstractSet[int]]) -> set[int]:
     """Returns which of these shards have been deleted. Raises MetadataUnavailable.
 
-    `named` maps each topic to shards that once existed. A cached topic record may be older than a shard, so it can only
-    prove that a shard exists. If the internal topic for groups is missing too, no shard is reported as deleted, because
-    the metadata was then deleted by mistake and can be restored.
+    `named` maps each topic to shards that once existed. A cached topic record may be older than a shard, so the cache
+    can prove that a shard exists, but not that it was deleted. If the internal topic for groups is missing too, no
+    shard is reported as deleted, because the metadata was then deleted by mistake and can be restored.
     """
     deleted: set[int] = set()
     for topic, shard_ids in named.items():

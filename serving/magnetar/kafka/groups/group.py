@@ -236,7 +236,7 @@ class ConsumerGroup:
         self._update(member, request)
         is_leader = member.member_id == self.leader
         if has_changed or self.state is GroupState.JOINING or (self.state is GroupState.STABLE and is_leader):
-            # The leader of a stable group joins because the topics have changed.
+            # The leader of a stable group rejoins when topic metadata has changed, which needs a new assignment.
             self._rebalance()
         else:
             self._respond_to_join(member)

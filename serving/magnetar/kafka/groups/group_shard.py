@@ -236,7 +236,7 @@ class GroupShard:
     def _note_use(self) -> None:
         """Marks the shard as in use while it has groups.
 
-        If it were closed as idle, it would lose its members and would not expire unused groups.
+        If the shard were closed as idle, it would lose its members and would not expire unused groups.
         """
         before, self._is_used = self._is_used, bool(self.groups)
         self.shard.readers += self._is_used - before
@@ -294,7 +294,7 @@ class GroupShard:
         changes = {offset_key(group, shard_id): encode_offset(offset) for shard_id, offset in offsets.items()}
         stored = self._state.put(changes)
         if group in self.groups:
-            self.groups[group].used_us = self._now_us()  # Else `_forget` could delete what is being stored.
+            self.groups[group].used_us = self._now_us()  # Otherwise `_forget` could expire the group during the commit.
 
         def apply(done: asyncio.Future[None]) -> None:
             if done.exception() is None:

@@ -1,7 +1,7 @@
 """Reports the members, offsets and lag of the consumer groups that this broker coordinates.
 
-A group does not prevent trimming, so the shards of its topics do not know about it. To compute the metrics, the group's
-coordinator queries the owners of those shards.
+Unlike a native subscription, a group has no cursor in the shards that it consumes, so their owners cannot compute its
+lag. To compute the metrics, the group's coordinator queries the owners of those shards.
 """
 
 from __future__ import annotations

@@ -129,7 +129,10 @@ class GroupHandler:
         }
 
     async def _heartbeat(self, request: KafkaRequest) -> Response:
-        """Handles Heartbeat. While groups are loading, every sender is treated as a member; sessions start later."""
+        """Handles Heartbeat.
+
+        While the groups are loading, every heartbeat succeeds. The members' session timeouts start only after loading.
+        """
         body, group = request.body, request.body["group_id"]
         error = problem_of_group(request, group)
         if error is ErrorCode.NONE:
@@ -194,8 +197,8 @@ def code_of(error: Exception) -> ErrorCode:
 def _no_transactions(version: int) -> ErrorCode:
     """Returns the error code that tells a client that transactions are not supported.
 
-    librdkafka retries after every error except TRANSACTIONAL_ID_AUTHORIZATION_FAILED, and never shows the error
-    message. The Java client shows the message of every error except that error.
+    The code depends on the client. librdkafka stops retrying only on TRANSACTIONAL_ID_AUTHORIZATION_FAILED, and never
+    shows the error message. The Java client hides the message for that code, but shows it for any other.
     """
     is_librdkafka = version <= LIBRDKAFKA_FINDS_BY
     return ErrorCode.TRANSACTIONAL_ID_AUTHORIZATION_FAILED if is_librdkafka else ErrorCode.INVALID_REQUEST

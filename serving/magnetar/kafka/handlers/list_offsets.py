@@ -23,7 +23,10 @@ LATEST = -1
 EARLIEST = -2
 
 SEARCH_S = 10.0
-"""The time limit for all partitions of a request. Clients retry the others, and those searches continue."""
+"""The time limit for all partitions of a request.
+
+Clients retry the partitions that timed out, and each search then resumes where it stopped.
+"""
 EARLIER_S = 4.0
 """How long a request searches the messages that were published before the requested time."""
 SEARCHES_AT_ONCE = 16
@@ -60,7 +63,9 @@ class OffsetRequests:
         self, asked: Message, shard: ServedShard | ErrorCode, slots: asyncio.Semaphore, began_s: float
     ) -> Message:
         number = asked["partition_index"]
-        if asked["timestamp"] < EARLIEST:  # Such as MAX_TIMESTAMP. Without an error, no message would seem to exist.
+        # An unsupported special value, such as MAX_TIMESTAMP. Without an error, the client would conclude that no
+        # message exists.
+        if asked["timestamp"] < EARLIEST:
             return {"partition_index": number, "error_code": ErrorCode.UNSUPPORTED_VERSION}
         if isinstance(shard, ErrorCode):
             return {"partition_index": number, "error_code": shard}

@@ -299,8 +299,8 @@ class ProduceRequests:
     async def _wait_for_capacity(self, connection: KafkaConnection, producer: PartitionProducer, due_s: float) -> bool:
         """Waits for capacity in the producer's shard and in the broker. Returns False if there is none by `due_s`.
 
-        The budgets are not checked again after the wait. Native producers do not check them again either, and could
-        otherwise take all capacity for as long as they keep the shard busy.
+        The budgets are not checked again after the wait. Native producers do not recheck them either. If only Kafka
+        producers did, busy native producers could always take the freed capacity first and starve them.
         """
         opening = producer.opening
         if opening is None or opening.is_stalled or not opening.waits_for_capacity:

@@ -58,7 +58,8 @@ Other requests wait while it is decoded, and it holds its memory while it waits.
 PART_BYTES = 256 << 10
 """The size of each write on a TLS connection.
 
-Data from a single write is not reported as buffered, so a client that does not read could keep requesting more.
+If a response were written in one piece, the TLS transport would not report it as buffered. A client that does not read
+could then keep requesting more data.
 """
 BEFORE_LOGIN = frozenset({ApiKey.API_VERSIONS, ApiKey.SASL_HANDSHAKE, ApiKey.SASL_AUTHENTICATE})
 
@@ -282,14 +283,14 @@ class ConnectionProtocol(asyncio.Protocol):
         is_large = frame.size_bytes > SMALL_BYTES
         if not is_large or header.key in MAY_WAIT:
             if is_large and (header.key != ApiKey.PRODUCE or frame.size_bytes > MAY_WAIT_BYTES_MAX):
-                # It may name very many partitions.
+                # The request may name a very large number of partitions.
                 body = await asyncio.to_thread(read_body, frame, header)
             else:
                 body = read_body(frame, header)
             response = await handler(self._request(header, body, is_large))
         else:
             response = await self._long(frame, header, handler)
-        self._admit()  # Before the response is sent, because the next request may be large.
+        self._admit()  # Lift the size limit before responding, because the next request may be large.
         if not isinstance(response, asyncio.Future):
             if not self._responses and not self._flow.delays_responses:
                 self._send(header, response)

@@ -1,6 +1,7 @@
 """The listener for Kafka clients. TLS and plaintext share one port, so clients can be moved to TLS one by one.
 
-The first byte distinguishes them: a TLS connection starts with 22, and the length of a request starts with 0 to 2.
+The first byte distinguishes them: a TLS connection starts with the byte 22, whereas a plaintext request starts with its
+length, whose first byte is at most 2.
 """
 
 from __future__ import annotations

@@ -1,5 +1,7 @@
 """The memory that large requests from Kafka clients share while they are received and handled.
 
+There are two budgets: `prompt` for requests that make normal progress, and a second one for slow requests.
+
 1. A request reserves its full size from the `prompt` budget before it is read. Every request that has started to arrive
    can therefore be completed, and other requests wait. A host that holds less than an equal share of the budget does
    not wait, so that one host cannot hold up the others by announcing large requests.

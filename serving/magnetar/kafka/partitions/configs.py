@@ -283,7 +283,7 @@ _IS_VALID: Mapping[ValueType, Callable[[str, Sequence[int | str]], bool]] = {
 def shown_topic(settings: Mapping[str, str], applied: RetentionPolicy, message_bytes_max: int) -> list[ShownSetting]:
     """Returns all settings of a topic. `applied` is the retention policy that is in effect for it."""
     policy = _decided_by_policy(retention_of(settings), applied)
-    # The broker limit was lowered.
+    # The broker's limit may have been lowered below the topic's setting. Show the limit that applies.
     if int(settings.get(MESSAGE_BYTES, 0)) > message_bytes_max + RECORDS_OVERHEAD_BYTES:
         policy[MESSAGE_BYTES] = str(message_bytes_max)
 

@@ -242,7 +242,8 @@ class PartitionProducer:
         checked = self._order.check(shard.producers, opening.opening, sequences, self.used_s, shard.taken_at)
         verdict = checked.verdict
         if verdict is _APPEND and (len(batch.records) > size_bytes_max or header.count > COUNT_MAX):
-            # Only for new batches: clients split a rejected batch, so a stored batch would be stored twice.
+            # The size limit applies only to new batches. A client splits a rejected batch and resends the parts, so
+            # rejecting a duplicate would store its messages twice.
             self.refuse(batch, ErrorCode.MESSAGE_TOO_LARGE, _too_large(batch, size_bytes_max))
         elif verdict is _APPEND:
             self._append_or_refuse(opening, batch, checked.batch, has_capacity, append_time_ms)

@@ -6,9 +6,9 @@
   number.
 
 n is chosen as the matching value nearest to the previous n, so Kafka's wraparound from 2^31 - 1 to 0 leaves no gap.
-Sequences grow with the epoch, so a batch of a new epoch is never mistaken for a duplicate. Kafka clients do not
-identify the previous batch, so `check` builds the chain: it links a batch to the last pushed batch if the sequence
-numbers are consecutive.
+Sequences grow with the epoch, so a batch of a new epoch is never mistaken for a duplicate. The table expects each batch
+to name the last sequence of the previous batch, which Kafka clients do not send. `check` supplies it: it links a batch
+to the last batch that was passed to the log if the sequence numbers are consecutive.
 
 Rules:
 
@@ -16,11 +16,11 @@ Rules:
    so a sequence below the last sequence does not prove that the batch is stored.
 2. After a batch is rejected, later batches are "too early" until the rejected batch is resent or a new epoch begins.
    The exception is a batch whose predecessor is in the table, because another owner may have stored the rejected batch.
-   Clients retry such batches in order. Kafka reports them as out of order, but some clients then begin a new epoch,
-   which invalidates what they have sent to other partitions.
+   Batches that are too early get a retriable error, and clients resend them in order. Apache Kafka reports them as out
+   of order, but some clients then begin a new epoch, which invalidates what they have sent to other partitions.
 3. A batch may arrive before an earlier batch that the client sent to the shard's previous owner. Such a batch is also
-   too early. Shortly after this broker has taken over the shard, this also applies to a producer that the table does
-   not know, because a producer's first batch has sequence 0.
+   too early. Shortly after this broker has taken over the shard, a batch from a producer that the table does not know
+   is too early unless its sequence is 0. Producers start at 0, so earlier batches must exist.
 4. A batch counts as too early for `GAP_S`. After that, the client is assumed to have given up on the missing batch. The
    later batch is then out of order, or is accepted if the table does not know the producer.
 
@@ -121,7 +121,9 @@ class ProducerOrder:
         is_ahead = self._after_refused(sequences) > 0 or batch.previous > pushed or not may_be_first
         if not follows and is_ahead and self._may_be_filled(now_s):
             if not may_be_first and self._after_refused(sequences) <= 0:
-                self._refused = sequences  # A later batch may wrap around to sequence 0.
+                # Remember this batch. Otherwise a later batch whose sequence wraps around to 0 would be accepted as the
+                # producer's first.
+                self._refused = sequences
             return CheckedBatch(Verdict.OUT_OF_ORDER, batch, too_early=True)
         if verdict is Verdict.OUT_OF_ORDER:
             return CheckedBatch(verdict, batch)

@@ -31,7 +31,7 @@ from magnetar.wire.kafka_validation import largest_timestamp_delta
 
 EARLIER_BYTES_MIN = 4 << 20
 AHEAD_MS = (1_000, 60_000, 3_600_000, 1 << 63)
-"""How far before the time each pass of step 2 begins. The last pass begins at the start of the shard."""
+"""How far before the wanted time each pass over earlier messages begins. The last pass covers the whole shard."""
 
 log = structlog.get_logger("magnetar.kafka")
 
@@ -54,7 +54,10 @@ class TimeSearch:
         self._is_cut_short = False
 
     async def find(self, earlier_due_s: float) -> FoundOffset:
-        """Returns the first match. `earlier_due_s` is the deadline of step 2. Raises LogError or RpcError."""
+        """Returns the first match. Raises LogError or RpcError.
+
+        `earlier_due_s` is the deadline for searching the messages that were published before the wanted time.
+        """
         end = await self._published_at(self._timestamp)
         found = await self._first(end, self._shard.log.end_offset, inf)
         self._read_bytes = 0

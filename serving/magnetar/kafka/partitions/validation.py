@@ -81,7 +81,7 @@ class BatchValidator:
                     return await self._scan(decompress_records(codec, data, SMALL_BYTES_MAX, strict=True), count)
                 return await self._scan_in_thread(codec, data, count, SMALL_BYTES_MAX)
             except RecordsTooLarge:
-                pass  # Leaving the handler frees the partial output before the wait below.
+                pass  # Leaving the except block frees the partial output before the wait below.
         async with self._large.permit(host):
             return await self._scan_in_thread(codec, data, count, BODY_BYTES_MAX)
 

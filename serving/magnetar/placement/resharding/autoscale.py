@@ -10,8 +10,8 @@ A shard's load is its traffic as a multiple of the maximum that a shard should h
 4. A rejected split or merge is skipped for a while (`FailedReshards`), so that other shards are considered and
    producers are rarely paused for nothing.
 
-After a merge that proved wrong, the topic must be quiet for longer before the next merge (`layout.quiet_s`). This keeps
-an intermittent load from splitting and merging shards forever.
+After a merge that a split soon had to undo, the topic must be quiet for longer before the next merge
+(`layout.quiet_s`). This keeps an intermittent load from splitting and merging shards forever.
 
 Pure: this module does no I/O.
 """
@@ -38,7 +38,10 @@ CAPACITY = 0.7
 """A broker whose load is below this fraction of BROKER_LOAD has capacity for another shard."""
 
 QUIET_LOAD = 0.1
-"""The load below which a shard is quiet. It is a tenth of the split threshold, so a merged shard is far below that."""
+"""The load below which a shard is quiet.
+
+It is a tenth of the split threshold, so two merged quiet shards are still far from being split again.
+"""
 
 SPLIT_PAUSE_S = 60
 MERGE_PAUSE_S = 300
@@ -160,7 +163,8 @@ def decide(
         left_out: The splits and merges to skip (see `FailedReshards`).
     """
     scaling = record.scaling
-    # The last reshard may come from a broker whose clock was days ahead. That must not cause a pause of days.
+    # The last reshard may come from a broker whose clock was days ahead. abs() keeps such a future timestamp from
+    # pausing autoscaling for days.
     if (
         abs(now_us - scaling.split_us) < SPLIT_PAUSE_S * 1_000_000
         or abs(now_us - scaling.merged_us) < MERGE_PAUSE_S * 1_000_000
@@ -219,7 +223,7 @@ def _named(topic: str, shard_id: int, load: float) -> str:
 def _merge(
     pairs: list[tuple[LayoutShard, LayoutShard]], loads: Mapping[int, float], quiet: Mapping[int, int], before_us: int
 ) -> MergeDecision | None:
-    """The merge of shards that have been quiet since `before_us` or longer."""
+    """Chooses adjacent shards to merge among those that have been quiet since `before_us` or earlier."""
 
     def load(pair: tuple[LayoutShard, LayoutShard]) -> float:
         return sum(loads.get(shard.shard_id, 0.0) for shard in pair)

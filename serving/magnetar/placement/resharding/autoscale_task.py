@@ -152,7 +152,7 @@ class AutoscaleTask:
         return await asyncio.gather(*map(one, self._view.brokers()))
 
     async def _decisions(self, brokers: Sequence[BrokerLoad]) -> list[tuple[str, Decision]]:
-        """Decisions by topic."""
+        """Returns the scaling decision for each topic."""
         policies = await self._policies.all()
         if self._watched is None:
             await self._list_topics()
@@ -169,8 +169,8 @@ class AutoscaleTask:
             try:
                 record = await self._topics.get(topic)
             except RpcError:
-                continue  # It was deleted.
-            await asyncio.sleep(0)  # There may be thousands of topics: let others run between two.
+                continue  # The topic was deleted.
+            await asyncio.sleep(0)  # There may be thousands of topics, so let other tasks run after each.
             shards += (shard.shard_id for shard in record.shards)
             decision = self._decide(record, policies, traffic, capacity)
             if decision is not None:
@@ -193,7 +193,7 @@ class AutoscaleTask:
         return decide(record, loads, self._quiet.since_us, policy, capacity, now_us, self._refused.left_out(now_us))
 
     async def _carry_out(self, topic: str, decision: SplitDecision | MergeDecision) -> Overload | None:
-        """Returns the busy shard if it could not be split."""
+        """Executes a scaling decision. Returns an overload report if a busy shard could not be split."""
         mark = self._rng.randbytes(MARK_BYTES)
         request: CutRequest
         if isinstance(decision, SplitDecision):
@@ -253,7 +253,7 @@ class AutoscaleTask:
 
 
 def _busy(traffic: Iterable[ShardLoad], policies: Iterable[Policy]) -> set[str]:
-    """Topics with a shard that may have to be split, unless a policy of their own says something else."""
+    """Returns the topics that have a shard above the lowest split threshold of the default and these policies."""
     default = DEFAULT.scaling.split_above
     lowest = min([default, *(policy.scaling.split_above or default for policy in policies)])
     return {load.topic for load in traffic if load.topic and load_of(load, lowest) > 1.0}

@@ -7,7 +7,7 @@ repair. The steps are:
 1. Prepare: plan the children. The parents are served as usual.
 2. Pause: the parents stop accepting messages. Messages already accepted are stored and acknowledged, and the data
    ledgers are closed.
-3. Commit: run one transaction, which compares every record that it replaces.
+3. Commit: run one transaction, which fails if any record that it replaces has changed.
 4. Serve: open the children from memory and redirect producers to them. Consumers of the parents are unaffected.
 
 Invariants:
@@ -17,7 +17,8 @@ Invariants:
    broker appends to a SEALED shard.
 2. Until the outcome is known, this broker makes no other change to the parents' records, because such a change would
    make the transaction fail.
-3. To abort, the broker reopens the parents from their records. A delayed transaction then fails on the new claim.
+3. To abort, the broker reopens the parents from their records. Reopening claims the parents again and so changes their
+   records, which makes a delayed transaction fail.
 4. A child starts at the highest end offset of its parents, and none of its messages is older than theirs. The offsets
    and publish times of a key therefore increase across all of its shards.
 5. A child has a higher id than its parents, so sorting by id puts every shard after its parents.
@@ -174,7 +175,7 @@ def new_shards(
     owner: Owner,
     now_us: int,
 ) -> tuple[NewShard, ...]:
-    """The children as the transaction creates them, each with a ledger if there is one for it."""
+    """Returns the child shards for the transaction to create, each with its first ledger if one was planned."""
     start = inherited.start_offset
     children = []
     for child_id, (first, last), ledger, state in zip(child_ids, plan.ranges, ledgers, inherited.states, strict=True):

@@ -63,20 +63,25 @@ RESHARDS_MAX = 64
 ACCEPTED_S = 10.0
 """Timeout for storing all previously accepted messages once producers are paused.
 
-With busy disks, new messages would wait just as long without a reshard. Aborting costs more, because the parents must
-then be recovered from the same disks.
+The timeout is generous because aborting does not help when disks are busy. New messages would wait for those disks
+anyway, and the parents would also have to be recovered from them.
 """
 
 PRODUCERS_IN_THREAD_MIN = 1_000
-"""Minimum number of producers for which the state is built in a thread. With fewer, that would lengthen the pause."""
+"""Minimum number of producers for which the children's state is built in a thread.
+
+With fewer producers, switching to a thread would only lengthen the time for which producers are paused.
+"""
 
 PAUSE_S = 2.0
-"""Timeout for sealing the parents' logs and collecting their final state, once the accepted messages are stored. On
-expiry the reshard is aborted. It does not cover computing the children's state or the transaction.
+"""Timeout for preparing the changes that seal the parents, and for collecting the parents' final state.
+
+It starts once the accepted messages are stored (see ACCEPTED_S), and the reshard is aborted if it expires. It does not
+limit the whole pause of the producers, which also includes computing the children's state and the transaction.
 """
 
 STATE_S = 2.0
-"""Timeout, before the pause, for parents that are themselves new to store their state."""
+"""Timeout for moving large cursor and producer state out of the parents' records, before producers are paused."""
 
 OLDER_S = 24 * 3600.0
 """A shard is not resharded automatically if a client of an older version has produced to it within this time, because
@@ -147,7 +152,7 @@ class _Prepared:
     stored: StoredTopic
     plan: ReshardPlan
     parents: Sequence[ServedShard]
-    """In the order of their ids."""
+    """The parent shards, sorted by id."""
     subscriptions: Sequence[SubscriptionRecord]
     children: Sequence[_Child]
     max_shards: int
@@ -480,7 +485,7 @@ class ReshardTask:
             compared = found
 
     async def _read(self, topic: str, backoff: ExponentialBackoff) -> StoredTopic | None:
-        """Tries again until the store answers."""
+        """Reads the topic's record, retrying until the metadata store responds."""
         while True:
             try:
                 return await self._topics.find(topic)
@@ -547,7 +552,7 @@ class ReshardTask:
 
 
 def _check_usable(order: ReshardRequest, parents: Sequence[ServedShard]) -> None:
-    """Raises RpcError(NOT_OWNER or UNAVAILABLE), CannotReshard."""
+    """Checks that the parents can be resharded now. Raises RpcError(NOT_OWNER or UNAVAILABLE) or CannotReshard."""
     for shard in parents:
         shard.check_served()
         if problem := shard.log.stalled_because():

@@ -1,6 +1,7 @@
 """Retires empty sealed shards by removing them from the topic's layout and deleting their records.
 
-A shard is sealed when other shards take over its slots. It is then consumed and trimmed, and is retired when:
+A shard is sealed when a split or merge replaces it with other shards. It is then consumed and trimmed, and is retired
+when:
 
 1. all of its messages have been deleted, as subscriptions and retention allow; and
 2. none of its parents is in the layout. Parents are retired first because consumers find a shard's ancestors through

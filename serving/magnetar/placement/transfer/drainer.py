@@ -88,7 +88,10 @@ class Drainer:
         return {shard_id for shard_id in shards if self._target(shard_id) is not None}
 
     def _target(self, shard_id: int) -> LiveBroker | None:
-        """Returns the shard's target. It is never a drained broker, or the two would pass the shard back and forth."""
+        """Returns the shard's target.
+
+        It is never a drained broker, or two drained brokers would pass the shard back and forth.
+        """
         target = self._ownership.successor(shard_id)
         return None if target is None or self._view.drained(target.owner.broker_id) else target
 

@@ -1,7 +1,7 @@
 """Takes over shards before a client requests them: claims them in batches, closes their ledgers and keeps them idle.
 
-This covers the shards of expired sessions, shards that another broker handed off while closed, and shards that a claim
-left behind. Each round has these steps:
+This covers the shards of expired sessions, shards that another broker handed off while closed, and shards that this
+broker claimed but did not finish opening. Each round has these steps:
 
 1. Read the shards' records, with one request for neighbouring ids.
 2. Claim the shards, many per transaction. Shards with open ledgers come first, newest first, because they were in use
@@ -12,7 +12,7 @@ left behind. Each round has these steps:
 
 Client requests do not wait for any of this: a requested shard is claimed and opened at once, and is skipped here.
 Claims are mutually exclusive, even within one broker. A failed takeover is retried a few times, and then left to the
-next sweep or request.
+next periodic sweep (`broker/changes.py`) or request.
 """
 
 from __future__ import annotations
@@ -193,7 +193,7 @@ class Takeovers:
 
     async def _recover(self, shard: ShardMetadata) -> None:
         if not self._served.is_closed(shard.shard_id):
-            return  # A client requested it, and it is opened.
+            return  # A client has requested the shard meanwhile, and opening it recovers it.
         try:
             await asyncio.shield(self._idle_shards.recover(shard))
         except Exception as error:

@@ -1,5 +1,7 @@
 """The protocol for handing off a shard between live brokers, and the decisions that the target makes.
 
+The *source* is the shard's current owner, and the *target* is the broker that receives it.
+
     source                                        target
     SERVING                                       -
       | ReceiveShard ---------------------------->  reserves a ledger, expects the shard: EXPECTING
@@ -38,7 +40,8 @@ Crashes:
   shard with fencing. If the source is alive after all, it is fenced and discovers the other claim. If the source
   crashes after the transaction, the record names the target. The target learns this from its watch, after querying the
   source without success, or with the next request for the shard.
-- A message lost between the two is handled like an unresponsive source: the target queries, and the records decide.
+- A message lost between the two is handled like an unresponsive source: the target queries the source, and then reads
+  the shard's record to find the owner.
 
 Pure: this module does no I/O.
 """
@@ -104,7 +107,8 @@ class Expectation:
             case SourceResponse.SILENT:
                 return HandOffStep.FENCE
             case SourceResponse.NOT_HANDING_OFF:
-                # It was handed off and the report was lost, or the source has restarted: the records decide.
+                # Either the shard was handed off and the report was lost, or the source has restarted. The claim reads
+                # the shard's record, which shows the actual owner.
                 return HandOffStep.CLAIM
             case SourceResponse.HANDING_OFF | None:
                 return HandOffStep.WAIT

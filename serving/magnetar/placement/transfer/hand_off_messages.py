@@ -30,6 +30,6 @@ def inheritance_message(inheritance: Inheritance) -> pb.ShardInheritance:
 
 
 def inheritance_of(message: pb.ShardInheritance) -> Inheritance:
-    """Raises DamagedRecord."""
+    """Decodes the state that was sent with a hand-off. Raises DamagedRecord."""
     ledger = decode_ledger(message.cursor_ledger.SerializeToString()) if message.HasField("cursor_ledger") else None
     return Inheritance(message.last_time_us, tuple(message.cursors), ledger)

@@ -64,7 +64,7 @@ class Moved:
 
 
 class HandOffTask:
-    """The hand-offs of one broker. `open_again` opens shards in the background whose hand-off failed."""
+    """Runs the hand-offs of one broker. `open_again` reopens shards in the background after a failed hand-off."""
 
     def __init__(
         self,
@@ -182,7 +182,10 @@ class HandOffTask:
         return found
 
     async def _take_from_silent(self, owner: LiveBroker, target: LiveBroker, record: ShardRecord) -> None:
-        """Makes the target expect the shard. It also finds the owner unresponsive, and claims with fencing."""
+        """Moves a shard away from an unresponsive owner by telling the target to expect it.
+
+        The target then also finds the owner unresponsive, claims the shard and fences its ledgers.
+        """
         log.warning("owner is silent", shard=record.shard_id, owner=owner.owner.broker_id)
         await self._ask_target(target, record, owner)
         if self._is_me(target):
@@ -280,7 +283,7 @@ class HandOffTask:
             report.inheritance.CopyFrom(inheritance_message(inheritance))
         passed_s = loop.time() - began
         with suppress(RpcError):
-            # The target owns the shard already, and its watch shows that, too.
+            # A failed report is harmless: the target already owns the shard, and its watch will tell it so.
             await self._report(target, report)
         paused_s = loop.time() - began
         self._metrics.hand_offs.labels("passed on").inc()
@@ -315,7 +318,7 @@ class HandOffTask:
         return inheritance
 
     async def _ask_target(self, target: LiveBroker, record: ShardRecord, source: LiveBroker) -> pb.ReceiveShardResponse:
-        """Makes the target expect the shard. Raises RpcError: nothing has changed then."""
+        """Tells the target to expect the shard. If this raises RpcError, nothing has changed."""
         request = pb.ReceiveShardRequest(
             shard_id=record.shard_id,
             topic=record.topic,

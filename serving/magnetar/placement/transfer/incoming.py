@@ -102,7 +102,7 @@ class ExpectedShards:
             return ready
         await self._served.wait_while_busy(request.shard_id)
         ledger = await self._served.plan_ledger(request.shard_id, request.epoch + 1)
-        # Nothing is awaited from here on: this broker may have begun to stop.
+        # The broker may have begun to stop during the waits above. Check that now, and await nothing afterwards.
         session = self._ownership.require_session()
         self._check_expectable(request.shard_id)
         ready = pb.ReceiveShardResponse(session=session.session)
@@ -126,7 +126,7 @@ class ExpectedShards:
         return incoming.ready if is_valid and incoming.expectation.next_step() is HandOffStep.WAIT else None
 
     def _check_expectable(self, shard_id: int) -> None:
-        """Raises RpcError(UNAVAILABLE)."""
+        """Raises RpcError(UNAVAILABLE) if the shard is not closed here, or if too many shards are already expected."""
         if not self._served.is_closed(shard_id):
             raise unavailable(f"the shard is being opened here (shard=`{shard_id}`)", retry_after_ms=RETRY_AFTER_MS)
         if len(self._incoming) >= EXPECTED_MAX:
@@ -142,7 +142,7 @@ class ExpectedShards:
         consumers = {one.subscription: list(one.consumers) for one in request.consumers}
         incoming = self._incoming.get(request.shard_id)
         if incoming is not None and request.epoch not in (0, incoming.epoch):
-            return pb.TakeShardResponse().SerializeToString()  # It is about an earlier hand-off.
+            return pb.TakeShardResponse().SerializeToString()  # The report concerns an earlier hand-off.
         if incoming is not None:
             incoming.expectation.reported = request.passed_on
             incoming.consumers = consumers
@@ -156,7 +156,7 @@ class ExpectedShards:
         return pb.TakeShardResponse().SerializeToString()
 
     def owners_changed(self, shards: Iterable[int]) -> None:
-        """A watch has shown that these shards may have another owner."""
+        """Called when a watch shows that the owners of these shards may have changed."""
         for shard_id in shards:
             incoming = self._incoming.get(shard_id)
             if incoming is not None and self._view.recorded_owner(shard_id) == self._ownership.session:

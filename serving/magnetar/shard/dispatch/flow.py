@@ -20,9 +20,7 @@ SUBSCRIPTION_UNACKED_MAX = 200_000
 """Maximum number of unacknowledged messages across all consumers of a subscription, in one shard."""
 
 TIME_SLICE_MESSAGES_MAX = 10_000
-"""Maximum number of messages that a queue consumer receives before the next consumer is served, regardless of its
-credit.
-"""
+"""Maximum number of messages that a queue consumer receives before the next one is served, whatever its credit."""
 
 
 class InvalidCredit(ValueError):

@@ -275,7 +275,9 @@ class KeyOrderedDispatch(QueueDispatch):
             deliveries = self._deliver_new(batch)
             effects.extend(deliveries)
             bytes_max -= len(batch.data) * len(deliveries)
-            if self.delayed:  # A delay also blocks earlier messages of its slot, which are now waiting and ready.
+            # `_deliver_new` holds back every message of a slot that has a delayed message. Those that precede the
+            # delayed message need not wait, so deliver them now.
+            if self.delayed:
                 bytes_max = self._deliver_ready(bytes_max, effects)
 
     def _deliver_ready(self, bytes_max: int, effects: list[Effect]) -> int:

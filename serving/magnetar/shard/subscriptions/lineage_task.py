@@ -208,7 +208,9 @@ class LineageTask:
             record = self._followed.records.get(ancestor)
             without += record is None or record.seeks != self._cursor.seeks
             if without >= ASKED_MAX:
-                break  # These ancestors block all their slots, and their owners are queried first.
+                # Ancestors without a valid record block all their slots. Query their owners before reading more
+                # records.
+                break
         self._has_read = self.undrained is not None
         self.evaluate()
 

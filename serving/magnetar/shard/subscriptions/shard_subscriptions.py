@@ -142,8 +142,8 @@ class SubscribedShard:
         async with self._subscription_changes:
             known = self.subscriptions.get(name)
             if known is not None and known.type is kind:
-                # Let the other waiting consumers attach before delivery starts. Otherwise one consumer could be sent
-                # messages that another consumer still holds.
+                # Another consumer opened the subscription during the wait. Return without awaiting, so that all waiting
+                # consumers attach before one of them is sent messages that another still holds.
                 return known
             began_us = self._now_us()
             record = await self._open_record(name, kind, start if create else None, former)
