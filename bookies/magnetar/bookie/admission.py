@@ -1,5 +1,8 @@
 """Decides what a bookie responds and writes for each request, given the state of its ledgers.
 
+An *add* stores entries. A *fence* makes the bookie reject further adds from a ledger's writer, because another broker
+is taking over. Requests are written in *commit groups* that share one fsync.
+
 The items of a commit group are checked in order when the group is built. At that point the previous group is durable
 and nothing else is being written. This makes a fence final: an add that was waiting in the queue while the fence was
 written is checked against that fence.
@@ -9,12 +12,13 @@ An add goes through these checks, in this order:
 1. If the ledger's mark (its stored state on this bookie) cannot be read, nothing is accepted: IO_ERROR.
 2. While the garbage collector is deciding whether to delete the ledger, nothing is added to it, not even copies made by
    repair: BUSY.
-3. The token identifies the ledger, so WRONG_TOKEN comes before any statement about the ledger.
-4. FENCED comes before all errors that only indicate a failed bookie, because it tells the writer that it has lost its
-   ledger.
-5. STALE_EPOCH also applies to recovery and repair.
-6. Ordinary adds are rejected if the ledger has a tombstone or its id is below the ledger floor. `storage/disk.py`
-   describes what a nearly full disk rejects.
+3. If the request's token differs from the token stored for the ledger: WRONG_TOKEN. Such a request is meant for a
+   different ledger with the same id, so none of the later results would apply to it.
+4. If the ledger is fenced and the add is an ordinary one (not from recovery or repair): FENCED. This comes before all
+   errors that only indicate a failed bookie, because it tells the writer that it has lost its ledger.
+5. If the bookie has seen a higher epoch of the ledger: STALE_EPOCH. This also applies to recovery and repair.
+6. Ordinary adds are rejected if the ledger was deleted here, or if the bookie has lost data since the ledger was
+   created and may have forgotten a fence. `storage/disk.py` describes what a nearly full disk rejects.
 7. If the entry id is already stored with different bytes: CONFLICT. With the same bytes: OK, after this group's fsync.
 
 Pure: this module does no I/O.
@@ -58,7 +62,7 @@ class MalformedAdd(NamedTuple):
 
     result: AddResult
     ledger_id: int = 0
-    """0 is not a ledger: ids start at 1."""
+    """Always 0, which stands for no ledger, because ledger ids start at 1."""
     size_bytes: int = ITEM_OVERHEAD_BYTES
 
 
@@ -359,8 +363,8 @@ def _checksum(data: bytes) -> str:
     return data[_CHECKSUM_OFFSET:HEADER_SIZE].hex()
 
 
-# Reads. A recovery acts on a denial, so a bookie denies having an entry only if it is certain that it still has every
-# entry of the ledger that it ever acknowledged.
+# Reads. A recovery ends a ledger at the first entry that enough bookies deny having, so a bookie denies having an entry
+# only if it is certain that it still has every entry of the ledger that it ever acknowledged.
 
 
 @dataclass(frozen=True, slots=True)

@@ -54,7 +54,10 @@ from magnetar.v1 import bookie_pb2 as pb
 
 DISK_CHECK_S = 2.0
 MEASUREMENT_S = 0.05
-"""How long a disk measurement is reused for later groups. Other programs write less than the reserve in this time."""
+"""How long a disk measurement is reused for later groups.
+
+The time is short enough that other programs cannot use up the reserved space in between.
+"""
 FULL_GC_INTERVAL_S = 5.0
 """The garbage collection interval while the bookie is read-only, when publishing may be waiting for the space."""
 DISK_REPORT_S = 60.0
@@ -278,7 +281,7 @@ class Bookie:
         """Durably records that every entry missing from this bookie has a copy task.
 
         Returns False if the call must be retried. Nothing is recorded if the cluster's metadata was deleted by mistake,
-        because such metadata lists no ledgers and therefore shows no gaps.
+        because such metadata lists no ledgers, which would make it appear that nothing is missing.
         """
         try:
             await self.collector.is_own_cluster()

@@ -119,4 +119,4 @@ class CommitCollector(Collector):
                 adds.add_metric([bookie_id, status], count)
         yield adds
 
-    describe = collect  # So that the registry knows their names.
+    describe = collect  # Lets the Prometheus registry learn the metric names.

@@ -4,26 +4,27 @@ A pass has these steps:
 
 1. List the local ledgers. A ledger's record is stored before its first entry is sent, so each of these ledgers once had
    a record.
-2. List the ledgers in which this bookie has a role, using the bookie's index in the metadata store. Abort the pass if
-   the listing is incomplete or unreadable.
+2. List the ledgers in which this bookie has a *role* (it stores a replica or is the target of a copy), using the
+   bookie's index in the metadata store. Abort the pass if the listing is incomplete or unreadable.
 3. A local ledger that is not in the index is a candidate for deletion. If there are candidates, list all ledger records
-   and keep only the candidates in which this bookie has no role. The records under the shards are listed before the
-   closed records, because a record moves in that direction when its ledger is closed. A ledger that is not CLOSED is
-   never a candidate, because a recovery may write to a spare bookie that only the final record will list.
+   and keep only the candidates in which this bookie has no role. Closing a ledger moves its record from its shard's
+   keys to the keys of closed ledgers. The shards' keys are listed first, so a record that moves during the listing is
+   not missed. A ledger that is not CLOSED is never a candidate, because a recovery may write to a spare bookie that
+   only the final record will list.
 4. For each candidate, reject all adds to the ledger, check again that it has no index key and that its record is
    unchanged since the listing, delete it only if both are true, and then accept adds again. If adds were not rejected,
    this could happen: the collector checks the record, a copy to this bookie is claimed and half written, the collector
    deletes the ledger, and the copy completes with a gap.
-5. Compact the deleted ranges, and delete tombstones that are old enough.
+5. Compact the deleted ranges, and delete the tombstones (markers of deleted ledgers) that are old enough.
 
 A read from the metadata store may be stale: etcd has been seen to return old data after a pause or a leader change. The
 collector would then miss the record of a newly created ledger and delete entries that were just acknowledged. Step 3
 therefore begins by obtaining the store's current revision and accepts no older listing, and step 4 compares against the
 current state. Both steps use a transaction that cannot be stale (see `magnetar.metadata.cluster.linearizable`).
 
-If the metadata was deleted by mistake, it lists no ledgers either, and the next broker to start creates a new cluster.
-The collector therefore deletes nothing unless the store has the instance id of the bookie's own cluster. The
-transaction in step 4 checks this as well.
+If the metadata was deleted by mistake, every local ledger appears to be garbage, and the next broker to start creates a
+new cluster. The collector therefore deletes nothing unless the store has the instance id of the bookie's own cluster.
+The transaction in step 4 checks this as well.
 
 While the key `restored` exists, the metadata comes from a backup. It lacks the ledgers that were created after the
 backup, and it lists the former bookies of ledgers that have moved. The collector therefore deletes no ledger from

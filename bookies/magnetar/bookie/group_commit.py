@@ -9,9 +9,11 @@ One task commits one group at a time, in these steps:
 5. Cache the new ledger states and respond to all items in order.
 
 The next group accumulates in the meantime, but none of it is written before step 5 of the current group. The state that
-step 3 sees is therefore durable and complete, and does not change before step 4. As a result, an add that is checked
-after a fence is rejected even if it was queued before the fence was written, and a read that waits for its fence's
-group can never be followed by an add that the fence should have stopped.
+step 3 sees is therefore durable and complete, and does not change before step 4.
+
+This makes fences reliable. (A fence tells the bookie to reject further adds from a ledger's writer.) An add that is
+checked after a fence is rejected even if it was queued before the fence was written. And once a read has waited for its
+fence to be committed, the old writer can add no entry that the read did not see.
 
 Only this task modifies the cached states. A reader that does not find a ledger in the cache loads the state itself.
 """

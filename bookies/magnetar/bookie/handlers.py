@@ -33,7 +33,7 @@ TOKEN_BYTES_MAX = 64
 ID_MAX = (1 << 63) - 1
 """The highest ledger or entry id. Ledger ids start at 1, because the store keeps its counters under ledger 0."""
 CALLS_MAX = 4096
-"""The maximum number of concurrent fencing reads and LAC queries."""
+"""The maximum number of concurrent fencing reads and queries for the last add confirmed (LAC)."""
 
 log = structlog.get_logger("magnetar.bookie")
 
@@ -87,7 +87,8 @@ class BookieHandlers:
     def read(self, group: ReadGroup) -> asyncio.Future[ReadResult]:
         """Reads entries, fencing the ledger first if requested.
 
-        The entries are read only after the fence is durable, so no add can follow a response that denies an entry.
+        The entries are read only after the fence is durable, so the old writer cannot add an entry after the bookie has
+        reported it as absent.
         """
         if not _is_readable(group):
             return _answered(unknown_read("invalid ledger or entry id"))

@@ -2,8 +2,8 @@
 
 A read returns only durable entries, so it waits for a group that is still being committed. Entries that are read while
 their ledger is being garbage collected may be deleted before the response arrives, so they are reported as UNKNOWN.
-Otherwise a repair copy that counted on them would end up with a gap. A collection that starts after the read sees the
-claim of that copy.
+Otherwise a repair copy that counted on them would end up with a gap. A garbage collection that starts after the read is
+harmless: it finds the copy registered in the ledger's record, and keeps the ledger.
 """
 
 from __future__ import annotations
@@ -118,7 +118,10 @@ class Reads:
                     future.set_result(unknown_read(f"the read failed: error=`{error}`"))
 
     def _admit(self, group: ReadGroup, before: ReadConditions, read: EntryRead) -> ReadResult:
-        """Builds the response. Prefers the cached mark of the last durable group; the mark just read may be older."""
+        """Builds the response to a read.
+
+        The cached ledger state is preferred, because the state that was read from the store may be older.
+        """
         conditions = self._conditions(group.ledger_id)
         conditions = ReadConditions(conditions.incomplete, before.collecting or conditions.collecting)
         remembered = self._commits.remembered(group.ledger_id)

@@ -28,7 +28,11 @@ class LostReason(Enum):
     CLOSED_ELSEWHERE = "closed elsewhere"
     """Another broker changed the ledger's record."""
     NO_SPACE = "no space"
-    """The owner gave up the ledger: entries were waiting for read-only bookies, and all earlier ones can be deleted."""
+    """The owner gave up the ledger to free disk space.
+
+    New entries were waiting for read-only bookies. The stored entries are no longer needed, but can be deleted only
+    once the ledger is closed.
+    """
     FAILED = "failed"
     """The owner of this writer failed while committing a change."""
 

@@ -1,7 +1,8 @@
 """Finds the fragment that holds an entry, and updates a ledger record when its ensemble changes.
 
-Fragments are ordered by their first entry, and the first fragment starts at entry 0. Each fragment ends where the next
-one begins. The last fragment ends at the ledger's last entry, or is still open.
+A fragment is a range of a ledger's entries that is stored on one set of bookies (an ensemble). Fragments are ordered by
+their first entry, and the first fragment starts at entry 0. Each fragment ends where the next one begins. The last
+fragment ends at the ledger's last entry, or is still open.
 
 Pure: this module does no I/O.
 """
@@ -14,7 +15,7 @@ from dataclasses import dataclass, replace
 from magnetar.metadata.model.records import VACANT, CopyReason, CopyTask, Fragment, LedgerRecord, LedgerState
 
 FRAGMENTS_MAX = 16
-"""The number of fragments at which the log continues in a new ledger. Keeps transactions that move the record small."""
+"""The number of fragments at which the log continues in a new ledger. This limits the size of a ledger record."""
 
 
 @dataclass(frozen=True, slots=True)

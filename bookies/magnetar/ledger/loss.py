@@ -19,7 +19,7 @@ class Holdings:
     defaults to the bookies listed in the record.
 
     Attributes:
-        lac: The highest LAC that any of the bookies reported.
+        lac: The highest last add confirmed (LAC) that any of the bookies reported.
         deleted: The bookies that have deleted the ledger. Metadata restored from a backup can predate the deletion.
     """
 

@@ -1,8 +1,8 @@
 """Makes a ledger usable again after an operator has accepted that some of its entries are permanently lost.
 
-An ordinary recovery never decides about entries that a bookie may have. A bookie that lost its disk does not know what
-it had acknowledged, and always responds UNKNOWN. Here the operator makes the decision, once no bookie has more
-information:
+An ordinary recovery never discards an entry that may have been confirmed. A bookie that lost its disk does not know
+what it had acknowledged, and always responds UNKNOWN. With too many such bookies, the recovery can never finish. The
+operator can then accept the loss, once no bookie has more information:
 
 1. Every bookie listed in the record must respond, and so must the target of an unfinished copy. All bookies must
    respond if the record comes from a backup (see `moved_entries.py`), or if entries of a closed ledger appear to be
@@ -13,12 +13,13 @@ information:
    incremented. From then on the old writer cannot get an entry confirmed, because every bookie that it could write to
    has responded.
 3. Each bookie returns the headers of all entries that it has.
-4. A substitute is stored in place of each entry, below the ledger's last entry, that no bookie returns. The ledger then
-   has no gaps and is read, copied and verified like any other. If no bookie returns any entry, the ledger gets a single
-   substitute. A substitute is also appended after the last entry if the caller knows that messages were lost there.
-5. The entries after the highest LAC are written back, as in an ordinary recovery, and the ledger ends after them. If
-   the record comes from a backup, all entries are written back. For a closed ledger, entries that only the target of a
-   copy has are written to the bookies that readers query.
+4. A substitute (a placeholder that readers skip) is stored in place of each entry, below the ledger's last entry, that
+   no bookie returns. The ledger then has no gaps and is read, copied and verified like any other. If no bookie returns
+   any entry, the ledger gets a single substitute. A substitute is also appended after the last entry if the caller
+   knows that messages were lost there.
+5. The entries after the highest last add confirmed (LAC) are written back, as in an ordinary recovery, and the ledger
+   ends after them. If the record comes from a backup, all entries are written back. For a closed ledger, entries that
+   only the target of a copy has are written to the bookies that readers query.
 
 Entries are written to one bookie at a time, and every bookie must accept them. The bookies with the most entries come
 first, so a bookie that turns out to have an entry rejects the substitute before any other bookie stores it.
@@ -73,7 +74,7 @@ Check = Callable[[], Awaitable[None]]
 async def take_stock(
     record: LedgerRecord, bookies: Bookies, *, fence: bool = False, joined: Collection[str] = ()
 ) -> tuple[Holdings, dict[str, str]]:
-    """Performs steps 1 to 3 of the module docstring.
+    """Asks the bookies which entries of the ledger they have (steps 1 to 3 of the module docstring).
 
     `joined` lists all bookies of the cluster, including the bookies that are down.
 
@@ -231,7 +232,10 @@ def _headers(record: LedgerRecord, bookies: Bookies, member: str, first: int) ->
 
 
 async def _replace(holdings: Holdings, bookies: Bookies, first: int, last: int, substitute: Substitute) -> None:
-    """Performs step 4 for one run of lost entries. An empty run after the last entry covers messages lost there."""
+    """Stores substitutes for one run of lost entries.
+
+    An empty run after the last entry stands for messages that were lost at the end of the ledger.
+    """
     record = holdings.record
     before = await read_entry(holdings, bookies, first - 1) if first > 0 else None
     after = await read_entry(holdings, bookies, last + 1) if last < holdings.last_entry else None

@@ -32,7 +32,7 @@ class PlainCounter(Collector):
     def collect(self) -> Iterator[CounterMetricFamily]:
         yield CounterMetricFamily(self._name, self._text, value=self._read())
 
-    describe = collect  # So that the registry knows its name.
+    describe = collect  # Lets the Prometheus registry learn the metric name.
 
 
 class LedgerMetrics:

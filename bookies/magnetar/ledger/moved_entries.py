@@ -1,8 +1,8 @@
 """Collects the entries of an open ledger whose record was restored from a backup.
 
-The writer may have replaced bookies after the backup was taken. The bookies listed in the record would deny entries
-that were confirmed without them, and a recovery would close the ledger before those entries. These steps therefore run
-before the recovery:
+The writer may have replaced bookies after the backup was taken. The bookies listed in the record never received the
+entries that were confirmed after that. They would report those entries as absent, and a recovery would close the ledger
+before those entries. These steps therefore run before the recovery:
 
 1. Query all current and former bookies of the cluster for the ledger. Any Qa (ack quorum) of them may have acknowledged
    an entry, so every entry is found only if fewer than Qa bookies respond UNKNOWN.

@@ -5,7 +5,7 @@ nothing. An ensemble has E slots, of which Qw store a given entry (the entry's w
 filled, and the rest are vacant.
 
 An entry is acknowledged once Qa members have stored it. It counts as never acknowledged once F - Qa + 1 members of its
-write set deny having it, because any Qa of the F members overlap with any F - Qa + 1 of them. Vacant slots do not
+write set deny having it, because at most Qa - 1 members are then left that could have stored it. Vacant slots do not
 affect this. When a bookie fills a vacant slot, a new fragment begins, or the current fragment is replaced if none of
 its entries was confirmed. Until that change is committed, an acknowledgement needs Qa members that belong to both
 ensembles.
@@ -20,7 +20,7 @@ from collections.abc import Iterable, Iterator
 from magnetar.metadata.model.records import VACANT, BookieRegistration, LedgerRecord
 
 ENSEMBLE_SIZE_MAX = 32
-"""A higher limit would only make frames and masks larger, since striping is not the default."""
+"""The largest ensemble. More members would help only if entries were striped, which is not the default."""
 
 
 class Quorum:

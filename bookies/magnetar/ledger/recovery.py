@@ -1,7 +1,11 @@
 """The state machine for ledger recovery. It finds where a ledger ends, regardless of what its writer is doing.
 
 The record is already IN_RECOVERY, and its epoch has been incremented. Events are method calls, and each call returns
-the effects that it caused. See `quorum.py` for F and Qa.
+the effects that it caused.
+
+An entry's *write set* is the set of bookies that should store it. F is the number of those bookies, and Qa is the ack
+quorum (see `quorum.py`). A bookie *denies* an entry if it is certain that it never stored it. *Fencing* makes a bookie
+reject the old writer. The last *fragment* is the range of entries since the ledger's bookies last changed.
 
 1. FENCING: Ask all bookies of the last fragment for their last add confirmed (LAC), which also fences the ledger on
    them. Wait until F - Qa + 1 of the F members of every write set have responded. Each acknowledged entry is then on at
@@ -65,7 +69,7 @@ class RecoveryLimits:
         give_up_s: The recovery is undecided after this long without progress.
         read_entries_max: The maximum number of entries per request, and how far reads may run ahead of the first
             undecided entry.
-        read_bytes_max: The same limit in bytes.
+        read_bytes_max: The size limit of one read response, in bytes. It does not limit how far reads run ahead.
         write_back_bytes_max: Reads pause while this many bytes are being written back.
         fragments_added_max: How many fragments write-back may add beyond the limit that applies to a writer.
     """
@@ -133,8 +137,8 @@ class RecoveryCore:
         frontier: The lowest undecided entry. All entries between the starting point and this entry are recoverable.
         end: The ledger's last entry, once it is known.
         _held: The last entry that each member reported, including in late responses.
-        _unwritten: Write-back requests that are held until their bookie has reported its LAC. A report that came after
-            the write-back would hide that the member had been unavailable.
+        _unwritten: Write-back requests that are held until their bookie has reported its LAC. After a write-back, the
+            report would include the written entries, and so hide that the bookie had missed earlier ones.
         _horizon: No bookie is known to have this entry or a later one. Used to estimate how far to read.
     """
 
@@ -249,7 +253,7 @@ class RecoveryCore:
             self._give_up(stalled or f"no progress in {self.limits.give_up_s:g} s while {self._doing()}")
         return self._end_event(now)
 
-    # Step 1 and 2.
+    # Fencing, and choosing the first entry to read.
 
     def _ask_lacs(self, now: float) -> None:
         if self.quorum.is_covered(self._known, self._filled):
@@ -280,7 +284,7 @@ class RecoveryCore:
             self.record, self._registered, self._rng, self._writer_limits, recovery=True, last_confirmed=last_confirmed
         )
 
-    # Steps 3 and 4.
+    # Reading entries and writing them back.
 
     def _count(self, witness: _Witness, entry_id: int, outcome: EntryOutcome, data: bytes | None, message: str) -> None:
         """Counts a bookie's response for an entry. Bookies outside the entry's write set are ignored."""
@@ -357,7 +361,7 @@ class RecoveryCore:
         )
         self._out.append(AskEntries(self._ask(witness, first), witness.bookie, group))
 
-    # Steps 5 and 6.
+    # Reading the last entry and closing the ledger.
 
     def _finish(self, now: float) -> None:
         assert self.end is not None
@@ -401,8 +405,8 @@ class RecoveryCore:
         """Returns the entries that members of the last fragments may lack. Valid once the recovery has succeeded.
 
         These are the entries that were written back but not acknowledged. A member that reported no entry at or after
-        the starting point may also lack all earlier entries. The scrub finds any gaps in the earlier entries of the
-        other members.
+        the starting point may also lack all earlier entries. The periodic scrub (`repair/scrub.py`) finds any gaps in
+        the earlier entries of the other members.
         """
         assert self.end is not None
         found = []

@@ -1,5 +1,8 @@
 """The state machine that writes one open ledger. It sends entries, confirms them and changes the ensemble.
 
+The *ensemble* is the set of bookies (its *members*) that store the ledger, and an entry's *write set* is the part of
+the ensemble that stores that entry. A *fragment* is a range of entries with one ensemble.
+
 Events are method calls, and each call returns the effects that it caused, in order. An entry goes through these steps:
 
 1. `add` assigns the next id and builds the envelope, which contains the current last add confirmed (LAC) and ledger
@@ -9,11 +12,11 @@ Events are method calls, and each call returns the effects that it caused, in or
    (ack quorum) acknowledgements.
 4. A failed member is replaced if there is a spare bookie, and a new fragment begins at LAC + 1. Having no spare is not
    an error: the ensemble stays the same, and the writer probes the member until it responds or a spare appears.
-5. While the outcome of an ensemble change is unknown, only bookies that belong to both ensembles count. Whichever
-   ensemble a recovery then reads as the last one has every confirmed entry on an ack quorum. The writer keeps the
-   confirmed entries of the new fragment and sends them to the new members only after the commit. (Before the commit, a
-   new bookie's garbage collector would find a ledger that no record assigns to the bookie, and would delete entries
-   that the bookie had acknowledged.)
+5. While the outcome of an ensemble change is unknown, only acknowledgements from bookies in both the old and the new
+   ensemble count. A recovery may find either ensemble in the record, and in both cases every confirmed entry is on an
+   ack quorum of it. The writer keeps the confirmed entries of the new fragment and sends them to the new members only
+   after the commit. (Before the commit, a new bookie's garbage collector would find a ledger that no record assigns to
+   the bookie, and would delete entries that the bookie had acknowledged.)
 6. A FENCED or STALE_EPOCH response, or a failed compare-and-set of an ensemble change, stops the writer immediately.
    Unconfirmed entries may or may not survive.
 
@@ -250,7 +253,10 @@ class WriterCore:
         return found
 
     def _holds_any(self, bit: int, first: int, last: int) -> bool:
-        """Returns whether the replica stores any entry of the range. E consecutive entries cover every write set."""
+        """Returns whether the replica stores any entry of the range.
+
+        Write sets repeat with a period of the ensemble size, so only that many entries need to be checked.
+        """
         return any(
             self.quorum.write_mask(entry_id) & bit
             for entry_id in range(first, min(last + 1, first + self.quorum.ensemble_size))

@@ -18,7 +18,7 @@ from magnetar.ledger.writer import CommitOutcome, Phase, WriterCore, WriterLimit
 from magnetar.metadata.model.records import VACANT, LedgerRecord
 
 SLOW_MEMBERS_S = 1.0
-"""How long close() waits for the members beyond the ack quorum, so that the ledger does not need repair."""
+"""How long close() waits for slow members to store all entries, so that the ledger does not need repair."""
 
 CommitChange = Callable[[LedgerRecord, LedgerRecord], Awaitable[CommitOutcome]]
 
@@ -211,10 +211,10 @@ class WriterTask:
     async def ask_ownership(self) -> LedgerOwnership:
         """Asks the members whether the ledger has been fenced, without fencing it. A fenced ledger is lost.
 
-        Returns MINE if Qa members of every write set were not fenced when they responded, because a recovery fences at
-        least one of any Qa members. Bookies that an in-flight ensemble change replaces do not count, because a recovery
-        does not fence them if the change was applied. A recovery does not fence a closed ledger either, so the result
-        for a closed ledger is UNKNOWN.
+        Returns MINE if an ack quorum (Qa) of members of every write set were not fenced when they responded, because a
+        recovery fences at least one of any Qa members. Bookies that an in-flight ensemble change replaces do not count,
+        because a recovery does not fence them if the change was applied. A recovery does not fence a closed ledger
+        either, so the result for a closed ledger is UNKNOWN.
         """
         if self._core.phase is Phase.CLOSED:
             return LedgerOwnership.UNKNOWN

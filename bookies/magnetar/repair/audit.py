@@ -1,10 +1,13 @@
 """The auditor's decisions, made from one complete snapshot of the cluster's records.
 
+The auditor is the bookie that is elected to coordinate repair. A *replica slot* is a position in the list of a ledger's
+bookies, and a *copy task* tells a target bookie to fetch the entries of one replica slot.
+
 Rules for bookies:
 
-1. A bookie that has a cookie but no session is lost. The auditor waits up to `delay_s` for a single lost bookie to
-   return. When a second bookie that holds data is lost, the auditor gives up on all lost bookies. A bookie stays given
-   up until it returns.
+1. A bookie that has a cookie (its permanent identity record) but no session (its live registration) is lost. The
+   auditor waits up to `delay_s` for a single lost bookie to return. When a second bookie that holds data is lost, the
+   auditor gives up on all lost bookies. A bookie stays given up until it returns.
 2. The copies on a given-up bookie are re-replicated to other bookies, and the copies on a draining bookie are moved
    away.
 
@@ -268,7 +271,7 @@ def _assigned(
 
 
 def _able(cluster: AuditSnapshot) -> list[BookieRegistration]:
-    """Returns the bookies that accept copies. A ledger floor only blocks new entries of older ledgers, not copies."""
+    """Returns the bookies that accept copies. A bookie that has lost data still accepts copies of older ledgers."""
     return [
         replace(bookie, ledger_floor=0)
         for bookie in cluster.bookies.values()

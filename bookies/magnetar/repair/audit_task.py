@@ -1,5 +1,8 @@
 """The elected auditor, which creates, updates and removes copy tasks when bookies are lost, return or are drained.
 
+The auditor is one of the bookies. A *copy task* tells a target bookie to fetch one replica of a ledger. The target
+first writes a *claim* into the ledger's record, which keeps other copies of that ledger from starting.
+
 A pass runs after each change to the relevant records, and every few seconds:
 
 1. Read the sessions, cookies, drains, losses, settings and tasks. If a listing is incomplete, abort the pass, so that
@@ -290,7 +293,7 @@ class AuditTask:
         if new_task == task:
             return
         if new_task is not None and (new_task.target, new_task.replica_slot) == (task.target, task.replica_slot):
-            txn = copies.change_task(self._keyspace, stored, new_task)  # its claim stays valid
+            txn = copies.change_task(self._keyspace, stored, new_task)  # The task's claim stays valid.
         else:
             txn = copies.give_up(self._keyspace, ledger, stored, new_task)
         if await self._send(txn):

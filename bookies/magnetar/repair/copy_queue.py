@@ -1,7 +1,7 @@
 """The queue of copies that a bookie has to make. It tracks which copy is next and when paused copies can resume.
 
 A returning bookie may lack entries of every ledger that was open, and it checks for the next copy whenever any task
-changes. For that reason, no method iterates over all copies.
+changes. The queue can thus be both long and frequently queried, so no method iterates over all copies.
 
 Pure: this module does no I/O.
 """
@@ -28,7 +28,7 @@ URGENCY = (
 """The order in which waiting tasks are started."""
 
 Key = tuple[int, str]
-"""(ledger, replica slot)"""
+"""Identifies a copy by its ledger id and replica slot."""
 
 
 @dataclass(slots=True)

@@ -5,8 +5,9 @@ ledgers whose records do not list it. For each such ledger, the bookie queries t
 the ledger, this bookie takes its place through a copy task like a rebalancing move. The task finds all entries already
 in place, so only the record changes. The garbage collector keeps the ledger until all listed bookies have it.
 
-If all listed bookies are permanently gone, the auditor assigns replacements, which find no source to copy from. Such a
-copy holds the claim on the ledger and blocks every other copy, so this bookie takes it over as the target.
+If all listed bookies are permanently gone, the auditor assigns replacements, which find no source to copy from. Only
+one copy of a ledger can run at a time, so such a stalled copy blocks all others. This bookie therefore makes itself the
+target of that copy.
 """
 
 from __future__ import annotations

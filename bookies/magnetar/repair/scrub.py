@@ -1,7 +1,8 @@
 """The scrub: slowly reads every entry that a bookie should have, and creates copy tasks for missing or damaged entries.
 
-1. The index lists the ledgers in which this bookie has a role. The scrub reads every entry of the closed ledgers, at a
-   rate low enough not to disturb other work. The bookie verifies what it reads and returns only the headers.
+1. An index in the metadata store lists the ledgers that this bookie should store. The scrub reads every entry of the
+   closed ledgers, at a rate low enough not to disturb other work. The bookie verifies what it reads and returns only
+   the headers.
 2. If entries are missing, the scrub creates a task to copy that range from the other members. The replicator does the
    rest.
 3. A bookie with an incomplete store, which has lost its directory or its last writes, does not know what it lacks. Its
@@ -40,7 +41,7 @@ FIRST_PASS_AFTER_S = 600.0
 PASS_EVERY_S = 24 * 3600.0
 RETRY_S = 30.0
 TASKS_MAX = 64
-"""The scrub pauses while this bookie has more copy tasks."""
+"""The scrub pauses while this bookie has more than this number of copy tasks."""
 CHECK_EVERY_S = 1.0
 UNSETTLED_EVERY_S = 10.0
 """How often the first pass over an incomplete store checks open ledgers again."""
@@ -173,7 +174,8 @@ class Scrubber:
     async def _scrub_ledger(self, ledger_id: int) -> ScrubResult:
         ledger = await self._records.closed_ledger(ledger_id)
         if ledger is None:
-            # An open ledger's record is stored elsewhere. If this bookie has no role either, the ledger was deleted.
+            # Without a closed record, the ledger is either open or deleted. It is open if this bookie's index still
+            # lists it.
             has_role = await self._store.get(self._keyspace.index(self._bookie_id, ledger_id)) is not None
             return ScrubResult.UNSETTLED if has_role else ScrubResult.WHOLE
         if self._bookie_id not in ledger.record.bookies():

@@ -1,9 +1,9 @@
 """Decides whether the next commit may block the event loop, which is only allowed while the disk is fast.
 
-Reads and the renewal of the bookie's lease have to wait for such a commit. After the first slow commit, commits
-therefore run in a thread until enough of them have been fast again. The required number grows with the duration of the
-slow commit. On a busy machine a few percent of the commits are slightly slow, and requiring a large number after each
-of them would keep most commits in the thread.
+Committing on the event loop saves a switch to a thread, but reads and the renewal of the bookie's lease have to wait
+meanwhile. After the first slow commit, commits therefore run in a thread until enough of them have been fast again. The
+required number grows with the duration of the slow commit. On a busy machine a few percent of the commits are slightly
+slow, and requiring a large number after each of them would keep most commits in the thread.
 
 Pure: this module does no I/O.
 """
@@ -14,7 +14,7 @@ from math import ceil
 
 SHORT_S = 0.002
 SHORT_COMMITS = 32
-"""The number of fast commits required at startup and after a stall. The next stall then blocks the loop again."""
+"""The number of fast commits required, at startup and after a stall, before commits run on the event loop."""
 
 
 class CommitTimes:

@@ -23,7 +23,7 @@ were named in the restore (JOINED_LATER) can still start this way, because topic
 An incomplete store may lack durable entries and fences for any ledger id below the ledger floor, which is the value of
 the cluster's ledger counter when the loss was detected. For these ledgers, the bookie responds UNKNOWN instead of "no
 such entry" and rejects ordinary adds. The floor remains after the copies have been restored, because fences may still
-be missing. A second record stores the floor up to which all gaps are known.
+be missing. A second record stores the ledger id below which every missing entry has been found and has a copy task.
 """
 
 from __future__ import annotations
@@ -193,7 +193,8 @@ async def repair_identity(metadata: MetadataStore, keyspace: Keyspace, bookie_id
 async def _ledger_counter(metadata: MetadataStore, keyspace: Keyspace) -> int:
     """Returns the current value of the ledger counter.
 
-    With a stale value as its ledger floor, the bookie would deny having entries of ledgers that it has lost.
+    The value must not be stale. It becomes the id below which the store counts as incomplete. If it were too low, the
+    bookie would respond "no such entry" for entries that it acknowledged and then lost.
     """
     key = keyspace.counter(COUNTER_LEDGER)
     while True:

@@ -1,5 +1,8 @@
 """The interface to the store that holds a bookie's entries, ledger marks and identity.
 
+A ledger's *mark* is its state on this bookie, such as whether it is fenced. A *group* is a set of changes that share
+one fsync.
+
 It is implemented by `rocksdb.RocksEntryStore` and by an in-memory store for tests. Both follow these rules:
 
 1. Only one task at a time calls `commit`, which returns once the whole group is durable. After a crash before that
@@ -115,7 +118,7 @@ class GroupWrites:
     """The changes of one group. Deletions are applied first."""
 
     entries: list[tuple[int, int, bytes]] = field(default_factory=list)
-    """(ledger_id, entry_id, envelope)"""
+    """The entries to store, as (ledger_id, entry_id, envelope)."""
     marks: dict[int, LedgerMark] = field(default_factory=dict)
     forgotten: list[int] = field(default_factory=list)
     """Ledgers whose marks are deleted."""
@@ -163,7 +166,7 @@ class EntryStore(Protocol):
     def incomplete(self) -> str:
         """The reason why durable groups may be missing, as detected on opening, or an empty string if none are.
 
-        The next commit resets this value, so that commit must record the consequences.
+        The next commit resets this value, so that commit must durably mark the store as incomplete.
         """
         ...
 

@@ -58,8 +58,10 @@ from magnetar.runtime.files import sync_directory
 from magnetar.wire.envelope import verify
 
 WAL_BYTES_MAX = 256 << 20
-"""The maximum size of the write-ahead log, which is also limited to four memtables. Adds have to wait while the log
-files that only the small column families still needed are deleted all at once.
+"""The maximum size of the write-ahead log, which is also limited to four memtables.
+
+The small column families are rarely flushed, so they keep old log files alive. Those files are then deleted all at once
+while adds wait, and the limit keeps that wait short.
 """
 LOGS_RECYCLED_MAX = 4
 """The number of log files kept for reuse, each as large as a memtable. Syncing writes that overwrite an old log's
@@ -242,7 +244,8 @@ class RocksEntryStore:
             self._db.write(self._batch(writes, number), self._write_options)
         except Exception as error:
             if _INCOMPLETE in str(error):
-                # The retry has the same group number, and a flush with idle priority may never finish.
+                # The retry reuses this group number, so the periodic check of the flush priority may never run. Check
+                # now, because the stall waits for a flush, and a flush with idle priority may never finish.
                 self._adjust_flushes()
                 raise StoreStalled(str(error)) from error
             raise StoreFailed(f"a write failed: error=`{error}`") from error

@@ -160,7 +160,7 @@ class BookieDirectory:
                 raise
 
     async def _watch(self, prefix: str, from_revision: int) -> None:
-        """Returns at a gap, when the watch ends, or when it is time to list again."""
+        """Applies changes until the watch misses events or ends, or until it is time to list the bookies again."""
         watch = self._store.watch(prefix, from_revision=from_revision)
         try:
             async with asyncio.timeout(LISTED_AGAIN_S):
