@@ -1,12 +1,11 @@
-"""Pages about clusters are true: their commands are run as they stand there, in one shell, from the first to the last.
+"""Runs the commands of the runbooks and the drills as they are written. `docs.drills` assembles the scripts.
 
-In a network of their own, so that the ports they name are free. Needs root.
+Each script runs in its own network namespace, so that the ports in the manual are free. Needs root.
 """
 
 from __future__ import annotations
 
 import os
-import re
 import signal
 import subprocess
 import sys
@@ -15,13 +14,13 @@ from pathlib import Path
 
 import pytest
 from cluster.network import Network
-from docs.manual import CLUSTER_SESSIONS, text_of
+from docs.drills import scripts
 
 pytestmark = pytest.mark.together
 
 SESSION_S = 570
 PROCESSES_OF_ITS_OWN = ["unshare", "--pid", "--fork", "--kill-child", "--mount-proc"]
-"""The end of the first of them ends all others."""
+"""Runs the shell in a PID namespace, so that all servers are killed when the shell exits."""
 
 
 @pytest.fixture
@@ -36,13 +35,12 @@ def network() -> Iterator[Network]:
 
 
 @pytest.mark.timeout(SESSION_S + 30)
-@pytest.mark.parametrize("pages", CLUSTER_SESSIONS, ids=lambda pages: pages[0])
-def test_every_command_works_as_it_is_written(pages: tuple[str, ...], network: Network, tmp_path: Path) -> None:
-    blocks: list[str] = re.findall(r"^```sh\n(.*?)^```$", text_of(pages), re.MULTILINE | re.DOTALL)
+@pytest.mark.parametrize("name", list(scripts()))
+def test_every_command_works_as_it_is_written(name: str, network: Network, tmp_path: Path) -> None:
     network.add("host")
     script = tmp_path / "session.sh"
     # -v shows each command before it runs: the last one shown is the one that failed.
-    script.write_text("set -ev\n" + "\n".join(blocks))
+    script.write_text("set -ev\n" + scripts()[name])
     environment = {
         "PATH": f"{Path(sys.executable).parent}:/usr/local/bin:/usr/bin:/bin",
         "HOME": str(tmp_path),

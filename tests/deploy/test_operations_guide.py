@@ -17,7 +17,7 @@ GUIDE = text_of(OPERATIONS)
 BLOCKS = "".join(re.findall(r"^```sh\n(.*?)^```$", GUIDE, re.MULTILINE | re.DOTALL)).replace("\\\n", " ")
 COMMANDS = sorted(
     set(re.findall(r"\bmagnetar ([a-z][^|<>&;)\n]*)", BLOCKS))
-    | set(re.findall(r"^start \S+ ([a-z].*)$", BLOCKS, re.MULTILINE))
+    | set(re.findall(r"^ *start \S+ ([a-z].*)$", BLOCKS, re.MULTILINE))
 )
 
 

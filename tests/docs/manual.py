@@ -10,11 +10,13 @@ ROOT = Path(__file__).resolve().parents[2]
 PAGES = [ROOT / "README.md", *sorted((ROOT / "docs").rglob("*.md"))]
 OPERATIONS = tuple(
     f"operations/{name}.md"
-    for name in ("index", "upgrade", "monitoring", "metadata-outages", "bookies", "backup-messages", "rebalance")
-)
-CLUSTER_SESSIONS = (OPERATIONS, ("security/enable-tls.md",), ("operations/backup-metadata.md",))
+    for name in (
+        "index", "drills", "upgrade", "monitoring", "metadata-outages", "bookies", "backup-messages", "backup-metadata",
+        "rebalance",
+    )
+)  # fmt: skip
+RUN_ELSEWHERE = {ROOT / "docs" / page for page in (*OPERATIONS, "security/enable-tls.md")}
 """Pages whose commands need a network and processes of their own: `tests/cluster/test_operations.py` runs them."""
-RUN_ELSEWHERE = {ROOT / "docs" / page for session in CLUSTER_SESSIONS for page in session}
 
 BLOCK = re.compile(r"^(?:<!-- tested in (\S+) -->\n)?```(\w*)\n(.*?)^```$", re.MULTILINE | re.DOTALL)
 SAVED_AS = re.compile(r"`([\w.]+\.py)`[^`\n]*:\n+$")
