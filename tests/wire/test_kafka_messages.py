@@ -139,7 +139,7 @@ def test_snappy_of_librdkafka_has_no_frame() -> None:
 def test_records_in_snappy_name_the_package_that_reads_them(monkeypatch: pytest.MonkeyPatch) -> None:
     records = record_batch([b"a" * 500], codec=2)
     monkeypatch.setitem(sys.modules, "cramjam", None)
-    with pytest.raises(CodecMissing, match=r"pip install 'magnetar\[snappy\]'"):
+    with pytest.raises(CodecMissing, match=r"pip install cramjam"):
         opened(records)
 
 

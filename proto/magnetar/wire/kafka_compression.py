@@ -134,7 +134,7 @@ def _snappy_block(data: memoryview, size_bytes_max: int) -> bytes:
         from cramjam import DecompressionError, snappy
     except ImportError:
         raise CodecMissing(
-            "the records are compressed with snappy, which needs an extra package: run `pip install 'magnetar[snappy]'`"
+            "the records are compressed with snappy, which needs an extra package: run `pip install cramjam`"
         ) from None
     # The library allocates the size that the block declares, so check that size first.
     try:

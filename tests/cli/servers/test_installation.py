@@ -7,13 +7,13 @@ import sys
 
 import pytest
 
-from magnetar.cli.servers.installation import _command
+from magnetar.runtime.extras import _command
 
 
 @pytest.mark.parametrize(
     ("origin", "requirement"),
     [
-        ({}, ["magnetar[server]"]),
+        ({}, ["/path/to/clone[server]"]),
         ({"url": "file:///home/a%20b/magnetar", "dir_info": {}}, ["/home/a b/magnetar[server]"]),
         ({"url": "file:///src", "dir_info": {"editable": True}}, ["-e", "/src[server]"]),
         ({"url": "https://x.org/m.git", "vcs_info": {"vcs": "git", "commit_id": "abc"}},
@@ -23,4 +23,4 @@ from magnetar.cli.servers.installation import _command
     ],
 )  # fmt: skip
 def test_the_server_is_added_from_where_the_package_came(origin: dict[str, object], requirement: list[str]) -> None:
-    assert shlex.split(_command(origin)) == [sys.executable, "-m", "pip", "install", *requirement]
+    assert shlex.split(_command(origin, "server")) == [sys.executable, "-m", "pip", "install", *requirement]

@@ -1075,7 +1075,7 @@ async def test_a_missing_library_makes_no_dead_letters(client, monkeypatch):
         await producer.send({"count": 2})
     with monkeypatch.context() as patched:
         patched.setitem(sys.modules, "fastavro", None)
-        with pytest.raises(InvalidArgument, match=r"needs fastavro: pip install 'magnetar\[schemas\]'"):
+        with pytest.raises(InvalidArgument, match=r"needs fastavro: run .* pip install .*/.*\[schemas\]'"):
             await finish(client, pipeline)
     await finish(client, pipeline)
     assert [message.payload for message in await read(client, "avro-out")] == [b'{"count":null}', b'{"count":2}']

@@ -243,7 +243,7 @@ def test_a_table_has_a_name(table):
 )
 def test_a_library_that_is_not_installed_is_named(monkeypatch, library, sink, extra):
     monkeypatch.setitem(sys.modules, library, None)
-    with pytest.raises(SinkRejected, match=rf"needs {library.partition('.')[0]}: pip install 'magnetar\[{extra}\]'"):
+    with pytest.raises(SinkRejected, match=rf"needs {library.partition('.')[0]}: run .* pip install .*/.*\[{extra}\]'"):
         sink.last("shop.1")
 
 

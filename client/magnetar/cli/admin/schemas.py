@@ -26,6 +26,7 @@ from magnetar.cli.framework.command import (
     run_with_client,
 )
 from magnetar.cli.framework.output import emit_facts, emit_json, emit_text, note, plain
+from magnetar.runtime.extras import install_command
 
 if TYPE_CHECKING:
     from magnetar.client import Client, RegisteredSchema, Schema, SchemaSubject, SubjectDescription
@@ -285,7 +286,7 @@ def ddl(
         from magnetar.pipelines._runtime.rows import first_rows
         from magnetar.pipelines._tools.engine_columns import columns_of, flink_table
     except ModuleNotFoundError:
-        raise CommandFailed("this needs DuckDB: pip install 'magnetar[pipelines]'") from None
+        raise CommandFailed(f"this command needs DuckDB: run {install_command('pipelines')}") from None
 
     async def body(client: Client) -> str:
         types = columns_of(topic, await first_rows(client, topic))

@@ -30,6 +30,7 @@ from magnetar.cli.framework.command import (
 )
 from magnetar.cli.framework.output import emit_json, emit_table, emit_text, note, number_of, plain
 from magnetar.cli.framework.position import parse_position
+from magnetar.runtime.extras import install_command
 
 if TYPE_CHECKING:
     from magnetar.client import Client, Position
@@ -210,7 +211,7 @@ def load_pipeline(file: Path) -> Pipeline:
     try:
         import pyarrow  # noqa: F401
     except ImportError:
-        raise CommandFailed("pipelines need pyarrow: pip install 'magnetar[pipelines]'") from None
+        raise CommandFailed(f"pipelines need pyarrow: run {install_command('pipelines')}") from None
     from magnetar.pipelines import Pipeline
 
     if not file.is_file():

@@ -30,6 +30,7 @@ from magnetar.client.schema import (
     schema_id_of,
     schema_of,
 )
+from magnetar.runtime.extras import install_command
 
 REASON_CHARACTERS_MAX = 300
 FIELDS_SHOWN_MAX = 5
@@ -395,7 +396,7 @@ def _library(name: str) -> Any:
     try:
         return import_module(name)
     except ImportError:
-        raise InvalidArgument(f"this schema needs {name}: pip install 'magnetar[schemas]'") from None
+        raise InvalidArgument(f"this schema needs {name}: run {install_command('schemas')}") from None
 
 
 def _mismatch(what: str, why: object) -> SchemaMismatch:

@@ -8,6 +8,7 @@ from __future__ import annotations
 import re
 
 from magnetar.pipelines.sinks import Conflict, SinkRejected
+from magnetar.runtime.extras import install_command
 
 _COLOUR = re.compile(r"\x1b\[[0-9;]*m")
 _FULL = re.compile(r"no space left on device|disk is full|free disk space", re.IGNORECASE)
@@ -18,7 +19,7 @@ def conflict(target: str) -> Conflict:
 
 
 def missing_library(sink: str, library: str, extra: str) -> SinkRejected:
-    return SinkRejected(f"{sink}() needs {library}: pip install 'magnetar[{extra}]'")
+    return SinkRejected(f"{sink}() needs {library}: run {install_command(extra)}")
 
 
 def one_line(error: Exception) -> str:
