@@ -611,7 +611,7 @@ class BrokerServers(AdminCalls):
     """Manages the cluster's brokers."""
 
     async def list(self) -> list[BrokerDescription]:
-        """Returns all brokers that have a session, ordered by id."""
+        """Returns all running brokers, ordered by id."""
         response = await self._ask("ListBrokers", admin_pb2.ListBrokersRequest(), admin_pb2.ListBrokersResponse)
         return [
             BrokerDescription(b.broker_id, b.address, b.shards, b.http_address, b.version, broker_state(b.state))
@@ -651,7 +651,7 @@ class BookieServers(AdminCalls):
     """Manages the cluster's bookies (storage nodes)."""
 
     async def list(self) -> list[BookieDescription]:
-        """Returns all bookies that have a session or have ever stored data, ordered by id."""
+        """Returns all bookies that are running or have ever stored data, ordered by id."""
         response = await self._ask("ListBookies", admin_pb2.ListBookiesRequest(), admin_pb2.ListBookiesResponse)
         return [bookie_description(bookie) for bookie in response.bookies]
 
@@ -756,7 +756,8 @@ class Cluster(PolicyCalls):
         """Checks whether a rolling restart of the bookies, such as an upgrade, is safe now.
 
         Args:
-            bookies: If set, only bookies whose ids end in a lower number remain after the rollout, as in Kubernetes.
+            bookies: The number of bookies that remain, if the rollout removes some. As in a Kubernetes StatefulSet, the
+                bookies whose ids end in this number or a higher one are removed.
 
         Returns:
             The blockers, each with its remedy. The result is empty if the restart is safe.
@@ -773,7 +774,7 @@ class Cluster(PolicyCalls):
         return cluster_traffic(await self._ask("DescribeTraffic", request, admin_pb2.DescribeTrafficResponse))
 
     async def level(self) -> ClusterLevel:
-        """Returns the cluster's feature level: the features of newer versions that it uses, and could use."""
+        """Returns the cluster's feature level, its enabled features, and the highest possible level."""
         return _level(await self._ask("ClusterLevel", admin_pb2.ClusterLevelRequest(), admin_pb2.ClusterLevelResponse))
 
     async def raise_level(self, *, dry_run: bool = False) -> ClusterLevel:

@@ -75,7 +75,7 @@ class Client(OnlyAsync):
             await self.close()
         except MagnetarError:
             if kind is None:
-                raise  # Otherwise the block's own exception propagates.
+                raise  # If the block raised an exception, that exception takes precedence.
 
     async def close(self) -> None:
         """Closes all producers, consumers and connections.
@@ -90,7 +90,8 @@ class Client(OnlyAsync):
         children = [child for child in self._lifetime.children if child.closer is not None]
         results: list[BaseException | None] = []
         try:
-            # Close children with user callbacks first: the callbacks may use the other children.
+            # Close consumers with application callbacks first, because the callbacks may use other producers and
+            # consumers.
             for calls_user in (True, False):
                 closing = (_close(child) for child in children if child.calls_user is calls_user)
                 results += await asyncio.gather(*closing, return_exceptions=True)
@@ -364,7 +365,11 @@ class Client(OnlyAsync):
 
 
 async def _close(child: Lifetime) -> None:
-    """Closes the child and waits for it, even if another call started the close: the child needs the connections."""
+    """Closes a producer, consumer or reader.
+
+    This waits even if another call started the close, because the client's connections must stay open until the close
+    has finished.
+    """
     if child.closer is not None:
         await child.closer()
         await child.closed()

@@ -307,8 +307,8 @@ class Consumer(Receiver[ValueT_co]):
 
         A stream consumer acknowledges the message and all earlier messages in its shard and in that shard's ancestors
         (the shards that were split or merged into it). If you process several shards in parallel, finish the ancestors
-        first. The message id is sufficient here. If you acknowledge later, keep only the id, because a message keeps
-        its whole batch in memory.
+        first. A stream consumer also accepts a message id. If you acknowledge later, keep only the id, because a
+        message keeps its whole batch in memory.
 
         A queue consumer acknowledges only the given message, or each message of the given batch.
 
@@ -445,7 +445,7 @@ class StreamConsumer(Consumer[ValueT_co]):
                 assignment.lose_all()
                 if (
                     not assignment.is_calling_this
-                ):  # Inside the callback, the call that invoked it announces the release.
+                ):  # If `on_shards` called `close`, the release is announced after that callback returns.
                     await assignment.announce()
         finally:
             # Close even if the callback fails. Otherwise the consumer would keep its shards.
@@ -461,7 +461,7 @@ class QueueConsumer(Consumer[ValueT_co]):
 
         await queue.run(handle)
 
-    Or in a loop of your own, which an error ends unless you catch it:
+    You can also write the loop yourself. An exception then ends the loop unless you catch it:
 
         async for message in queue:
             async with message:  # ack if the block succeeds, nack if it raises
@@ -577,8 +577,8 @@ class Reader(Receiver[ValueT_co]):
         """Returns the application's position in each shard: `next_offset`, and `at_end` if nothing more is stored.
 
         The application has received every message before these positions and none after them. Another reader can
-        therefore resume with `start={shard: position.next_offset for shard, position in reader.shards().items()}`. Each
-        key belongs to one of these shards, even during splits and merges.
+        therefore resume with `start={shard: position.next_offset for shard, position in reader.shards().items()}`.
+        Every message key is covered by one of the returned shards, even during splits and merges.
         """
         self._core.check_usable(outages=False)
         return topic_consumer_of(self).positions()

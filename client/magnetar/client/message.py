@@ -86,7 +86,7 @@ def from_microseconds(time_us: int) -> datetime:
 
 
 class BatchSource(Protocol):
-    """The per-shard part of a consumer that delivered a batch.
+    """The fetcher that delivered a batch. A consumer has one fetcher for each shard.
 
     Attributes:
         generation: Increases with each seek. Batches from an older generation are stale.

@@ -2,8 +2,8 @@
 
 Design rules:
 
-1. The work per message is two list appends and a receipt. All other work is done per batch, when a stream pulls the
-   batch.
+1. The work per message is two list appends and a receipt. All other work is done per batch, when the connection sends
+   the batch.
 2. Messages with the same key go through one shard producer, in call order. So do the keyless messages of one batch.
 """
 
@@ -176,8 +176,10 @@ class Producer(OnlyAsync, Generic[ValueT_contra]):
         )
         self._lingers = batching.linger > 0.0
         self._max_messages = batching.max_messages - self._lingers
-        """The fast path's limit on messages per batch. With linger, a batch has capacity for one more message, which
-        ends the linger and is added through `batch_for`.
+        """The fast path's limit on messages per batch.
+
+        With linger, it is one below the real limit. The message that fills a batch then takes the slow path
+        (`batch_for`), which ends the linger.
         """
         self._numbering: Numbering | None = None
         self._schema = schema
@@ -331,10 +333,10 @@ class Producer(OnlyAsync, Generic[ValueT_contra]):
     ) -> MessageId:
         """Sends one message and waits until it is durable. If `max_pending_bytes` is reached, waits for capacity first.
 
-        Sequence numbers must increase, and once a message has one, all later messages must have one too. A
-        message whose sequence number is already stored is not stored again. Its id has no offset if more than 16
-        batches have followed it in its shard. If a message with a sequence number fails, the producer stops: open a new
-        producer with the same name, and resend from the first unconfirmed message.
+        Sequence numbers must increase, and once a message has one, all later messages must have one too. A message
+        whose sequence number is already stored is not stored again. The id returned for such a duplicate has no offset
+        if more than 16 batches have followed the original in its shard. If a message with a sequence number fails, the
+        producer stops: open a new producer with the same name, and resend from the first unconfirmed message.
 
         Args:
             payload: Bytes, at most 5 MiB together with the key and properties. With a `schema`, a model instance or a
@@ -454,7 +456,7 @@ class Producer(OnlyAsync, Generic[ValueT_contra]):
 
     async def _drain(self) -> None:
         """Waits until all messages sent before this call are confirmed or have failed."""
-        self._scheduled.end_linger()  # Scheduled messages must not wait for the other shards.
+        self._scheduled.end_linger()  # Send scheduled messages now, not after the main topic is flushed.
         await self._router.drain()
         await self._scheduled.drain()
 
@@ -692,7 +694,7 @@ class Producer(OnlyAsync, Generic[ValueT_contra]):
         return route
 
     def _keyless_batch(self, cost: int) -> Batch:
-        """Returns a batch for the next keyless message when the current batch is sent or fits at most one more."""
+        """Returns the batch for a keyless message if the current batch has been sent, or is full or nearly full."""
         batch, router = self._keyless, self._router
         if batch.size + cost <= batch.limit and len(batch.payloads) < router.batching.max_messages:
             return router.outbox_of(batch.shard).batch_for(cost, batch.slot)

@@ -109,7 +109,7 @@ class _OnlyBlocking:
 
 
 class _Facade(Generic[InnerT]):
-    """A blocking wrapper around an object that lives in the portal's event loop."""
+    """A blocking wrapper around an object that lives in the client's background event loop."""
 
     def __init__(self, portal: Callable[[], Portal], inner: InnerT) -> None:
         self._portal = portal
@@ -289,7 +289,7 @@ class _Scoped(_Facade[ScopedT], _OnlyBlocking):
     ) -> None:
         portal = self._portal()
         if not portal.inherited:
-            if not portal.stopped:  # Otherwise the client has already closed this object.
+            if not portal.stopped:  # A client that has stopped has already closed this object.
                 self._closing()
                 self._run(self._inner.__aexit__(kind, error, traceback))
             if kind is None:
@@ -318,7 +318,7 @@ class _Scoped(_Facade[ScopedT], _OnlyBlocking):
         if not self._failed:
             return
         unseen: Watched[Any] | None = None
-        with suppress(IndexError):  # Other threads may take some.
+        with suppress(IndexError):  # Pop until the queue is empty, because other threads may pop too.
             while True:
                 future = self._failed.popleft()
                 unseen = unseen or (None if future.seen else future)
@@ -537,7 +537,8 @@ class _Receiver(_Scoped[ReceiverT], Generic[ReceiverT, ValueT_co]):
         """Fetches messages. Runs in the client's event loop, which takes them back if their shard is reassigned."""
         fetched = await self._inner.receive_batch(size)
         if self._receiving > 1 and len(fetched) > 1:
-            # Otherwise the other threads would sit idle while this thread processes the first message.
+            # Other threads are waiting, so keep only one message. Otherwise they would sit idle while this thread
+            # processes it.
             self._queue.take_back(fetched[1:])
             self._core.changed.set()
             del fetched[1:]
@@ -577,7 +578,7 @@ class _Receiver(_Scoped[ReceiverT], Generic[ReceiverT, ValueT_co]):
             for received in arrived:
                 if isinstance(received, Message):
                     self._queue.fetched.append(received)
-                elif isinstance(received, Iterable):  # Otherwise `_fetch` has already stored the messages.
+                elif isinstance(received, Iterable):  # `_fetch` returns a count, and stores its messages itself.
                     self._queue.fetched.extend(received)
             if self._core.key_ordered:
                 # The receive queue releases these messages if an earlier message with the same key fails.
@@ -728,7 +729,7 @@ class Client(_OnlyBlocking):
                 self.close()
             except MagnetarError:
                 if kind is None:
-                    raise  # Otherwise the block's own exception propagates.
+                    raise  # If the block raised an exception, that exception takes precedence.
 
     def close(self) -> None:
         """Closes all producers, consumers and connections. Waits up to `timeout` for sends to be confirmed."""

@@ -122,7 +122,10 @@ def _progress(most: int, left: int, elapsed_s: float) -> str:
 
 
 def _show(shown: str, progress: str, problem: str) -> str:
-    """Overwrites one line on a terminal; elsewhere prints a line when percentage or problem differ from `shown`.
+    """Shows the progress of a drain.
+
+    On a terminal, one line is overwritten. Elsewhere, a line is printed if the percentage or the problem differs from
+    `shown`, which is what was printed last.
 
     Returns the new `shown`.
     """

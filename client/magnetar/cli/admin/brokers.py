@@ -103,7 +103,8 @@ async def _until_drained(client: Client, drained: BrokerDrain, timeout: float) -
             await asyncio.sleep(POLL_S)
             asked_at = loop.time()
             running = await retry_while_unavailable(client.admin.brokers.list)
-            moved_at += loop.time() - asked_at  # Time without a response does not count.
+            # Time during which the cluster does not respond does not count toward the timeout.
+            moved_at += loop.time() - asked_at
             found = next((one for one in running if one.id == drained.broker), None)
             if found is None:
                 raise CommandFailed(f"{drained.broker} has stopped: the other brokers take over its remaining shards")

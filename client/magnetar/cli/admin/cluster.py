@@ -1,4 +1,4 @@
-"""`magnetar cluster`: the health, repair and level of the whole cluster."""
+"""`magnetar cluster`: the health, repair and feature level of the whole cluster."""
 
 from __future__ import annotations
 
@@ -149,13 +149,14 @@ def check_rollout(
 
 
 async def _feature_level(client: Client) -> int:
-    """Returns the cluster's feature level, also if the broker is too old to report it."""
+    """Returns the cluster's feature level, even if the broker is too old to report it."""
     from magnetar.client import MagnetarError
 
     try:
         return (await client.admin.cluster.level()).level
     except MagnetarError as error:
-        # The first release lacks the call, and the level cannot be raised while one of its brokers is running.
+        # Brokers of the first release lack this call. The level cannot be raised while such a broker is running, so the
+        # cluster must still be at the first level.
         if "status=`UNIMPLEMENTED`" in str(error):
             return 1
         raise

@@ -119,7 +119,7 @@ def _show(description: SubscriptionDescription) -> None:
     print()
     is_stream = description.type == "stream"
     active = {one.shard: one.consumer for one in description.consumers if one.active}
-    # Brokers count the messages that consumers have only for queues.
+    # Only for queues do brokers count the messages that each consumer holds.
     emit_table(
         ["shard", "floor", "acked above", "end", "backlog", "bytes",
          "consumer" if is_stream else "delivered, not acked"],

@@ -1,6 +1,7 @@
 """`magnetar bench`: measures the performance of a cluster and compares it with the limits of its machine.
 
-Each subcommand has a module with its own options and its load. All subcommands share these modules:
+Each subcommand has a module with its own options and its *load*, which is the workload that it measures. All
+subcommands share these modules:
 
 - `verb`: common options, and the steps of a command
 - `target`: the cluster being measured

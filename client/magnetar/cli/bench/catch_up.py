@@ -1,4 +1,4 @@
-"""`magnetar bench catch-up`: reads an uncached backlog, alone or alongside a live tail."""
+"""`magnetar bench catch-up`: reads an uncached backlog, alone or alongside live traffic (the *tail*)."""
 
 from __future__ import annotations
 
@@ -54,7 +54,8 @@ class CatchUp(Load):
             if not self.tail_rate:
                 yield ReadyLoad(backlog.topic, read)
                 return
-            # This simulates two programs, a backlog reader and a tail follower, so each has its own connections.
+            # This simulates two programs, one that reads the backlog and one that consumes live traffic, so each has
+            # its own connections.
             async with (
                 new_topics(client) as [topic],
                 connect(target.servers, tls=target.tls) as other,

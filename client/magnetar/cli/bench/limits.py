@@ -51,7 +51,8 @@ def probe_disk(folder: Path) -> float:
     rates: list[float] = []
     try:
         stop_at = time.perf_counter() + DISK_PROBE_S
-        while not rates or time.perf_counter() < stop_at:  # A busy machine can pause this thread beyond the end.
+        # Measure at least once, even if a busy machine has paused this thread until after the deadline.
+        while not rates or time.perf_counter() < stop_at:
             begin = time.perf_counter()
             for _ in range(8):
                 os.write(descriptor, block)

@@ -29,7 +29,7 @@ class Group:
 
 
 class Payloads:
-    """An endless sequence of groups of `group` messages, which repeat after a few thousand messages."""
+    """An endless sequence of groups, each with `group` messages. The payloads repeat after a few thousand messages."""
 
     def __init__(self, payloads: Sequence[bytes], keys: Sequence[bytes | None] | None, group: int) -> None:
         times = -(-group // len(payloads))

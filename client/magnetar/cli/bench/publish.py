@@ -1,4 +1,4 @@
-"""`magnetar bench publish`: publishes as fast as possible or at a rate, with any of the three calls that send."""
+"""`magnetar bench publish`: publishes as fast as possible or at a rate, with `send`, `send_nowait` or `send_many`."""
 
 from __future__ import annotations
 

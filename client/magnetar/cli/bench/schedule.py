@@ -49,7 +49,7 @@ class Schedule:
 
 
 async def call_when_free(schedule: Schedule, call: Callable[[float], Awaitable[None]], at_once: int) -> None:
-    """Makes `at_once` calls at a time: for a schedule without a rate."""
+    """Keeps `at_once` calls in flight. Used for a schedule without a rate."""
 
     async def work() -> None:
         while (due := await schedule.next()) is not None:
@@ -61,7 +61,7 @@ async def call_when_free(schedule: Schedule, call: Callable[[float], Awaitable[N
 
 
 async def call_when_due(schedule: Schedule, call: Callable[[float], Awaitable[None]], at_once_max: int) -> None:
-    """Makes each call at its due time, without waiting for earlier ones: for a schedule with a rate."""
+    """Makes each call at its due time, without waiting for earlier calls. Used for a schedule with a rate."""
     free = asyncio.Semaphore(at_once_max)
 
     async def work(due: float) -> None:

@@ -67,7 +67,7 @@ def _folder(data_dir: Path) -> Iterator[Path]:
     try:
         check_disk(data_dir)
         for old in data_dir.glob(FOLDER_PREFIX + "*"):
-            with suppress(OSError):  # locked, or another user's
+            with suppress(OSError):  # The directory is locked by a running benchmark, or belongs to another user.
                 _remove_unless_used(old)
         folder = Path(tempfile.mkdtemp(prefix=FOLDER_PREFIX, dir=data_dir))
         lock = os.open(folder, os.O_RDONLY)
@@ -88,7 +88,8 @@ def _remove_unless_used(folder: Path) -> None:
     lock = os.open(folder, os.O_RDONLY)
     try:
         fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
-        if any(folder.iterdir()):  # another run may have created an empty one and be about to lock it
+        # Keep an empty directory, because another run may have just created it and be about to lock it.
+        if any(folder.iterdir()):
             shutil.rmtree(folder, ignore_errors=True)
     finally:
         os.close(lock)

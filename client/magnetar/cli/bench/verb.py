@@ -95,7 +95,7 @@ def _measure(
         source = context.get_parameter_source("server")
         if source is not None and source.name == "COMMANDLINE":
             raise CommandFailed("--server and --local exclude each other: leave out one of them", EXIT_USAGE)
-        server = None  # MAGNETAR_SERVER is set for other commands.
+        server = None  # The address came from the environment, and --local overrides it.
     size = parse_local(local or load.cluster)
     load.check(None if server else size, runs)
     timing = {"seconds": seconds, "warm_up": warm_up, "runs": runs, "local": server is None}

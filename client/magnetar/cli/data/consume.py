@@ -46,11 +46,11 @@ BATCH_MESSAGES = 1000
 QUEUE_BATCH_MESSAGES = 100
 """The batch size for queues.
 
-It is smaller because, while the reader of a pipe stalls, other consumers can take over buffered messages but not the
-messages in the batch.
+It is smaller than for streams because, while the reader of a pipe stalls, other consumers can take over buffered
+messages but not the messages in the batch.
 """
 WAIT_S = 0.5
-"""How long no message must arrive before --no-wait checks whether any are still coming."""
+"""After this long without a message, --no-wait checks whether more messages are coming."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -179,7 +179,10 @@ async def _describe(client: Client, options: PrintOptions) -> SubscriptionDescri
 
 
 def _ack(consumer: Consumer, type: SubscriptionKind, messages: Sequence[Message]) -> dict[int, Awaitable[None]]:
-    """Queues the acknowledgements and returns the last for each shard. Closing the consumer sends what is queued."""
+    """Queues the acknowledgements and returns the last acknowledgement of each shard.
+
+    Closing the consumer sends what is queued.
+    """
     if type is SubscriptionKind.stream:
         # Acknowledgements are cumulative, so the last message of each shard covers the earlier messages.
         messages = list({message.id.shard: message for message in messages}.values())
@@ -200,9 +203,9 @@ class Unprinted:
 
     A shard is done when the message that was last at that time, or a later message, has been printed. That message may
     never arrive, because another consumer has it or it is already acknowledged. So once the brokers report that they
-    have nothing more for this consumer, `check` consults the subscription's description. The brokers' report alone does
-    not finish a shard: a broker that has been replaced without knowing it reports too early, and the report does not
-    say how many messages other consumers hold.
+    have nothing more for this consumer, `check` consults the subscription's description. The brokers' report alone is
+    not enough, for two reasons. A broker that has lost the shard without noticing does not know of the newest messages.
+    The report also does not say how many messages other consumers hold.
 
     Attributes:
         _ends: The end offset of each unfinished shard at the time the command began.

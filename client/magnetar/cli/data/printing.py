@@ -78,7 +78,8 @@ class Stdout:
 
     def taken_bytes(self) -> int:
         """Returns how many of the written bytes have left the pipe."""
-        # A socket reports more than the number of waiting bytes, so consumed data may be noticed late, but never early.
+        # A socket reports more than the number of waiting bytes, so data may count as read later than it was, but never
+        # earlier.
         request = termios.TIOCOUTQ if self._is_socket else termios.FIONREAD
         waiting = fcntl.ioctl(self._descriptor, request, struct.pack("i", 0))
         return self.written_bytes - int(struct.unpack("i", waiting)[0])

@@ -41,7 +41,10 @@ if TYPE_CHECKING:
 GROUPS_IN_FLIGHT_MAX = 4
 """The maximum number of groups that have been sent but not yet stored."""
 PENDING_BYTES_MAX = 1 << 40
-"""Effectively disables the producer's own limit. If a group had to wait for capacity, the next could overtake it."""
+"""Effectively disables the producer's own limit.
+
+If a group had to wait for capacity, the next group could overtake it.
+"""
 
 
 class Compression(enum.StrEnum):
@@ -115,7 +118,7 @@ def produce(
     async def send(client: Client) -> None:
         producer = client.producer(topic, compression=compression.value, max_pending_bytes=PENDING_BYTES_MAX)
         groups = with_schema(client, topic, messages()) if schema else messages()
-        # Read before the producer is opened: input that cannot be read creates no topic.
+        # Read before the producer is opened, so that input that cannot be read creates no topic.
         if (first := await anext(groups, None)) is not None:
             if not schema:
                 await warn_if_schema_is_unused(client, topic, first[0][0])

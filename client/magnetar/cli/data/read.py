@@ -36,7 +36,8 @@ def read(
     position = parse_position(start, message_ids=False)
 
     async def body(client: Client) -> None:
-        await client.admin.topics.describe(topic)  # A reader would create it.
+        # Check that the topic exists, because opening a reader could create it.
+        await client.admin.topics.describe(topic)
         await print_topic(client, topic, start=position, count=count, follow=follow, shape=output)
 
     run_with_client(server, timeout, body)

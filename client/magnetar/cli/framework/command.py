@@ -44,9 +44,9 @@ UNAVAILABLE_NOTE_S = 3.0
 """A command that is waiting for a server prints a note after this time."""
 
 GC_THRESHOLDS = (50_000, 20, 20)
-"""The GC thresholds, as in brokers and bookies.
+"""Makes the garbage collector run rarely, as in brokers and bookies.
 
-With thousands of pending sends, the garbage collector otherwise takes a quarter of the time.
+With Python's default thresholds and thousands of pending sends, it takes a quarter of the CPU time.
 """
 
 T = TypeVar("T")

@@ -130,7 +130,9 @@ _FIRST_LINE_END = re.compile(rb'(?:[^"\r\n]|"[^"]*")*(\r\n?|\n)')
 
 
 class LineEnds:
-    """Converts classic Mac line endings (carriage returns) to line feeds. The first line ending decides.
+    """Converts classic Mac line endings (carriage returns) to line feeds.
+
+    The first line ending in the input determines whether the conversion is needed.
 
     Args:
         any_bytes: Whether a line may contain a carriage return as data.

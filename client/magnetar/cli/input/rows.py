@@ -2,8 +2,9 @@
 
 - lines: A row is the text between two line endings, and may be empty.
 - csv: A row may span lines inside a quoted field. Rows without a value are skipped, as are the header found by
-  `table.py` and everything above it. A row identical to the header is skipped, as the header of an appended file, if it
-  names the key column. Otherwise it is kept, because it may be data in a table without a header.
+  `table.py` and everything above it. If a key column was named, a later row that is identical to the header is skipped
+  too, because it is the header of a concatenated file. Without a key column such a row is kept, because the file may
+  have no header at all.
 - jsonl: A row is a line with a JSON value. Blank lines are skipped.
 
 A byte order mark at the start of a row is removed, because concatenated files have marks in the middle. A line ends

@@ -18,7 +18,7 @@ from magnetar.cli.input.text_input import Reading, TextInput
 STDIN = 0
 NON_BLOCKING: int = getattr(os, "O_NONBLOCK", 0)
 BINARY: int = getattr(os, "O_BINARY", 0)
-"""Windows lacks the first flag, and needs the second to read bytes unchanged."""
+"""Windows lacks O_NONBLOCK, and needs O_BINARY to read bytes unchanged."""
 READ_BYTES = 1 << 20
 TABLE_ENDINGS = (".csv", ".tsv", ".csv.gz", ".csv.zst")
 
@@ -49,7 +49,7 @@ async def read_messages(file: str, reading: Reading, count: int | None, progress
                             _report(text, file, reading)
                         yield payloads, keys
                     if left == 0:
-                        break  # What follows is not sent, so it need not be readable.
+                        break  # The rest of the input is not sent, so errors in it do not matter.
             except MalformedInput as error:
                 code = EXIT_USAGE if isinstance(error, NoSuchColumn) else EXIT_ERROR
                 raise InputFailed(str(error), code) from None
@@ -132,7 +132,8 @@ async def _read(descriptor: int) -> bytes:
     try:
         loop.add_reader(descriptor, readable.set)
     except (OSError, NotImplementedError):
-        # This is a regular file, which is always ready, something that cannot be read at all, or Windows.
+        # The event loop cannot wait for this descriptor. Either it is a regular file, which is always ready, or it
+        # cannot be read at all, or this is Windows.
         return await asyncio.to_thread(_read_now, descriptor)
     try:
         await readable.wait()

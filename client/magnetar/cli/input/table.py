@@ -51,7 +51,10 @@ class Dialect:
         self._rest_of_quoted = re.compile(closing + other + b"(?:" + separator + b"|$)")
 
     def ends_inside_quotes(self, line: bytes, *, inside: bool) -> bool:
-        """Returns whether a quoted field is open at the end of the line. `inside` says the same for its start."""
+        """Returns whether a quoted field is open at the end of the line.
+
+        `inside` says whether a quoted field was open at the start of the line.
+        """
         start = 0
         if inside:
             closing = self._rest_of_quoted.match(line)
@@ -153,7 +156,10 @@ class Header:
         return json.dumps(named, ensure_ascii=False, separators=(",", ":")).encode()
 
     def check_names(self, line: int, values: Sequence[bytes] | Sequence[str]) -> None:
-        """Raises MalformedInput if a value has no name. The first column needs none: it may be a data frame's index."""
+        """Raises MalformedInput if a value has no name.
+
+        The first column needs no name, because it may be a data frame's index.
+        """
         unnamed = [number for number, value in enumerate(values, 1) if value and not self._has_name(number)]
         if unnamed and unnamed != [1]:
             raise MalformedInput(

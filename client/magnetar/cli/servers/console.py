@@ -118,7 +118,7 @@ def console(
     for sign in (signal.SIGINT, signal.SIGTERM):
         signal.signal(sign, lambda *_: stop.set())
     team = team_for(url, host, tls)
-    # With a team login, each person has the permissions of their own token.
+    # If the console has a login, each user has the permissions of their own token.
     permissions = (
         permissions_for(changes, messages) if team is None else Permissions(changes is not False, messages is not False)
     )
@@ -183,8 +183,8 @@ def team_for(url: str, host: str, certificate: Path | None) -> Team | None:
 def permissions_for(changes: bool | None, messages: bool | None) -> Permissions:
     """Returns the permissions of a console without a login.
 
-    If the console has credentials, other users of this machine get its permissions only if that was explicitly
-    requested.
+    If the console has credentials, every user of this machine could act with them. Changes and message contents are
+    then allowed only if the options ask for them.
     """
     from magnetar.client._transport.contexts import client_context
     from magnetar.client.errors import InvalidArgument

@@ -35,7 +35,10 @@ class MessagePlace:
 
 @dataclass(frozen=True, slots=True)
 class MessageLocation:
-    """A message's topic and states. `stored` is False if it was deleted after all subscriptions acknowledged it."""
+    """A message's topic and states.
+
+    `stored` is False if the message was deleted after all subscriptions acknowledged it.
+    """
 
     id: MessageId
     topic: str

@@ -222,7 +222,7 @@ class SubscriptionDeletion:
 
 @dataclass(frozen=True, slots=True)
 class FragmentDescription:
-    """From this entry on, the ledger is stored on these bookies. An empty name is a vacant replica slot."""
+    """The bookies that store a ledger from a given entry on. An empty name means that a replica has no bookie."""
 
     first_entry: int
     bookies: tuple[str, ...]
@@ -289,7 +289,7 @@ class ClusterHealth:
 
 @dataclass(frozen=True, slots=True)
 class BrokerDescription:
-    """A broker that has a session.
+    """A running broker that is registered in the metadata store.
 
     Attributes:
         shards: The number of shards that the broker owns, according to the cluster's metadata.
@@ -342,8 +342,8 @@ class BookieDescription:
     """A bookie and its storage usage.
 
     Attributes:
-        state: WRITABLE, READ_ONLY, DRAINING, or LOST if the bookie has no session. The address and disk usage of a lost
-            bookie are unknown.
+        state: WRITABLE, READ_ONLY, DRAINING, or LOST if the bookie is not registered as running. The address and disk
+            usage of a lost bookie are unknown.
         ledgers: The number of ledgers with a replica on the bookie.
         bytes: The approximate size of the bookie's entries.
         draining: Whether the bookie is being emptied.
@@ -388,7 +388,10 @@ class BookieOrder:
 
 @dataclass(frozen=True, slots=True)
 class LostBookie:
-    """A bookie without a session. If `given_up` is true, its entries are being re-replicated to other bookies."""
+    """A bookie that is no longer registered as running.
+
+    If `given_up` is true, its entries are being re-replicated to other bookies.
+    """
 
     id: str
     since: datetime

@@ -5,8 +5,8 @@ consumers are idle. Once a message has waited for RETURNED_AFTER_S, all buffered
 does not count as a delivery attempt. The consumer then stops prefetching and requests messages only when the
 application waits for one, so that messages do not circulate between busy consumers.
 
-Key-ordered consumers have no such watch, because releasing messages could reorder them relative to later messages of
-the same key that are still in flight.
+Key-ordered consumers never release their buffer in this way, because releasing messages could reorder them relative to
+later messages of the same key that are still in flight.
 """
 
 from __future__ import annotations

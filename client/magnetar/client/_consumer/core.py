@@ -38,7 +38,7 @@ class ConsumerCore(ConsumerStatus, ABC):
     """Collects the batches of all topics in one receive queue, and hands their messages to the application.
 
     Args:
-        topic: The topic, or a description of the topics, for messages.
+        topic: The topic, or a description of the topics, for use in errors and logs.
         releases_old: Whether messages that wait long in the buffer are released to other consumers of the queue.
 
     Attributes:
@@ -78,7 +78,10 @@ class ConsumerCore(ConsumerStatus, ABC):
         self.behind: list[Callable[[TopicSlot], Iterable[Message]]] = []
         """Worker callbacks. Each removes and returns the messages that wait in its worker for the given slot."""
         self.keyed_worker = asyncio.Lock()
-        """Held by the running worker in key-ordered mode. Two workers could handle the same key concurrently."""
+        """A lock that allows only one worker (`QueueConsumer.run`) in key-ordered mode.
+
+        Without it, two workers could handle the same key concurrently.
+        """
         self.stopped = asyncio.Event()
         self.assignment = None if on_shards is None else AssignmentTask(on_shards, self._shard_released)
         self.buffer_watch = BufferWatch(receive_queue, self._release_buffered) if releases_old else None
@@ -180,11 +183,13 @@ class ConsumerCore(ConsumerStatus, ABC):
                 await self.next_arrival()
 
     def check_usable(self, *, outages: bool = True) -> None:
-        """Raises the failure of a request that was not awaited (once), or the reason why this object is unusable.
+        """Raises an error if this object is unusable, or if a request that nobody awaited has failed.
+
+        Each failed request is raised only once.
 
         Args:
-            outages: Whether to raise for an unreachable shard too. Requests that need no immediate response are sent
-                later instead.
+            outages: Whether to raise for an unreachable shard too. Callers pass False for requests that can stay queued
+                until the shard is reachable again.
         """
         self.lifetime.check_loop()
         self.raise_failure(outages=outages)
@@ -199,7 +204,10 @@ class ConsumerCore(ConsumerStatus, ABC):
         await self.change()
 
     def created_messages(self) -> list[Message]:
-        """Returns created message objects that the application has not received, at least the first of each shard."""
+        """Returns `Message` objects that have been created but not yet received by the application.
+
+        The result includes at least the first such message of each shard.
+        """
         first = self.receive_queue.first_message
         return [*self.receive_queue.fetched, *(() if first is None else (first,))]
 
@@ -215,9 +223,9 @@ class ConsumerCore(ConsumerStatus, ABC):
             self.changed.set()
 
     def release(self, messages: Iterable[Message]) -> None:
-        """Releases queue messages that no caller has acknowledged or nacked, or has tried to.
+        """Returns queue messages to the broker, unless the application has already tried to acknowledge or nack them.
 
-        In key-ordered mode, the messages that are buffered behind them are released too.
+        In key-ordered mode, later buffered messages of the same slots are released too.
         """
         behind: dict[QueueFetcher, set[int]] = {}
         for message in messages:
@@ -232,7 +240,8 @@ class ConsumerCore(ConsumerStatus, ABC):
     def dropping_once(self) -> Iterator[None]:
         """Defers dropping stale batches until the end of the block, while several fetchers seek.
 
-        Scanning for stale batches takes as long for one shard as for hundreds. Do not await inside the block.
+        Each drop scans the whole receive queue, so one scan for all shards is much cheaper than one per shard. Do not
+        await inside the block.
         """
         self._drops_once = True
         try:
@@ -246,7 +255,7 @@ class ConsumerCore(ConsumerStatus, ABC):
     # --- called by fetchers ---
 
     def caught_up(self) -> None:
-        """Wakes the application if its next batch waited for a shard that has nothing more."""
+        """Wakes the application if its next batch was held back for a shard that turns out to have no more messages."""
         if self.receive_queue.is_waiting:
             self.changed.set()
 

@@ -35,7 +35,7 @@ from magnetar.wire.topic_patterns import TopicPatterns, full_pattern, is_pattern
 
 TOPICS_MAX = 1_000
 SHARDS_MAX = 5_000
-"""Maximum number of shards across all topics. A stream to a broker has at most 10,000 handles."""
+"""Maximum number of shards across all topics. A connection to a broker can have at most 10,000 shards open."""
 
 OPENING_MAX = 100
 """Maximum number of topics that are opened concurrently."""
@@ -105,7 +105,8 @@ def _full(topic: str) -> str:
 class MultiTopicMember(TopicConsumer):
     """Consumes one topic of a multi-topic consumer.
 
-    Until the member is open, it keeps its failures to itself. After that, it forwards them to the multi-topic consumer.
+    Until the member is open, its failures affect only the attempt to open it. After that, it forwards failures to the
+    multi-topic consumer.
     """
 
     def __init__(self, whole: SeveralTopics, topic: str, start: metadata_pb2.StartPosition, *, create: bool) -> None:
@@ -364,7 +365,10 @@ class SeveralTopics(ConsumerCore):
         self._last_failure = error
 
     def _fail_without_topics(self) -> None:
-        """Fails the consumer if it has only named topics and all of them have failed. A pattern may still match."""
+        """Fails the consumer if it has only named topics and all of them have failed.
+
+        A consumer with a pattern continues, because new topics may still match.
+        """
         has_topics = self.parts or self._openings or len(self._names) < len(self._topics)
         if self._last_failure is not None and not has_topics and self.lifetime.over is None:
             self.fetcher_failed(self._last_failure)
@@ -397,7 +401,7 @@ class SeveralTopics(ConsumerCore):
     def _has_to_wait(self, rank: int) -> bool:
         """Returns whether this rank must wait because a higher-priority topic may have messages that have not arrived.
 
-        The buffer holds only part of a topic's backlog.
+        An empty buffer does not prove that a topic has no messages, because the buffer holds only part of its backlog.
         """
         loop = asyncio.get_running_loop()
         until = now = loop.time()

@@ -1,9 +1,9 @@
 """Limits how long a consumer's other topics wait for a higher-priority topic.
 
-The broker reports when it has delivered everything, but not while it holds messages that only other consumers can
-receive. Each wait therefore has a timeout. Because a high-priority topic may deliver single messages at intervals
-shorter than that timeout, the total waiting time is limited too. Once that limit is reached, the other topics continue
-without waiting for the same length of time.
+The broker reports when it has delivered everything, which ends the wait. It sends no such report while it holds
+messages that only other consumers can receive, so each wait also has a timeout. Because a high-priority topic may
+deliver single messages at intervals shorter than that timeout, the total waiting time is limited too. Once that limit
+is reached, waiting is suspended for as long as the other topics have waited.
 
 Pure: this module does no I/O.
 """

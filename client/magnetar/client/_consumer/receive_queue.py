@@ -26,7 +26,8 @@ CHUNK_MESSAGES = 256
 def chunk_for(prefetch: int) -> int:
     """Returns the chunk size for a prefetch limit.
 
-    Messages count as taken as soon as their chunk is created, so small chunks keep the buffer close to `prefetch`.
+    The broker may deliver replacements as soon as a chunk is created, before the application has received its messages.
+    Small chunks therefore keep the number of buffered messages close to `prefetch`.
     """
     return max(1, min(CHUNK_MESSAGES, prefetch // 4))
 
@@ -142,7 +143,7 @@ class ReceiveQueue:
         return self._current or next(iter(self._ready), None)
 
     def drop_void(self) -> None:
-        """Drops the batches and message objects of an older generation."""
+        """Drops the batches and message objects that a seek has made stale."""
         made = list(self.messages)
         self.messages = iter(made if made and is_fresh(made[0].batch) else ())
         self._keep(is_fresh)

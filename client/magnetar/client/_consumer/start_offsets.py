@@ -28,7 +28,10 @@ def check_offsets(topic: str, offsets: Mapping[int, int], parents: Mapping[int, 
 
 
 def check_message(topic: str, shard_id: int, parents: Mapping[int, Sequence[int]]) -> None:
-    """Raises InvalidArgument if another shard's messages come neither before nor after this shard's messages."""
+    """Raises InvalidArgument unless every other shard is an ancestor or a descendant of this shard.
+
+    Only then does one message id determine a position in the whole topic.
+    """
     if shard_id in parents and begin_at(shard_id, parents) is None:
         raise InvalidArgument(
             "the topic has several shards, so one message id is not enough for a start position: pass an offset for "

@@ -1,7 +1,7 @@
-"""Lets workers react to stop signals without taking them from the program that hosts them.
+"""Lets workers react to stop signals without disabling the signal handlers of the surrounding program.
 
 1. A signal stops every running worker. A handler that the program installed earlier is called too. Python's default
-   handlers are not, because they would end the program before the workers have finished their messages.
+   handlers are not called, because they would end the program before the workers have finished their messages.
 2. When the last worker returns, the earlier handler is restored, unless the program has installed another one since.
 3. A forked child has no workers, so it gets the earlier handler back.
 """
@@ -81,7 +81,8 @@ _forking = threading.local()
 
 
 def _before_fork() -> None:
-    # A signal that reached the child before its handlers are restored would be lost, so it has to wait.
+    # A signal that reached the child before its handlers are restored would be lost, so signals are blocked during the
+    # fork.
     _forking.mask = signal.pthread_sigmask(signal.SIG_BLOCK, tuple(_handled))
 
 

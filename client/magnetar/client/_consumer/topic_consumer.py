@@ -1,7 +1,8 @@
 """The consumer of one topic: a fetcher for each shard. Fetchers reconnect on their own.
 
-Sealed shards have fetchers too, because they may hold messages that the application has not taken.
-`_fetcher/ancestors.py` decides the order in which the application receives parent and child shards.
+A shard that was split or merged is *sealed*, and is the *parent* of the shards that replace it. Sealed shards have
+fetchers too, because they may hold messages that the application has not received. `_fetcher/ancestors.py` decides the
+order in which the application receives parent and child shards.
 """
 
 from __future__ import annotations
@@ -176,7 +177,7 @@ class TopicConsumer:
         return sum(fetcher.passed_messages for fetcher in self.fetchers.values()) if is_new else 0
 
     async def _opened(self, shards: Callable[[], Iterable[int]]) -> None:
-        """Waits until these shards are open and the layout lacks none of the subscription's shards.
+        """Waits until these shards are open and the layout contains all of the subscription's shards.
 
         Raises MagnetarError.
         """
@@ -286,7 +287,7 @@ class TopicConsumer:
                 and not self._ancestors.is_followed(shard_id)
             ):
                 position = fetcher.position
-                # The shard's children may have messages.
+                # The end of a sealed shard is not the end of its keys, because the shard's children may have messages.
                 at_end = position.at_end and (fetcher.finished or not self._ancestors.has_end(shard_id))
                 found[shard_id] = position._replace(at_end=at_end)
         for message in reversed(self.core.created_messages()):
@@ -318,8 +319,8 @@ class TopicConsumer:
         return max(FETCHER_BYTES_MIN, BUFFER_BYTES // shards)
 
     def start_of(self, fetcher: ShardFetcher) -> metadata_pb2.StartPosition:
-        # A shard that appears later is a child of shards that were read, so all its messages are new. For a
-        # subscription, the broker decides.
+        # A shard that appears later is a child of shards that were read, so all its messages are new. This matters only
+        # for readers: the broker decides where a subscription starts in such a shard.
         is_first = fetcher.shard_id in self._first and not fetcher.opened_once
         return self.starts.get(fetcher.shard_id) or (self._start if is_first else start_position(EARLIEST))
 
@@ -350,7 +351,7 @@ class TopicConsumer:
         self._continue_with(self._ancestors.took_end(fetcher.shard_id, end))
 
     def _continue_with(self, shards: Iterable[int]) -> None:
-        """Wakes the fetchers of these shards, because the application may now have taken all their ancestors."""
+        """Wakes the fetchers of these shards, because the application may now have finished all their ancestors."""
         for shard_id in tuple(shards):
             fetcher = self.fetchers.get(shard_id)
             if fetcher is not None:
@@ -372,7 +373,7 @@ class TopicConsumer:
         return self._ancestors.all_taken(shard_id)
 
     def is_current(self, shard_id: int) -> bool:
-        """Returns whether the application has taken the shard's ancestors to their ends, but not the shard itself."""
+        """Returns whether the application has received all messages of the shard's ancestors, but not of the shard."""
         return self.is_next(shard_id) and not self._ancestors.has_end(shard_id)
 
     def activity_changed(self, fetcher: ShardFetcher) -> None:

@@ -2,8 +2,8 @@
 
 1. Named topics are read right away. Patterns add other topics as a broker reports them.
 2. A topic that is newer than the consumer group is read from its first message, because no consumer in the group has
-   seen it. The group is as old as the oldest subscription with its name. Ages are measured in revisions of the metadata
-   store, because clocks differ.
+   seen it. The group consists of all consumers with the same subscription name, and its age is that of the oldest
+   subscription with that name. Ages are measured in revisions of the metadata store, because clocks differ.
 3. Any other topic is read from the consumer's start position, even if another consumer started a moment ago and has not
    yet subscribed to it.
 4. A topic that is deleted and created again counts as a different topic.

@@ -1,13 +1,17 @@
 """Decides which messages a worker handles concurrently and which must wait.
 
-1. At most `concurrency` messages are handled at the same time. Up to LEFT_RUNNING_MAX handlers that keep running after
-   their messages were released do not count, because otherwise a few hung jobs would stall the worker.
+A *worker* is one call of `QueueConsumer.run`. A *slot* is the 16-bit hash of a message's key. To *release* a message is
+to return it to the broker for redelivery.
+
+1. At most `concurrency` messages are handled at the same time. A handler may keep running after its message was
+   released, for example after the ack timeout. Up to LEFT_RUNNING_MAX such handlers do not count toward the limit,
+   because otherwise a few hung jobs would stall the worker.
 2. In key-ordered mode, a message waits while an earlier message of its slot is being handled. This preserves the order
    of each key.
 3. When a message fails, the messages that wait behind it in its slot are released with it, and are redelivered after
    it.
 4. The worker asks the brokers for at most `slot_messages_max` messages of each slot, so that a few busy keys cannot use
-   up WAITING_MAX and keep the other keys from idle handlers.
+   up WAITING_MAX while handlers that could process other keys are idle.
 5. Once the worker stops, no new handler starts, and the waiting messages are released.
 
 Pure: this module does no I/O.
@@ -23,7 +27,10 @@ WAITING_MAX = 1000
 """Limit on messages that wait behind others in their slots. At the limit, the worker takes no more messages."""
 
 SLOT_MESSAGES_MIN = 16
-"""The lowest per-slot limit that a worker asks for. With a lower one, a busy key would mostly wait for round trips."""
+"""The lowest per-slot limit that a worker asks for.
+
+With a lower limit, a busy key would mostly wait for round trips.
+"""
 
 LEFT_RUNNING_MAX = 100
 """Limit on handlers that may never finish and do not count against the concurrency. Each occupies a thread."""

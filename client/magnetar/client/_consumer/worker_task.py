@@ -75,7 +75,10 @@ class WorkerTask:
         self._capacity = asyncio.Event()
         self._signals = 0
         self._context = copy_context()
-        """Each handler gets a copy. Otherwise it would inherit the variables of the previous handler of its key."""
+        """Each handler runs in a copy of this context.
+
+        Otherwise it would inherit the context variables of the previous handler of its key.
+        """
         self._in_threads: set[asyncio.Task[Any] | None] = set()
         """Tasks whose handlers are running in a thread, where they cannot be cancelled."""
 
@@ -171,7 +174,7 @@ class WorkerTask:
         """Returns the slot in whose order the message is handled, or None if it need not wait for any message."""
         if not self._core.key_ordered:
             return None
-        with suppress(MagnetarError):  # A message that cannot be decoded may have a key.
+        with suppress(MagnetarError):  # A message that cannot be decoded may have a key, so keep it in order.
             if message.key is None:
                 return None
         return message.topic, message.batch.slots[message.index]
@@ -249,7 +252,8 @@ class WorkerTask:
         try:
             return self._handle(message)
         except (StopIteration, GeneratorExit, KeyboardInterrupt) as error:
-            # An asyncio future does not accept StopIteration, and the other two would stop the event loop.
+            # An asyncio future does not accept StopIteration, and GeneratorExit and KeyboardInterrupt would stop the
+            # event loop.
             raise RuntimeError(f"the handler raised {type(error).__name__}") from error
 
     def _failed(self, message: Message, error: BaseException) -> None:
@@ -266,7 +270,7 @@ class WorkerTask:
 
     def _finish(self, message: Message, error: BaseException | None = None) -> None:
         """Acknowledges or nacks the message, bypassing the consumer's methods, which would raise an earlier failure."""
-        if self._core.lifetime.over is None:  # Otherwise the consumer is closed, and the message is redelivered.
+        if self._core.lifetime.over is None:  # If the consumer is closed, the broker redelivers the message.
             message._finish(error)
 
     def _release_with_rest(self, message: Message, slot: Hashable) -> None:

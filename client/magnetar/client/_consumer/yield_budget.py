@@ -1,8 +1,10 @@
 """Limits how often a consumer reads the clock to check whether its time slice is over.
 
-Reading the clock costs a seventh of the time spent on a message that needs hardly any work. While messages are that
-fast, several of them are therefore received between two clock readings. Their number is the yield budget. The budget
-starts at one message and doubles, so a handler that is slow on every few messages never gets a large budget.
+A consumer must regularly yield to the event loop's other tasks (see `TimeSlice` in `_core/lifetime.py`). If the
+application does hardly any work per message, reading the clock for each message takes a seventh of the total time.
+While messages are handled that quickly, the consumer therefore returns several of them between two clock readings. The
+number of these messages is the *yield budget*. The budget starts at one message and doubles each time it is used up
+quickly. Otherwise it falls back to one, so a handler that is slow on every few messages never gets a large budget.
 
 Pure: this module does no I/O.
 """
@@ -16,7 +18,7 @@ from typing import Any, Generic, TypeVar
 T = TypeVar("T")
 
 YIELD_BUDGET_MESSAGES_MAX = 16
-"""The largest budget. This many slow messages can delay other tasks, once, if they follow fast messages."""
+"""The largest budget. If handling suddenly becomes slow, other tasks wait once for at most this many messages."""
 QUICK_S = 0.0002
 """If a budget takes longer than this to use up, the next budget is a single message."""
 

@@ -1,8 +1,8 @@
 """Tracks the messages that a consumer has acknowledged, and the messages that it holds, in one shard.
 
-Acknowledgements are queued and sent in groups. Everything that is queued when the stream can send becomes one group,
-with one response and one completion. Groups without a response are resent after a reconnect; acknowledging twice is
-harmless.
+Acknowledgements are queued and sent in groups. Everything that is queued when the connection can send becomes one
+group, with one response and one completion. Groups without a response are resent after a reconnect; acknowledging twice
+is harmless.
 
 For each batch of a queue subscription, a `Hold` records the messages that were delivered to this consumer and have been
 neither acknowledged nor nacked or released. After a reconnect the client reports these messages to the broker, which
@@ -45,7 +45,8 @@ class AckGroup(Completion):
         floor: All lower offsets are acknowledged. 0 acknowledges nothing.
         offsets: Individually acknowledged offsets, in call order.
         ranges: Individually acknowledged offset ranges, ascending and disjoint.
-        rest: The group that holds the acknowledgements that did not fit into this group. It has the listeners of both.
+        rest: The group that holds the acknowledgements that did not fit into this group. Callers that wait for either
+            group wait on that one.
     """
 
     __slots__ = ("_earlier", "announced", "floor", "offsets", "ranges", "rest")
@@ -70,15 +71,20 @@ class AckGroup(Completion):
 
 
 class ShardAcks:
-    """The acknowledgements of one consumer in one shard: one open group, and those in flight, oldest first."""
+    """The acknowledgements of one consumer in one shard: the groups in flight, and the open group.
+
+    The *open* group is the one that collects new acknowledgements.
+    """
 
     __slots__ = ("_again", "_highest", "_in_flight", "are_late", "open")
 
     def __init__(self) -> None:
         self._highest = 0
         self.are_late = False
-        """Whether, since the last seek, a group had a lower floor than an earlier group, so that its messages were
-        already acknowledged.
+        """Whether the application has acknowledged out of order since the last seek.
+
+        This is the case if a group had a lower floor than an earlier group, which had therefore already covered its
+        messages.
         """
         self.open = AckGroup()
         self._again: deque[AckGroup] = deque()
@@ -112,7 +118,8 @@ class ShardAcks:
             self.open = AckGroup()
             group.ranges, group.offsets = ranges, []
             return group
-        # The listeners stay with the remainder, which is confirmed last.
+        # The group is too large, so send its first part. Callers keep waiting on the remainder, which is confirmed
+        # last.
         leaving = AckGroup()
         leaving.floor, leaving.ranges, leaving.rest = group.floor, ranges[:RANGES_PER_GROUP_MAX], group
         group.floor, group.ranges, group.offsets = 0, ranges[RANGES_PER_GROUP_MAX:], []
@@ -147,7 +154,8 @@ class ShardAcks:
     def close(self) -> None:
         """Closes the open group to new acknowledgements. The group is still sent.
 
-        Its callers may get an error for being late, which must not affect later callers.
+        The callers that wait for this group may get a timeout error. Later acknowledgements go into a new group, so
+        that they do not get that error too.
         """
         while self.open:
             self._again.append(self._close_group())
@@ -262,8 +270,8 @@ class Holds:
 class CreditBudget:
     """Flow control: a budget of messages and bytes that the broker may deliver.
 
-    Deliveries count against the budget until the application takes them. Freed credit is granted again once it reaches
-    half of the budget, so that each grant is worth sending a frame.
+    Deliveries count against the budget until the application takes them. The client then *grants* the freed amount to
+    the broker as new *credit*. To save requests, it does so only once half of the budget is free.
     """
 
     __slots__ = ("_buffered_bytes", "_buffered_messages", "_freed_bytes", "_freed_messages", "bytes", "messages")

@@ -1,8 +1,8 @@
 """Dead letters: when a queue subscription gives up on a message, and what the dead letter copy contains.
 
-Each copy is published by a dedicated producer whose id is derived from the attempt. If the same attempt is
-dead-lettered twice, for example after a crash between copying and acknowledging, the dead letter topic stores it only
-once.
+Each copy is published by a dedicated producer whose id is derived from the message and the subscription (see
+`Attempt`). Brokers deduplicate by producer id, so if the same attempt is dead-lettered twice, for example after a crash
+between copying and acknowledging, the dead letter topic stores it only once.
 
 Pure: this module does no I/O.
 """
@@ -23,13 +23,17 @@ from magnetar.wire.names import NAME_LENGTH_MAX
 AFTER_MAX = 1000
 
 UNSEEN_AFTER_MIN = 3
-"""Until it has this many deliveries, a message always goes to the application. A message that was prefetched together
-with a poison message is lost twice along with it, and is then tried alone.
+"""The minimum number of deliveries before a message can become a dead letter without reaching the application.
+
+A harmless message may be prefetched together with a poison message that crashes the consumer. Both then use up two
+deliveries before the broker starts to deliver them one at a time. The harmless message must still get that separate
+attempt.
 """
 
 AGAIN_S_MAX = 1800.0
-"""The cap on the retry backoff. A copy that is repeated after an hour is stored twice, because the shard has forgotten
-the first copy.
+"""The cap on the retry backoff.
+
+Retries must come within an hour. After that the shard no longer remembers the first copy, and would store a duplicate.
 """
 
 REASON_CHARACTERS_MAX = 500

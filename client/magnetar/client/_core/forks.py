@@ -2,8 +2,8 @@
 
 gRPC's threads exist only in the process that started them. A forked child can use gRPC if gRPC was not in use at the
 time of the fork, because it then starts afresh. Otherwise every call would hang beyond its timeout or crash the child.
-Closing a client therefore frees all its gRPC objects, and a child that was forked too early gets an error that says
-what to do.
+Closing a client therefore frees all its gRPC objects, and a child that was forked while gRPC was in use gets an error
+that says what to do.
 
 If gevent has patched threads or `select`, gRPC's thread and the event loop would deadlock.
 """
@@ -103,7 +103,7 @@ def _native_threads() -> list[str]:
 
 def _before_fork() -> None:
     if not _connected and _grpc_runs():
-        # Only reference cycles can still keep closed clients alive.
+        # All clients are closed, but reference cycles may still keep their gRPC objects alive.
         gc.collect()
         _at_fork.extend([POLLER] if _grpc_runs() else [])
     _at_fork.extend(_connected)

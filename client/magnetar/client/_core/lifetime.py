@@ -19,9 +19,10 @@ from magnetar.client._core import forks
 from magnetar.client.errors import ClientClosed, InvalidArgument, MagnetarError
 
 TIME_SLICE_S = 0.025
-"""While messages are buffered, a consumer yields to the event loop's other tasks at least this often. One of those
-tasks sends the acknowledgements, and each group costs an fsync. With shorter time slices, a fast queue would double the
-servers' work.
+"""While messages are buffered, a consumer yields to the event loop's other tasks at least this often.
+
+One of those tasks sends the acknowledgements, and each group of acknowledgements costs the servers an fsync. With
+shorter time slices, a fast queue would double the servers' work.
 """
 
 

@@ -134,7 +134,7 @@ class Portal:
                 self._scheduled = True
                 try:
                     self._loop.call_soon_threadsafe(self._drain)
-                except BaseException:  # After Ctrl-C, the next post schedules the drain.
+                except BaseException:  # If Ctrl-C interrupts this call, let the next `post` schedule `_drain`.
                     self._scheduled = False
                     raise
         return True
@@ -163,8 +163,8 @@ class Portal:
 def _report(loop: asyncio.AbstractEventLoop, context: dict[str, Any]) -> None:
     """Logs an unhandled error of the loop, except for two harmless ones that gRPC raises when it serves several loops.
 
-    All loops wait for one socket of gRPC. A loop may find that another one has read it first, or may get the result of
-    a cancelled call whose loop is closed.
+    All event loops wait on the same gRPC socket. A loop may find that another loop has already read the socket, or may
+    get the result of a cancelled call whose loop is closed.
     """
     error = context.get("exception")
     is_harmless = isinstance(error, BlockingIOError) or (isinstance(error, RuntimeError) and "is closed" in str(error))

@@ -1,7 +1,8 @@
 """Tracks the acknowledgement deadline of each message of one shard.
 
 A message's timeout starts when the application receives it. All messages have the same timeout, so deadlines that were
-not changed expire in the order in which they started, and each message costs only one dict entry.
+not changed expire in the order in which they started. A dict in insertion order can therefore hold them, without
+sorting.
 
 Pure: this module does no I/O.
 """

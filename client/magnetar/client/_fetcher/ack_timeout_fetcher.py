@@ -47,7 +47,8 @@ class AckTimeoutFetcher(QueueFetcher):
         now_s = self._loop.time()
         for index in range(start, stop):
             if self._is_late(batch, index):
-                # A shard owner that does not store redelivery counts has restarted the count.
+                # This new delivery looks like the timed-out attempt, because a broker that does not store redelivery
+                # counts has started counting from 0 again. Forget the old attempt.
                 del self._late[batch.offsets[index]]
             self._deadlines.begin(batch.offsets[index], (batch, index), now_s)
         self._check_later()
@@ -110,7 +111,10 @@ class AckTimeoutFetcher(QueueFetcher):
         self._check_later()
 
     def _end_time(self, batch: MessageBatch, index: int) -> None:
-        """Removes the deadline only if this attempt is still held. After a nack it may belong to the next attempt."""
+        """Removes the deadline only if this attempt is still held.
+
+        After a nack, the deadline may belong to the next attempt.
+        """
         if self._is_held(batch, index):
             self._deadlines.end(batch.offsets[index])
 

@@ -1,19 +1,22 @@
 """Decides the order in which a consumer takes parent and child shards.
 
-A split or merge seals shards, and their children continue them. The older messages of a key are therefore in a shard's
-ancestors: its parents, and their ancestors. The application receives those messages first. A sealed shard is fully
-consumed (`drained` in the code) when all its messages are durably acknowledged.
+A split or merge *seals* the old shards (the parents), and new messages go to the shards that replace them (the
+children). The older messages of a key are therefore in a shard's ancestors: its parents, and their ancestors. The
+application receives those messages first. A sealed shard is fully consumed (`drained` in the code) when all its
+messages are durably acknowledged. A shard is *taken to its end* when the application has received all its messages,
+whether or not it has acknowledged them.
 
 - A reader reads a child once the application has taken all ancestors to their ends.
-- The broker delivers a child to a stream consumer once all ancestors are fully consumed. An application that
-  acknowledges late would wait forever. So when the application has taken all ancestors to their ends, the client
-  reopens the child and tells the broker that the consumer has followed its ancestors. All the ends must have the same
-  `seeks` count, because a seek of the whole subscription reaches the shards one after another.
-- The client withdraws that claim when an ancestor that is not fully consumed is repositioned by a seek, gets another
-  active consumer, or becomes unreachable. Otherwise another consumer could receive old messages of a key while this
-  consumer handles newer ones.
-- An acknowledgement waits until the ancestors are acknowledged up to the ends that the application took. Otherwise a
-  restart could redeliver old messages of a key after newer ones were acknowledged.
+- The broker delivers a child to a stream consumer once all ancestors are fully consumed. With that rule alone, an
+  application that acknowledges only after receiving further messages would wait forever. So when the application has
+  taken all ancestors to their ends, the client reopens the child as *followed*, which asks the broker to deliver
+  without waiting for the acknowledgements. The client does this only if all ancestors report the same number of seeks.
+  A seek reaches the shards one after another, so an ancestor with a lower number is about to be repositioned.
+- The client reopens the child as not followed when an ancestor that is not fully consumed is repositioned by a seek,
+  gets another active consumer, or becomes unreachable. Otherwise another consumer could receive old messages of a key
+  while this consumer handles newer ones.
+- An acknowledgement in a child is not sent until the ancestors are acknowledged up to the ends that the application
+  took. Otherwise a restart could redeliver old messages of a key after newer ones were acknowledged.
 
 Pure: this module does no I/O.
 """
@@ -48,7 +51,8 @@ class Ancestors:
         _parents: For each shard, its parents that are in the layout.
         _ends: The ends of the sealed shards that the application has taken completely.
         _left: The shards in `_ends` that have unacknowledged messages.
-        _withdrawn: The shards in `_ends` that do not count as taken for the purpose of following.
+        _withdrawn: The shards in `_ends` whose messages another consumer may get, so that their children must not be
+            opened as followed.
         _reached: The shards whose ancestors have all been taken and not withdrawn.
         _waiting: The shards that are open but deliver nothing to this consumer.
         _followed: The children that were opened as followed, each with the seek count.
@@ -73,7 +77,7 @@ class Ancestors:
     # --- the layout ---
 
     def adopt(self, parents: Mapping[int, Sequence[int]]) -> None:
-        """Applies a new layout. `parents` maps each shard to its parents, some of which may be retired."""
+        """Applies a new layout. `parents` maps each shard to its parents, some of which may have been deleted."""
         self._parents = {shard: tuple(p for p in above if p in parents) for shard, above in parents.items()}
         self._children = {}
         for shard_id, above in self._parents.items():
@@ -89,7 +93,7 @@ class Ancestors:
         self._reach(shard_id for shard_id, above in self._parents.items() if not above)
 
     def _reach(self, shards: Iterable[int]) -> list[int]:
-        """Marks and returns those of these shards and their descendants whose ancestors have now all been taken."""
+        """Marks and returns the shards whose ancestors have now all been taken, among these and their descendants."""
         found = []
         waiting = list(shards)
         while waiting:
@@ -143,14 +147,17 @@ class Ancestors:
             self._left.discard(shard_id)
 
     def is_drained(self, shard_id: int) -> bool:
-        """Returns whether the shard is known to be fully consumed, which a broker's delivery of a child also shows."""
+        """Returns whether the shard is known to be fully consumed.
+
+        This is also known if a broker has delivered a child that was not opened as followed.
+        """
         end = self._ends.get(shard_id)
         return (end is not None and end.drained) or not self._clear.isdisjoint(self._children.get(shard_id, ()))
 
     def acknowledged_first(self, shard_id: int, seeks: int) -> list[tuple[int, int]]:
         """Returns the ancestors, with their end offsets, to acknowledge before a message of this shard.
 
-        `seeks` is the seek count under which the application took the message.
+        `seeks` is the number of seeks that the subscription had had when the application took the message.
         """
         if shard_id in self._clear or shard_id in self._checked or not self._parents.get(shard_id):
             return []
@@ -191,14 +198,18 @@ class Ancestors:
         return self._followed[shard_id]
 
     def comes_later(self, shard_id: int) -> bool:
-        """Returns whether the shard is not delivered here yet, but will be after an ancestor that is delivered here."""
+        """Returns whether this consumer will get the shard after finishing an ancestor that it is receiving now."""
         if shard_id not in self._waiting:
             return False
         above = ancestors_of(shard_id, self._parents)
         return any(a not in self._waiting for a in above if a in self._left or a not in self._ends)
 
     def may_lose(self, shard_id: int) -> bool:
-        """Returns whether another consumer could get the shard's messages after this consumer has followed a shard."""
+        """Returns whether losing this sealed shard to another consumer could break the order of keys.
+
+        This is the case if the shard was taken to its end but is not fully consumed, while some child is open as
+        followed.
+        """
         end = self._ends.get(shard_id)
         return end is not None and not end.drained and bool(self._followed)
 

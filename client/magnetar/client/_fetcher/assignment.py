@@ -27,7 +27,10 @@ class ShardAssignment:
             self._new.add(shard_id)
 
     def lose(self, shard_id: int) -> None:
-        """Records that another consumer gets or may have got the shard. This consumer need not have had it."""
+        """Records that another consumer gets or may have got the shard.
+
+        This may also be called for a shard that this consumer never had.
+        """
         self._new.discard(shard_id)
         if shard_id in self._known:
             self._left.add(shard_id)

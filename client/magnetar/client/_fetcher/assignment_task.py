@@ -45,7 +45,7 @@ _within: ContextVar[_OnShardsCall | None] = ContextVar("magnetar_on_shards", def
 
 
 def is_awaited() -> bool:
-    """Returns whether the caller is inside `on_shards`, and so must not wait for anything that waits for it."""
+    """Returns whether the caller is inside `on_shards`, where waiting for that callback would deadlock."""
     call = _within.get()
     return call is not None and not call.has_ended
 

@@ -2,7 +2,8 @@
 
 1. The consumer nacks the message with a long delay. The message is then neither lost nor redelivered in the meantime,
    and in key-ordered mode the messages behind it wait.
-2. The consumer publishes a copy, under an ID that a retry would use too.
+2. The consumer publishes a copy, with a producer ID that is derived from the message. A retry uses the same ID, so the
+   broker discards a second copy.
 3. When the copy is stored, the consumer acknowledges the message.
 
 If a step fails or this process exits, the message is redelivered after the delay, and its next consumer starts over.
@@ -82,7 +83,7 @@ class LetterSource(Protocol):
         """Like `set_aside` for one message, counting the attempt. Also returns whether the message was held."""
 
     def acknowledge_aside(self, batch: MessageBatch, index: int) -> Completion:
-        """Acknowledges a message that was set aside."""
+        """Acknowledges a message that `set_aside` has nacked."""
 
 
 class DeadLetters:
@@ -135,7 +136,8 @@ class DeadLetters:
         try:
             await self._cluster.brokers.call(ADMIN_SERVICE + "CreateSubscription", request.SerializeToString())
         except (AlreadyExists, NotAuthorized):
-            # For clients that may only publish to the topic, the broker created the subscription with the topic.
+            # A client with only the produce permission may not create the subscription. It does not need to, because
+            # the broker created the subscription together with the topic.
             return
 
     def _adopt(self, layout: Layout) -> None:
@@ -246,8 +248,10 @@ class DeadLetters:
     ) -> None:
         """Stores a copy of the message, or of its compressed Kafka record batch if the message cannot be copied."""
         if batch.has_undecodable_records:
-            # Only the first message carries the batch, which may have very many. The lowest unacknowledged message of
-            # a stored batch is always the first of its delivery, so the last of them cannot leave without a copy.
+            # A record batch may contain very many messages, so only the dead letter of the delivery's first message
+            # contains the batch. If storing that dead letter fails, the message stays unacknowledged. The lowest
+            # unacknowledged message of a batch always comes first in its next delivery, so the batch cannot be fully
+            # acknowledged before a copy of it is stored.
             await self._store(_undecoded(batch, index, with_records=index == 0), attempt, reason, deliveries)
             return
         try:

@@ -1,13 +1,16 @@
 """Tracks the messages of one shard that a queue consumer nacks or releases.
 
+Both return a message to the broker for redelivery, but only a nack counts as a failed attempt.
+
 1. Messages with the same delay are queued in one group. A group is sent as one request and gets one response, which
    confirms that the redelivery count and the delay are stored.
-2. The connection may break before the response. The next open request then lists these groups, so that the shard's
-   owner counts and delays their messages before it delivers anything. After that, one response confirms all of them.
-3. In key-ordered mode, a later message of the same slot may arrive that the broker sent before it learned of the nack.
-   The client releases that message too, without counting an attempt, so that it is redelivered after the earlier
-   message. The client can tell that the broker knows of a nack once the broker has responded, or has redelivered a
-   message of the group.
+2. The connection may break before the response. The request that reopens the shard then lists the unconfirmed groups,
+   so that the shard's owner counts and delays their messages before it delivers anything. After that, one response
+   confirms all of them.
+3. In key-ordered mode, the broker may already have sent a later message of the same slot (key hash) before it learns of
+   the nack. The client releases that message too, without counting an attempt, so that it is redelivered after the
+   earlier message. The client can tell that the broker knows of a nack once the broker has responded, or has
+   redelivered a message of the group.
 
 Pure: this module does no I/O.
 """
@@ -158,7 +161,10 @@ class ShardNacks:
         return group
 
     def next_group(self) -> NackGroup:
-        """Removes and returns the next queued group to send. Failed messages precede the ones released behind them."""
+        """Removes and returns the next queued group to send.
+
+        Failed messages are sent before the later messages of their slots that were released with them.
+        """
         group = next((group for group in self._queued if group.counted), self._queued[0])
         self._queued.remove(group)
         if self._open.get((group.delay_s, group.counted)) is group:

@@ -8,18 +8,19 @@ handle these events:
 - `delivered`: A batch arrived.
 - `stood_by`: Another consumer became the active consumer.
 - `seek`: The application repositions the subscription. The broker's response is `seeked` or `seek_failed`.
-- `seek_above`: The same for a sealed shard, whose broker learns of the seek from the other shards.
+- `seek_above`: The application repositions the subscription, and this shard is sealed (split or merged). The client
+  sends the seek only to open shards, and this shard's broker learns of it from the subscription's record.
 - `sought`: Another client repositioned the subscription.
 - `acked`: Acknowledgements became durable.
 
-An event returns which earlier deliveries it makes void.
+An event returns which earlier deliveries it makes *void*, which means that the client must discard them.
 
 The invariants, and what threatens each of them:
 
 1. The application receives a message once, unless the message was nacked or the subscription was rewound. However, a
-   broker that opens the shard, after a reconnect or as its new owner, delivers from the subscription's ack floor, while
-   later messages are still in the receive queue or with the application. The client drops these messages when they
-   arrive again.
+   broker that opens the shard, after a reconnect or as its new owner, delivers from the subscription's ack floor (its
+   first unacknowledged offset), although some of those messages are still in the receive queue or with the application.
+   The client drops these messages when they arrive again.
 2. No message is skipped. However, while another consumer of a stream is active, that consumer gets the messages that
    wait in this receive queue. They are therefore void, and this consumer starts at the ack floor if it becomes active
    again.
@@ -27,12 +28,12 @@ The invariants, and what threatens each of them:
    the application does not receive them, and acknowledging them does nothing. Until the broker responds, every delivery
    is dropped, because otherwise the application could acknowledge it after the seek. Messages from the new position
    follow the response.
-4. A seek survives a redirect. The new owner may not know of the seek, so an unconfirmed seek is sent again, and rule 3
-   applies to everything that the new owner delivers before its response. A late response from the old owner never
-   reaches this module, because request IDs belong to one opening of the shard.
-5. An acknowledgement never undoes another client's seek either. It carries the seek counts that the client knows, and
-   has no effect in a shard that has had a seek since then. Unconfirmed acknowledgements become void when the client
-   learns of the seek.
+4. A seek is not lost when the shard moves to another broker. The new owner may not know of the seek, so an unconfirmed
+   seek is sent again, and everything that the new owner delivers before its response is dropped too. A late response
+   from the old owner never reaches this module, because request IDs belong to one opening of the shard.
+5. An acknowledgement never undoes another client's seek either. Each acknowledgement carries the number of seeks that
+   the client knows of, and the broker ignores it if the shard has had more seeks. Unconfirmed acknowledgements become
+   void when the client learns of the seek.
 
 Pure: this module does no I/O.
 """
@@ -60,7 +61,7 @@ class Void(Enum):
 
 
 NewMessages: TypeAlias = tuple[bytes | None, Hold | None, Void]
-"""The selection of a delivery's new messages (or None), their hold, and which earlier deliveries are void."""
+"""The new messages of a delivery (or None), the `Hold` that tracks them, and which earlier deliveries are void."""
 
 _NOTHING: NewMessages = None, None, Void.NONE
 _NONE: Mapping[int, int] = MappingProxyType({})
@@ -75,7 +76,8 @@ class Seek(Completion):
             this shard is repositioned.
         request_id: The ID under which the seek was last sent, or 0 if it has to be sent. A response with another ID is
             stale.
-        layout_epoch: From the response. An older layout lacks shards that must be repositioned too.
+        layout_epoch: The topic's layout epoch, from the response. If the client's layout is older, it lacks shards that
+            must be repositioned too.
         times_sought: From the response. The number of seeks of the whole subscription, including this one.
     """
 
@@ -124,8 +126,10 @@ class SubscriptionProgress:
         return self.times_sought < self._awaited
 
     def seek_above(self, times_sought: int) -> Void:
-        """Records that the subscription has had at least this many seeks. Deliveries are void until the shard has
-        too."""
+        """Records that the subscription has had at least this many seeks.
+
+        Deliveries are void until this shard has applied that many seeks.
+        """
         self._awaited = times_sought
         return self._void_all() if self.is_moving else Void.NONE
 
@@ -137,7 +141,10 @@ class SubscriptionProgress:
         self.times_sought = -1
 
     def stay(self) -> None:
-        """Records that the seek reached no other shard after all. Reopen this shard, as deliveries were dropped."""
+        """Records that the seek reached no other shard after all.
+
+        The caller must reopen this shard, so that the deliveries that were dropped for the seek arrive again.
+        """
         self._awaited = 0
 
     def _void_all(self) -> Void:
@@ -229,7 +236,10 @@ class StreamPosition(SubscriptionProgress):
         self.next = self.received = self.floor
 
     def sought(self, cursor_epoch: int, times_sought: int) -> Void:
-        """Records another client's seek. Later deliveries have this epoch, and the first shows the new position."""
+        """Records another client's seek.
+
+        Later deliveries have this epoch, and the first of them reveals the new position.
+        """
         self._applied(times_sought)
         if self.seeks or cursor_epoch <= self._epoch:
             return Void.NONE
@@ -262,8 +272,9 @@ class StreamPosition(SubscriptionProgress):
     def _continue(self, floor: int) -> Void:
         """Handles a broker that starts delivering from the subscription's ack floor."""
         if floor < self.floor:
-            # Either the subscription was rewound in the meantime, or the former owner started from acknowledgements
-            # that it had not stored. Unconfirmed acknowledgements are therefore sent again.
+            # The ack floor has moved back. Either another client rewound the subscription, or the former owner reported
+            # a floor that it had not stored. In the second case the unconfirmed acknowledgements are still valid, so
+            # they are kept and sent again.
             return self._begin_at(floor)
         self.floor = floor
         if floor <= self.received:
@@ -300,8 +311,8 @@ class StreamPosition(SubscriptionProgress):
         self.next = self.received = self.floor
 
     def acked(self, group: AckGroup) -> None:
-        # The response for a group that predates a seek may arrive after the seek. In that case the offset has not been
-        # received since the seek.
+        # The response to an acknowledgement from before a seek may arrive after the seek. Ignore it if its floor is
+        # beyond what the application has received since the seek.
         if self.floor < group.floor <= self.received:
             self.floor = group.floor
 

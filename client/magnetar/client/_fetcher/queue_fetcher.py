@@ -99,7 +99,7 @@ class QueueFetcher(SubscriptionFetcher):
         return self._return(batch, delay_s, counted=True)
 
     def _nack_later(self, batch: MessageBatch, delay_s: float) -> Completion:
-        """Keeps the messages in the client for the delay and then nacks them, because the broker cannot delay them.
+        """Keeps the messages in the client for the delay and then nacks them. Used if the broker cannot delay them.
 
         In key-ordered mode they are nacked immediately, because later messages of their keys would overtake them.
         """
@@ -161,13 +161,16 @@ class QueueFetcher(SubscriptionFetcher):
         """Tells the broker which of the delayed messages have no key, so that they hold up no other message."""
         if not (self._core.key_ordered and isinstance(group, NackGroup) and group.delay_s):
             return
-        with suppress(MagnetarError):  # Messages that cannot be decoded may have keys.
+        with suppress(MagnetarError):  # Messages that cannot be decoded may have keys, so they are not marked.
             keys = batch.key_column
             keyless = [one for one in offsets if not keys or keys[bisect_left(batch.offsets, one)] is None]
             group.add_keyless(ranges_of(keyless) if keyless else [])
 
     def _first_of_slots(self, batch: MessageBatch) -> dict[int, int]:
-        """In key-ordered mode, returns the first offset of each slot. A copy without a key has no slot."""
+        """In key-ordered mode, returns the first offset of each slot.
+
+        A keyless message from `Message.copy` has no slot.
+        """
         if not self._core.key_ordered or not batch.slots:
             return {}
         return dict(zip(reversed(batch.slots), reversed(batch.offsets), strict=True))
@@ -221,8 +224,8 @@ class QueueFetcher(SubscriptionFetcher):
 
     def _fill_nacks(self, request: broker_pb2.ConsumeRequest) -> int:
         if self._nacks.named and not self._named_asked:
-            # The response to the open request does not confirm these nacks. The broker responds to an empty
-            # acknowledgement once everything before it is stored.
+            # The response to the open request does not confirm these nacks. To get a confirmation, send an empty
+            # acknowledgement, to which the broker responds once all earlier requests are stored.
             self._named_asked = True
             stored = partial(self._named_stored, self._nacks.named)
             request.acks.add(handle=self._number, request_id=self._request(stored), seeks=self._progress.times_sought)

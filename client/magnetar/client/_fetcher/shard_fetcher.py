@@ -1,5 +1,8 @@
 """Fetches one shard for one consumer: keeps a handle open at the shard's owner, receives batches, and grants credit.
 
+A *handle* identifies the fetcher on the connection to the broker, and *credit* is the number of messages and bytes that
+the broker may deliver. The package docstring defines the other terms.
+
 `progress.py` decides which messages of a delivery are new to the application. A `ReaderFetcher` only reads. A
 `StreamFetcher` also acknowledges and seeks, and a `QueueFetcher` nacks as well.
 """
@@ -68,7 +71,7 @@ class FetcherCore(Protocol):
         """Returns whether the application has been told that the shard moves away, or does not need to be told."""
 
     def drop_void(self) -> None:
-        """Drops the deliveries of an older generation."""
+        """Drops the deliveries that a seek has made stale."""
 
 
 class FetcherOwner(Protocol):
@@ -174,7 +177,10 @@ class ShardFetcher(ShardLink[ConsumeStream]):
         self._shard_end: TakenEnd | None = None
         """The end of a fully delivered sealed shard, kept until the application has taken everything before it."""
         self.layout_epoch = 0
-        """The subscription's layout epoch, as reported by the broker. An older layout lacks some shards."""
+        """The subscription's layout epoch, as reported by the broker.
+
+        If the client's layout is older, it lacks some of the subscription's shards.
+        """
 
     @property
     def generation(self) -> int:
@@ -373,7 +379,8 @@ class ShardFetcher(ShardLink[ConsumeStream]):
             else:
                 granted = self._credits.grant(self._loop.time(), at_once)
             if self._is_without_credit:
-                self._slot_messages_max = 0  # A new handle has no limit.
+                # After the shard is reopened, the broker has no per-slot limit until it is told again.
+                self._slot_messages_max = 0
             self._is_stopped = self._is_without_credit = False
             messages, size_bytes = granted or (0, 0)
             slot_max = self._core.slot_messages_max
@@ -425,8 +432,9 @@ class ShardFetcher(ShardLink[ConsumeStream]):
         """Stops the fetcher because its shard was deleted, as none of its messages are needed any more.
 
         Args:
-            may_come_back: Whether a broker reports an earlier topic with the same name. Either that broker has stale
-                metadata, or the clock of the broker that created the current topic is behind.
+            may_come_back: Whether the shard may still exist. This is the case if it is missing only because a broker
+                reports a topic with the same name but an earlier creation time. Either that broker has stale metadata,
+                or the clock of the broker that created the current topic is behind.
         """
         self.abandon()
 
@@ -524,7 +532,8 @@ class ReaderFetcher(ShardFetcher):
 
     def ended(self, refused: BrokerError, sequence: int = -1) -> None:
         if self._progress.next is not None and refused.reason == INVALID_ARGUMENT:
-            # The position was valid before, so an owner whose log ends below it was replaced without knowing it.
+            # The broker says that the position is beyond the end of its log, but the position was valid before. This
+            # broker must therefore be a former owner that has not noticed its replacement, so retry.
             refused = unavailable(f"the broker is no longer the shard's owner: {refused.message}")
         super().ended(refused, sequence)
 

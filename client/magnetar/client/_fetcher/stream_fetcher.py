@@ -68,7 +68,11 @@ class StreamFetcher(SubscriptionFetcher):
         super().noticed(notice)
 
     def _end_of_shard(self, offset: int, seeks: int) -> TakenEnd:
-        """Only a stream's active consumer learns of the shard's end before everything is durably acknowledged."""
+        """Describes the end of a sealed shard.
+
+        A standby consumer learns of the end only after all messages are durably acknowledged. The active consumer
+        learns of it earlier, so it cannot assume that the shard is fully consumed.
+        """
         position = self._progress
         if offset and self.is_active:
             return TakenEnd(offset, seeks, drained=False, acknowledged=position.floor >= offset)

@@ -13,7 +13,7 @@ RELEASE_TIMEOUT_S_MAX = 86_400
 
 
 class StreamMember(NamedTuple):
-    """The fields of the same names in an open request. They are the same for all shards of one consumer."""
+    """The values that a stream consumer sends, in fields of the same names, whenever it opens a shard."""
 
     started_us: int
     release_timeout_ms: int = 0

@@ -59,9 +59,9 @@ class SubscriptionFetcher(ShardFetcher):
         self._positions = 0
         """The number of seeks that the shard's cursor has had."""
         self._followed: int | None = None
-        """The seek count under which the application took all ancestors to their ends, or None if it has not."""
+        """The subscription's seek count when the application finished all ancestor shards, or None if it has not."""
         self._sent_first = 0
-        """The number of acknowledgements in ancestors that must complete before this shard's are sent."""
+        """The number of acknowledgements in ancestors that must complete before this shard sends its own."""
         self._is_ancestor_late = False
         """Whether one of the ancestors' acknowledgements timed out and may not be durable."""
 
@@ -78,7 +78,7 @@ class SubscriptionFetcher(ShardFetcher):
         """Acknowledges a stream up to and including the message at this offset. Raises InvalidArgument."""
 
     def _queued(self) -> Completion:
-        """Returns the open ack group. The first acknowledgement in a group wakes the stream."""
+        """Returns the open ack group. The first acknowledgement in a group wakes the connection's writer."""
         group = self._acks.open
         if not group.announced:
             if self._dead:
@@ -94,7 +94,8 @@ class SubscriptionFetcher(ShardFetcher):
     def _acknowledge_ancestors(self) -> None:
         for first in self._consumer.acknowledge_ancestors(self, self._progress.times_sought):
             self._sent_first += 1
-            # If the ancestor's fetcher has ended, so has this completion, and a retry would get the same result.
+            # A completion that has already ended comes from a fetcher that has stopped. Its result is final, because a
+            # retry would get the same result.
             first.listen(partial(self._on_ancestor_response, first, is_final=first.ended))
 
     def _on_ancestor_response(self, first: Completion, *, is_final: bool) -> None:
@@ -102,7 +103,8 @@ class SubscriptionFetcher(ShardFetcher):
         if isinstance(first.error, ClusterUnavailable) and not is_final:
             self._is_ancestor_late = True
         elif first.error is not None:
-            # If they were sent anyway, these acknowledgements could be durable while those of older messages are not.
+            # An ancestor's acknowledgement failed, so fail this shard's too. Otherwise newer messages of a key could be
+            # durably acknowledged while older ones are not.
             for group in self._acks.take_all():
                 self._end(group, first.error)
         # All ancestors are retried together. Retrying after each timeout would multiply the waits in an outage.
@@ -185,7 +187,10 @@ class SubscriptionFetcher(ShardFetcher):
 
     @property
     def _opens_with_credit(self) -> bool:
-        """After following its ancestors, the consumer waits for this shard, so early credit saves a round trip."""
+        """Whether to send credit with the open request.
+
+        This saves a round trip when the application has finished the ancestors and is waiting for this shard.
+        """
         return self._followed is not None and not (self._is_active or self._acks or self._progress.seeks)
 
     def _request_open(self, request: broker_pb2.ConsumeRequest, number: int) -> int:
@@ -217,7 +222,8 @@ class SubscriptionFetcher(ShardFetcher):
             if self._acks.queued:
                 self.wake()
             return acks
-        # Seeks are sent after the acknowledgements of earlier messages, which would otherwise undo them.
+        # Send seeks after the acknowledgements of earlier messages. An acknowledgement that arrived after a seek would
+        # undo the seek.
         for seek in self._progress.seeks:
             if not seek.request_id:
                 seek.request_id = self._request(partial(self._sought, seek))

@@ -1,12 +1,12 @@
 """Groups a producer's messages into batches.
 
-`PendingBatches` holds what a producer has not yet sent to one shard: the sealed batches, followed by one open batch
-that accepts messages. The stream pulls a batch whenever it can send more, so batches are small when the producer is
-idle and large under load, without a timer. Sequence numbers are assigned when a batch is pulled, so they are
-consecutive within each batch.
+`PendingBatches` holds what a producer has not yet sent to one shard: the *sealed* batches, which accept no more
+messages, followed by one *open* batch. The connection to the broker pulls a batch whenever it can send more, so batches
+are small when the producer is idle and large under load, without a timer. Sequence numbers are assigned when a batch is
+pulled, so they are consecutive within each batch.
 
-A batch can be divided until it is stored: between shards when the layout has changed, or when an earlier producer with
-the same name has stored some of its messages. Receipts find their new batch through `moved`.
+Until it is stored, a batch may have to be divided. This happens if its shard is split, or if an earlier producer with
+the same name has already stored some of its messages. Receipts find their new batch through `moved`.
 
 Pure: this module does no I/O.
 """
@@ -89,9 +89,9 @@ class Batch(Completion):
         last: The last sequence number, or -1 until it is assigned.
         numbered: Whether the application supplied the sequence numbers, in which case they must be kept.
         data: The encoded batch. The columns are empty once it is set.
-        previous: The last sequence number before this batch in its chain, as encoded.
+        previous: The last sequence number of the preceding batch for this shard, as encoded in `data`.
         parent_last: The last sequence number under which the batch may be stored in a parent shard, or -1 if it is not
-            stored there. The next open response settles the question.
+            stored there. The broker reports whether it is stored there when the producer opens the child shard.
         sent_to: The shard to which the batch was sent under `parent_last`.
         shard: The shard in which the batch is or will be stored.
         offset: The offset of the first message once it is stored, or None if unknown.
@@ -363,8 +363,10 @@ class PendingBatches:
         return self.open
 
     def batch_for(self, cost: int, slot: int = 0, sequence: int = NO_SEQUENCE) -> Batch:
-        """Returns the open batch if a message of this cost fits, or else a new one. An oversized message gets its
-        own."""
+        """Returns the open batch if a message of this cost fits, or else a new one.
+
+        An oversized message gets a batch of its own.
+        """
         batch = self.open
         if batch.size + cost > batch.limit or len(batch.payloads) >= self._batching.max_messages:
             batch = self.begin(slot, sequence)
@@ -476,7 +478,10 @@ class PendingBatches:
         return batches
 
     def remove_stored(self, is_stored: Callable[[Batch], bool]) -> list[Batch]:
-        """Removes and returns the batches that a parent shard has stored. The rest count as new, even if sent to it."""
+        """Removes and returns the batches that a parent shard has stored.
+
+        The other batches are treated as unsent from now on, even if they were sent to the parent.
+        """
         moved = [batch for batch in self._sealed if batch.parent_last != NO_SEQUENCE]
         stored = {batch for batch in moved if is_stored(batch)}
         if stored:
@@ -500,5 +505,8 @@ class PendingBatches:
 
 
 def sealed_batch() -> Batch:
-    """Returns a batch that accepts nothing. It stands in for a missing open batch, so one comparison is enough."""
+    """Returns a batch that accepts nothing.
+
+    It stands in for a missing open batch, so callers need only compare sizes and never check for None.
+    """
     return Batch(0, -1)

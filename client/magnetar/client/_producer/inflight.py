@@ -1,9 +1,10 @@
-"""Tracks a producer's chain in one shard: the encoded batches that are not yet confirmed.
+"""Tracks the batches that a producer has sent to one shard and that are not yet confirmed.
 
-The broker appends a batch only if its `previous` is the last sequence number that the broker accepted from this
-producer. The chain therefore records what was sent since the producer was last opened at the shard, and in which order.
-When the handle is lost, all of it is sent again, except what the next open response reports as stored. No batch is sent
-out of order, or twice on the same handle.
+These batches form a *chain*: each has a field `previous` with the last sequence number of the batch before it. The
+broker appends a batch only if `previous` is the last sequence number that the broker accepted from this producer. The
+chain therefore records what was sent since the producer was last opened at the shard, and in which order. When the
+producer loses its *handle* (its attachment to the shard's broker), it opens the shard again. The broker's response says
+what is stored, and the producer resends the rest. No batch is sent out of order, or twice on the same handle.
 
     OPEN(last) ──send──▶ in flight ──store──▶ done
         ▲                   │ lost
@@ -114,7 +115,9 @@ class ProducerChain:
         self.unanswered = 0
 
     def renumber(self, last: int, next_sequence: int) -> int:
-        """Handles the case that an earlier producer with this name stored up to `last`, and no batch here is stored.
+        """Avoids the sequence numbers up to `last`, which an earlier producer with this name has used.
+
+        This applies only if none of this chain's batches is stored.
 
         Call this before `opened`. Batches that the library numbered get new sequence numbers if theirs are already
         used. Returns the next free sequence number.
@@ -256,8 +259,9 @@ def covered_by_parents(batch: Batch, parents: Iterable[ParentRange], epoch: int)
     Checking one of its slots is enough, because a batch is stored atomically.
 
     Args:
-        epoch: This producer's epoch. An earlier producer with the same name used the same sequence numbers for other
-            messages, unless the application supplied the numbers.
+        epoch: This producer's epoch. What another epoch stored does not count, because an earlier producer with the
+            same name may have used the same sequence numbers for other messages, unless the application supplied the
+            numbers.
     """
     if batch.parent_last == NO_SEQUENCE:
         return False

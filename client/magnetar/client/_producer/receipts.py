@@ -86,8 +86,8 @@ class BatchEnded:
 class SpanEnded:
     """An awaitable that waits for consecutive messages of a batch, which may be divided in the meantime.
 
-    It returns their first error. The caller raises that error, so it counts as seen for these messages, but not for the
-    batch's other messages.
+    It returns their first error. The caller raises that error, so the producer does not report it again for these
+    messages. It may still report the error for the batch's other messages.
     """
 
     __slots__ = ("_batch", "_count", "_first")
@@ -250,7 +250,10 @@ class MessageIds(Sequence[MessageId]):
 
 
 class Acknowledgement:
-    """A pending acknowledgement. Await it to wait until it is durable. All in one group complete together."""
+    """A pending acknowledgement.
+
+    Await it to wait until it is durable. Acknowledgements that are sent in one request complete together.
+    """
 
     __slots__ = ("_group",)
 

@@ -1,14 +1,17 @@
 """The core of a producer: its shard producers, its identity and its budget of unconfirmed bytes.
 
-Rules:
+A key hashes to one of 65,536 *slots*, and the topic's *layout* assigns a range of slots to each shard. Each shard has a
+`ShardProducer`, whose *outbox* holds the unsent batches. The rules are:
 
 1. The open shards of a layout cover each slot exactly once, and so do the shard producers. A layout that does not cover
    all slots, as happens between sealing a shard and opening its children, is ignored, and messages wait where they are.
 2. Every accepted message completes: it is either stored once, or fails with an error that says whether it may have been
    stored. Only `batches_ended` releases its part of the budget.
-3. Senders get capacity in the order in which they asked, so a later message never overtakes a waiting one.
+3. When the budget is used up, senders wait. They get capacity in the order in which they asked, so a later message
+   never overtakes a waiting one.
 4. When shards are split or merged, their batches move to the new shards, ahead of all newer batches and in the order of
-   the application's sequence numbers, because a shard treats every sequence number below its last one as stored.
+   the application's sequence numbers. The order matters because a shard discards a message as a duplicate if it has
+   already stored a higher sequence number.
 """
 
 from __future__ import annotations
@@ -48,8 +51,8 @@ class Router:
     """Routes a producer's messages to its shard producers, and limits the bytes that are unconfirmed.
 
     Attributes:
-        producer_id: The ID by which brokers know the producer. It belongs to the producer's name, is the caller's
-            `identity`, or is random.
+        producer_id: The ID by which brokers know the producer. A named producer uses the ID that is registered for its
+            name. Other producers use the caller's `identity` or a random ID.
         epoch: The epoch of the newest connection with this name, or 0 if the producer has no name.
         next_sequence: The next sequence number for messages that the application does not number. All shards share this
             counter.
@@ -62,7 +65,7 @@ class Router:
         failed: The batches with failed messages whose receipts were not being awaited at the time.
 
     Args:
-        schedule_of: If this topic is a schedule, the topic that it belongs to. Otherwise empty.
+        schedule_of: If this topic holds the scheduled messages of another topic, that topic's name. Otherwise empty.
     """
 
     def __init__(
@@ -139,7 +142,10 @@ class Router:
         )
 
     async def _find_shards(self) -> None:
-        """Adopts the topic's layout, with retries, because no layout may be complete while a shard is being split."""
+        """Fetches and adopts the topic's layout.
+
+        Retries while a split in progress leaves some slots without a shard.
+        """
         loop = asyncio.get_running_loop()
         deadline = loop.time() + self._cluster.timeout_s
         if self._known is not None:
@@ -246,8 +252,8 @@ class Router:
     def slot_for_keyless(self) -> int:
         """Returns the slot for the next keyless batch: random, or fixed for a producer with a name or identity.
 
-        If the random slot's shard is not serving now, a shard that is serving is chosen instead, and the first shard is
-        opened in the background.
+        If the random slot's shard is not serving now, a shard that is serving is chosen instead, and the shard that was
+        not serving is opened in the background.
         """
         if self.keyless_slot is not None:
             return self.keyless_slot
@@ -316,8 +322,8 @@ class Router:
         """Moves all batches of these shard producers to the shard producers that now serve their slots.
 
         Batches that the application numbered are merged by sequence number. Other batches are moved one shard producer
-        at a time, which is safe because each key was in only one of them, and get new sequence numbers when they are
-        sent.
+        at a time, and get new sequence numbers when they are sent. This keeps each key in order, because all messages
+        of a key were in the same shard producer.
         """
         moved: list[Batch] = []
         for shard_producer in shard_producers:

@@ -1,7 +1,7 @@
 """Sends messages with a due time.
 
-Such messages wait in their topic's schedule, such as `orders.later` for `orders`, and brokers publish them when they
-are due.
+Such messages wait in a second topic called the *schedule*, such as `orders.later` for `orders`, and brokers publish
+them when they are due.
 
 The schedule is an ordinary topic, created by the first scheduled message. A scheduled message is therefore durable and
 stored once, like any other message.

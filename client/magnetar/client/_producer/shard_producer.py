@@ -1,8 +1,8 @@
-"""Produces to one shard: the outbox, the chain of batches in flight, and the handle at the shard's owner.
+"""Produces to one shard: queues batches, sends them to the shard's broker, and resends them if necessary.
 
-Every batch moves from the outbox to the chain and is then stored, and never moves back. When a new layout replaces the
-shard, its batches move, in order, to the outboxes of other shard producers. Batches are encoded when the stream pulls
-them.
+A batch waits in the *outbox* (`batching.py`) until it is sent, and then in the *chain* (`inflight.py`) until it is
+stored. It never moves back. When a split or merge replaces the shard, its batches move, in order, to the outboxes of
+other shard producers. Batches are encoded when the connection is ready to send them.
 """
 
 from __future__ import annotations
@@ -104,8 +104,8 @@ class ShardProducer(ShardLink[ProduceStream]):
         if self._producer.keyless_slot is not None:
             batch.slot = self._producer.keyless_slot  # Applies even if the batch's first message has a key.
         if self._producer.waiting:
-            batch.due = True  # There is no capacity for the messages that the batch would wait for.
-        if batch.due or self.outbox.next_size():  # An earlier batch is full.
+            batch.due = True  # Lingering is pointless, because the budget is used up and no more messages can be added.
+        if batch.due or self.outbox.next_size():  # Either this batch or an earlier one is ready to send.
             self.wake()
         if not batch.due:
             self._loop.call_later(self._producer.batching.linger, self._linger_over, batch)
@@ -188,9 +188,9 @@ class ShardProducer(ShardLink[ProduceStream]):
         for parent in parents:
             producer.next_sequence = max(producer.next_sequence, parent.last + 1)
         if 0 < opened.stored_epoch < producer.epoch:
-            # What the shard has stored comes from an earlier producer with the same name. This producer started
-            # numbering at an owner that had been replaced without knowing it, so its sequence numbers are already used
-            # by other messages.
+            # The shard's last messages come from an earlier producer with the same name. This producer may have got its
+            # first sequence number from a former owner of the shard, which did not know of those messages. Its numbers
+            # would then collide with theirs, so renumber its batches.
             producer.next_sequence = self.chain.renumber(opened.last_sequence, producer.next_sequence)
         ended = self.chain.opened(opened.last_sequence, recent, opened.window_bytes, parents)
         ended += self._end_covered(opened, parents)
@@ -203,8 +203,8 @@ class ShardProducer(ShardLink[ProduceStream]):
     def _end_covered(self, opened: broker_pb2.ProducerOpened, parents: Sequence[ParentRange]) -> list[Batch]:
         """Completes the batches that moved here from a parent shard and are stored there. The rest are sent here.
 
-        The batches may also have been sent to this shard before, because a broker with stale metadata may report the
-        shards of a deleted topic with the same name.
+        A batch may also have been sent to this shard itself, moved away, and moved back. That happens if a broker with
+        stale metadata briefly reports the shards of a deleted topic with the same name.
         """
         epoch = self._producer.epoch
 

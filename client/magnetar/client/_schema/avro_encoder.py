@@ -355,7 +355,7 @@ def _union(branches: list[_Branch]) -> Write:
 
     def candidates(value: Any) -> list[_Branch]:
         if containers and isinstance(value, Mapping):
-            # Prefer the record with the fewest missing fields, because defaults add to the value.
+            # Prefer the record with the fewest missing fields, because filling them with defaults changes the value.
             return sorted(containers, key=lambda one: (_unmatched(one, value), one.fields is None))
         return by_type.setdefault(type(value), sorted(branches, key=lambda one: _distance(one, type(value))))
 
@@ -380,7 +380,8 @@ def _union(branches: list[_Branch]) -> Write:
 def _distance(branch: _Branch, kind: type) -> tuple[bool, bool, bool]:
     """Returns a sort key that puts the best branch for a Python type first.
 
-    Among equally close branches, `float` comes after `double`, and `null` comes last because its error says least.
+    Among equally close branches, `float` comes after `double`, and `null` comes last because its error message is the
+    least helpful.
     """
     return kind not in branch.native_types, not issubclass(kind, branch.native_types), branch.name in ("null", "float")
 

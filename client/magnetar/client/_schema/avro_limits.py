@@ -79,7 +79,8 @@ class _Depths:
             return (1, False) if kind == "enum" else self.at(kind)
         name = schema["name"]
         if name not in self._known:
-            self._known[name] = math.inf, False  # The result if the record contains itself.
+            # Store a provisional result, which is used if the record contains itself.
+            self._known[name] = math.inf, False
             fields = [self.at(field["type"]) for field in schema["fields"]]
             self._known[name] = 1 + max((depth for depth, _ in fields), default=0), all(empty for _, empty in fields)
         return self._known[name]

@@ -18,7 +18,10 @@ ATTEMPT_S_MAX = 5.0
 ATTEMPT_S_MIN = 0.001
 
 CHANGE_S_MAX = 15.0
-"""The time that one broker has to apply a change if other brokers are known. It may have to wait for them."""
+"""The time that one broker has to apply a change if other brokers are known.
+
+It allows for the time that the broker may spend waiting for other brokers.
+"""
 
 SILENCE_S_MAX = 1.0
 """After this long without a response, a request that is safe to duplicate is also sent to another broker."""
@@ -38,7 +41,7 @@ class Brokers:
 
     @property
     def preferred(self) -> str:
-        """The broker that answered last."""
+        """The broker that responded last."""
         return self._preferred
 
     def learn(self, addresses: Iterable[str]) -> None:
@@ -160,7 +163,10 @@ class Brokers:
 
 
 def _clearer(before: BrokerError | None, refused: BrokerError) -> BrokerError:
-    """Returns the more informative failure. Prefers one from a real broker, then a non-timeout, then the newer."""
+    """Returns the more informative failure.
+
+    A failure from a real broker is preferred, then a failure other than a timeout, and then the newer failure.
+    """
     if before is None or before.no_broker != refused.no_broker:
         return refused if before is None or before.no_broker else before
     return before if refused.silence and not before.silence else refused

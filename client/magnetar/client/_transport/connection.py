@@ -1,12 +1,12 @@
 """The two streams from a client to a broker, and the handles that they multiplex.
 
 There is one `Produce` stream and one `Consume` stream per broker, each with a writer task and a reader task. The writer
-puts everything that is queued into one frame, which holds at most 1 MiB or exactly one batch, and builds the next frame
-when gRPC has accepted that one. Frames are therefore small when the client is idle, and few and full under load. Two
-rules limit the number of small frames:
+puts everything that is queued into one *frame* (a gRPC message), which holds at most 1 MiB or exactly one batch, and
+builds the next frame when gRPC has accepted the previous frame. Frames are therefore small when the client is idle, and
+few and full under load. Two rules limit the number of small frames:
 
-- Batches that arrive one by one would never fill a frame. If batches arrive while a small frame awaits its response,
-  the next frame is sent GATHER_S after that frame.
+- Batches that arrive one by one would each get a frame of their own. So if batches arrive while a small frame awaits
+  its response, the next frame is sent GATHER_S after that frame.
 - Many producers with small batches could fill the broker's queues. While UNANSWERED_MAX producers await a response, the
   other producers wait and their batches grow.
 
@@ -51,12 +51,18 @@ small batches. Applications that send one message at a time, or at a high rate, 
 """
 
 UNANSWERED_MAX = 2 * BATCHES_PER_FRAME_MAX
-"""The limit on producers that await a response: one frame that the broker is processing, and one that it has queued."""
+"""The limit on producers that await a response.
+
+It is enough for two frames: one that the broker is processing, and one that the broker has queued.
+"""
 UNANSWERED_S = 0.1
 """After this time a producer no longer counts toward UNANSWERED_MAX, as its shard may be unable to store anything."""
 
 RANGES_PER_FRAME = 40_000
-"""The number of acknowledgement ranges at which a frame is full, about 800 KiB. Brokers reject 100,000."""
+"""The number of acknowledgement ranges at which a frame is full, about 800 KiB.
+
+Brokers reject a frame with 100,000 ranges.
+"""
 
 HANDSHAKE_S_MAX = 5.0
 """The timeout for the handshake. After the handshake, gRPC's keepalive detects an unresponsive broker."""
@@ -220,7 +226,7 @@ class BrokerStream(ABC, Generic[HandleT]):
             for task in tasks:
                 task.cancel()
             await asyncio.gather(*tasks, return_exceptions=True)
-        # If both tasks fail, the broker's own reason is the more useful one. The reader has it.
+        # If both tasks fail, prefer the reader's error, because it contains the broker's own reason.
         failures = [error for task in done if not task.cancelled() and (error := task.exception()) is not None]
         raise max(failures, key=lambda error: isinstance(error, BrokerError) and error.final)
 
@@ -473,7 +479,7 @@ class ConsumeStream(BrokerStream[ConsumerHandle]):
         ranges = 0
         while self._waiting and ranges < RANGES_PER_FRAME:
             number = next(iter(self._waiting))
-            # Removed first: while it fills the frame, the handle may wake the stream for the next one.
+            # Remove the handle first, because while it fills this frame it may queue itself again for the next frame.
             del self._waiting[number]
             handle = self._handles.get(number)
             if handle is not None:

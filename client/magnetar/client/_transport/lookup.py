@@ -2,9 +2,9 @@
 
 A layout is only a hint; the broker that receives a request decides whether it owns the shard. While the client uses a
 topic, a broker pushes the layout on every change. The client prefers a broker that serves no shard of the topic (a
-"bystander"), because that broker can still report that an owner is gone. A producer or consumer that gets a response
-that contradicts its layout requests a new layout, and concurrent requests share one call. Both pushed and requested
-layouts go to all listeners of the topic.
+"bystander"), because if a shard's owner crashes, a bystander is still there to report the new owner. A producer or
+consumer that gets a response that contradicts its layout requests a new layout, and concurrent requests share one call.
+Both pushed and requested layouts go to all listeners of the topic.
 """
 
 from __future__ import annotations
@@ -33,10 +33,10 @@ topics, the client requests the layout when something fails.
 
 WATCH_RETRY_S_MAX = 1.0
 WATCH_STEADY_S = 1.0
-"""After a watch that lasted this long, the next one begins at once."""
+"""If a watch lasted at least this long before it ended, it is reopened without a backoff delay."""
 
 CONFIRM_S = 0.5
-"""How long a broker has to confirm that it owns a shard. A client leaves a broker that hangs after this time."""
+"""How long a broker has to confirm that it owns a shard. After that the client assumes that the broker hangs."""
 
 CLOCKS_DIFFER_US = 3_600_000_000
 """How far the clocks of different brokers may be apart."""
@@ -52,7 +52,7 @@ class ShardLocation(NamedTuple):
         last_slot: The last slot, inclusive.
         open: Whether the shard accepts messages. A shard that is not open was split or merged, and has children.
         owner: The owner's address. Empty if the shard has no owner.
-        parents: The parent shards. They may be retired and missing from the layout.
+        parents: The parent shards. They may have been deleted, and are then missing from the layout.
     """
 
     shard_id: int
@@ -123,8 +123,9 @@ class Layouts:
         self._refreshing: dict[str, asyncio.Task[Layout]] = {}
         self._confirming: dict[tuple[str, str], asyncio.Task[Layout | None]] = {}
         self._listeners: dict[str, dict[object, Callable[[Layout], None]]] = {}
-        """The listeners by topic. Each has a unique key, as a program may have a thousand producers on hundreds of
-        shards.
+        """The listeners by topic.
+
+        Each has a unique key for fast removal, because a program may have a thousand producers on hundreds of shards.
         """
         self._watches: dict[str, tuple[_Watch, asyncio.Task[None]]] = {}
         self._can_watch = True
@@ -283,7 +284,7 @@ class _Watch:
         self._tried: set[str] = set()
         self._silent: set[str] = set()
         self._better: str | None = None
-        """A bystander, a broker without a shard of the topic, that has just answered."""
+        """A bystander, a broker without a shard of the topic, that has just responded."""
         self._address = ""
         self._stream: RpcStream | None = None
         self._suspecting: asyncio.Task[None] | None = None
@@ -320,7 +321,10 @@ class _Watch:
             await stream.close()
 
     def suspect(self) -> None:
-        """Leaves the watched broker unless it responds soon. A hung broker does not close its connections."""
+        """Checks that the watched broker responds, and switches to another broker if not.
+
+        The check is needed because a hung broker does not close its connections.
+        """
         if self._stream is not None and (self._suspecting is None or self._suspecting.done()):
             self._suspecting = asyncio.create_task(self._leave_if_silent(self._address, self._stream))
 

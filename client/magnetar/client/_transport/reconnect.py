@@ -4,15 +4,17 @@
        ▲                                             │
        └────────── wait, doubling, with jitter ◀─────┘
 
-A `ShardLink` is this logical connection. When its handle ends, the reason alone determines what happens next. If the
-broker names the owner, the link connects there immediately. A final (non-retriable) reason ends the link. For any other
-reason the link retries indefinitely. Timeouts do not end the link either: if work is pending and there is no progress
-for `timeout` seconds, `_timed_out` reports this to the application and the link continues.
+A `ShardLink` is this logical connection. Each time it opens the shard at a broker, it gets a *handle* on that broker's
+stream (see `connection.py`). When the handle ends, the error's reason alone determines what happens next. If the broker
+names the owner, the link connects there immediately. A final (non-retriable) reason ends the link. For any other reason
+the link retries indefinitely. Timeouts do not end the link either: if work is pending and there is no progress for
+`timeout` seconds, `_timed_out` reports this to the application and the link continues.
 
-A new layout may name a different owner. A link that is not open, or whose owner is unresponsive, moves to the new owner
-immediately. Any other link waits HINT_GRACE_S for another layout or a redirect, and then stays for as long as its
-broker confirms that it owns the shard. The reason is that the broker that sent the layout may be seconds behind. If a
-consumer left the true owner, messages that its application is still processing would go to other consumers.
+A new layout (the list of a topic's shards and their owners) may name a different owner. A link that is not open, or
+whose owner is unresponsive, moves to the new owner immediately. Any other link waits HINT_GRACE_S for another layout or
+a redirect, and then stays for as long as its broker confirms that it owns the shard. The link does not trust the layout
+alone, because the layout may be several seconds out of date. If a consumer left the true owner, messages that its
+application is still processing would go to other consumers.
 """
 
 from __future__ import annotations
@@ -55,7 +57,10 @@ that pushes it.
 """
 
 BLOCKED_S = 1.0
-"""If a timer fires this late, the application has blocked the event loop, and the broker's timeout restarts."""
+"""If a timer fires this late, the application has blocked the event loop, so the broker is not to blame for the delay.
+
+The timeout then restarts.
+"""
 
 log = logging.getLogger("magnetar.client")
 

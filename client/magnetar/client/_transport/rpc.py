@@ -191,7 +191,7 @@ class GrpcStream:
     """A grpc.aio call with a stream of responses. The call starts on the first write or read.
 
     When its token expires, the stream ends, and the client opens another stream with a newer token, as after a lost
-    connection. Only unary calls conclude that no newer token exists.
+    connection. If there is no newer token, the next unary call fails with the authentication error.
     """
 
     def __init__(self, address: str, begin: Callable[[CallMetadata], Any], source: TokenSource | None) -> None:
