@@ -1,8 +1,7 @@
-"""`make screenshots`: takes the pictures of the console that the README shows. It takes three minutes.
+"""`make screenshots`: takes the pictures of the console for the README and the manual. It takes three minutes.
 
-The first one is of a topic whose shards were split and merged while it was in use; the second one of a cluster whose
-bookie has stopped. The cluster runs in this process, on free ports and in a temporary directory. Needs Debian's
-`chromium`.
+One picture shows the overview of a healthy cluster, and the other a topic whose shards were split and merged while it
+was in use. The cluster runs in this process, on free ports and in a temporary directory. Needs Debian's `chromium`.
 """
 
 from __future__ import annotations
@@ -33,12 +32,12 @@ async def prepare(client: Client) -> None:
             for number in range(count):
                 producer.send_nowait(b"flight %d" % number, key=f"gate-{number % 40}")
     await client.admin.topics.create("departures")
-    for name in ("board", "mailer"):
-        await client.admin.subscriptions.create("departures", name, type="queue", start=EARLIEST)
+    await client.admin.subscriptions.create("departures", "board", type="queue", start=EARLIEST)
+    await client.admin.subscriptions.create("departures", "archive", type="stream", start=EARLIEST)
 
 
 async def handle_departures(client: Client) -> None:
-    """Until it is cancelled."""
+    """Acknowledges every message until the task is cancelled."""
     async with client.queue_consumer("departures", subscription="board") as queue:
         async for message in queue:
             async with message:
@@ -46,7 +45,7 @@ async def handle_departures(client: Client) -> None:
 
 
 async def publish_departures(client: Client) -> None:
-    """In waves, while shards are split and merged."""
+    """Publishes at a varying rate while shards are split and merged."""
     async with client.producer("departures") as producer:
         for second in range(SECONDS):
             for number in range(int(300 + 250 * math.sin(second / 12))):
@@ -62,8 +61,8 @@ async def publish_departures(client: Client) -> None:
             await asyncio.sleep(1.0)
 
 
-async def take_picture(address: str, name: str, scheme: str, text: str, height: int = 800) -> None:
-    """Of the page, when it shows this text."""
+async def take_picture(address: str, name: str, scheme: str, text: str, height: int = 750) -> None:
+    """Saves a picture of the page once it shows this text."""
     async with async_playwright() as started:
         browser = await started.chromium.launch(
             executable_path=shutil.which("chromium"), args=["--no-sandbox", "--disable-background-networking"]
@@ -87,12 +86,11 @@ async def main() -> None:
                 address = console.start()
                 handling = asyncio.create_task(handle_departures(client))
                 await publish_departures(client)
+                problems = (await client.admin.cluster.health()).problems
+                assert not problems, problems
+                await take_picture(address, "console.png", "light", "Busiest topics")
                 topic = f"{address}/topics/public/default/departures"
                 await take_picture(topic, "console-topic.png", "dark", "Shards over time", 940)
-                await cluster.bookies["bookie2"].stop()
-                while not (await client.admin.cluster.health()).problems:
-                    pass  # Its session ends within seconds.
-                await take_picture(address, "console.png", "light", "bookie bookie2 has no session")
                 handling.cancel()
                 await asyncio.to_thread(console.stop)
 
