@@ -445,7 +445,7 @@ class StreamConsumer(Consumer[ValueT_co]):
                 assignment.lose_all()
                 if (
                     not assignment.is_calling_this
-                ):  # If `on_shards` called `close`, the release is announced after that callback returns.
+                ):  # If `on_shards` itself called `close`, the release is announced when the callback returns.
                     await assignment.announce()
         finally:
             # Close even if the callback fails. Otherwise the consumer would keep its shards.

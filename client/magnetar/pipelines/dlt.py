@@ -33,7 +33,10 @@ SEND_ROWS = 1000
 """Number of rows sent in one call."""
 
 READ_S = 30.0
-"""Read timeout. If a topic delivers nothing for this long before its end, the run stops and the next resumes there."""
+"""Read timeout.
+
+If a topic delivers nothing for this long before its end, the run stops and the next run resumes there.
+"""
 
 SHARD, OFFSET, KEY, PAYLOAD = "_shard", "_offset", "_key", "_payload"
 """Columns that `rows` adds."""

@@ -1,4 +1,4 @@
-"""Converts values from their JSON form to Arrow arrays. A value is either converted exactly or reported as a misfit.
+"""Converts values from their JSON form to Arrow arrays. A value is either converted exactly or rejected with `Misfit`.
 
 The same converters build the columns that queries read and the columns that sinks receive.
 
@@ -122,7 +122,7 @@ def converter(type: ValueType, path: str, rules: Rules = EXACT) -> Convert:
 
 
 class _WithRemedy(ValueError):
-    """The reason for a misfit that the type and the value alone do not explain."""
+    """A conversion error with a hint, for cases that the type and the value alone do not explain."""
 
 
 def storage_of(type: ValueType) -> ValueType:
@@ -219,12 +219,15 @@ def _timestamp(unit: str, path: str, rules: Rules) -> Convert:
 
 
 def unit_of(number: float) -> int:
-    """Returns the microseconds per unit with which a Unix time is 3 to 316 years from 1970, or 0 if there is none."""
+    """Guesses the unit of a Unix time, and returns it in microseconds.
+
+    The unit is the one that puts the time between 3 and 316 years from 1970. The result is 0 if no unit does.
+    """
     return next((unit for unit in (SECOND_US, 1000, 1) if 1e14 <= abs(number) * unit < 1e16), 0)
 
 
 def _unit(number: float, unit_us: int | None) -> int:
-    """Returns the unit of a Unix time in a field whose unit is `unit_us`, is not known yet (0), or is free (None)."""
+    """Returns the unit of a Unix time. `unit_us` is the field's unit: 0 if not known yet, None if any is allowed."""
     own = unit_of(number)
     if unit_us and own in (0, unit_us):
         return unit_us

@@ -23,7 +23,10 @@ LAST_US = 253_402_300_800 * SECOND_US - 1
 """The end of the year 9999."""
 
 AHEAD_US_MAX = DAY_US
-"""A row whose time is further ahead of its publish time is a dead letter, because it would keep its window open."""
+"""How far a row's event time may be ahead of its publish time.
+
+A row beyond this limit becomes a dead letter, because it would keep its window open.
+"""
 
 LATE_US = 10 * SECOND_US
 """The default allowed lateness. A stream can override it."""
@@ -77,7 +80,10 @@ class StreamTime:
 
 @dataclass(frozen=True, slots=True)
 class WindowSize:
-    """Windows start at multiples of `every_us` since 1970. They overlap if `over_us`, a multiple of it, is longer."""
+    """Windows start at multiples of `every_us` since 1970.
+
+    Each window is `over_us` long, which is a multiple of `every_us`, so windows may overlap.
+    """
 
     every_us: int
     over_us: int

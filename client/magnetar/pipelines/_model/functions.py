@@ -214,7 +214,10 @@ def _copied(value: Any) -> Any:
 
 
 def _as_text(value: Any) -> Any:
-    """Replaces the values that JSON lacks by text. Decimals stay numbers, because `text * 3` would not fail."""
+    """Replaces the values that JSON lacks by text.
+
+    Decimals stay numbers, because a function that multiplied such text by 3 would silently repeat it.
+    """
     if isinstance(value, dict):
         return {key: _as_text(one) for key, one in value.items()}
     if isinstance(value, list):

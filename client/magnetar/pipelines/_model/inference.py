@@ -1,4 +1,4 @@
-"""Widens the type of a field so that it also holds a new value. A type never loses a value that it has held.
+"""Widens the type of a field so that it also holds a new value. The wider type still holds all earlier values.
 
 Pure: this module does no I/O.
 """
@@ -39,7 +39,8 @@ class Inference:
     """Widens the types of a topic's fields. Paths name fields, as in `items[].price`.
 
     Args:
-        large: The fields that have held a number which a type with more fractional digits cannot hold.
+        large: The fields that cannot be widened to a type with more fractional digits, because they have held a number
+            that is too large for such a type.
         units: The microseconds per unit of the Unix times in each timestamp field.
         may_be_json: Receives the path and type of a field, and returns whether the field may become untyped JSON.
         is_sample: Whether the values are only inspected. An integer then does not keep a field from being DOUBLE.

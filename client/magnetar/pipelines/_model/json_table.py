@@ -105,8 +105,9 @@ def _is_plain(type: ValueType) -> bool:
 def _are_objects(payloads: pa.Array) -> bool:
     """Returns whether every payload is UTF-8 and looks like an object without surrounding whitespace.
 
-    A line that ends with `}` and is followed by a line that starts with `{` is complete. If the parser finds as many
-    objects as lines, each line therefore holds exactly one object.
+    The payloads are parsed as lines of one text. An object cannot span two such lines, because `}` followed by `{` is
+    not valid inside a JSON value. If the parser finds as many objects as lines, each line therefore holds exactly one
+    object.
     """
     try:
         text = payloads.cast(pa.string())

@@ -1,4 +1,4 @@
-"""The types of values. They are Arrow types, and users and the stored state name them as DuckDB does.
+"""The types of values. The code uses Arrow types, while users and the stored state use DuckDB's names for them.
 
 Pure: this module does no I/O.
 """
@@ -39,7 +39,10 @@ LONG_INTEGER = pa.decimal128(DIGITS_MAX, 0)
 """The type of integers that BIGINT cannot hold."""
 
 OPEN_DECIMAL, FINE_DECIMAL = pa.decimal128(DIGITS_MAX, 9), pa.decimal128(DIGITS_MAX, 18)
-"""The types of decimals without a declared scale. Queries start with the first, whose products rarely overflow."""
+"""The types of decimals without a declared scale.
+
+Queries start with OPEN_DECIMAL, whose smaller scale makes multiplication less likely to overflow.
+"""
 
 EMPTY_OBJECT = pa.map_(VARCHAR, NULL)
 """The type of a field that has held only empty objects so far. A struct needs at least one field."""

@@ -1,6 +1,7 @@
 """Hides the internal column INDEX from queries such as `SELECT c FROM clicks c`, which return a row as one value.
 
-SQL resolves such a name as a column first, and as a whole row only if there is no such column.
+INDEX is the column that links each result to its input row (see `plan.py`). SQL resolves a name such as `c` as a column
+first, and as a whole row only if there is no such column.
 
 Pure: this module does no I/O.
 """

@@ -1,6 +1,6 @@
 """Detects that the cluster is unresponsive, so that a run reports it within seconds and can stop without waiting.
 
-Stopping during an outage loses nothing: the next run reads the rows again whose results were not committed.
+Stopping during an outage loses nothing: the next run rereads every row whose results were not committed.
 """
 
 from __future__ import annotations
@@ -29,7 +29,8 @@ class OutageMonitor:
         report: Receives a line of text when the cluster becomes unavailable and when it responds again.
 
     Attributes:
-        what: The condition that holds once the cluster has responded. Empty if the run is not waiting for the cluster.
+        what: What the run is waiting for, as a clause such as "a commit is stored". Empty if the run is not waiting for
+            the cluster.
     """
 
     def __init__(self, report: Callable[[str], None]) -> None:

@@ -26,12 +26,14 @@ PUBLISHED_BYTES = 16 << 20
 """Maximum bytes of results in flight, well below the size of a producer's buffer."""
 
 TURNS = 3
-"""Event loop iterations needed to send results. Without yielding for them, the thread that processes the next rows
-would delay the results, because the interpreter runs one thread at a time.
+"""The number of event loop iterations needed to send results.
+
+The pipeline yields this many times before it continues. Otherwise the thread that processes the next rows would delay
+the results, because the interpreter runs one thread at a time.
 """
 
 AT_ONCE_S = 1.0
-"""How long the next rows wait for a write to a database, which may be unavailable."""
+"""How long processing pauses for a write to a database. After that the write continues in the background."""
 
 END_S = 30.0
 """How long a stopping pipeline waits for its last writes."""
@@ -109,7 +111,7 @@ class Publishing:
     async def open(self, commit: Callable[[], Awaitable[None]]) -> None:
         """Asks each sink for its last result number. Raises SinkRejected.
 
-        If a sink is unavailable, commits that fact and waits for the sink.
+        If a sink is unavailable, records the outage in the state, commits, and waits for the sink.
         """
         self._commit = commit
         self._stack.push_async_callback(self._cancel)
@@ -199,7 +201,8 @@ class Publishing:
         if target not in self._producers:
             producer = self._client.producer(target, name=self._writer)
             self._producers[target] = await self._stack.enter_async_context(producer)
-            self._stack.push_async_callback(self._cancel)  # Before the producer closes.
+            # The stack unwinds in reverse, so sending is cancelled before the producer closes.
+            self._stack.push_async_callback(self._cancel)
         at = 0
         while at < len(results):
             receipts, size = [], 0

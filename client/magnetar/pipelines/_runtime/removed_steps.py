@@ -42,7 +42,8 @@ def report_needless_drops(
 ) -> None:
     """Reports `--drop` names that delete nothing. Must be called before anything is dropped.
 
-    Such names are not errors, because a restarted process has the same arguments.
+    Such names are not errors, because a process that is restarted with the same arguments finds the state already
+    deleted.
     """
     held = {*topics_in(state), *(target for target in results_waiting(state) if is_sink(target))}
     for kind, _, rest in (space.partition("/") for space in state.spaces):
@@ -60,7 +61,7 @@ def report_needless_drops(
 async def drop_topics(client: Client, pipeline: Pipeline, state: PipelineState, drop: Collection[str]) -> None:
     """Deletes the subscriptions and then the state of the topics in `drop` that no step reads.
 
-    With this order, a crash between the two loses no rows of a table that is added back later.
+    With this order, a crash between the two deletions loses no rows of a table that is added back later.
     """
     spaces = [space for space in state.spaces if space.startswith((POSITIONS, TABLES, VERSIONS))]
     held = {*topics_in(state), *map(_topic_of, spaces)}

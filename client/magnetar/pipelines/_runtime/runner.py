@@ -24,7 +24,10 @@ from magnetar.pipelines._state.changelog import create_state_topic, is_running
 from magnetar.pipelines.pipeline import Pipeline
 
 STANDBY_LOOKS = 3
-"""Consecutive checks that must find no other instance. An instance disappears briefly during a shard handoff."""
+"""How many consecutive checks must find no other instance before this one takes over.
+
+One check is not enough, because a running instance is briefly not listed while a shard moves to another broker.
+"""
 STANDBY_S = 2.0
 OTHER_ENDS_S = 30.0
 """With `wait=False`, how long to wait for another instance to exit. An instance whose host has vanished appears to be

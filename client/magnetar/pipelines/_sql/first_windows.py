@@ -1,10 +1,10 @@
 """Decides from which window onwards a step counts the rows of each topic.
 
 1. A step of a new pipeline counts all rows.
-2. A step that is added later starts with the first window that is complete in all shards. The shards may be at
-   different times, and they do not resend rows that the pipeline has processed. Each shard reveals its position by
-   delivering its next row or by having none. No window closes before then, because the step waits for shards with a
-   backlog.
+2. A step that is added later starts with the first window that is complete in all shards. Rows that the pipeline has
+   already processed are not read again, and each shard may have reached a different event time. The step learns a
+   shard's time from its next row, or learns that the shard has no more rows. No window closes before this is known for
+   all shards, because the step waits for shards with a backlog.
 3. If a step starts to read a topic later, the topic's rows count in windows that are still open. Other rows are
    skipped.
 
@@ -51,7 +51,7 @@ class Beginnings:
         if stored is not None:
             found = json.loads(stored)
             known, self._phase = found.get("ends", {}), found.get("phase", "whole")
-        elif not is_new:  # An earlier version did not store it.
+        elif not is_new:  # An earlier version did not store the starting windows.
             known = dict.fromkeys(topics, NEVER)
         if not known.keys() & topics:
             self._phase = "empty" if read_before else "whole"
@@ -73,7 +73,10 @@ class Beginnings:
             self._phase = "whole"
 
     def needs_rows(self, topic: str, shards: Collection[int], closed_us: int) -> bool:
-        """Returns whether rows of these shards may affect the first window. `closed_us` ends the last closed window."""
+        """Returns whether rows of these shards may affect the first window.
+
+        `closed_us` is the end of the last closed window.
+        """
         if closed_us > max(self.ends.values()):  # The step has already started without these shards.
             self._phase = "whole"
         if self._phase == "whole" or topic not in self._read_before:

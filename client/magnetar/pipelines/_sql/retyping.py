@@ -56,7 +56,10 @@ def _retyped(value: str, old: ValueType, new: ValueType, shape: Shape, depth: in
 
 
 def _literal(value: object, type: ValueType) -> str:
-    """Returns an expression for a value in its JSON form. The value is written in hexadecimal, so it cannot be SQL."""
+    """Returns an expression for a value in its JSON form.
+
+    The value is written in hexadecimal, which rules out SQL injection.
+    """
     if value is None:
         return f"CAST(NULL AS {type_name(type)})"
     if type == BLOB:

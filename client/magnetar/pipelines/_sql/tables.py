@@ -179,7 +179,7 @@ class Table:
 
 
 def _key_of(value: object) -> str | None:
-    """Returns the key for a value of the key column. The key of an integer stays when its column becomes DOUBLE."""
+    """Returns the key for a value of the key column. An integer keeps the same key when its column becomes DOUBLE."""
     return key_text(int(value) if isinstance(value, float) and value.is_integer() else value)
 
 

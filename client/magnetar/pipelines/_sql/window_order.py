@@ -1,8 +1,8 @@
 """Decides whether a query can run for several windows in one statement, and how that statement orders the results.
 
-Run for a single window, a query sees the rows in arrival order. In a statement that covers several windows it does not,
-so `last(price)` could return any price. Windows are therefore combined only for queries whose results do not depend on
-the order of rows.
+Run for a single window, a query sees the rows in arrival order. A statement that covers several windows does not keep
+that order, so `last(price)` could return any price. Windows are therefore combined only for queries whose results do
+not depend on the order of rows.
 
 Pure: this module does no I/O.
 """
@@ -63,7 +63,7 @@ def _needs_order(function: Mapping[str, Any]) -> bool:
 
 def _orders(node: Mapping[str, Any]) -> list[ColumnOrder] | None:
     """Returns the ORDER BY terms, or None if the query orders by an expression that it does not output."""
-    selected = node.get("select_list", ())  # UNION has none.
+    selected = node.get("select_list", ())  # A UNION has no select list.
     names = {
         _place_free(one): one["alias"] or one["column_names"][-1]
         for one in selected

@@ -1,7 +1,8 @@
 """The state topic (changelog). An instance opens it, reads the state, and is from then on the only one that can commit.
 
-1. Open the topic's producer `run`. From now on, brokers reject commits from every older instance.
-2. Send a `begin` message with a random mark.
+1. Open a producer with the name `run`. This fences older producers with that name, so from now on brokers reject
+   commits from every older instance.
+2. Send a `begin` message with a random value (the *mark*) by which the instance recognizes its own message.
 3. Read the topic up to that message. Everything before it makes up the state.
 """
 

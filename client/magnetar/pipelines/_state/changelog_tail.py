@@ -14,7 +14,9 @@ from magnetar.pipelines._state.store import PipelineState
 from magnetar.pipelines._state.summary import StateSummary
 
 MORE_MESSAGES = 8
-"""Factor by which each search step reaches further back. Parts of an interrupted commit may follow the newest commit.
+"""The factor by which each step of the search for the newest commit reaches further back.
+
+A search is needed because parts of an interrupted commit may follow the newest commit.
 """
 
 

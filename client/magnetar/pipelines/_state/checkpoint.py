@@ -28,10 +28,13 @@ ROW_BYTES = 64
 """Overhead counted for each row in addition to its values."""
 
 PIECE = "piece"
-"""The space of a piece. The key is `last` for the final piece of a row, and `more` for the others."""
+"""The space (a section of the state, see `store.py`) under which the pieces of a large row are stored.
+
+The key is `last` for the final piece of a row, and `more` for the others.
+"""
 
 BEGIN, COMMIT, RESET = "begin", "commit", "reset"
-"""A reset is a commit that first empties the spaces listed in `store.FORGOTTEN`."""
+"""The kinds of message. A reset is a commit that first empties the spaces listed in `store.FORGOTTEN`."""
 
 SCHEMA = pa.schema(
     [

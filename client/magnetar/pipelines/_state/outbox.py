@@ -28,8 +28,9 @@ def is_sink(target: str) -> bool:
 def add_results(state: PipelineState, target: str, results: Sequence[StepResult]) -> None:
     """Adds results to the outbox, giving each the next number of its target.
 
-    Results for a topic are first sorted by slot. A batch needs consecutive numbers, so without sorting each result
-    would form its own batch. The order within each key is preserved.
+    Results for a topic are first sorted by slot (key hash), which groups them by shard. A producer's batch goes to one
+    shard and needs consecutive numbers, so without sorting nearly every result would form its own batch. The order
+    within each key is preserved.
     """
     if not results:
         return
@@ -75,7 +76,7 @@ def dead_letter(row: InputRow, id: MessageId, *, topic: str, subscription: str, 
     )
     payload = row.payload if row.sent is None else row.sent
     if size_with_key(payload, row.key) + properties_size(properties) > MESSAGE_BYTES_MAX:
-        properties = dict(row.properties)  # The original message fit with only these properties.
+        properties = dict(row.properties)  # Omit the reason, which would make the message too large.
     return StepResult(payload, row.key, row.event_time_us, properties)
 
 

@@ -1,9 +1,9 @@
 """The in-memory state of a pipeline, which also tracks how much of the changelog is still needed.
 
-The state is divided into these spaces:
+The state is divided into *spaces*, each of which maps keys to values:
 
-- `pipeline`: `life` and `generation`, which name the producers and subscriptions; the input topics and tables; the
-  host.
+- `pipeline`: `life` (the random id of this state) and `generation` (which each reset increases), which together name
+  the producers and subscriptions; the input topics and tables; the host.
 - `position/<topic>`: The next offset, by shard id.
 - `state/<step>`: The function's `state` dict, with keys as JSON. For the values, see `_model/state_values.py`.
 - `columns`: The columns that queries see, by topic.

@@ -206,7 +206,8 @@ async def _lag(client: Client, name: str, state: PipelineState) -> tuple[int, tu
             # Rows of open windows are processed but not acknowledged.
             behind = sum(max(0, one.end_offset - max(one.floor, positions.get(one.shard, 0))) for one in found.shards)
             lag += behind
-            if behind or found.uncounted_shards:  # Otherwise the subscription is only waiting for acknowledgements.
+            # Without a lag, the subscription is only waiting for acknowledgements, which is not worth reporting.
+            if behind or found.uncounted_shards:
                 waiting_for += [f"{topic}: {reason}" for reason in found.waiting_for]
     return lag, tuple(waiting_for)
 
