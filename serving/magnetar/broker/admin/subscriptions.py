@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import secrets
 from collections.abc import Callable, Mapping, Sequence
+from copy import copy
+from functools import partial
 
 from magnetar.broker.server.limits import for_each_shard
 from magnetar.broker.stats.describe import cursor_at
@@ -111,6 +113,11 @@ class SubscriptionAdmin:
         position, mark = start_position_from_message(request.position), _checked_mark(request.mark)
         await self._topics.subscriptions.check_free(topic)
         record = await self._record(topic, name)
+        if request.dry_run and request.passed_on:
+            shard = await self._owners.find_here(topic, request.shard_id)
+            return (await _seek(shard, record, position, request)).SerializeToString()
+        if request.dry_run and not request.shard_id:
+            return (await self._preview_seek(topic, record, position, request)).SerializeToString()
         layout = await self._topics.get(topic)
         if request.shard_id and shard_of(layout, request.shard_id) is None:
             raise invalid_argument(
@@ -118,7 +125,7 @@ class SubscriptionAdmin:
                 f"(topic=`{topic}` shard=`{request.shard_id}`)"
             )
         is_whole = not request.shard_id and not isinstance(position, AtOffset)
-        if is_whole and not request.dry_run and (layout.layout_epoch > 1 or self._follows_records()):
+        if is_whole and (layout.layout_epoch > 1 or self._follows_records()):
             mark = mark or secrets.token_bytes(MARK_BYTES)
             return (await self._seek_whole(topic, name, position, mark)).SerializeToString()
         if request.passed_on:
@@ -139,6 +146,22 @@ class SubscriptionAdmin:
                 moved = await self._owners.call(owner, "SeekSubscription", forwarded, pb.SeekSubscriptionResponse)
             response.MergeFrom(moved)
         return response.SerializeToString()
+
+    async def _preview_seek(
+        self, topic: str, record: SubscriptionRecord, position: StartPosition, request: pb.SeekSubscriptionRequest
+    ) -> pb.SeekSubscriptionResponse:
+        """Returns where a seek would move the cursors of all shards.
+
+        The latest position follows every message that was confirmed before the request, and the joins of pipelines rely
+        on that. The layout is therefore read from the store: the cache may lack the children of a recent split.
+        """
+        layout = (await self._topics.read(topic)).record
+        here = partial(_seek, record=record, position=position, request=request)
+        found = await for_each_shard(
+            self._owners.ask_owner(shard.shard_id, "SeekSubscription", copy(request), here, pb.SeekSubscriptionResponse)
+            for shard in layout.shards
+        )
+        return pb.SeekSubscriptionResponse(shards=[cursor for one in found for cursor in one.shards])
 
     async def _seek_whole(
         self, topic: str, name: str, position: StartPosition, mark: bytes

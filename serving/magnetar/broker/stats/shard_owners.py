@@ -44,7 +44,9 @@ CHANGES_OWNER = (common_pb2.ERROR_REASON_NOT_OWNER, common_pb2.ERROR_REASON_UNAV
 """Errors that occur while a shard is moving to another broker."""
 
 ResponseT = TypeVar("ResponseT", bound=Message)
-OwnerRequest = pb.PeekSubscriptionRequest | pb.SkipMessagesRequest | pb.LocateMessageRequest
+OwnerRequest = (
+    pb.PeekSubscriptionRequest | pb.SkipMessagesRequest | pb.LocateMessageRequest | pb.SeekSubscriptionRequest
+)
 
 
 class OwningBroker(Protocol):
