@@ -11,7 +11,7 @@ from random import Random
 
 from prometheus_client import CollectorRegistry
 
-from magnetar.ledger.ensemble import choose_ensemble, is_eligible, lacks_space
+from magnetar.ledger.ensemble import choose_ensemble, could_gain_rack, is_eligible, lacks_space
 from magnetar.ledger.errors import (
     EntryMissing,
     EntryUnavailable,
@@ -117,6 +117,10 @@ class LedgerClient:
             ledger.ledger_id < bookie.ledger_floor and bookie.bookie_id in ledger.bookies()
             for bookie in self._bookies.registered()
         )
+
+    def could_gain_rack(self, ledger: LedgerRecord) -> bool:
+        """Returns whether a new ledger would span more racks than a fragment of this ledger does."""
+        return could_gain_rack(ledger, self._bookies.registered())
 
     def fills_all_replicas(self) -> bool:
         """Returns whether a new ledger would have a bookie in every replica slot."""

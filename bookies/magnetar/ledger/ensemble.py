@@ -4,8 +4,8 @@ Rules:
 1. A bookie is eligible only if it accepts new entries of the ledger: it is WRITABLE, and its ledger floor is not above
    the ledger id. A ledger that may use the reserved space of read-only bookies is placed on them if there are not
    enough other bookies.
-2. Members are placed in distinct racks while unused racks remain, and in any rack after that. A slot is never left
-   vacant because of racks. Bookies without a rack count as one rack.
+2. Each member is placed in the rack that has the fewest members so far. A slot is never left vacant because of racks.
+   Bookies without a rack count as one rack.
 3. Among equally suitable bookies, the random choice is weighted by free disk space. A weight is capped at
    WEIGHT_RATIO_MAX times the median.
 4. A replacement takes the replica slot of the bookie that it replaces. The other members keep their slots.
@@ -16,7 +16,8 @@ Pure: the registered bookies and the source of randomness are passed as argument
 
 from __future__ import annotations
 
-from collections.abc import Collection, Mapping, Sequence
+from collections import Counter
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import replace
 from typing import Protocol
 
@@ -48,6 +49,28 @@ def lacks_space(quorum: Quorum, registered: Sequence[BookieRegistration], ledger
     return eligible < quorum.members_min and any(bookie.state is BookieState.READ_ONLY for bookie in registered)
 
 
+def members_possible(bookies: Iterable[BookieRegistration], rack_members_max: int = 0) -> int:
+    """Returns how many of the bookies can be members of one ensemble, given a limit for each rack (0 for none)."""
+    sizes = Counter(bookie.rack for bookie in bookies)
+    if not rack_members_max:
+        return sizes.total()
+    return sum(min(size, rack_members_max) for rack, size in sizes.items() if rack)
+
+
+def could_gain_rack(record: LedgerRecord, registered: Collection[BookieRegistration]) -> bool:
+    """Returns whether a new ledger would be fully replicated and span more racks than a fragment of this ledger.
+
+    Fragments with a vacant slot or an unregistered member are ignored, because their racks are not known.
+    """
+    writable = [bookie.rack for bookie in registered if bookie.state is BookieState.WRITABLE]
+    possible = min(len(set(writable)), record.ensemble_size)
+    if possible < 2 or len(writable) < record.ensemble_size:
+        return False
+    racks = {bookie.bookie_id: bookie.rack for bookie in registered}
+    used = ({racks.get(name) for name in fragment.bookies} for fragment in record.fragments)
+    return any(None not in some and len(some) < possible for some in used)
+
+
 def lacks_racks(record: LedgerRecord, racks: Mapping[str, str]) -> bool:
     """Returns whether a fragment spans fewer racks than it could. Returns False if the ledger is missing a member.
 
@@ -72,6 +95,12 @@ def loses_rack(record: LedgerRecord, source: str, target: str, racks: Mapping[st
         if racks[target] in kept and source in racks and racks[source] not in kept:
             return True
     return False
+
+
+def gains_rack(record: LedgerRecord, source: str, target: str, racks: Mapping[str, str]) -> bool:
+    """Returns whether replacing `source` with `target` would make a fragment span more racks."""
+    kept = ({racks[name] for name in others if name in racks} for others in _others(record, source, target))
+    return any(racks.get(source) in some and racks[target] not in some for some in kept)
 
 
 def unknown_racks(record: LedgerRecord, source: str, target: str, racks: Mapping[str, str]) -> set[str]:
@@ -154,16 +183,17 @@ def _draw(
         if is_eligible(bookie, ledger_id) and bookie.bookie_id not in avoid and bookie.bookie_id not in ensemble
     }
     racks = {bookie.bookie_id: bookie.rack for bookie in registered}
-    used = {racks[name] for replica, name in enumerate(ensemble) if name in racks and replica not in replicas}
+    used = Counter(racks[name] for replica, name in enumerate(ensemble) if name in racks and replica not in replicas)
     weights = _weights(candidates)
     drawn: dict[int, str] = {}
     for replica in replicas:
         if not candidates:
             break
         preferred = [name for name, bookie in candidates.items() if bookie.rack == rack] if rack and not drawn else []
-        elsewhere = [name for name, bookie in candidates.items() if bookie.rack not in used]
-        name = _weighted(preferred or elsewhere or list(candidates), weights, rng)
-        used.add(candidates.pop(name).rack)
+        fewest = min(used[bookie.rack] for bookie in candidates.values())
+        emptiest = [name for name, bookie in candidates.items() if used[bookie.rack] == fewest]
+        name = _weighted(preferred or emptiest, weights, rng)
+        used[candidates.pop(name).rack] += 1
         drawn[replica] = name
     return drawn
 

@@ -92,6 +92,7 @@ class ManagedLog:
         self._closing = ClosingTask(shard, self._appender, self._cursors)
         delayed_us = max((cursor.returned.time_us for cursor in self.cursors.values()), default=0)
         self._delay_time = max(shard.now_us(), delayed_us), self._loop.time()
+        self._lacks_rack_since: dict[int, float] = {}
         shard.on_changed.append(self._record_changed)
         shard.on_ensemble.append(self._reads.changed)
         shard.on_lost.append(self._stopped)
@@ -500,6 +501,7 @@ class ManagedLog:
         self._shard.check_served()
         self._appender.tick()
         self._end_incomplete()
+        self._end_lacking_racks()
         return await self._trimmer.trim()
 
     async def delete_below(self, offset: int) -> None:
@@ -568,6 +570,21 @@ class ManagedLog:
 
         if any(map(is_due, self._shard.ledgers.values())) and client.fills_all_replicas():
             self._end_ledgers(is_due)
+
+    def _end_lacking_racks(self) -> None:
+        """Ends the open ledgers that have spanned fewer racks than possible for `lacking_rack_s`.
+
+        When the only bookie of a rack restarts, writers replace it with a bookie of another rack and never return to
+        it. The delay prevents a bookie that keeps restarting from causing many small segments.
+        """
+        shard, now = self._shard, self._loop.time()
+        since = self._lacks_rack_since = {
+            ledger_id: self._lacks_rack_since.get(ledger_id, now)
+            for ledger_id, ledger in shard.ledgers.items()
+            if shard.client.could_gain_rack(ledger)
+        }
+        if due := {ledger_id for ledger_id, began in since.items() if now - began >= shard.settings.lacking_rack_s}:
+            self._end_ledgers(lambda ledger: ledger.ledger_id in due)
 
     def _end_ledgers(self, must_end: Callable[[LedgerRecord], bool]) -> None:
         record, ledgers = self._shard.record, self._shard.ledgers

@@ -14,6 +14,7 @@ class LogSettings:
         segment_s: The age at which a non-empty segment ends.
         vacant_s: The age at which an open ledger that has too few bookies ends, provided that a new ledger would get
             enough bookies.
+        lacking_rack_s: How long an open ledger may span fewer racks than a new ledger would, before it ends.
         link_ahead: The fraction of `segment_bytes` at which the next ledger is created.
         segment_bytes_hard: The size to which a segment may grow while no next ledger can be linked. Appends then wait.
         retention_unsubscribed_s: How long messages are retained if there is no subscription.
@@ -39,6 +40,7 @@ class LogSettings:
     segment_bytes: int = 64 << 20
     segment_s: float = 3600.0
     vacant_s: float = 60.0
+    lacking_rack_s: float = 60.0
     link_ahead: float = 0.75
     segment_bytes_hard: int = 4 << 30
     retention_unsubscribed_s: float = 7 * 24 * 3600.0

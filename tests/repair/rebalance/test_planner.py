@@ -81,6 +81,8 @@ def moved(record: LedgerRecord, move: CopyMove | None) -> LedgerRecord:
         record,
         fragments=tuple(
             replace(f, bookies=tuple(move.target if b == move.source else b for b in f.bookies))
+            if move.target not in f.bookies
+            else f
             for f in record.fragments
         ),
     )
@@ -295,9 +297,17 @@ def test_ledgers_that_cannot_move_to_the_rack_they_lack_are_counted_with_the_rea
         [note] = [note for note in found.notes if "fewer racks than possible" in note]
         assert note.endswith(reason)
         assert len(found.moves) == (2 if "floor" in str(changed) else 0)
-    held = plan(snapshot(list(start.bookies.values()), [ledger(1, "abc", "dbc")]))
-    assert any("cannot be spread further: d already has a copy of it (1)" in note for note in held.notes)
     assert not any("racks" in note for note in plan(replace(start, draining={"d"})).notes), "there is no third rack"
+
+
+def test_a_fragment_moves_to_the_rack_that_it_lacks_although_the_target_stores_other_fragments() -> None:
+    start = snapshot(
+        bookies_abcd(a="x", b="x", c="y", d="z"), [ledger(1, "acd", "bcd", "abc", "acd", "bcd", length=100)]
+    )
+    found = plan(start)
+    assert found.moves == (CopyMove(1, "a", "d", 20),)
+    assert objections(start, found.moves, REVISION) == []
+    assert plan(after(start, found.moves)).moves == ()
 
 
 def test_a_ledger_without_bytes_gains_its_rack_too_and_changes_no_share() -> None:

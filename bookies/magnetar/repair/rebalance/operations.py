@@ -36,10 +36,11 @@ from magnetar.metadata.model.records import (
     CopyOperation,
     CopyReason,
     CopyTask,
+    LedgerRecord,
     MoveState,
     OperationState,
 )
-from magnetar.metadata.txns.copies import StoredLedger, StoredTask, is_claim_of
+from magnetar.metadata.txns.copies import StoredLedger, StoredTask, fragments_to_fill, is_claim_of
 from magnetar.repair.rebalance.planner import LedgerSnapshot, objection
 from magnetar.repair.rebalance.progress import MoveIndex, OperationProgress
 
@@ -194,6 +195,8 @@ class RunningOperation(OperationProgress[CopyOperation, CopyMove]):
                 return self._finish(index, MoveState.DONE, "")
             reason = f"{move.source} has no copy of it: another task moved or repaired it"
             return self._finish(index, MoveState.SKIPPED, reason)
+        if index in self._begun and _has_moved_fragments(ledger.record, move, observed):
+            return self._finish(index, MoveState.DONE, "")
         reason = _lost_reason(move.target, observed)
         if not reason and ledger.record.copy is None and not _wait_reason(move.target, observed):
             reason = objection(observed.snapshot, ledger.record, move.source, move.target)
@@ -238,6 +241,15 @@ class RunningOperation(OperationProgress[CopyOperation, CopyMove]):
 
     def _with_rate(self, done_per_s: int) -> CopyOperation:
         return replace(self.operation, copied_bytes_per_s=done_per_s)
+
+
+def _has_moved_fragments(record: LedgerRecord, move: CopyMove, observed: Observed) -> bool:
+    """Returns whether a move to another rack is done although the source keeps some fragments."""
+    source, target = (observed.snapshot.bookies.get(name) for name in (move.source, move.target))
+    if source is None or target is None or source.rack == target.rack:
+        return False
+    has_replaced = any(move.target in one.bookies and move.source not in one.bookies for one in record.fragments)
+    return has_replaced and not fragments_to_fill(record, move.source, move.target)
 
 
 def _lost_reason(target: str, observed: Observed) -> str:

@@ -17,8 +17,9 @@ planner leaves a ledger to repair if the ledger is being copied, lacks a copy, o
 
 Every plan follows these rules:
 
-1. A move transfers one member's copy to a bookie that has no role in the ledger, and changes nothing else. The number
-   of copies stays the same, and no bookie ever holds two copies.
+1. A move transfers one member's copy to another bookie, and changes nothing else. The number of copies stays the same,
+   and no bookie ever holds two copies of an entry. The target has no role in the ledger, unless the move adds a rack
+   to a fragment. In that case, the source keeps the fragments that the target already stores.
 2. No fragment of the ledger ends up in fewer racks than before.
 3. The target is writable for the ledger, is not draining, and keeps FREE_SHARE_MIN of its disk free.
 4. The first moves spread ledgers over more racks, regardless of their effect on the loads. A fragment can span as many
@@ -51,7 +52,7 @@ from collections.abc import Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from enum import Enum
 
-from magnetar.ledger.ensemble import is_eligible, lacks_racks, loses_rack
+from magnetar.ledger.ensemble import gains_rack, is_eligible, lacks_racks, loses_rack
 from magnetar.metadata.model.records import (
     VACANT,
     BookieRegistration,
@@ -61,6 +62,7 @@ from magnetar.metadata.model.records import (
     LedgerRecord,
     LedgerState,
 )
+from magnetar.metadata.txns.copies import moved
 from magnetar.node.wording import by_reason, number_of
 
 TOLERANCE = 0.02
@@ -288,7 +290,7 @@ class _Balance:
         held = record.bytes_held()
         reasons: list[str] = []
         for source, target in self._rack_gains(record):
-            size_bytes = held.get(source, 0)
+            size_bytes = held.get(source, 0) - moved(record, source, target).bytes_held().get(source, 0)
             if size_bytes > self._left:
                 reason = "it exceeds what is left of --max-bytes"
             elif size_bytes > self.capacity[target]:
@@ -332,6 +334,7 @@ class _Balance:
                 if (
                     self._helps(source, target, self._unit(size_bytes), step)
                     and size_bytes <= self.capacity[target]
+                    and target not in held
                     and not objection(self._snapshot, record, source, target)
                 ):
                     return CopyMove(record.ledger_id, source, target, size_bytes)
@@ -411,12 +414,12 @@ def objection(snapshot: LedgerSnapshot, record: LedgerRecord, source: str, targe
             else "accepts no older ledgers, because it lost its data"
         )
         return f"{target} {what}"
-    if target in record.roles():
+    members = record.bookies() & snapshot.bookies.keys() | {target}
+    racks = {name: snapshot.bookies[name].rack for name in members}
+    if target in record.roles() and not gains_rack(record, source, target, racks):
         return f"{target} already has a copy of it"
     if source not in record.bookies():
         return f"{source} has no copy of it"
-    members = record.bookies() & snapshot.bookies.keys() | {target}
-    racks = {name: snapshot.bookies[name].rack for name in members}
     if loses_rack(record, source, target, racks):
         return f"without {source} it would be in fewer racks"
     return ""
