@@ -319,7 +319,7 @@ async def test_an_incomplete_listing_deletes_nothing(
 async def test_a_listing_that_makes_no_progress_is_aborted(collection: Collection, writer: Any) -> None:
     await collection.local.add(writer(7).add(0))
     collection.metadata.endless = True
-    assert "has no end" in (await collection.collector.collect()).aborted
+    assert "exceeds the page limit" in (await collection.collector.collect()).aborted
     assert await stored_ids(collection.bookie) == [7]
 
 

@@ -121,7 +121,7 @@ async def test_no_secret_is_in_a_log_metric_error_or_repr(
         assert status == (200 if given == METRICS_TOKEN else 401)
         shown.append(body.decode())
     logged = "".join(capfd.readouterr()) + caplog.text
-    assert "its signature is wrong" in logged
+    assert "the token's signature is wrong" in logged
     assert "magnetar_refused_calls_total" in "".join(shown)
 
     key = (tmp_path / "tls/tls.key").read_text().splitlines()[1:-1]

@@ -50,5 +50,5 @@ async def test_a_store_that_stops_answering_ends_the_listing_with_an_error() -> 
 async def test_a_page_that_promises_more_and_has_nothing_is_no_end() -> None:
     store = FaultyStore(await stored(0))
     store.endless = True
-    with pytest.raises(IncompleteListing, match="has no end"):
+    with pytest.raises(IncompleteListing, match="exceeds the page limit"):
         assert not [item async for item in items(store, "/a/")]

@@ -123,16 +123,16 @@ def changed(token: str) -> str:
 @pytest.mark.parametrize(
     ("token", "words"),
     [
-        (signed(None, "none", "newer", iat=NOW_S), "its algorithm is never accepted: alg=`'none'`"),
-        (with_public_key_as_secret(), "its algorithm is never accepted"),
-        (signed(RSA, "RS256", "ec"), "its algorithm is not that of the key"),
-        (signed(RSA, "RS512", "rsa"), "its algorithm is never accepted"),
-        (signed(ec.generate_private_key(ec.SECP256R1())), "its signature is wrong"),
-        (changed(signed()), "its signature is wrong"),
+        (signed(None, "none", "newer", iat=NOW_S), "the token's algorithm is never accepted: alg=`'none'`"),
+        (with_public_key_as_secret(), "the token's algorithm is never accepted"),
+        (signed(RSA, "RS256", "ec"), "the token's algorithm is not that of the key"),
+        (signed(RSA, "RS512", "rsa"), "the token's algorithm is never accepted"),
+        (signed(ec.generate_private_key(ec.SECP256R1())), "the token's signature is wrong"),
+        (changed(signed()), "the token's signature is wrong"),
         (signed(iss="https://other.example"), "another issuer"),
         (signed(aud="magnetar-test"), "another audience"),
         (signed(aud=["magnetar-test", "web"]), "another audience"),
-        (signed(exp=NOW_S - 40), "it has expired"),
+        (signed(exp=NOW_S - 40), "the token has expired"),
         (signed(nbf=NOW_S + 40), "not valid yet"),
         (signed(exp=NOW_S + 90_000), "valid for longer"),
         (signed(iat=NOW_S - 90_000), "valid for longer"),
@@ -141,11 +141,11 @@ def changed(token: str) -> str:
         (jwt.encode({**CLAIMS, "exp": None}, EC, "ES256"), "not a number: exp"),
         (signed(exp=10**400), "not a number: exp"),
         (jwt.encode(CLAIMS, EC, "ES256", headers={"kid": "ec", "crit": ["b64"]}), "extensions"),
-        (signed(key_id="other"), "its key is not one of"),
-        (signed(key_id=None), "its key is not one of"),
-        ("a.b.c", "it is not a JWT"),
-        ("W10.W10.", "it is not a JWT"),
-        ("mgt_1_2", "it is not a JWT"),
+        (signed(key_id="other"), "the token's key is not one of"),
+        (signed(key_id=None), "the token's key is not one of"),
+        ("a.b.c", "the token is not a JWT"),
+        ("W10.W10.", "the token is not a JWT"),
+        ("mgt_1_2", "the token is not a JWT"),
     ],
 )  # fmt: skip
 async def test_others_are_refused(provider: JwtTokens, token: str, words: str) -> None:
@@ -280,7 +280,7 @@ async def test_forged_tokens_keep_out_no_other_user_behind_their_address(provide
     another, third = (replace(CALLER, peer=f"ipv4:10.0.0.1:{port}") for port in (5001, 5002))
     await provider.identified(known, CALLER)
     for number in range(FORGED_PER_S_OF_ADDRESS):
-        with pytest.raises(TokenProblem, match="its signature is wrong"):
+        with pytest.raises(TokenProblem, match="the token's signature is wrong"):
             await provider.identified(signed(stranger), (CALLER, another)[number % 2])
     for token, caller in ((signed(stranger), CALLER), (new, another)):  # To be tried again, which clients do.
         with pytest.raises(RpcError) as refused:

@@ -598,7 +598,9 @@ class Ledgers(LedgerVerifier):
 def _checked_start(position: Position) -> metadata_pb2.StartPosition:
     """Converts the start of a new subscription. The start applies to all shards, so it cannot be a message id."""
     if shard_of(position) is not None:
-        raise InvalidArgument("a subscription is created at EARLIEST, LATEST or a time: use seek() to go to a message")
+        raise InvalidArgument(
+            "a subscription can only be created at EARLIEST, LATEST or a time: use seek() to go to a message"
+        )
     return start_position(position)
 
 

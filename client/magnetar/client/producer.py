@@ -422,7 +422,9 @@ class Producer(OnlyAsync, Generic[ValueT_contra]):
             error.ids = [None] * len(values)
             raise
         if self._numbering is not None and sequence is None:
-            raise InvalidArgument("this producer numbers its messages: pass sequence=, the number of the first one")
+            raise InvalidArgument(
+                "earlier messages of this producer had a sequence: pass sequence= with the number of the first message"
+            )
         if sequence is not None and self._numbering is None and self._router.has_counted():
             await self._router.drain()  # See `_lowest_sequence`.
         spans: list[Span] = []
@@ -561,7 +563,7 @@ class Producer(OnlyAsync, Generic[ValueT_contra]):
                 raise InvalidArgument("sequence= needs a producer with a name: producer(topic, name=...)")
             self._numbering, self._checks_each = Numbering(self._lowest_sequence(sequence or 0, cost)), True
         if sequence is None:
-            raise InvalidArgument("this producer numbers its messages: pass sequence= with each")
+            raise InvalidArgument("earlier messages of this producer had a sequence: pass sequence= with each message")
         self._numbering.send(sequence, count)
 
     def _lowest_sequence(self, first: int, cost: int) -> int:
@@ -576,7 +578,8 @@ class Producer(OnlyAsync, Generic[ValueT_contra]):
             raise InvalidArgument("earlier messages without a sequence are not confirmed yet: call flush() first")
         if first < self._router.next_sequence:
             raise InvalidArgument(
-                "this producer has sent messages without a sequence, so this one could be taken for a duplicate: use a "
+                "this producer has sent messages without a sequence, which were numbered automatically, so this "
+                "message could be taken for a duplicate: use a "
                 f"higher sequence (sequence=`{first}` lowest_sequence=`{self._router.next_sequence}`)"
             )
         return first

@@ -34,7 +34,7 @@ async def pages(
         page = await store.range(prefix, after=after, limit=page_keys)
         if page.revision < at_least:
             raise StaleListing(
-                f"the metadata store answers with old data: prefix=`{prefix}` revision=`{page.revision}` "
+                f"the metadata store responded with old data: prefix=`{prefix}` revision=`{page.revision}` "
                 f"expected=`{at_least}`"
             )
         yield page
@@ -43,7 +43,9 @@ async def pages(
         if not page.items:
             break
         after = page.items[-1].key
-    raise IncompleteListing(f"a listing of the metadata store has no end: check the store: prefix=`{prefix}`")
+    raise IncompleteListing(
+        f"a listing of the metadata store exceeds the page limit: check the store: prefix=`{prefix}`"
+    )
 
 
 async def items(

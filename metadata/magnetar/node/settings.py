@@ -348,7 +348,9 @@ class BrokerSettings(Joining):
     retention_unsubscribed_s: float = Field(default=7 * 24 * 3600.0, ge=0)
     trim_interval_s: float = Field(default=5.0, gt=0)
     clock_tolerance_s: float = Field(
-        default=60.0, ge=0, description="pause deletion by age if the clock is off by more than this; 0: never"
+        default=60.0,
+        ge=0,
+        description="Deletion by age pauses if the clock is off by more than this. If 0, it never pauses.",
     )
     rest_after_s: float = Field(
         default=600.0, ge=1, description="How long a topic must be idle before the broker closes its log."

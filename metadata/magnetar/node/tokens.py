@@ -95,24 +95,24 @@ def claims_of(token: str, rules: JwtRules, now_s: float) -> JwtClaims:
     """Checks everything except the signature and returns the claims. Raises TokenProblem."""
     header, claims = _decoded(token)
     if header.get("alg") not in _KNOWN_ALGORITHMS:
-        raise TokenProblem(f"its algorithm is never accepted: alg=`{_shown(header.get('alg'))}`")
+        raise TokenProblem(f"the token's algorithm is never accepted: alg=`{_shown(header.get('alg'))}`")
     if "crit" in header:
-        raise TokenProblem("it has extensions that this broker does not know: crit")
+        raise TokenProblem("the token has extensions that this broker does not know: crit")
     if claims.get("iss") != rules.issuer:
-        raise TokenProblem(f"it has another issuer: iss=`{_shown(claims.get('iss'))}`")
+        raise TokenProblem(f"the token has another issuer: iss=`{_shown(claims.get('iss'))}`")
     audience = claims.get("aud")
     if rules.audience not in (audience if isinstance(audience, list) else [audience]):
-        raise TokenProblem(f"it is for another audience: aud=`{_shown(audience)}`")
+        raise TokenProblem(f"the token is for another audience: aud=`{_shown(audience)}`")
     ends_s, begins_s = _time(claims, "exp"), _time(claims, "nbf", 0.0)
     if now_s > ends_s + SKEW_S:
-        raise TokenProblem("it has expired")
+        raise TokenProblem("the token has expired")
     if now_s < begins_s - SKEW_S:
-        raise TokenProblem("it is not valid yet")
+        raise TokenProblem("the token is not valid yet")
     if ends_s - min(now_s, _time(claims, "iat", now_s)) > rules.life_s_max + SKEW_S:
-        raise TokenProblem("it is valid for longer than jwt_life_max_s allows")
+        raise TokenProblem("the token is valid for longer than jwt_life_max_s allows")
     subject = claims.get("sub")
     if not isinstance(subject, str) or not 0 < len(subject) <= SUBJECT_CHARACTERS_MAX or not subject.isprintable():
-        raise TokenProblem("it has no subject, or one that is not a name: sub")
+        raise TokenProblem("the token has no subject, or its subject is not a valid name: sub")
     key_id = header.get("kid", "")
     issued_s = _time(claims, "iat", 0.0)
     return JwtClaims(key_id if isinstance(key_id, str) else "", str(header.get("alg")), subject, ends_s, issued_s)
@@ -121,20 +121,20 @@ def claims_of(token: str, rules: JwtRules, now_s: float) -> JwtClaims:
 def check_signature(token: str, claims: JwtClaims, key: VerificationKey) -> None:
     """Raises TokenProblem."""
     if claims.algorithm not in key.algorithms:
-        raise TokenProblem(f"its algorithm is not that of the key: alg=`{_shown(claims.algorithm)}`")
+        raise TokenProblem(f"the token's algorithm is not that of the key: alg=`{_shown(claims.algorithm)}`")
     try:
         jwt.PyJWS().decode_complete(token, key.key, algorithms=list(key.algorithms))
     except jwt.PyJWTError as problem:
-        raise TokenProblem(f"its signature is wrong: {type(problem).__name__}") from None
+        raise TokenProblem(f"the token's signature is wrong: {type(problem).__name__}") from None
 
 
 def _decoded(token: str) -> tuple[dict[str, Any], dict[str, Any]]:
     try:
         header, claims = (json.loads(_bytes(part)) for part in token.split(".")[:2])
     except (ValueError, RecursionError):
-        raise TokenProblem("it is not a JWT") from None
+        raise TokenProblem("the token is not a JWT") from None
     if not isinstance(header, dict) or not isinstance(claims, dict):
-        raise TokenProblem("it is not a JWT")
+        raise TokenProblem("the token is not a JWT")
     return header, claims
 
 

@@ -148,7 +148,9 @@ class JwtTokens:
         is_newer = claims.key_id and claims.issued_s > self._known_at_s - SKEW_S
         if is_newer or self._wanted.is_set() or not self._is_read:
             raise unavailable("the key of this token is being looked up: try again", retry_after_ms=RETRY_AFTER_MS)
-        raise TokenProblem(f"its key is not one of the identity provider's: kid=`{ascii(claims.key_id)[1:100]}`")
+        raise TokenProblem(
+            f"the token's key is not one of the identity provider's: kid=`{ascii(claims.key_id)[1:100]}`"
+        )
 
     def _count_signature(self, peer: str) -> None:
         """Counts a signature check. Raises RpcError if a rate limit has been reached."""
@@ -241,7 +243,7 @@ def _content(source: str, access: KeysAccess) -> bytes:
             while len(content) <= DOCUMENT_BYTES_MAX and (piece := opened.read1(DOCUMENT_BYTES_MAX)):
                 content += piece
                 if time.monotonic() > deadline:
-                    raise TimeoutError("the response takes too long")
+                    raise TimeoutError("the identity provider's response takes too long")
     except urllib.error.HTTPError as error:
         raise KeysUnreadable(f"the server responded with an error: status=`{error.code}` jwt_keys=`{source}`") from None
     except OSError as error:
@@ -250,5 +252,5 @@ def _content(source: str, access: KeysAccess) -> bytes:
     except http.client.HTTPException:
         raise KeysUnreadable(f"the server's response is incomplete or is not HTTP: jwt_keys=`{source}`") from None
     if len(content) > DOCUMENT_BYTES_MAX:
-        raise KeysUnreadable(f"a JWKS document has at most {DOCUMENT_BYTES_MAX} bytes (jwt_keys=`{source}`)")
+        raise KeysUnreadable(f"a JWKS document can have at most {DOCUMENT_BYTES_MAX} bytes (jwt_keys=`{source}`)")
     return content

@@ -76,5 +76,5 @@ async def test_a_forged_token_is_refused_without_the_cause(user: User, capsys: p
             await client.admin.topics.list()
     assert str(refused.value) == "the token is not valid, or has expired: use another one"
     logged = "".join(capsys.readouterr())
-    assert "its signature is wrong" in logged
+    assert "the token's signature is wrong" in logged
     assert forged.rpartition(".")[2] not in logged

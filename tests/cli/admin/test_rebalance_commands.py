@@ -154,7 +154,7 @@ def test_an_operation_is_throttled_paused_resumed_and_cancelled(fresh: Any) -> N
     assert f"magnetar: {name} was cancelled" in watched.err
     assert "plan again with `magnetar rebalance plan --goal bytes`" in watched.err
     assert cluster.call("rebalance", "pause", name).is_refused(1, "the operation is cancelled")
-    assert cluster.call("rebalance", "resume").is_refused(1, "no operation is unfinished")
+    assert cluster.call("rebalance", "resume").is_refused(1, "there is no unfinished operation")
 
 
 def test_bad_input_is_refused_with_what_to_do(cluster: Any, tmp_path: Path) -> None:

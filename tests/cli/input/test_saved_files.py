@@ -272,7 +272,7 @@ def test_an_array_of_objects_on_one_line_is_reported() -> None:
         (b'[{"a":1}]\n', "line 1 is not a JSON object: it has no field 'a'; `jq"),
         (
             '{"a":"Zürich"}\n{"a":"'.encode() + b'\xeb"}',
-            r"line 2: .*\(byte 0xeb\), although other characters are: correct it, or",
+            r"line 2: .*\(byte 0xeb\), although other characters in the input are UTF-8: correct the input, or",
         ),
         (b'{"a":"\xeb"}\n{"a":"Z\xfcrich"}', "line 1: this is not UTF-8 .*: name the encoding"),
     ],

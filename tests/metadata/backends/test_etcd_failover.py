@@ -258,7 +258,7 @@ async def test_a_grpc_server_that_is_no_etcd_is_refused_without_waiting(fake_etc
     for responses in ({}, {"Maintenance/Status": lambda request: b""}):
         fake_etcd.responses = responses
         async with asyncio.timeout(WAIT_S / 2):
-            with pytest.raises(MetadataError, match="it is not an etcd"):
+            with pytest.raises(MetadataError, match="the server is not an etcd"):
                 await EtcdMetadata.open(fake_etcd.url, open_s=WAIT_S)
 
 

@@ -90,7 +90,7 @@ async def test_a_database_of_something_else_is_refused_and_left_alone(tmp_path: 
         connection.execute("CREATE TABLE facts (name TEXT, value TEXT)")
         connection.execute("CREATE TABLE birds (name TEXT)")
     connection.close()
-    with pytest.raises(MetadataError, match=r"database of another program: tables=`birds,facts`"):
+    with pytest.raises(MetadataError, match=r"database of another program: .*tables=`birds,facts`"):
         await open_at(tmp_path)
     with sqlite3.connect(path) as connection:
         names = {row[0] for row in connection.execute("SELECT name FROM sqlite_schema")}

@@ -340,7 +340,9 @@ async def _live(client: Client) -> str:
     """Returns the id of the unfinished operation. Raises CommandFailed unless there is exactly one."""
     live = [one.operation for one in await client.admin.rebalance.list() if one.ended is None]
     if len(live) != 1:
-        problem = f"choose one of the unfinished operations {', '.join(live)}" if live else "no operation is unfinished"
+        problem = (
+            f"choose one of the unfinished operations {', '.join(live)}" if live else "there is no unfinished operation"
+        )
         raise CommandFailed(f"{problem}; see `magnetar rebalance status --all`")
     return live[0]
 

@@ -57,7 +57,10 @@ class Failover(Load):
                 EXIT_USAGE,
             )
         if self.fault is Fault.bookie and local.bookies < 3:
-            raise CommandFailed("without the stopped bookie there is no quorum: use --local 3,1 or more", EXIT_USAGE)
+            raise CommandFailed(
+                "with one bookie paused, the other bookies would have no quorum: use --local 3,1 or more",
+                EXIT_USAGE,
+            )
 
     @property
     def fills_disk(self) -> bool:

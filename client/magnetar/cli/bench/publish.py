@@ -208,7 +208,7 @@ def publish(
 ) -> Load:
     """Measures the throughput, latency and resource usage of publishing, and the limits of this machine."""
     if key_column is not None and file is None:
-        raise CommandFailed("--key-column needs --file: it names one of its columns", EXIT_USAGE)
+        raise CommandFailed("--key-column needs --file: the keys come from a column of that file", EXIT_USAGE)
     if in_flight is None:
         in_flight = IN_FLIGHT_MANY if mode is Mode.many else 1
         if rate:

@@ -121,7 +121,9 @@ def run(
     if output is Output.json:
         emit_json({"pipeline": pipeline.name, "rows": ended.rows, "results": ended.results})
     else:
-        later = "; windows are open, and a later run closes them" if ended.statistics.has_open_windows else ""
+        later = (
+            "; some windows are still open, and a later run closes them" if ended.statistics.has_open_windows else ""
+        )
         note(f"{pipeline.name}: {number_of(ended.rows, 'row')}, {number_of(ended.results, 'result')}{later}")
 
 

@@ -92,7 +92,7 @@ class Decoder:
         return "utf-16-be" if zeros == [True, False, True, False] else "utf-8"
 
     def _decoded(self, data: bytes, *, final: bool) -> Iterator[bytes]:
-        assert self._incremental is not None, "it is made with the first bytes"
+        assert self._incremental is not None, "the decoder is created when the first bytes arrive"
         before = len(self._incremental.getstate()[0])
         try:
             text = self._incremental.decode(data, final)
@@ -117,12 +117,12 @@ class Decoder:
         found = f"byte 0x{error.object[error.start]:02x}" if error.start < len(error.object) else "its end"
         if self.encoding == "utf-8" and _UTF8_LETTER.search(error.object):
             return (
-                f"this is not UTF-8 ({found}), although other characters are: correct it, or name the encoding with "
-                "--encoding"
+                f"this is not UTF-8 ({found}), although other characters in the input are UTF-8: correct the input, "
+                "or name the encoding with --encoding"
             )
         if self.encoding == "utf-8":
             return f"this is not UTF-8 ({found}): name the encoding, for example --encoding cp1252"
-        return f"this is not {self.encoding} ({found}): name the right one with --encoding"
+        return f"this is not {self.encoding} ({found}): name the right encoding with --encoding"
 
 
 _FIRST_LINE_END = re.compile(rb'(?:[^"\r\n]|"[^"]*")*(\r\n?|\n)')

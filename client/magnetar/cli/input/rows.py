@@ -144,7 +144,10 @@ class Rows:
             raise self._search.missing()
         if self.header is None and self._search.first_title is not None:
             line = self._search.first_title
-            raise MalformedInput(f"no line has two values: if line {line} names the only column, use --header {line}")
+            raise MalformedInput(
+                f"no header was found, because no line has two values: if line {line} names the only column, use "
+                f"--header {line}"
+            )
 
     def _whole_lines(self, data: bytes) -> list[bytes]:
         end = data.rfind(b"\n") + 1 if data else 0

@@ -115,7 +115,7 @@ class TextInput:
             if self._rows.second_header is not None:
                 line = self._rows.second_header
                 found.append(
-                    f"line {line} is sent, and looks like a second header: --header {line} if it is the right one"
+                    f"line {line} is sent, and looks like a second header: use --header {line} if it is the real header"
                 )
             if header.key_index is not None and header.names[header.key_index] != self._reading.key_column:
                 found.append(f"the key is column {header.names[header.key_index]!r}")

@@ -337,7 +337,7 @@ def _saved_name(saved: Any, name: str) -> str:
 def _saved_number(saved: Any, name: str) -> int:
     number = saved[name]
     if type(number) is not int:
-        raise ValueError(f"not a whole number ({name}=`{number}`)")
+        raise ValueError(f"a value is not a whole number ({name}=`{number}`)")
     if not 0 <= number < 1 << 64:
-        raise ValueError(f"out of range ({name}=`{number}`)")
+        raise ValueError(f"a value is out of range ({name}=`{number}`)")
     return number

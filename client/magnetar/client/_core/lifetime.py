@@ -41,8 +41,8 @@ class OnlyAsync:
 
     def __enter__(self) -> NoReturn:
         raise InvalidArgument(
-            "write `async with` instead of `with`, in an `async def`; `magnetar.client.sync` has the same for programs "
-            "without asyncio"
+            "write `async with` instead of `with`, in an `async def`; `magnetar.client.sync` has the same API for "
+            "programs without asyncio"
         )
 
     def __exit__(self, *_: object) -> None:
@@ -94,7 +94,8 @@ class TimeSlice:
             return
         if running_loop() is not self.loop:
             raise ClientClosed(
-                f"this {kind} belongs to another event loop: connect in this one, or run the call there with "
+                f"this {kind} belongs to another event loop: connect again in the current loop, or run the call in "
+                "the other loop with "
                 "asyncio.run_coroutine_threadsafe(); a client of magnetar.client.sync can be used from all threads"
             )
         self.thread = thread

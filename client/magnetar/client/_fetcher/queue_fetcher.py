@@ -257,7 +257,7 @@ class QueueFetcher(SubscriptionFetcher):
         generation = self.generation
         super().opened(opened)
         if self.generation != generation:
-            self._open_again("the broker would not redeliver the messages that the open request listed")
+            self._open_again("a seek invalidated the list of held messages in the open request")
 
     def _arrived(self, batch: MessageBatch) -> None:
         super()._arrived(batch)

@@ -52,7 +52,7 @@ class StreamFetcher(SubscriptionFetcher):
         return self._queued() if position.ack_up_to(offset) else nothing_to_do()
 
     def nack(self, batch: MessageBatch, index: int, delay_s: float | None = None, reason: str = "") -> Completion:
-        raise InvalidArgument("a stream consumer has no nack: seek to the message")
+        raise InvalidArgument("a stream consumer has no nack: call seek(message.id) to receive the message again")
 
     def _request_open(self, request: broker_pb2.ConsumeRequest, number: int) -> int:
         ranges = super()._request_open(request, number)

@@ -445,7 +445,9 @@ class SubscriptionFetcher(ShardFetcher):
     def abandon(self) -> None:
         super().abandon()
         self._end_all(
-            ClusterUnavailable("the consumer was closed before this was confirmed: it may or may not be durable")
+            ClusterUnavailable(
+                "the consumer was closed before an acknowledgement or seek was confirmed: it may or may not be durable"
+            )
         )
 
     def retire(self, *, may_come_back: bool = False) -> None:

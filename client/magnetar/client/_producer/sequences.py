@@ -42,7 +42,8 @@ class Numbering:
         """
         if first < self._lowest:
             raise InvalidArgument(
-                "this producer has sent messages without a sequence, so this one could be taken for a duplicate: use a "
+                "this producer has sent messages without a sequence, which were numbered automatically, so this "
+                "message could be taken for a duplicate: use a "
                 f"higher sequence (sequence=`{first}` lowest_sequence=`{self._lowest}`)"
             )
         if self._unsent:
@@ -80,6 +81,7 @@ class Numbering:
         left_out = max(first, ranges[at][1] + 1)
         if left_out <= last:
             raise InvalidArgument(
-                "a sequence that was left out cannot be sent behind a higher one: give the message a new one "
+                "a sequence that was left out cannot be sent after a higher sequence, because the broker would "
+                "discard it as a duplicate: give the message a sequence above last_sequence "
                 f"(sequence=`{left_out}` last_sequence=`{ranges[-1][1]}`)"
             )

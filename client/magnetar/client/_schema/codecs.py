@@ -89,7 +89,9 @@ class Values(ABC):
             return self._from_avro(writer, data)
         if writer.type == "PROTOBUF":
             return self._from_protobuf(writer, data)
-        raise SchemaMismatch(f"this client cannot decode this type of schema: upgrade it (type=`{writer.type}`)")
+        raise SchemaMismatch(
+            f"this client cannot decode this type of schema: upgrade the client (type=`{writer.type}`)"
+        )
 
     def _from_json(self, data: bytes) -> Any:
         try:

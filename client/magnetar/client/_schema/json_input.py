@@ -36,7 +36,7 @@ def json_converter(schema: Schema, named: Mapping[str, Schema]) -> Callable[[byt
         return validated
     if schema.type == "PROTOBUF":
         return _protobuf_converter(schema, named)
-    raise InvalidArgument(f"this client cannot write this type of schema: upgrade it (type=`{schema.type}`)")
+    raise InvalidArgument(f"this client cannot write this type of schema: upgrade the client (type=`{schema.type}`)")
 
 
 def _parsed(text: bytes, **options: Any) -> Any:

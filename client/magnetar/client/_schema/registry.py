@@ -214,7 +214,7 @@ class Schemas(AdminCalls):
         if compatibility is not None:
             if compatibility not in _COMPATIBILITIES:
                 known = ", ".join(_COMPATIBILITIES)
-                raise InvalidArgument(f"a compatibility is one of {known}: compatibility=`{compatibility}`")
+                raise InvalidArgument(f"compatibility must be one of {known}: compatibility=`{compatibility}`")
             request.compatibility = _COMPATIBILITIES[compatibility]
         response = await self._call("ConfigureSubject", request, pb.ConfigureSubjectResponse)
         return _name_of(_COMPATIBILITIES, response.compatibility)

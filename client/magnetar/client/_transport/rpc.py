@@ -308,7 +308,9 @@ def refused_by(address: str, error: grpc.aio.AioRpcError) -> BrokerError:
                 no_broker=True,
             )
         case grpc.StatusCode.UNAVAILABLE if "SETTINGS frame" in detail:
-            return unavailable(f"a process listens there but does not respond: it hangs, or is not a broker ({detail})")
+            return unavailable(
+                f"a process listens at this address but does not respond: it hangs, or is not a broker ({detail})"
+            )
         case grpc.StatusCode.UNAVAILABLE:
             return BrokerError(
                 UNAVAILABLE,

@@ -85,8 +85,8 @@ async def _try(host: str, port: int, tls: ChannelTls | None, certificate: Path |
             context.check_hostname = False
             names = await _shake_hands(host, port, context)
             return (
-                "the server's certificate is for other hosts: connect to one that it names, or issue a certificate "
-                f"for this one ({where} names=`{', '.join(names)}`)"
+                "the server's certificate is for other hosts: connect to a host that the certificate names, or "
+                f"issue a certificate for this host ({where} names=`{', '.join(names)}`)"
             )
         if error.verify_code in OUT_OF_TIME:
             return f"the server's certificate has expired, or is not valid yet: issue a new one ({where})"
@@ -125,8 +125,8 @@ async def _refused_certificate(host: str, port: int, context: ssl.SSLContext, ce
             f"clients, or name the folder of a certificate with certificate= or --certificate ({where})"
         )
     return (
-        f"the server does not accept the client's certificate: issue one by the CA of this cluster ({where} "
-        f"certificate=`{certificate}` cause=`{cause.lower().replace('_', ' ')}`)"
+        "the server does not accept the client's certificate: issue a certificate with the CA of this cluster "
+        f"({where} certificate=`{certificate}` cause=`{cause.lower().replace('_', ' ')}`)"
     )
 
 

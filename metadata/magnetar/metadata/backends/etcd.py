@@ -139,7 +139,8 @@ class EtcdMetadata:
             except Compacted:
                 continue
         raise MetadataUnavailable(
-            f"the metadata store compacts its history faster than a range can be read: prefix=`{prefix}`"
+            "the metadata store compacts its history faster than a range can be read: make etcd keep more history "
+            f"(--auto-compaction-retention): prefix=`{prefix}`"
         )
 
     async def snapshot(self, prefix: str) -> AsyncIterator[RangeResult]:
@@ -149,7 +150,8 @@ class EtcdMetadata:
                 yield page
         except Compacted:
             raise MetadataUnavailable(
-                f"the metadata store compacts its history faster than it can be read: prefix=`{prefix}`"
+                "the metadata store compacts its history faster than it can be read: make etcd keep more history "
+                f"(--auto-compaction-retention): prefix=`{prefix}`"
             ) from None
 
     async def _range(self, prefix: str, after: str, limit: int) -> RangeResult:

@@ -125,8 +125,12 @@ _CONNECTION_FAILURES = {
     "WRONG_VERSION_NUMBER": (
         "this port does not use TLS: specify the server's TLS port, or use etcd:// instead of etcds://"
     ),
-    "CERTIFICATE_VERIFY_FAILED": "its certificate is not from the authority in ca.crt of tls_dir, or has expired",
-    "Hostname Verification Check failed": "its certificate names other hosts: issue one with --host for this address",
+    "CERTIFICATE_VERIFY_FAILED": (
+        "the server's certificate is not from the authority in ca.crt of tls_dir, or has expired"
+    ),
+    "Hostname Verification Check failed": (
+        "the server's certificate names other hosts: issue a certificate with --host for this address"
+    ),
 }
 """Maps fragments of gRPC's error text to an explanation and a remedy."""
 
@@ -138,14 +142,16 @@ def unanswered(error: grpc.aio.AioRpcError) -> NoResponse:
     if code is grpc.StatusCode.DEADLINE_EXCEEDED:
         return NoResponse("no response in time", code)
     if code is grpc.StatusCode.UNIMPLEMENTED:
-        return NoResponse(f"it is not an etcd: {details}", code, definite=True)
+        return NoResponse(f"the server is not an etcd: {details}", code, definite=True)
     if spoken := other_protocol(error):
-        return NoResponse(f"it is not an etcd: it speaks {spoken} instead of gRPC", code, definite=True)
+        return NoResponse(f"the server is not an etcd: it speaks {spoken} instead of gRPC", code, definite=True)
     for words, reason in _CONNECTION_FAILURES.items():
         if words in text:
             return NoResponse(reason, code)
     if "failed to connect" in text and "Socket closed" in text:
-        return NoResponse("it closed the connection: if it expects TLS, use etcds:// and a certificate of its CA", code)
+        return NoResponse(
+            "the server closed the connection: if it expects TLS, use etcds:// and a certificate of its CA", code
+        )
     return NoResponse(details, code)
 
 
@@ -192,7 +198,7 @@ class EtcdStream(Generic[ResponseT]):
         except asyncio.CancelledError as error:
             raise _closed_or(error, cancels) from None
         if data is grpc.aio.EOF:
-            raise NoResponse("it ended the stream")
+            raise NoResponse("the server ended the stream")
         response = parse(data, self._method.from_bytes)
         self._connection.identity.check(response.header)
         return response
@@ -487,10 +493,13 @@ class EtcdChannel:
                 raise NoResponse(f"{remedy_of(error)}{error}", error.code, definite=True) from error
             raise
         if not status.leader:
-            raise NoResponse("it has no leader: a majority of the etcd members must run and reach each other")
+            raise NoResponse(
+                "the etcd member has no leader: a majority of the etcd members must run and reach each other"
+            )
         if status.is_learner:
             raise NoResponse(
-                "it is a learner, which serves no reads: use the addresses of voting members", definite=True
+                "the etcd member is a learner, which serves no reads: use the addresses of voting members",
+                definite=True,
             )
 
     def _close_connection(self, connection: Connection, grace_s: float) -> None:

@@ -50,7 +50,7 @@ def parse(data: bytes, from_bytes: Callable[[bytes], ResponseT]) -> ResponseT:
     try:
         return from_bytes(data)
     except DecodeError as error:
-        raise BadResponse(f"its response cannot be parsed: bytes=`{len(data)}`") from error
+        raise BadResponse(f"the server's response cannot be parsed: bytes=`{len(data)}`") from error
 
 
 class StoreIdentity:
@@ -67,10 +67,10 @@ class StoreIdentity:
 
     def check(self, header: pb.ResponseHeader) -> None:
         if not header.cluster_id:
-            raise BadResponse("it is not an etcd: its response has no cluster id")
+            raise BadResponse("the server is not an etcd: its response has no cluster id")
         if self.cluster_id and header.cluster_id != self.cluster_id:
             raise BadResponse(
-                f"it belongs to another etcd cluster: use endpoints of one cluster only: "
+                "the server belongs to another etcd cluster: use endpoints of one cluster only: "
                 f"cluster=`{header.cluster_id:x}` expected=`{self.cluster_id:x}`"
             )
         self.cluster_id = header.cluster_id
@@ -78,11 +78,11 @@ class StoreIdentity:
     def check_revision(self, header: pb.ResponseHeader, asked_at: int) -> None:
         """Checks that the response is not older than `asked_at`, the revision known when the request was sent."""
         if header.revision < 1:
-            raise BadResponse(f"its response has no revision: revision=`{header.revision}`")
+            raise BadResponse(f"the server's response has no revision: revision=`{header.revision}`")
         if header.revision < asked_at:
             raise BadResponse(
-                f"its data is older than before: if etcd was restored from a backup, restart all bookies and brokers: "
-                f"revision=`{header.revision}` seen=`{asked_at}`"
+                "the server's data is older than before: if etcd was restored from a backup, restart all bookies "
+                f"and brokers: revision=`{header.revision}` seen=`{asked_at}`"
             )
         self.revision = max(self.revision, header.revision)
 
@@ -117,7 +117,7 @@ def get_request(key: str) -> pb.RangeRequest:
 def get_result(response: pb.RangeResponse, key: str) -> KeyValue | None:
     items = [_key_value(kv) for kv in response.kvs]
     if len(items) > 1 or response.more or any(item.key != key for item in items):
-        raise BadResponse(f"its response has other keys than requested: key=`{key}` keys=`{len(items)}`")
+        raise BadResponse(f"the server's response has other keys than requested: key=`{key}` keys=`{len(items)}`")
     _check_revisions(items, response.header.revision)
     return items[0] if items else None
 
@@ -129,11 +129,12 @@ def range_result(response: pb.RangeResponse, prefix: str, after: str, limit: int
     for i, item in enumerate(items):
         if not item.key.startswith(prefix) or (item.key <= before and (i > 0 or before)):
             raise BadResponse(
-                f"its response has keys outside of the range or out of order: prefix=`{prefix}` key=`{item.key}`"
+                f"the server's response has keys outside of the range or out of order: prefix=`{prefix}` "
+                f"key=`{item.key}`"
             )
         before = item.key
     if len(items) > limit or (response.more and not items):
-        raise BadResponse(f"its response has an impossible page: keys=`{len(items)}` limit=`{limit}`")
+        raise BadResponse(f"the server's response has an impossible page: keys=`{len(items)}` limit=`{limit}`")
     _check_revisions(items, response.header.revision)
     return RangeResult(items, response.header.revision, response.more)
 
@@ -166,7 +167,7 @@ def txn_result(answer: pb.TxnResponse, request: pb.TxnRequest) -> TxnResult:
     answered = [response.WhichOneof("response") for response in answer.responses]
     if asked != answered:
         raise BadResponse(
-            f"its response does not match the operations of the request: answers=`{len(answer.responses)}`"
+            f"the server's response does not match the operations of the request: answers=`{len(answer.responses)}`"
         )
     return TxnResult(answer.succeeded, answer.header.revision)
 
@@ -195,25 +196,26 @@ def _operation(operation: Operation) -> pb.RequestOp:
 def change(event: pb.Event) -> Change:
     revision = event.kv.mod_revision
     if revision < 1:
-        raise BadResponse(f"its event has no revision: revision=`{revision}`")
+        raise BadResponse(f"a watch event has no revision: revision=`{revision}`")
     if event.type == pb.Event.EVENT_TYPE_DELETE:
         return Change(_key(event.kv.key), None, revision)
     if event.type != pb.Event.EVENT_TYPE_PUT:
-        raise BadResponse(f"its event has an unknown type: type=`{event.type}`")
+        raise BadResponse(f"a watch event has an unknown type: type=`{event.type}`")
     return Change(_key(event.kv.key), _key_value(event.kv), revision)
 
 
 def _key_value(kv: pb.KeyValue) -> KeyValue:
     if not 1 <= kv.create_revision <= kv.mod_revision:
         raise BadResponse(
-            f"its key has impossible revisions: created=`{kv.create_revision}` changed=`{kv.mod_revision}`"
+            f"a key in the response has impossible revisions: created=`{kv.create_revision}` "
+            f"changed=`{kv.mod_revision}`"
         )
     return KeyValue(_key(kv.key), kv.value, kv.create_revision, kv.mod_revision, kv.lease)
 
 
 def _key(key: bytes) -> str:
     if not key:
-        raise BadResponse("its response has an empty key")
+        raise BadResponse("the server's response has an empty key")
     try:
         return key.decode()
     except UnicodeDecodeError as error:
@@ -225,4 +227,4 @@ def _key(key: bytes) -> str:
 
 def _check_revisions(items: Sequence[KeyValue], revision: int) -> None:
     if any(item.mod_revision > revision for item in items):
-        raise BadResponse(f"its key is newer than its store: revision=`{revision}`")
+        raise BadResponse(f"a key in the response is newer than the store's revision: revision=`{revision}`")

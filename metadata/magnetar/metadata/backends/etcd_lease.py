@@ -176,7 +176,7 @@ class EtcdLease:
             response = await stream.receive()
         if response.id != self._lease_id:
             raise BadResponse(
-                f"its response is for another lease: lease=`{response.id:x}` expected=`{self._lease_id:x}`"
+                f"the server's response is for another lease: lease=`{response.id:x}` expected=`{self._lease_id:x}`"
             )
         self._term.renewed(sent_at, response.ttl, self._channel.clock())
         self._watch_clock()

@@ -75,7 +75,7 @@ class WatchPosition:
             self._watch_id = response.watch_id
         if response.watch_id != self._watch_id:
             if response.events:
-                raise BadResponse(f"it sent events of another watch: watch=`{response.watch_id}`")
+                raise BadResponse(f"the server sent events of another watch: watch=`{response.watch_id}`")
             return None
         if response.events or response.fragment:
             return self._on_events(response)
@@ -100,10 +100,10 @@ class WatchPosition:
             found = change(event)
             if not found.key.startswith(self._prefix):
                 raise BadResponse(
-                    f"it sent a change outside of the watched prefix: key=`{found.key}` prefix=`{self._prefix}`"
+                    f"the server sent a change outside of the watched prefix: key=`{found.key}` prefix=`{self._prefix}`"
                 )
             if self._held and found.revision < self._held[-1].revision:
-                raise BadResponse(f"it sent changes out of order: revision=`{found.revision}`")
+                raise BadResponse(f"the server sent changes out of order: revision=`{found.revision}`")
             if found.revision >= self.next_revision:  # Changes with lower revisions have already been delivered.
                 self._held.append(found)
                 self._held_bytes += CHANGE_BYTES + len(event.kv.key) + len(event.kv.value)

@@ -380,7 +380,7 @@ class SqliteEngine:
             try:
                 request.result = request.run(tables)
             except MetadataError as error:
-                assert not tables.changed, "a request is refused before its first change"
+                assert not tables.changed, "a request may be rejected only before its first change"
                 request.error = error
                 continue
             revision = tables.end_request()

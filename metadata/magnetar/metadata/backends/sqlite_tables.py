@@ -182,7 +182,10 @@ class Tables:
         elif tables == {"facts", "entries", "changes", "leases"}:
             self._run_script(_FROM_FORMAT_1.format(schema=_SCHEMA), facts)
         elif not {"facts", "versions", "leases"} <= tables:
-            raise MetadataError(f"the file is the database of another program: tables=`{','.join(sorted(tables))}`")
+            raise MetadataError(
+                "the file is the database of another program: use another data directory: "
+                f"tables=`{','.join(sorted(tables))}`"
+            )
 
     def _run_script(self, script: str, facts: dict[str, int]) -> None:
         self.begin()
@@ -320,7 +323,7 @@ class Tables:
 
     def put(self, key: bytes, value: bytes, lease_id: int = 0) -> Version | None:
         """Writes a key and returns its previous version. The lease must exist."""
-        assert lease_id == 0 or lease_id in self.leases, "the caller checks the lease before its first change"
+        assert lease_id == 0 or lease_id in self.leases, "the caller must check the lease before its first change"
         previous = self.get(key)
         revision = self.revision + 1
         created, version = (previous.create_revision, previous.version + 1) if previous else (revision, 1)

@@ -126,7 +126,7 @@ def parse_header(line: bytes) -> BackupHeader:
     try:
         return BackupHeader(**found)
     except TypeError:
-        raise BackupUnusable("the header of the backup is damaged") from None
+        raise BackupUnusable("the header of the backup is damaged: use another backup") from None
 
 
 def parse_records(keyspace: Keyspace, lines: Iterable[bytes]) -> Iterator[Record]:

@@ -324,7 +324,7 @@ def _read(file: Path, now_us: int = 0) -> _Contents:
             elif key.startswith(keyspace.cookies_prefix()):
                 bookies.append(keyspace.parse_cookie(key))
     if keyspace.instance() not in early:
-        raise BackupUnusable("the backup lacks the id of its cluster")
+        raise BackupUnusable("the backup lacks the id of its cluster: use another backup")
     return _Contents(Backup(header, count, _size_bytes(file)), early, tuple(bookies))
 
 

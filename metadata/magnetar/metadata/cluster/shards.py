@@ -315,7 +315,7 @@ class ShardMetadata:
             if result is not None:
                 refused += 1
                 await silence.pause()
-        raise ClaimLost(self.record.owner, "the shard changed too often while it was claimed")
+        raise ClaimLost(self.record.owner, "the shard changed too often while this broker tried to claim it")
 
     async def _is_marked(self, session: Owner, mark: bytes, silence: _Silence) -> bool:
         key = self._keyspace.owned(session, self.shard_id)
@@ -425,7 +425,7 @@ class ShardMetadata:
         self._check_outcome_known()
         if self._lost is not None:
             raise self._lost
-        assert self._session is not None, "a shard is claimed before it is changed"
+        assert self._session is not None, "a shard must be claimed before it is changed"
         silence = _Silence(self._rng, self._sleep, on_unknown)
         while True:
             outside = await silence.retry(lambda: self._read_outside(change))

@@ -15,7 +15,7 @@ _MODE_OF: dict[int, AccessMode] = {number: mode for mode, number in _MODES.items
 def action_from_message(number: int) -> Action:
     """Raises DamagedRecord."""
     if number not in _ACTION_OF:
-        raise DamagedRecord(f"this server does not know the action: upgrade it (action=`{number}`)")
+        raise DamagedRecord(f"this server does not know the action: upgrade this server (action=`{number}`)")
     return _ACTION_OF[number]
 
 
@@ -113,7 +113,7 @@ def mode_from_message(number: int) -> AccessMode:
     if number == pb.ACCESS_MODE_UNSPECIFIED:
         return AccessMode.OFF
     if number not in _MODE_OF:
-        raise DamagedRecord(f"this server does not know the access mode: upgrade it (mode=`{number}`)")
+        raise DamagedRecord(f"this server does not know the access mode: upgrade this server (mode=`{number}`)")
     return _MODE_OF[number]
 
 

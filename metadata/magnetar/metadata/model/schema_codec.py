@@ -46,7 +46,7 @@ def schema_to_message(schema: SchemaRecord) -> pb.Schema:
 def schema_from_message(message: pb.Schema) -> SchemaRecord:
     """Raises DamagedRecord."""
     if message.type not in _TYPE_OF:
-        raise DamagedRecord(f"this server does not know the schema type: upgrade it (type=`{message.type}`)")
+        raise DamagedRecord(f"this server does not know the schema type: upgrade this server (type=`{message.type}`)")
     references = tuple(SchemaReference(one.name, one.subject, one.version, one.schema_id) for one in message.references)
     return SchemaRecord(
         _TYPE_OF[message.type], message.text, references, message.metadata, message.guid, message.file_descriptor
@@ -81,7 +81,9 @@ def compatibility_from_message(number: int) -> Compatibility | None:
     if number == pb.COMPATIBILITY_UNSPECIFIED:
         return None
     if number not in _COMPATIBILITY_OF:
-        raise DamagedRecord(f"this server does not know the compatibility level: upgrade it (compatibility=`{number}`)")
+        raise DamagedRecord(
+            f"this server does not know the compatibility level: upgrade this server (compatibility=`{number}`)"
+        )
     return _COMPATIBILITY_OF[number]
 
 
@@ -99,6 +101,6 @@ def decode_subject_settings(data: bytes) -> SubjectSettings:
     """Raises DamagedRecord."""
     message = parse_record(pb.SubjectSettings, data)
     if message.mode and message.mode not in _MODE_OF:
-        raise DamagedRecord(f"this server does not know the registry mode: upgrade it (mode=`{message.mode}`)")
+        raise DamagedRecord(f"this server does not know the registry mode: upgrade this server (mode=`{message.mode}`)")
     normalize = message.normalize if message.HasField("normalize") else None
     return SubjectSettings(compatibility_from_message(message.compatibility), normalize, _MODE_OF.get(message.mode))

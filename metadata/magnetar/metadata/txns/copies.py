@@ -157,7 +157,7 @@ def finish(keyspace: Keyspace, ledger: StoredLedger, task: StoredTask) -> CopyTx
     key = _task_key(keyspace, task)
     if task.task.completes:
         return CopyTxn(compares, [Delete(key)])
-    assert is_claim_of(old, task.task), "a copy is claimed before it is made"
+    assert is_claim_of(old, task.task), "a copy must be claimed before it is finished"
     new = moved(old, task.task.replica_slot, task.task.target)
     operations: list[Operation] = [Put(keyspace.ledger(old.ledger_id), encode_ledger(new))]
     operations += _index_changes(keyspace, old, new)
