@@ -19,8 +19,8 @@ FROM python:3.11.13-slim-bookworm
 LABEL org.opencontainers.image.title="magnetar" \
       org.opencontainers.image.description="A streaming platform in Python: brokers, bookies, metadata server, command" \
       org.opencontainers.image.licenses="Apache-2.0"
-# A fixed id, so that volumes keep their owner from image to image. The directories exist with that owner: a new
-# named volume that is mounted there gets the same owner.
+# The user id is fixed, so that a new image can use existing volumes. The directories are created with that owner
+# because a new named volume inherits the owner of its mount point.
 RUN groupadd --system --gid 65530 magnetar \
     && useradd --system --uid 65530 --gid magnetar --home-dir /var/lib/magnetar --shell /usr/sbin/nologin magnetar \
     && install --directory --owner magnetar --group magnetar --mode 0750 /var/lib/magnetar /var/lib/magnetar-failure
@@ -30,12 +30,12 @@ ENV PATH=/opt/magnetar/bin:$PATH \
     READYZ=http://127.0.0.1:7651/readyz
 USER 65530:65530
 WORKDIR /var/lib/magnetar
-# Clients 7650, bookies 7660, the metadata server 2379; HTTP at each port + 1.
+# Brokers listen on 7650, bookies on 7660 and the metadata server on 2379. Each serves HTTP on its port + 1.
 EXPOSE 7650 7651 7660 7661 2379 2380
 STOPSIGNAL SIGTERM
-# A role other than a broker at the default port sets READYZ to its own. A proxy in the environment must not be asked.
+# Set READYZ unless the container runs a broker on the default port. The check bypasses any configured HTTP proxy.
 HEALTHCHECK --interval=5s --timeout=5s --start-period=60s --retries=3 \
     CMD ["python", "-c", "import os, urllib.request as r; r.build_opener(r.ProxyHandler({})).open(os.environ['READYZ'], timeout=4)"]
-# No shell in between: the process gets the signals itself.
+# The entry point runs without a shell, so that the server receives signals directly.
 ENTRYPOINT ["magnetar"]
 CMD ["--help"]

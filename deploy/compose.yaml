@@ -1,13 +1,13 @@
-# A whole cluster on one host: three etcd, three bookies, two brokers. Start, use and remove it with:
+# A whole cluster on one host: three etcd members, three bookies, two brokers. Start, use and remove it with:
 #
 #   docker compose --file deploy/compose.yaml up --build --detach --wait
 #   docker compose --file deploy/compose.yaml run --rm client topics list
 #   docker compose --file deploy/compose.yaml down            # the volumes stay; --volumes removes the data as well
 #
-# It comes back after a reboot of the host, but for a bookie whose disk failed.
+# The containers restart after a reboot of the host, except for a bookie whose disk has failed.
 #
-# There is no security yet: only the brokers' ports are published, and only on 127.0.0.1. Clients are redirected to the
-# broker that owns a shard, by its name: programs on this host reach both after
+# The cluster has no TLS or authentication, so only the brokers' ports are published, and only on 127.0.0.1. Clients are
+# redirected to the broker that owns a shard by its host name. To use the cluster from programs on this host, run
 #
 #   echo '127.0.0.1 broker0 broker1' | sudo tee --append /etc/hosts
 #
@@ -15,7 +15,7 @@
 name: magnetar
 
 x-etcd: &etcd
-  # Older ones can answer with old data after a pause or a change of their leader.
+  # Older versions can return stale data after a pause or a leader change.
   image: quay.io/coreos/etcd:v3.5.36
   restart: unless-stopped
   stop_grace_period: 30s
@@ -37,14 +37,14 @@ x-etcd-environment: &etcd-environment
   ETCD_AUTO_COMPACTION_MODE: periodic
   ETCD_AUTO_COMPACTION_RETENTION: 1h
   ETCD_QUOTA_BACKEND_BYTES: "8589934592"
-  # Docker passes the proxies of its configuration on to containers, and members would reach each other through them.
+  # Docker passes its proxy settings on to containers. The etcd members must bypass the proxy to reach each other.
   NO_PROXY: "*"
 
 x-magnetar: &magnetar
   image: magnetar:local
-  # bookie0 builds the image for all: several builds of one image at a time can fail.
+  # Only bookie0 builds the shared image, because concurrent builds of the same image can fail.
   pull_policy: never
-  # The image's healthcheck asks READYZ.
+  # The image's health check requests the URL in READYZ.
   security_opt: ["no-new-privileges:true"]
   cap_drop: [ALL]
   read_only: true
@@ -53,7 +53,7 @@ x-magnetar: &magnetar
 x-bookie: &bookie
   <<: *magnetar
   # A bookie that could not fsync writes its failure file, and refuses to start until the file is deleted. Check the
-  # disk first. The cluster keeps working with the other two.
+  # disk first. The cluster keeps working with the other two bookies.
   restart: unless-stopped
   stop_grace_period: 60s
   depends_on: &after-etcd
@@ -71,7 +71,7 @@ x-bookie-environment: &bookie-environment
 x-broker: &broker
   <<: *magnetar
   restart: unless-stopped
-  # Longer than the broker's stop_s.
+  # This must be longer than the broker's stop_s.
   stop_grace_period: 180s
   depends_on:
     <<: *after-etcd
@@ -147,7 +147,7 @@ services:
       MAGNETAR_BROKER__LISTEN: 0.0.0.0:7652
     ports: ["127.0.0.1:7652:7652", "127.0.0.1:7653:7653"]
 
-  # The command, in the network of the cluster: docker compose run --rm client produce clicks < file
+  # Runs the `magnetar` command in the cluster's network: docker compose run --rm client produce clicks < file
   client:
     <<: *magnetar
     profiles: [client]

@@ -1,5 +1,5 @@
 extends: default
-ignore: [templates/]  # of Helm
+ignore: [templates/]  # Helm templates are not valid YAML until they are rendered.
 rules:
   document-start: disable
   line-length: {max: 120}

@@ -184,7 +184,7 @@ groups:
           description: No space is freed until it can. See its log.
 
   - name: magnetar-repair
-    # A bookie that was elected before still exports its gauges. Only those with a recent audit count.
+    # A former auditor still exports its old gauges, so these rules use only bookies that have audited recently.
     rules:
       - alert: MagnetarUnderReplicated
         expr: >-

@@ -1,4 +1,4 @@
-# What to scrape, for the addresses of docs/operations/index.md. Each role serves /metrics at its http_listen.
+# Scrapes the example cluster of docs/operations/index.md. Each role serves /metrics at its http_listen.
 global:
   scrape_interval: 15s
 rule_files:

@@ -1,6 +1,7 @@
 #!/bin/sh
-# Lints the units beside this file with systemd's own tool, with a command that exists in place of the installed one.
-# Any word of `verify` is a failure: it ends with 0 for a misspelt key. `security` fails above an exposure of 2.0.
+# Lints the units in this folder with systemd-analyze. The path of magnetar is replaced by a command that exists here.
+# Any output of `verify` counts as a failure, because it exits with 0 even for a misspelt key. `security` fails if a
+# unit's exposure score is above 2.0.
 set -eu
 command -v systemd-analyze >/dev/null || { echo "systemd-analyze is not here: the units are not linted"; exit 0; }
 cd "$(dirname "$0")"

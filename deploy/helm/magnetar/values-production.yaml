@@ -1,4 +1,5 @@
-# A spare bookie, nodes of their own, and TLS. The issuer must exist: see docs/operations/kubernetes.md.
+# Production values: a spare bookie, a separate node for each bookie, and TLS.
+# The issuer must exist: see docs/operations/kubernetes.md.
 bookies:
   replicas: 4
   volume: {size: 500Gi}

@@ -1,4 +1,4 @@
-# A small cluster on one node, in 2 GiB of memory. One disk has all metadata.
+# A small cluster on one node, in 2 GiB of memory. The metadata is not replicated.
 metadata:
   kind: single
   volume: {size: 1Gi}

@@ -1,9 +1,9 @@
 # Values of the chart, with their defaults. docs/operations/kubernetes.md is the guide.
 
-# The image of deploy/Dockerfile, in a registry that the cluster reaches. Required.
+# The image built from deploy/Dockerfile, in a registry that the Kubernetes cluster can reach. Required.
 image:
   repository: ""
-  # Empty: the chart's appVersion.
+  # If empty, the chart's appVersion is used.
   tag: ""
   pullPolicy: IfNotPresent
   # Names of secrets for the registry.
@@ -13,79 +13,82 @@ image:
 cluster: magnetar
 
 metadata:
-  # etcd: three members. external: an etcd that runs already. single: one `magnetar metadata`, for trials.
+  # `etcd` runs three etcd members. `external` uses an existing etcd. `single` runs one `magnetar metadata`, for trials.
   kind: etcd
-  # For `external`: host:port of each member.
+  # The host:port of each etcd member, if kind is `external`.
   endpoints: []
-  # For `etcd`. Older versions can answer with old data.
+  # The etcd image, if kind is `etcd`. Older versions can return stale data.
   image: quay.io/coreos/etcd:v3.5.36
-  # For each member of `etcd` and `single`.
+  # The resources of each metadata pod, if kind is `etcd` or `single`.
   volume: {size: 10Gi, storageClass: ""}
   memory: 1Gi
   cpu: 100m
 
 bookies:
-  # With a spare one (4 or more), lost copies are re-replicated at once.
+  # Use 4 or more in production: the data of a lost bookie is re-replicated only if there is a spare bookie.
   replicas: 3
   volume: {size: 50Gi, storageClass: ""}
   memory: 1Gi
   cpu: 250m
-  # More settings of deploy/settings/bookie.toml, such as memory_bytes: 256MiB
+  # Additional settings from deploy/settings/bookie.toml, such as memory_bytes: 256MiB
   settings: {}
 
 brokers:
   replicas: 2
   memory: 1Gi
   cpu: 500m
-  # More settings of deploy/settings/broker.toml, such as segment_bytes: 128MiB
+  # Additional settings from deploy/settings/broker.toml, such as segment_bytes: 128MiB
   settings: {}
-  # Kafka clients connect to port 9092.
+  # If true, Kafka clients can connect to port 9092.
   kafka: false
-  # More than `replicas`: brokers are added, up to this number, while they use more than `cpuPercent` of `cpu`.
+  # If autoscale.replicas is above `replicas`, brokers are added up to that number while their CPU usage exceeds
+  # `cpuPercent` of `cpu`.
   autoscale: {replicas: 0, cpuPercent: 80}
 
-# How strictly bookies, and members of etcd, stay on different nodes. preferred: works on one node, too. required: a pod
-# waits for a node of its own.
+# Whether bookies, and likewise etcd members, must run on different nodes. With `preferred`, they share a node if
+# necessary. With `required`, a pod stays pending until a separate node is available.
 spread: preferred
 
 security:
-  # An issuer of cert-manager in this namespace. It signs a CA for this release alone; then all connections use TLS, and
-  # a new cluster lets only clients with a token in. Empty: plain text, behind network policies.
+  # The name of a cert-manager issuer in this namespace, which signs a CA for this release. If it is set, all
+  # connections use TLS, and a new cluster admits only clients with a token. If it is empty, connections are plaintext
+  # and only network policies protect them.
   issuer: ""
   issuerKind: Issuer
 
-# Clients outside of this Kubernetes cluster. Needs `security`.
+# Access for clients outside this Kubernetes cluster. Requires security.issuer.
 outside:
-  # Each broker gets a load balancer, and a name in this domain: magnetar-broker-0.DOMAIN, ... Empty: none.
+  # If set, each broker gets a load balancer and a name in this domain, such as magnetar-broker-0.DOMAIN.
   domain: ""
-  # The networks that may connect, such as 203.0.113.0/24. Empty: all.
+  # The networks that may connect, such as 203.0.113.0/24. If empty, all networks may connect.
   networks: []
-  # Annotations of the Services: what the load balancers of your cloud need.
+  # Any annotations that your cloud's load balancers need on the Services.
   annotations: {}
 
-# Only servers reach bookies and metadata; clients of this namespace, and of those that NOTES.txt names, reach brokers.
+# If true, only Magnetar's own pods can connect to bookies and the metadata store. Brokers accept clients from this
+# namespace, and from namespaces with the label that `helm install` prints.
 networkPolicies: true
 
 console:
   enabled: true
   memory: 256Mi
-  # Where a team reaches it by an Ingress, such as https://console.example.com. Each person logs in with a token. Needs
-  # `security`. Empty: only `kubectl port-forward` reaches it.
+  # The console's address behind an Ingress, such as https://console.example.com. Each user logs in with a token, which
+  # requires security.issuer. If empty, the console is reachable only through `kubectl port-forward`.
   url: ""
   # The secret that has the console's own token, under the key `token`.
   tokenSecret: magnetar-console
-  # tlsSecret: its certificate. Empty: the controller has one.
+  # tlsSecret names the secret with the Ingress certificate. If empty, the controller's default certificate is used.
   ingress: {className: "", tlsSecret: "", annotations: {}}
 
 backup:
-  # When the metadata is copied, as for cron; empty: never. The copies of a day are kept.
+  # The cron schedule of metadata backups. Backups are kept for a day. An empty schedule turns backups off.
   schedule: "*/10 * * * *"
-  # For so long bookies keep what was deleted. A restore needs it: more than the time between two copies.
+  # How long bookies keep deleted data, which a restore may need. This must exceed the interval between backups.
   keepDeletedSeconds: 1500
   volume: {size: 2Gi, storageClass: ""}
 
-# Needs the Prometheus operator: what to scrape, the alert rules, and the dashboard for Grafana.
+# If true, installs the scrape configuration, the alert rules and the Grafana dashboard. Needs the Prometheus operator.
 monitoring: false
 
-# Before an upgrade or rollback, a job refuses it if it would take copies of messages away.
+# If true, a job checks each upgrade or rollback first, and rejects it if it would remove replicas of messages.
 upgradeCheck: true

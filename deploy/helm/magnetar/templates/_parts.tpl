@@ -1,4 +1,4 @@
-{{/* What the pods of all roles share. "root" is the chart's own context, "role" one of metadata, bookie, broker,
+{{/* Templates that all roles share. "root" is the chart's own context, "role" one of metadata, bookie, broker,
 console, operator. */}}
 
 {{- define "magnetar.name" -}}
@@ -37,7 +37,7 @@ app.kubernetes.io/managed-by: {{ .root.Release.Service }}
 {{- printf "%s://%s" (ternary "etcds" "etcd" (ne $secure "")) (join "," $hosts) }}
 {{- end }}
 
-{{/* Where clients outside of the Kubernetes cluster find brokers; empty: there are none. */}}
+{{/* The domain under which external clients reach the brokers, or empty if external access is off. */}}
 {{- define "magnetar.domain" -}}
 {{- if and .Values.outside.domain (not .Values.security.issuer) }}
 {{- fail "outside.domain needs security.issuer: without TLS and tokens, everyone could read and delete messages" }}
@@ -45,7 +45,7 @@ app.kubernetes.io/managed-by: {{ .root.Release.Service }}
 {{- .Values.outside.domain }}
 {{- end }}
 
-{{/* The brokers, for commands that run within this release. */}}
+{{/* The brokers' address, for commands that run within this release. */}}
 {{- define "magnetar.servers" -}}
 {{- $name := include "magnetar.name" . }}
 {{- printf "%s.%s.svc:%s" $name .Release.Namespace (ternary "7850" "7650" (ne .Values.security.issuer "")) }}
@@ -82,7 +82,7 @@ resources:
   limits: {memory: {{ .memory | quote }}}
 {{- end }}
 
-{{/* Pods of a role on different nodes and in different zones. */}}
+{{/* Spreads the pods of a role over nodes and zones. */}}
 {{- define "magnetar.spread" -}}
 topologySpreadConstraints:
   - maxSkew: 1
@@ -113,7 +113,7 @@ affinity:
   valueFrom: {fieldRef: {fieldPath: metadata.name}}
 {{- end }}
 
-{{/* Settings of a role as variables, in the order of their names. */}}
+{{/* Renders a role's settings as environment variables, sorted by name. */}}
 {{- define "magnetar.settings" -}}
 {{- $role := .role }}
 {{- range $key, $value := .settings }}
@@ -166,7 +166,7 @@ spec:
   resources: {requests: {storage: {{ .size }}}}
 {{- end }}
 
-{{/* Health of a role at its port for HTTP. A start may take 10 minutes, after a crash with a large log. */}}
+{{/* The probes on a role's HTTP port. Startup may take 10 minutes if a large log must be replayed after a crash. */}}
 {{- define "magnetar.probes" -}}
 startupProbe:
   httpGet: {path: /livez, port: http}
@@ -183,7 +183,7 @@ readinessProbe:
   timeoutSeconds: 5
 {{- end }}
 
-{{/* Options of the command when it runs in this release. */}}
+{{/* The options for the `magnetar` command when it runs in this release. */}}
 {{- define "magnetar.operator" -}}
 - --server
 - {{ include "magnetar.servers" . }}

@@ -41,8 +41,8 @@ spec:
             - name: backup
               image: {{ include "magnetar.image" . }}
               imagePullPolicy: {{ .Values.image.pullPolicy }}
-              # Named by the time of day: each replaces that of yesterday. RESTORE names the one to restore, or `newest`:
-              # see docs/operations/kubernetes.md.
+              # Each backup is named after its time of day, so it replaces the backup from 24 hours earlier.
+              # RESTORE is the name of the backup to restore, or `newest`: see docs/operations/kubernetes.md.
               command:
                 - sh
                 - -ec

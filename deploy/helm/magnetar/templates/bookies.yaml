@@ -60,7 +60,7 @@ spec:
           args: [bookie]
           env:
             {{- include "magnetar.podName" . | nindent 12 }}
-            # Kubernetes 1.35 and newer set this label; before, the rack is empty.
+            # Kubernetes 1.35 and newer set this label. On older versions, the rack is empty.
             - name: MAGNETAR_BOOKIE__RACK
               valueFrom: {fieldRef: {fieldPath: "metadata.labels['topology.kubernetes.io/zone']"}}
             {{- $settings := dict "id" "$(POD_NAME)" "cluster" .Values.cluster "metadata" (include "magnetar.metadata" .) }}
@@ -81,7 +81,7 @@ spec:
           ports:
             - {name: bookie, containerPort: {{ $port }}}
             - {name: http, containerPort: 7661}
-          # An upgrade goes on when this bookie has every copy that it could get.
+          # A rolling upgrade continues once this bookie has copied all missing replicas that it can obtain.
           {{- include "magnetar.probes" (dict "ready" "/readyz?for=rollout") | nindent 10 }}
           {{- include "magnetar.confined" . | nindent 10 }}
           {{- include "magnetar.resources" .Values.bookies | nindent 10 }}
@@ -92,7 +92,8 @@ spec:
             {{- include "magnetar.tlsMount" $part | nindent 12 }}
       volumes:
         - {name: tmp, emptyDir: {}}
-        # Lives as long as the pod: after a failed fsync, the bookie stays down until an operator deletes the pod.
+        # This volume holds the failure file and lasts as long as the pod.
+        # After a failed fsync, the bookie stays down until an operator deletes the pod.
         - {name: failure, emptyDir: {}}
         {{- include "magnetar.tlsVolume" $part | nindent 8 }}
   volumeClaimTemplates:

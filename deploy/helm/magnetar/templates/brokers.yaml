@@ -12,7 +12,7 @@ metadata:
 spec:
   {{- if $headless }}
   clusterIP: None
-  # A broker without the metadata store still serves what it has open.
+  # A broker that cannot reach the metadata store is not ready, but still serves its open shards.
   publishNotReadyAddresses: true
   {{- end }}
   selector:
@@ -100,7 +100,7 @@ spec:
     spec:
       {{- include "magnetar.pod" $part | nindent 6 }}
       {{- include "magnetar.spread" $part | nindent 6 }}
-      # Longer than stop_s, in which it hands its shards to other brokers.
+      # This must be longer than stop_s, the time that a stopping broker has to hand off its shards.
       terminationGracePeriodSeconds: 120
       containers:
         - name: broker

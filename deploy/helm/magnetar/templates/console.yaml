@@ -27,8 +27,8 @@ spec:
           image: {{ include "magnetar.image" . }}
           imagePullPolicy: {{ .Values.image.pullPolicy }}
           {{- if $url }}
-          # People log in with their tokens, and the console has one of its own: it does not get the certificate that
-          # commands of `kubectl exec` have.
+          # Users log in with their tokens, and the console has its own token. The console is not given the operator
+          # certificate that commands run through `kubectl exec` use.
           command: [env, --unset=MAGNETAR_CERTIFICATE, magnetar]
           args:
             - console
@@ -45,10 +45,10 @@ spec:
           ports:
             - {name: console, containerPort: 7640}
           {{- else }}
-          # It listens on 127.0.0.1: only `kubectl port-forward` reaches it, and the right to that is the login.
+          # The console listens on 127.0.0.1. Anyone who is allowed to port-forward can use it without logging in.
           args: [console, --port, "7640"]
           {{- end }}
-          # For `kubectl exec`, too: all commands find the cluster.
+          # These variables also let commands that are run through `kubectl exec` find the cluster.
           env:
             - {name: MAGNETAR_SERVER, value: {{ include "magnetar.servers" . }}}
             {{- if .Values.security.issuer }}

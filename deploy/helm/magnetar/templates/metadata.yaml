@@ -11,7 +11,7 @@ metadata:
     {{- include "magnetar.labels" $part | nindent 4 }}
 spec:
   clusterIP: None
-  # Members find each other before they are ready.
+  # The members must be able to resolve each other's names before they are ready.
   publishNotReadyAddresses: true
   selector:
     {{- include "magnetar.selector" $part | nindent 4 }}
@@ -45,7 +45,7 @@ metadata:
 spec:
   replicas: {{ ternary 3 1 (eq .Values.metadata.kind "etcd") }}
   serviceName: {{ $name }}-metadata
-  # All members at once: the first quorum needs two.
+  # Start all members at once, because no member becomes ready until two of them form a quorum.
   podManagementPolicy: Parallel
   {{- if eq .Values.metadata.kind "etcd" }}
   # An upgrade of the chart never restarts etcd: delete its pods one by one for a new version.
@@ -103,7 +103,7 @@ spec:
             - {name: client, containerPort: 2379}
             - {name: peer, containerPort: 2380}
             - {name: http, containerPort: 2382}
-          # /health asks for a leader: a member without a quorum must not be restarted for that.
+          # etcd's /health fails without a leader, but a member must not be restarted just because it has no quorum.
           startupProbe:
             tcpSocket: {port: http}
             periodSeconds: 5

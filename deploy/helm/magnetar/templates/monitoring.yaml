@@ -39,7 +39,7 @@ spec:
       {{- end }}
       {{- end }}
       relabelings:
-        # The job that the alert rules name.
+        # The alert rules select series by this job label.
         - {targetLabel: job, replacement: magnetar-{{ $role }}{{ if ne $role "metadata" }}s{{ end }}}
         - {sourceLabels: [__meta_kubernetes_pod_name], targetLabel: instance}
 ---

@@ -43,7 +43,7 @@ spec:
             matchLabels: {"{{ $name }}-client": "true"}
       ports: [{port: clients}{{ if .Values.brokers.kafka }}, {port: kafka}{{ end }}]
     {{- if include "magnetar.domain" . }}
-    # Load balancers: these check the networks, and a pod sees another address.
+    # The load balancers enforce outside.networks, because a pod does not see the client's original address.
     - ports: [{port: clients}{{ if .Values.brokers.kafka }}, {port: kafka}{{ end }}]
     {{- end }}
     {{- if $secure }}

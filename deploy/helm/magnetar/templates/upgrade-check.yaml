@@ -23,7 +23,7 @@ spec:
         - name: check
           image: {{ include "magnetar.image" . }}
           imagePullPolicy: {{ .Values.image.pullPolicy }}
-          # 124: no broker answers, so the change may be the repair.
+          # Exit code 124 means that no broker responds. The upgrade is then allowed, because it may be the fix.
           command:
             - sh
             - -c
