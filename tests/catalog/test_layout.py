@@ -167,7 +167,7 @@ ONE_SLOT = after(topic_of(1), isolate(topic_of(1), 1, 0), 2, 3)
             "slot 32768 is the first slot of shard 2: split at a slot between 32769 and 65535",
         ),
         (lambda: split_at(topic_of(1, 2), 2, [5]), "slot 5 is not in shard 2: split at a slot between 32769 and 65535"),
-        (lambda: split_at(topic_of(1), 1, []), "a split needs the first slot of the second part"),
+        (lambda: split_at(topic_of(1), 1, []), "the request does not say where to split the shard"),
         (lambda: split_at(topic_of(1), 1, range(1, 9)), "into at most 8 parts: specify at most 7 slots"),
         (lambda: split_evenly(topic_of(1), 1, CHILDREN_MAX + 1), "into 9 parts: choose a number from 2 to 8"),
         (lambda: split_evenly(topic_of(1), 1, 1), "into 1 parts: choose a number from 2 to 8"),

@@ -382,7 +382,7 @@ async def test_dead_letters_go_to_an_existing_topic_but_not_to_a_schedule(
     assert await topics.get_or_create(dead.topic, DEAD) == used
     await topics.create(TOPIC, 1)
     await topics.get_or_create(f"{TOPIC}.later", SCHEDULE)
-    with pytest.raises(RpcError, match="choose another one"):
+    with pytest.raises(RpcError, match="choose another dead-letter topic"):
         await topics.get_or_create(f"{TOPIC}.later", DEAD)
 
 

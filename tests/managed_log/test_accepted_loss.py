@@ -120,7 +120,7 @@ async def test_a_loss_is_not_accepted_while_a_bookie_may_have_the_entries(cluste
     await without_survivor(cluster, owner, b"only on the others")
     await cluster.vanish("broker0")
     cluster.cut = {*LOST}
-    with pytest.raises(LogUndecided, match=r"may have entries does not answer.*bookie0"):
+    with pytest.raises(LogUndecided, match=r"may have entries does not respond.*bookie0"):
         await accept(cluster)
     cluster.cut.clear()
     await cluster.vanish("broker1")

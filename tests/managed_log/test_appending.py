@@ -206,7 +206,7 @@ async def test_appends_that_too_few_bookies_answer_say_which_are_missing(cluster
     assert owner.log.stalled_because() == ""
     cluster.cut |= {"bookie0", "bookie1"}
     batch = owner.send(b"b")
-    await until(lambda: "fewer than 2 members answer" in owner.log.stalled_because())
+    await until(lambda: "fewer than 2 of the ledger's bookies respond" in owner.log.stalled_because())
     assert "bookie0" in owner.log.stalled_because()
     cluster.cut.clear()
     await owner.stored(batch)

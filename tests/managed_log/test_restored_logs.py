@@ -87,7 +87,7 @@ async def test_a_log_does_not_end_while_bookies_that_may_have_its_last_messages_
     with pytest.raises(LogUndecided, match="is from a backup") as undecided:
         await cluster.open("broker1", FAST)
     assert all(name in str(undecided.value) for name in cluster.cut)
-    with pytest.raises(LogUndecided, match="may have entries does not answer"):
+    with pytest.raises(LogUndecided, match="may have entries does not respond"):
         await accept_loss(cluster)
     cluster.cut.pop()
     successor = await cluster.open("broker2", FAST)

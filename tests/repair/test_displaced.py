@@ -101,7 +101,7 @@ async def test_nothing_is_given_up_while_another_registered_bookie_does_not_answ
     await world.put_record(record)
     rpc = world.directory.rpc
     monkeypatch.setattr(world.directory, "rpc", lambda name: Unreachable(name) if name == "d" else rpc(name))
-    with pytest.raises(RecoveryUndecided, match="may have entries does not answer") as undecided:
+    with pytest.raises(RecoveryUndecided, match="may have entries does not respond") as undecided:
         await accept_loss(record, world.directory, lambda *_: pytest.fail("bookie d has all entries"))
     assert "d" in undecided.value.responses
     monkeypatch.undo()

@@ -126,7 +126,7 @@ async def accept_loss(
     is_closed = record.state is LedgerState.CLOSED
     holdings, silent = await take_stock(record, bookies, fence=not is_closed, joined=joined)
     if silent:
-        raise RecoveryUndecided(record.ledger_id, "a bookie that may have entries does not answer", silent)
+        raise RecoveryUndecided(record.ledger_id, "a bookie that may have entries does not respond", silent)
     if check is not None:
         await check()
     unsafe = holdings.unplaced() if is_closed else holdings.present(0 if record.possible_bookies else holdings.lac + 1)

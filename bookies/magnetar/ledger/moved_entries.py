@@ -68,7 +68,10 @@ async def bring_moved_entries(record: LedgerRecord, bookies: Bookies) -> None:
 
 def _check_known(record: LedgerRecord, unsure: Mapping[str, str]) -> None:
     if len(unsure) >= record.ack_quorum:
-        reason = "its record is from a backup, and too many bookies cannot tell whether they have later entries"
+        reason = (
+            "the ledger's metadata was restored from a backup, and too many bookies cannot tell whether they have "
+            "later entries"
+        )
         raise RecoveryUndecided(record.ledger_id, reason, unsure)
 
 
@@ -121,5 +124,7 @@ async def _store(record: LedgerRecord, bookies: Bookies, entries: Mapping[int, b
                 continue
         stored |= 1 << replica
     if not quorum.can_acknowledge(stored):
-        reason = f"its record is from a backup, and too few of its bookies store entry {min(entries)}"
+        reason = (
+            f"the ledger's metadata was restored from a backup, and too few of its bookies store entry {min(entries)}"
+        )
         raise RecoveryUndecided(record.ledger_id, reason, responses)

@@ -226,7 +226,7 @@ class WriterCore:
             if member.state is not LIVE
         )
         unknown = "; the outcome of an ensemble change is unknown" if self._change else ""
-        return f"fewer than {self.quorum.ack_quorum} members answer: {reasons}{unknown}"
+        return f"fewer than {self.quorum.ack_quorum} of the ledger's bookies respond: {reasons}{unknown}"
 
     @property
     def lacks_space(self) -> bool:

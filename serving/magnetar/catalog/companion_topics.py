@@ -78,8 +78,8 @@ def occupied(record: TopicRecord, role: Role) -> str:
             f"or publish to a topic with another name (topic=`{record.topic}`)"
         )
     return (
-        "the topic exists already, and is not for dead letters: choose another one, or first start a consumer that may "
-        f"`admin` this topic (topic=`{record.topic}`)"
+        "the topic exists already, and is not for dead letters: choose another dead-letter topic, or convert this "
+        f"topic by starting a consumer that has the `admin` permission on it (topic=`{record.topic}`)"
     )
 
 

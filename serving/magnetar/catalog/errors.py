@@ -61,7 +61,9 @@ def topic_not_found(topic: str) -> RpcError:
 
 def topic_being_deleted(topic: str) -> RpcError:
     return RpcError(
-        common_pb2.ERROR_REASON_TOPIC_NOT_FOUND, f"the topic is being deleted: use another one (topic=`{topic}`)"
+        common_pb2.ERROR_REASON_TOPIC_NOT_FOUND,
+        "the topic is being deleted: use another topic, or recreate it when the deletion has finished "
+        f"(topic=`{topic}`)",
     )
 
 

@@ -116,7 +116,7 @@ def split_at(record: TopicRecord, shard_id: int, first_slots: Sequence[int]) -> 
             raise CannotReshard(f"slot {slot} is not in shard {shard_id}: {allowed}")
     bounds = [shard.first_slot, *sorted(set(first_slots)), shard.last_slot + 1]
     if len(bounds) < 3:
-        raise CannotReshard(f"a split needs the first slot of the second part: {allowed}")
+        raise CannotReshard(f"the request does not say where to split the shard: {allowed}")
     if len(bounds) - 1 > CHILDREN_MAX:
         raise CannotReshard(
             f"a shard can be split into at most {CHILDREN_MAX} parts: specify at most {CHILDREN_MAX - 1} slots"

@@ -218,7 +218,7 @@ class TopicCatalog:
     async def _use_for_dead_letters(self, topic: str, role: Role) -> None:
         """Converts the topic to a dead letter topic, unless another broker changes the topic concurrently."""
         if blocker := await feature_blocker(self._store, self._keyspace, DELIVERY):
-            raise operation_refused(f"{blocker} topic=`{topic}`")
+            raise operation_refused(f"{blocker} (topic=`{topic}`)")
         stored = await self._cache.read_usable(topic)
         after = companion_topics.with_dead_letters(stored.record, role)
         if after is not None:
@@ -235,7 +235,7 @@ class TopicCatalog:
         if role is None:
             return await self._try_create(topic, 1, by_use=True)
         if blocker := await feature_blocker(self._store, self._keyspace, DELIVERY):
-            raise operation_refused(f"{blocker} topic=`{topic}`")
+            raise operation_refused(f"{blocker} (topic=`{topic}`)")
         if role.purpose is not TopicPurpose.SCHEDULE:
             return await self._try_create(topic, 1, by_use=True, role=role)
         source = await self._cache.read_usable(role.source)
@@ -560,7 +560,7 @@ class TopicCatalog:
 
 
 async def _no_owner(topic: str, shard_id: int, _subscription: str, _consumer: str) -> AncestorState:
-    raise unavailable(f"no owner can be asked (topic=`{topic}` shard=`{shard_id}`)")
+    raise unavailable(f"this broker cannot query the owner of the parent shard (topic=`{topic}` shard=`{shard_id}`)")
 
 
 def _namespace(prefix: str) -> list[str]:

@@ -67,7 +67,9 @@ class HttpRequest:
         if text in ("latest", "-1"):
             return 0
         if not _INTEGER.fullmatch(text) or not 0 < int(text) <= SCHEMA_ID_MAX:
-            raise SchemaProblem(RegistryCode.INVALID_VERSION, f"a version is `latest` or from 1 to {SCHEMA_ID_MAX}")
+            raise SchemaProblem(
+                RegistryCode.INVALID_VERSION, f"the version must be `latest` or a number from 1 to {SCHEMA_ID_MAX}"
+            )
         return int(text)
 
     @property

@@ -132,7 +132,9 @@ class BrokerHttpServer:
                 continue
             held = self._body_bytes.get(host, 0) + len(piece)
             if len(body) + len(piece) > BODY_BYTES_MAX:
-                problem = SchemaProblem(RegistryCode.BODY_TOO_LARGE, f"a body may have at most {BODY_BYTES_MAX} bytes")
+                problem = SchemaProblem(
+                    RegistryCode.BODY_TOO_LARGE, f"the request body may have at most {BODY_BYTES_MAX} bytes"
+                )
             elif max(4 * held, sum(self._body_bytes.values())) > BODIES_BYTES_MAX:
                 problem = SchemaProblem(RegistryCode.NOT_READY, "too many large requests are in flight: try again")
             else:

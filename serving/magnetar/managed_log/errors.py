@@ -31,7 +31,9 @@ class LogReleased(LogError):
 
     def __init__(self, shard_id: int, released: Released) -> None:
         owner = released.owner.broker_id if released.owner else ""
-        super().__init__(f"shard was released (shard=`{shard_id}` reason=`{released.reason}` owner=`{owner}`)")
+        super().__init__(
+            f"this broker no longer serves the shard (shard=`{shard_id}` reason=`{released.reason}` owner=`{owner}`)"
+        )
         self.released = released
 
 

@@ -250,7 +250,9 @@ class SegmentReads:
             if not isinstance(found, PageNeeded):
                 return found
             await self.load_page(found.page)
-        raise ReadFailed(f"segments are trimmed faster than they are searched (shard=`{self._shard.shard_id}`)")
+        raise ReadFailed(
+            f"old segments kept being deleted while the log was searched: try again (shard=`{self._shard.shard_id}`)"
+        )
 
     async def load_page(self, page: int) -> None:
         """Loads a page of segments into the chain. Raises ReadFailed while the metadata store is unresponsive."""
@@ -261,7 +263,9 @@ class SegmentReads:
         except PageNotFound:
             record = self._shard.record
             if record.first_page <= page < record.first_page + record.pages:
-                raise ReadFailed(f"page of segments is missing (page=`{page}`)") from None
+                raise ReadFailed(
+                    f"a metadata record that lists the shard's older segments is missing (page=`{page}`)"
+                ) from None
 
     async def _source_at(self, offset: int) -> _Source:
         segment = await self.segment_at(offset)

@@ -130,7 +130,8 @@ class Ownership:
         """
         if self._leaving and not also_leaving:
             raise unavailable(
-                f"this broker is stopping: use another one (broker=`{self.broker_id}`)", retry_after_ms=RETRY_AFTER_MS
+                f"this broker is stopping: use another broker (broker=`{self.broker_id}`)",
+                retry_after_ms=RETRY_AFTER_MS,
             )
         if self._session is None:
             raise unavailable(

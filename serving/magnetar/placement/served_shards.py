@@ -154,7 +154,7 @@ class ServedShards(ShardTable):
         """
         while (shard := self.get(shard_id)) is None:
             if self.is_stopping:
-                raise unavailable("the broker is stopping: use another one", retry_after_ms=RETRY_AFTER_MS)
+                raise unavailable("the broker is stopping: use another broker", retry_after_ms=RETRY_AFTER_MS)
             state, task = self.state(shard_id), self.task(shard_id)
             if state is ServingState.DELETING:
                 raise unavailable(

@@ -35,7 +35,9 @@ def issue_certificate(folder: Path, role: str, hosts: Sequence[str], days: int, 
     """Issues a certificate into a server's or operator's directory, replacing its files. Raises CertificatesError."""
     identity = f"spiffe://{cluster}/{role}"
     if not re.fullmatch(r"[\w./-]+", role) or ".." in role or not principal_of_certificate(identity, cluster):
-        raise CertificatesError(f"a certificate is for broker, bookie, metadata or operator/NAME: got=`{role}`")
+        raise CertificatesError(
+            f"the certificate's role must be broker, bookie, metadata or operator/NAME (got=`{role}`)"
+        )
     if not hosts and not role.startswith("operator/"):
         raise CertificatesError("a server's certificate must name the hosts that others connect to: add --host HOST")
     for host in hosts:

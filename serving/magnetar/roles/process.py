@@ -141,13 +141,13 @@ async def unless_stopped(work: Coroutine[Any, Any, T], stop: asyncio.Event) -> T
 def _check_reachable(settings: Listening) -> None:
     if is_every_interface(split_address(settings.service_listen)[0]) and not settings.advertised_address:
         raise RoleError(
-            "a server that listens on every interface needs an address to advertise: "
-            f"set it with --set advertised_address=HOST:PORT listen=`{settings.listen}`"
+            "a server that listens on every interface needs an address to advertise: set it with --set "
+            f"advertised_address=HOST:PORT (listen=`{settings.listen}`)"
         )
     if isinstance(settings, BrokerSettings) and settings.kafka_listen and is_every_interface(settings.kafka_host):
         raise RoleError(
-            "Kafka clients need an address that they can connect to: "
-            f"set it with --set kafka_advertised_address=HOST:PORT kafka_listen=`{settings.kafka_listen}`"
+            "Kafka clients need an address that they can connect to: set it with --set "
+            f"kafka_advertised_address=HOST:PORT (kafka_listen=`{settings.kafka_listen}`)"
         )
 
 

@@ -192,8 +192,8 @@ async def _start(standalone: Standalone, store: SqliteStore, parts: lifecycle.St
     keyspace = Keyspace(CLUSTER)
     if standalone.repair_bookie is not None and not await repair_identity(store, keyspace, standalone.repair_bookie):
         raise StandaloneError(
-            f"there is no bookie {standalone.repair_bookie} to repair: name the one whose directory was lost, or start "
-            "without --repair-bookie"
+            f"there is no bookie {standalone.repair_bookie} to repair: name the bookie whose directory was lost, or "
+            "start without --repair-bookie"
         )
     count = bookie_count(data_dir, standalone.bookies, await _stamped_bookies(store, keyspace))
     bookies = await _start_bookies(data_dir, count, store, keyspace, registry, parts)

@@ -67,7 +67,8 @@ class Configuration:
             subject = self._readable(context, subject)
             if not force and current is not mode and await self._has_versions(subject):
                 raise SchemaProblem(
-                    RegistryCode.NOT_PERMITTED, "schemas already exist: add force=true to import beside them"
+                    RegistryCode.NOT_PERMITTED,
+                    "schemas already exist: add force=true to import anyway; the existing schemas are kept",
                 )
         elif subject and context.allows(Rule.OPERATE, Resource()):
             subject = self._readable(context, subject)  # An operator must be able to end the import.

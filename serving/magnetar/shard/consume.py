@@ -398,7 +398,9 @@ class ConsumeSession:
                 self._respond(request_id, unavailable(f"the consumer is closed: open it again (handle=`{handle}`)"))
         elif consumer.state is OpenConsumerState.OPENING:
             if len(consumer.waiting) >= WAITING_MAX:
-                raise _violation(f"too many requests for a consumer that is still opening (handle=`{handle}`)")
+                raise _violation(
+                    f"too many requests for a consumer that is still opening: wait until it is open (handle=`{handle}`)"
+                )
             consumer.waiting.append(lambda: self._to_handle(handle, act, request, request_id))
             self._waiting_requests += 1
         else:

@@ -360,7 +360,8 @@ class ProduceSession:
         """Returns the error that prevents a correctly sequenced batch from being stored in this shard, or None."""
         if header.first_sequence <= header.previous:
             return malformed(
-                f"the batch overlaps the previous one (previous=`{header.previous}` first=`{header.first_sequence}`)"
+                "the batch's sequence numbers overlap those of the producer's previous batch "
+                f"(previous=`{header.previous}` first=`{header.first_sequence}`)"
             )
         if header.min_slot < shard.first_slot or header.max_slot > shard.last_slot:
             return RpcError(

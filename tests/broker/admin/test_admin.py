@@ -162,7 +162,7 @@ async def test_a_description_says_why_a_shard_stores_no_messages(
             while not (found := await reasons()):
                 pass
     assert set(found) == {mine}
-    assert "fewer than 2 members answer: " in found[mine]
+    assert "fewer than 2 of the ledger's bookies respond: " in found[mine]
     assert "bookie1" in found[mine]
     for broker in (owner, other):
         await cluster.kill(broker)  # To stop in order, it would wait for the bookies.

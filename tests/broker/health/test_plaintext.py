@@ -17,8 +17,9 @@ def broker(name: str, internal: str = "", plain_metadata: bool = True) -> Broker
 def test_each_server_is_named_until_all_of_its_connections_are_encrypted() -> None:
     bookies = [BookieRegistration("k1", "k1:7660", internal_address="k1:7960", plain_metadata=True)]
     assert plain_links([broker("b1"), broker("b2", "b2:7850", False)], bookies) == [
-        "other servers reach broker b1 in plain text: set tls_dir and internal_listen there",
-        "bookie k1, broker b1: the connection to the metadata store is plain text: set metadata to etcds:// there",
+        "other servers reach broker b1 in plain text: set tls_dir and internal_listen on these servers",
+        "bookie k1, broker b1: the connection to the metadata store is plain text: use an etcds:// address in the "
+        "setting `metadata` of these servers",
     ]
     assert plain_links([broker("b2", "b2:7850", False)], []) == []
 
@@ -26,10 +27,10 @@ def test_each_server_is_named_until_all_of_its_connections_are_encrypted() -> No
 def test_plain_ports_are_named_of_servers_that_have_others() -> None:
     only_tls = BookieRegistration("k1", "k1:7960", internal_address="k1:7960")
     [line] = plain_ports([broker("b1"), broker("b2", "b2:7850")], [only_tls])
-    assert line.startswith("plain ports of broker b2: remove listen")
+    assert line.startswith("plain-text ports are still open on broker b2: remove the setting `listen`")
     assert plain_ports([broker("b1")], [only_tls]) == []
     [line] = plain_ports([broker("b1", "b1:7850"), broker("b2", "b2:7850")], [])
-    assert line.startswith("plain ports of brokers b1, b2: ")
+    assert line.startswith("plain-text ports are still open on brokers b1, b2: ")
 
 
 def test_a_cluster_in_one_process_has_no_connections_between_servers() -> None:

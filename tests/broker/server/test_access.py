@@ -596,7 +596,7 @@ async def test_a_topic_gets_dead_letters_only_by_those_who_may_change_it(
     await operator.create("a/b/orders")
     letters = DeadLetter(after=2, topic="a/b/orders")
     async with connect(broker.tls_address, ca=ca, token=(await operator.token("bob")).secret) as client:
-        with pytest.raises(OrderRefused, match="may `admin` this topic"):
+        with pytest.raises(OrderRefused, match="has the `admin` permission on it"):
             async with client.queue_consumer("a/b/c", subscription="s", dead_letter=letters):
                 pass
         await operator.grant("token:bob", "a/b/orders", pb.ACTION_ADMIN)

@@ -106,7 +106,7 @@ def test_children_begin_behind_all_parents_and_with_every_subscription() -> None
 
 def test_a_cut_forgets_producers_that_were_idle_before_it_is_refused(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(reshard, "STATE_BYTES_MAX", 10_000)
-    with pytest.raises(CannotReshard, match=r"500 producers use shard 1, and new shards can inherit about \d+"):
+    with pytest.raises(CannotReshard, match=r"500 producers use shard 1, but .* can inherit .* only about \d+"):
         inherited_state(PLAN, [ended(500)], [], now_us=NOW_US)
     inherited = inherited_state(PLAN, [ended(500, idle_us=3_600_000_000)], [], now_us=NOW_US)
     assert 5_000 < max(map(len, inherited.states)) <= 10_000

@@ -366,7 +366,7 @@ def test_an_operation_that_no_process_works_on_has_a_problem() -> None:
     operation = World.of(1).operation
     late_us = operation.created_us + NEGLECTED_US
     assert neglected(operation, late_us - 1) == ""
-    assert "no bookie has worked on it for 30 s" in neglected(operation, late_us)
+    assert "no bookie has worked on the operation for 30 s" in neglected(operation, late_us)
     assert neglected(replace(operation, updated_us=late_us), late_us) == ""
     for waiting in (replace(operation, state=OperationState.PAUSED), replace(operation, ended_us=1)):
         assert neglected(waiting, late_us) == ""

@@ -128,8 +128,8 @@ def _check_unstamped(entries: EntryStore, registered: Cookie | None, bookie_id: 
     """
     if not entries.empty:
         raise BookieStartError(
-            "the data directory has a store without a cookie: it is damaged or does not belong to this bookie; use "
-            f"another directory (id=`{bookie_id}`)"
+            "the data directory has a store without a cookie (the bookie's identity record): it is damaged or does "
+            f"not belong to this bookie; use another directory (id=`{bookie_id}`)"
         )
     if registered is not None and registered.directory_id != REPAIRED:
         raise BookieStartError(
@@ -147,13 +147,13 @@ def _check_pair(local: Cookie, registered: Cookie | None, pending: bool, bookie_
         )
     if registered is None and not pending:
         raise BookieStartError(
-            f"the data directory has a cookie, but the metadata store knows no bookie `{bookie_id}`: the store was "
+            f"the data directory was used before, but the metadata store knows no bookie `{bookie_id}`: the store was "
             "replaced, or restored from an older backup; start the bookie with an empty directory"
         )
     if registered is not None and registered.directory_id == REPAIRED and not pending:
         raise BookieStartError(
-            f"the identity of bookie `{bookie_id}` was repaired, so this data directory is obsolete; start the bookie "
-            "with an empty directory"
+            f"the disk of bookie `{bookie_id}` was declared lost, so this data directory is obsolete; start the "
+            "bookie with an empty directory"
         )
     if registered is not None and registered != local and not (pending and registered.directory_id == REPAIRED):
         raise BookieStartError(

@@ -24,7 +24,7 @@ def check_no_failure(file: Path) -> None:
         _check_writable(file)
         return
     except OSError as error:
-        raise BookieStartError(f"cannot read failure_file: {error.strerror} file=`{file}`") from None
+        raise BookieStartError(f"cannot read failure_file: {error.strerror} (file=`{file}`)") from None
     raise BookieStartError(
         "this bookie exited earlier because it could not trust its disk: check the disk, reboot the host, and delete "
         f"the file (file=`{file}` reason=`{' '.join(reason.split())}`)"

@@ -493,7 +493,11 @@ def _why_incomplete(entries_number: int, ledgers_number: int, side_number: int |
     found = min(entries_number, ledgers_number)
     facts = f"entries=`{entries_number}` ledgers=`{ledgers_number}` side_file=`{side_number}`"
     if side_number is None:
-        return f"the side file is missing or damaged: {facts}" if max(entries_number, ledgers_number) else ""
+        return (
+            f"the file that records the last synced commit is missing or damaged: {facts}"
+            if max(entries_number, ledgers_number)
+            else ""
+        )
     return f"commits that were synced to disk are missing: {facts}" if found < side_number else ""
 
 

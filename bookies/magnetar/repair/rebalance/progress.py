@@ -113,7 +113,7 @@ def neglected(operation: Operation, now_us: int) -> str:
     if operation.ended_us or operation.state is OperationState.PAUSED or idle_us < NEGLECTED_US:
         return ""
     kind = "broker" if isinstance(operation, ShardOperation) else "bookie"
-    return f"no {kind} has worked on it for {idle_us // 1_000_000} s: check the logs of the {kind}s"
+    return f"no {kind} has worked on the operation for {idle_us // 1_000_000} s: check the logs of the {kind}s"
 
 
 def paged(moves: Sequence[Move]) -> list[Sequence[Move]]:

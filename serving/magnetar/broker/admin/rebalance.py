@@ -165,7 +165,10 @@ def _new_state(value: int) -> OperationState | None:
 
 def _mark(mark: bytes) -> bytes:
     if not 0 < len(mark) <= MARK_BYTES_MAX:
-        raise invalid_argument(f"the request needs a random mark of 1 to {MARK_BYTES_MAX} bytes (bytes=`{len(mark)}`)")
+        raise invalid_argument(
+            f"the request needs an idempotency key: set the field `mark` to 1 to {MARK_BYTES_MAX} random bytes "
+            f"(bytes=`{len(mark)}`)"
+        )
     return mark
 
 

@@ -83,7 +83,8 @@ class UnusedTopics:
         known = await self._owners.describe(pb.DescribeShardRequest(topic=topic, shard_id=shard_id, segments=True))
         if known is None:
             raise unavailable(
-                f"the topic exists, and no broker reports whether it has messages: try again (topic=`{topic}`)",
+                "the topic exists, but its broker did not respond when asked whether it is empty: try again "
+                f"(topic=`{topic}`)",
                 retry_after_ms=RETRY_AFTER_MS,
             )
         return known.shard.end_offset == 0

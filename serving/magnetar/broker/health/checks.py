@@ -343,7 +343,8 @@ def without_kafka_port(brokers: Collection[BrokerRegistration]) -> list[str]:
     if not any(broker.kafka_address for broker in brokers):
         return []
     return [
-        f"broker {broker.broker_id}: Kafka clients cannot reach the partitions that it serves: set kafka_listen there"
+        f"broker {broker.broker_id}: Kafka clients cannot reach the partitions that it serves: set kafka_listen on "
+        "this broker"
         for broker in brokers
         if not broker.kafka_address
     ]
@@ -369,8 +370,8 @@ def unknown_copies(bookies: Iterable[BookieRegistration]) -> tuple[int, int]:
 def _filling(bookie: str, left_s: int) -> Finding:
     left = f"{left_s / 3600:.0f} h" if left_s >= 7200 else f"{max(1, left_s // 60)} min"
     return Finding(
-        f"the disk of bookie {bookie} will be full in about {left} at this rate, and then it stores no messages: "
-        "`magnetar cluster traffic` shows which subscriptions retain the most; free space, or add bookies",
+        f"the disk of bookie {bookie} will be full in about {left} at this rate, and the bookie will then reject new "
+        "messages: `magnetar cluster traffic` shows which subscriptions retain the most; free space, or add bookies",
         "bookie",
         bookie,
     )
@@ -431,8 +432,8 @@ def _cut_off(bookie: str, broker: str, reason: str) -> Finding:
 
 def _metadata_unwritable(reason: str) -> Finding:
     return Finding(
-        "the metadata store accepts no changes, so there are no new topics and no takeovers: free space on its disk, "
-        f"or see `etcdctl alarm list` (reason=`{reason}`)",
+        "the metadata store accepts no changes, so topics cannot be created and shards cannot fail over: free space "
+        f"on its disk, or see `etcdctl alarm list` (reason=`{reason}`)",
         "cluster",
         "",
     )

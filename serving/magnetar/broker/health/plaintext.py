@@ -35,11 +35,14 @@ def plain_links(brokers: Collection[BrokerRegistration], bookies: Collection[Boo
     plain_metadata = sorted(name for name, server in servers.items() if server.plain_metadata)
     found = []
     if without_port:
-        found.append(f"other servers reach {_named(without_port)} in plain text: set tls_dir and internal_listen there")
+        found.append(
+            f"other servers reach {_named(without_port)} in plain text: set tls_dir and internal_listen on these "
+            "servers"
+        )
     if plain_metadata:
         found.append(
-            f"{_named(plain_metadata)}: the connection to the metadata store is plain text: set metadata to etcds:// "
-            "there"
+            f"{_named(plain_metadata)}: the connection to the metadata store is plain text: use an etcds:// address "
+            "in the setting `metadata` of these servers"
         )
     return found
 
@@ -71,7 +74,14 @@ def plain_ports(brokers: Iterable[BrokerRegistration], bookies: Iterable[BookieR
     servers = [(f"broker {broker.broker_id}", broker) for broker in brokers]
     servers += [(f"bookie {bookie.bookie_id}", bookie) for bookie in bookies]
     found = sorted(name for name, one in servers if one.internal_address not in ("", one.address))
-    return [f"plain ports of {_named(found)}: remove listen there when all clients use TLS"] if found else []
+    return (
+        [
+            f"plain-text ports are still open on {_named(found)}: remove the setting `listen` from these servers when all "
+            "clients use TLS"
+        ]
+        if found
+        else []
+    )
 
 
 def _named(servers: Sequence[str]) -> str:

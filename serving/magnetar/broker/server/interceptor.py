@@ -88,7 +88,9 @@ class CallGuard:
     def _translating(self) -> Iterator[None]:
         try:
             if not self._is_serving():
-                raise unavailable("the broker is starting or stopping: use another one", retry_after_ms=RETRY_AFTER_MS)
+                raise unavailable(
+                    "the broker is starting or stopping: use another broker", retry_after_ms=RETRY_AFTER_MS
+                )
             yield
         except RpcError as refused:
             # Chaining the error to itself would create a cycle that keeps the request in memory until collected.

@@ -86,7 +86,7 @@ class Listeners:
     ) -> Server:
         credentials = None
         if kind is not PortKind.PLAIN:
-            assert self._certificate is not None, "this port needs a certificate"
+            assert self._certificate is not None, "a TLS port needs a certificate"
             credentials = self._certificate.credentials(for_servers=kind is PortKind.SERVERS)
         server = await self._serve(
             services, listen, authorizer=authorizer, port_kind=kind, credentials=credentials, address_for=address_for

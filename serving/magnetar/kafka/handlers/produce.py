@@ -365,5 +365,5 @@ def _header(records: memoryview | bytes) -> RecordsHeader:
     if header.producer_id == NO_PRODUCER:
         return header._replace(producer_epoch=0, first_sequence=0)
     if min(header.producer_id, header.producer_epoch, header.first_sequence) < 0:
-        raise MalformedRecords("the record batch has a producer without epoch or sequence")
+        raise MalformedRecords("the record batch has a producer id, but no producer epoch or sequence number")
     return header

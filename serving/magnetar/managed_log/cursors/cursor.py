@@ -41,7 +41,7 @@ class CursorNotFound(KeyError):
         self.subscription = subscription
 
     def __str__(self) -> str:
-        return f"no such cursor (subscription=`{self.subscription}`)"
+        return f"the subscription has no cursor in this shard (subscription=`{self.subscription}`)"
 
 
 class InvalidAck(ValueError):

@@ -201,8 +201,8 @@ def _notes(
         yield f"a plan has at most {MOVES_MAX:,} moves: create another plan when they are done"
     elif _skew(loads, numbers) > TRIGGER:
         yield (
-            "this plan cannot make the brokers more even: it moves each shard once, as a whole, within --topic, and "
-            "moves no busy shard to even out the numbers"
+            "this plan cannot make the brokers more even: a plan moves each shard at most once, splits no shard, "
+            "moves only the shards that --topic selects, and moves no busy shard just to even out the shard counts"
         )
 
 

@@ -159,8 +159,8 @@ def inherited_state(
             chunks = encode_within(producers, capacity, now_us)
         except TooManyProducers as many:
             raise CannotReshard(
-                f"{many.producers} producers use shard {plan.parents[0].shard_id}, and new shards can inherit about "
-                f"{many.fitting}: split it into fewer parts, or close producers"
+                f"{many.producers} producers use shard {plan.parents[0].shard_id}, but the new shards can inherit the "
+                f"deduplication state of only about {many.fitting}: split it into fewer parts, or close producers"
             ) from None
         states.append(encode_part(SnapshotPart(1, 0, 1, cursors, tuple(chunks), start_offset)))
     return InheritedState(start_offset, max(parent.last_time_us for parent in parents), tuple(states))

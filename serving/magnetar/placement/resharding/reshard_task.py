@@ -233,7 +233,7 @@ class ReshardTask:
                 or UNAVAILABLE, in which case the caller should retry with the same mark.
         """
         if not order.mark:
-            raise invalid_argument("the request must have a random mark: set mark")
+            raise invalid_argument("the request has no idempotency key: set the field `mark` to random bytes")
         await self.check_allowed()
         task = self._in_flight.get(order.mark)
         if task is None:

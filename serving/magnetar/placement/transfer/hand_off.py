@@ -79,8 +79,8 @@ class HandOffStep(Enum):
 
     WAIT = "go on waiting"
     ACCEPT = "this session should own it: read the records"
-    CLAIM = "claim it like any other shard: it has no living owner, or requests are redirected to that one"
-    FENCE = "claim it from its owner, although that one's session is alive"
+    CLAIM = "claim the shard as usual; if it has a live owner, requests are redirected to that owner"
+    FENCE = "claim the shard even though its owner's session is alive"
 
 
 @dataclass(slots=True)

@@ -131,7 +131,8 @@ class HandOffTask:
                         failure = refused
         except TimeoutError:
             failure = unavailable(
-                f"the shard did not move within {MOVE_S:g} s, and may still do so (shard=`{shard_id}`)"
+                f"the shard did not move within {MOVE_S:g} s, but the move may still complete: check its owner with "
+                f"`magnetar topics describe` (shard=`{shard_id}`)"
             )
         raise failure
 
@@ -143,7 +144,9 @@ class HandOffTask:
                 raise ShardNotFound(shard_id)
             return await self._move_recorded(metadata.record, target, reason, forwarded)
         except ShardNotFound:
-            raise invalid_argument(f"there is no such shard (shard=`{shard_id}`)") from None
+            raise invalid_argument(
+                f"there is no such shard: see `magnetar topics describe` (shard=`{shard_id}`)"
+            ) from None
 
     async def _move_recorded(self, record: ShardRecord, target: LiveBroker, reason: str, forwarded: bool) -> Moved:
         """Has the owner move the shard, or has the target claim it if the owner is gone or unresponsive."""
@@ -174,9 +177,9 @@ class HandOffTask:
     def _target(self, broker_id: str) -> LiveBroker:
         found = next((broker for broker in self._view.brokers() if broker.owner.broker_id == broker_id), None)
         if found is None:
-            raise invalid_argument(f"there is no such broker: see the list of brokers (broker=`{broker_id}`)")
+            raise invalid_argument(f"there is no such broker: see `magnetar brokers list` (broker=`{broker_id}`)")
         if found.leaving:
-            raise invalid_argument(f"the broker is stopping: name another one (broker=`{broker_id}`)")
+            raise invalid_argument(f"the broker is stopping: choose another target broker (broker=`{broker_id}`)")
         if self._view.drained(broker_id):
             raise invalid_argument(f"the broker is being drained: undrain it first (broker=`{broker_id}`)")
         return found

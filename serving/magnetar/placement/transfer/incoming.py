@@ -128,7 +128,11 @@ class ExpectedShards:
     def _check_expectable(self, shard_id: int) -> None:
         """Raises RpcError(UNAVAILABLE) if the shard is not closed here, or if too many shards are already expected."""
         if not self._served.is_closed(shard_id):
-            raise unavailable(f"the shard is being opened here (shard=`{shard_id}`)", retry_after_ms=RETRY_AFTER_MS)
+            raise unavailable(
+                "the target broker cannot receive the shard, because it is already opening, serving or closing it "
+                f"(shard=`{shard_id}`)",
+                retry_after_ms=RETRY_AFTER_MS,
+            )
         if len(self._incoming) >= EXPECTED_MAX:
             raise unavailable(
                 "too many shards are being handed off to this broker: try again", retry_after_ms=RETRY_AFTER_MS

@@ -208,7 +208,7 @@ class QueueSubscription(Subscription):
     def nack(self, port: ConsumerPort, given: GivenBack, positions: int | None = None) -> asyncio.Future[None]:
         for start, end in given.ranges:
             if not start < end:
-                raise invalid_argument(f"the range is empty (start=`{start}` end=`{end}`)")
+                raise invalid_argument(f"a range of offsets must end after it starts (start=`{start}` end=`{end}`)")
         if given.delay_us > DELAY_MAX_US:
             raise invalid_argument(f"messages can be delayed by at most 24 hours (delay_us=`{given.delay_us}`)")
         if given.delay_us and not self._log.stores_returned:

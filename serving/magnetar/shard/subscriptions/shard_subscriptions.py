@@ -334,7 +334,8 @@ class SubscribedShard:
         skipped = before - cursor.backlog(self.log.end_offset)
         if not skipped and subscription is not None and subscription.is_sought:
             raise unavailable(
-                f"a seek is being stored: try again (subscription=`{name}`)", retry_after_ms=RETRY_AFTER_MS
+                f"a seek of the subscription is in progress: try again (subscription=`{name}`)",
+                retry_after_ms=RETRY_AFTER_MS,
             )
         await asyncio.shield(durable)
         if self.is_sealed:

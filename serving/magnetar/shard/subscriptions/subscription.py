@@ -627,7 +627,9 @@ class Subscription(ABC):
             yield
         except AckBeyondEnd as error:
             raise not_owner(
-                self._log.shard_id, why=f"another broker has delivered messages that this one does not have: {error}"
+                self._log.shard_id,
+                why="the shard has probably moved, because the consumer acknowledged messages that this broker does "
+                f"not have: {error}",
             ) from None
         except InvalidAck as error:
             raise invalid_argument(str(error)) from None
