@@ -182,7 +182,7 @@ def test_an_add_after_a_fence_in_its_group_is_refused_and_one_before_it_is_not(w
 )
 def test_a_fence_is_judged_by_token_and_epoch(mark: Any, epoch: int, token: bytes, refused: bool, after: Any) -> None:
     verdict, admission = verdict_of(Fence(7, epoch, token), LedgerStatus(mark), Conditions())
-    assert bool(verdict.refusal) == refused
+    assert bool(verdict.rejection) == refused
     assert admission.states[7].mark == after
     assert admission.needs_sync == (not refused)
 
@@ -205,7 +205,7 @@ def test_only_a_tombstone_is_forgotten() -> None:
     for mark, forgotten in ((DELETED, True), (OPEN, False), (replace(DELETED, stored=True), False), (None, False)):
         verdict, admission = verdict_of(Forget(7), LedgerStatus(mark), Conditions())
         assert (admission.writes.forgotten == [7]) == forgotten
-        assert bool(verdict.refusal) != forgotten
+        assert bool(verdict.rejection) != forgotten
 
 
 HAVE, NOT, UNKNOWN = EntryOutcome.HAVE, EntryOutcome.PROVABLY_NOT, EntryOutcome.UNKNOWN

@@ -13,7 +13,6 @@ from magnetar.catalog.layout import (
     SHARDS_MAX,
     CannotReshard,
     ReshardPlan,
-    cut,
     deleting,
     even_ranges,
     isolate,
@@ -21,6 +20,7 @@ from magnetar.catalog.layout import (
     merge,
     new_topic,
     reshard_with_mark,
+    resharded,
     retired,
     shard_of,
     split_at,
@@ -68,7 +68,7 @@ def topic_of(*shard_ids: int) -> TopicRecord:
 
 def after(record: TopicRecord, plan: ReshardPlan, *child_ids: int, mark: bytes = b"m") -> TopicRecord:
     """The record after the cut, which keeps what must always hold."""
-    done = cut(record, plan, child_ids, now_us=9, mark=mark, reason="a test")
+    done = resharded(record, plan, child_ids, now_us=9, mark=mark, reason="a test")
     ranges = sorted((s.first_slot, s.last_slot) for s in done.shards if s.state is ShardState.OPEN)
     assert [first for first, _ in ranges] == [0, *(last + 1 for _, last in ranges[:-1])]
     assert ranges[-1][1] == SLOTS - 1

@@ -6,7 +6,7 @@ from dataclasses import replace
 
 import pytest
 
-from magnetar.catalog.layout import CannotReshard, cut, merge, new_topic, retired, split_evenly
+from magnetar.catalog.layout import CannotReshard, merge, new_topic, resharded, retired, split_evenly
 from magnetar.catalog.partitions import CannotPartition, Partitions, partition_shards, used_by_kafka, with_partitions
 from magnetar.metadata.model.records import AutoScaling, Policy, ScalingPolicy, TopicRecord
 from magnetar.wire.slots import murmur2, slot_of
@@ -17,7 +17,7 @@ def topic_of(shards: int) -> TopicRecord:
 
 
 def split(record: TopicRecord, shard_id: int, *children: int) -> TopicRecord:
-    return cut(record, split_evenly(record, shard_id, 2), children, now_us=9, mark=b"m", reason="a test")
+    return resharded(record, split_evenly(record, shard_id, 2), children, now_us=9, mark=b"m", reason="a test")
 
 
 @pytest.mark.parametrize("count", [1, 2, 8, 64])

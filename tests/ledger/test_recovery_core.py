@@ -79,14 +79,14 @@ class Recovery:
         return self.event(self.core.begin(self.now))
 
     def lac(self, bookie: str, result: LacResult) -> list[RecoveryEffect]:
-        return self.event(self.core.lac_answered(self.asked.pop((AskLac, bookie)), result, self.now))
+        return self.event(self.core.on_lac_response(self.asked.pop((AskLac, bookie)), result, self.now))
 
     def read(self, bookie: str, *responses: EntryReply, message: str = "") -> list[RecoveryEffect]:
         sequence = self.asked.pop((AskEntries, bookie))
-        return self.event(self.core.read_answered(sequence, ReadResult(responses, message), self.now))
+        return self.event(self.core.on_read_response(sequence, ReadResult(responses, message), self.now))
 
     def stored(self, bookie: str, result: AddResult = OK) -> list[RecoveryEffect]:
-        return self.event(self.core.add_answered(self.asked.pop((Send, bookie)), result, self.now))
+        return self.event(self.core.on_add_response(self.asked.pop((Send, bookie)), result, self.now))
 
     def tick(self, at: float) -> list[RecoveryEffect]:
         self.now = at

@@ -58,7 +58,7 @@ class Writer:
     def response(self, bookie: str, status: AddStatus = AddStatus.OK, message: str = "") -> list[WriterEffect]:
         """Answers the oldest group that the bookie was sent and has not answered."""
         sequence = self.last[bookie].pop(0)
-        return self.event(self.core.answered(sequence, AddResult(status, message), self.now))
+        return self.event(self.core.on_response(sequence, AddResult(status, message), self.now))
 
     def committed(self, outcome: CommitOutcome = CommitOutcome.COMMITTED) -> list[WriterEffect]:
         return self.event(self.core.committed(outcome, self.now))

@@ -258,7 +258,7 @@ async def test_a_takeover_that_cannot_be_decided_changes_nothing_and_works_later
     owner.log.abandon()
     await cluster.bookies["bookie0"].stop()
     await cluster.bookies["bookie1"].stop()
-    with pytest.raises(LogUndecided, match="could not determine where the ledger ends"):
+    with pytest.raises(LogUndecided, match="could not find the ledger's end"):
         await cluster.take_over(owner, settings=SMALL)
     (ledger,) = (await cluster.ledgers()).values()
     assert ledger.state is LedgerState.IN_RECOVERY

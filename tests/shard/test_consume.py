@@ -721,7 +721,7 @@ class Handle:
     def _deliver(self) -> None:
         if not self.is_paused:
             self.deliveries += 1
-            self._session._had_turn[self._number] = None
+            self._session._has_delivered[self._number] = None
             if self._session.outbox._marks.add(BUFFER_BYTES_MAX // 8):
                 self._session._capacity_changed(False)
 

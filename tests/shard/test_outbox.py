@@ -19,7 +19,7 @@ def test_all_items_that_wait_go_into_one_frame() -> None:
     recorded.outbox.opened(broker_pb2.SubscriptionOpened(handle=1, active=True))
     recorded.outbox.deliver(1, delivery(5))
     recorded.outbox.deliver(2, delivery(8))
-    recorded.outbox.response(broker_pb2.AckResult(request_id=4))
+    recorded.outbox.respond(broker_pb2.AckResult(request_id=4))
     recorded.outbox.caught_up(1, 8)
     recorded.outbox.failed(2, invalid_argument("no"))
     assert recorded.items == 6

@@ -161,7 +161,7 @@ def collector_that_does_not_refuse_adds() -> None:
                 return False
         except MetadataUnavailable:
             return False
-        return not (await self._commits.control(Remove(ledger_id, self._now_us()))).refusal
+        return not (await self._commits.control(Remove(ledger_id, self._now_us()))).rejection
 
     Collector._delete = planted  # type: ignore[method-assign]
 

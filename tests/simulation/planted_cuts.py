@@ -90,7 +90,7 @@ def drained_under_other_seeks() -> None:
 
 
 def drained_before_it_is_durable() -> None:
-    record_drained = SubscribedShard._record_drained
+    record_drained = SubscribedShard._record_consumed
 
     async def planted(self: SubscribedShard, name: str, with_slots: bool = False) -> DrainProgress:
         cursor = self.log.cursors.get(name)
@@ -98,7 +98,7 @@ def drained_before_it_is_durable() -> None:
             await self._topics.drained.write(self.log, cursor.subscription_id, Drained(cursor.seeks))
         return await record_drained(self, name, with_slots)
 
-    SubscribedShard._record_drained = planted  # type: ignore[method-assign]
+    SubscribedShard._record_consumed = planted  # type: ignore[method-assign]
 
 
 def followed_under_other_seeks() -> None:

@@ -158,7 +158,7 @@ class SimBookie:
 
     def _fence(self, request: ReadGroup | LacQuery) -> str:
         verdict = self._admit(Fence(request.ledger_id, request.epoch, request.token)).verdicts[0]
-        return verdict.refusal  # type: ignore[union-attr]
+        return verdict.rejection  # type: ignore[union-attr]
 
     def _admit(self, item: Item) -> AdmissionResult:
         ledger_id = item.ledger_id  # type: ignore[union-attr]
@@ -313,7 +313,7 @@ class WriterActor(Actor):
 
     def response(self, call: Call, result: Result) -> None:
         assert isinstance(result, AddResult)
-        self._did(self.core.answered(call.sequence, result, self.world.now))
+        self._did(self.core.on_response(call.sequence, result, self.world.now))
 
     def tick(self) -> None:
         self.wake_at = inf
@@ -363,11 +363,11 @@ class RecovererActor(Actor):
     def response(self, call: Call, result: Result) -> None:
         match result:
             case AddResult():
-                self._did(self.core.add_answered(call.sequence, result, self.world.now))
+                self._did(self.core.on_add_response(call.sequence, result, self.world.now))
             case ReadResult():
-                self._did(self.core.read_answered(call.sequence, result, self.world.now))
+                self._did(self.core.on_read_response(call.sequence, result, self.world.now))
             case LacResult():
-                self._did(self.core.lac_answered(call.sequence, result, self.world.now))
+                self._did(self.core.on_lac_response(call.sequence, result, self.world.now))
 
     def tick(self) -> None:
         self.wake_at = inf
@@ -404,7 +404,7 @@ class ReaderActor(Actor):
 
     def response(self, call: Call, result: Result) -> None:
         assert isinstance(result, ReadResult)
-        self._did(self.core.answered(call.sequence, result.responses, result.message, self.world.now))
+        self._did(self.core.on_response(call.sequence, result.responses, result.message, self.world.now))
 
     def tick(self) -> None:
         self.wake_at = inf

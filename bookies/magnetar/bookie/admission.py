@@ -103,9 +103,9 @@ Item = Add | MalformedAdd | Control
 
 @dataclass(frozen=True, slots=True)
 class Done:
-    """The result of any item other than an add. If `refusal` is set, the item was rejected and nothing was changed."""
+    """The result of any item other than an add. If `rejection` is set, the item was rejected and changed nothing."""
 
-    refusal: str = ""
+    rejection: str = ""
 
 
 Verdict = AddResult | Done
@@ -230,9 +230,9 @@ class _Admission:
 
     def _add(self, add: Add, ledger: _Ledger) -> AddResult:
         group = add.group
-        refusal = self._refusal(group, ledger.mark)
-        if refusal is not None:
-            return refusal
+        rejection = self._check_add(group, ledger.mark)
+        if rejection is not None:
+            return rejection
         fresh: list[tuple[Envelope, bytes]] = []
         for envelope, data in zip(add.envelopes, group.entries, strict=True):
             if envelope.entry_id > ledger.last_entry and not ledger.tail_damage:
@@ -264,7 +264,7 @@ class _Admission:
                 ledger.lac = lac
             write((ledger_id, entry_id, data))
 
-    def _refusal(self, group: AddGroup, mark: LedgerMark | Damaged | None) -> AddResult | None:
+    def _check_add(self, group: AddGroup, mark: LedgerMark | Damaged | None) -> AddResult | None:
         conditions = self._conditions
         ledger_id = group.ledger_id
         ordinary = not group.recovery

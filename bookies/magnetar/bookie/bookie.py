@@ -288,7 +288,7 @@ class Bookie:
         except (MetadataError, DamagedRecord):
             return False
         record = SetRecord(GAPS_KNOWN_BELOW, encode_counter(self.identity.incomplete_below))
-        if (await self._commits.control(record)).refusal:
+        if (await self._commits.control(record)).rejection:
             return False
         self.identity = replace(self.identity, gaps_known=True)
         await self._report()

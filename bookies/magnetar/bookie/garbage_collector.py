@@ -272,7 +272,7 @@ class Collector:
             removal = asyncio.create_task(self._commits.control(Remove(ledger_id, self._now_us())))
             # Even if this task is cancelled, the ledger must reject adds until its removal has been processed.
             removal.add_done_callback(lambda _: self.collecting.discard(ledger_id))
-            return not (await asyncio.shield(removal)).refusal
+            return not (await asyncio.shield(removal)).rejection
         except (MetadataError, DamagedRecord) as reason:
             log.warning(
                 "cannot delete a ledger: the next garbage collection will try again",
@@ -300,6 +300,6 @@ class Collector:
         old = [i for i, mark in local if not mark.stored and 0 < mark.deleted_us < horizon_us]
         forgotten: list[int] = []
         for ledger_id in old[:DELETIONS_PER_PASS_MAX]:
-            if not (await self._commits.control(Forget(ledger_id))).refusal:
+            if not (await self._commits.control(Forget(ledger_id))).rejection:
                 forgotten.append(ledger_id)
         return tuple(forgotten)

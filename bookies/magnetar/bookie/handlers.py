@@ -91,14 +91,14 @@ class BookieHandlers:
         reported it as absent.
         """
         if not _is_readable(group):
-            return _answered(unknown_read("invalid ledger or entry id"))
+            return _completed_future(unknown_read("invalid ledger or entry id"))
         if group.fence:
             return self._call(self._fence_and_read(group), unknown_read)
         return self._reads.read(group)
 
     def read_lac(self, query: LacQuery) -> asyncio.Future[LacResult]:
         if not 0 < query.ledger_id <= ID_MAX:
-            return _answered(unknown_lac("invalid ledger id"))
+            return _completed_future(unknown_lac("invalid ledger id"))
         return self._call(self._read_lac(query), unknown_lac)
 
     @property
@@ -124,30 +124,30 @@ class BookieHandlers:
         """Fences the ledger. Returns an empty string once the fence is durable, or the reason why it failed."""
         if not 0 < len(token) <= TOKEN_BYTES_MAX:
             return "the token is missing"
-        return (await self._commits.control(Fence(ledger_id, epoch, token))).refusal
+        return (await self._commits.control(Fence(ledger_id, epoch, token))).rejection
 
     async def _fence_and_read(self, group: ReadGroup) -> ReadResult:
-        refusal = await self._fence(group.ledger_id, group.epoch, group.token)
-        return unknown_read(refusal) if refusal else await self._reads.read(group)
+        rejection = await self._fence(group.ledger_id, group.epoch, group.token)
+        return unknown_read(rejection) if rejection else await self._reads.read(group)
 
     async def _read_lac(self, query: LacQuery) -> LacResult:
         if query.fence:
-            refusal = await self._fence(query.ledger_id, query.epoch, query.token)
-            if refusal:
-                return unknown_lac(refusal)
+            rejection = await self._fence(query.ledger_id, query.epoch, query.token)
+            if rejection:
+                return unknown_lac(rejection)
         result = await self._reads.read_lac(query)
         return replace(result, time_us=self._now_us()) if query.ledger_id == NO_LEDGER else result
 
     def _call(self, work: Coroutine[Any, Any, T], unknown: Callable[[str], T]) -> asyncio.Future[T]:
         if len(self._calls) >= CALLS_MAX:
             work.close()
-            return _answered(unknown("too many requests are in flight"))
+            return _completed_future(unknown("too many requests are in flight"))
         future: asyncio.Future[T] = asyncio.get_running_loop().create_future()
         self._calls.spawn(_fill(future, work, unknown))
         return future
 
 
-def _answered(result: T) -> asyncio.Future[T]:
+def _completed_future(result: T) -> asyncio.Future[T]:
     future: asyncio.Future[T] = asyncio.get_running_loop().create_future()
     future.set_result(result)
     return future

@@ -27,7 +27,7 @@ from magnetar.rpc.wakeup import Wakeup
 from magnetar.v1 import bookie_pb2 as pb
 from magnetar.v1 import common_pb2
 
-UNANSWERED_BYTES_MAX = 4 << 20
+IN_FLIGHT_BYTES_MAX = 4 << 20
 """The memory budget per stream for the responses to in-flight calls and for responses that are not sent yet."""
 LEDGERS_PER_FRAME = 10_000
 LAST_RESPONSES_S = 5.0
@@ -141,15 +141,15 @@ class _Conversation:
         stream: ServerStream,
         exchange: Exchange,
         handlers: BookieHandlers,
-        unanswered_max: int = UNANSWERED_BYTES_MAX,
+        in_flight_bytes_max: int = IN_FLIGHT_BYTES_MAX,
     ) -> None:
         self._stream = stream
         self._exchange = exchange
         self._handlers = handlers
-        self._unanswered_max = unanswered_max
+        self._in_flight_bytes_max = in_flight_bytes_max
         self._ready: deque[tuple[int, Any, int]] = deque()
         """The completed calls, as (request id, result, reserved bytes)."""
-        self._unanswered = 0
+        self._in_flight_bytes = 0
         self._writing = False
         self._something_ready = Wakeup()
         self._progress = Wakeup()
@@ -184,23 +184,23 @@ class _Conversation:
         exchange = self._exchange
         for item in items:
             cost = exchange.held_bytes(item)
-            if self._unanswered + cost > self._unanswered_max:
-                await self._wait_below(max(0, self._unanswered_max - cost), writer)
-            self._unanswered += cost
+            if self._in_flight_bytes + cost > self._in_flight_bytes_max:
+                await self._wait_below(max(0, self._in_flight_bytes_max - cost), writer)
+            self._in_flight_bytes += cost
             self._call(item, cost)
         if not self._handlers.has_capacity:
             await self._handlers.capacity()
 
     def _call(self, item: Any, cost: int) -> None:
-        self._exchange.call(item).add_done_callback(partial(self._answered, item.request_id, cost))
+        self._exchange.call(item).add_done_callback(partial(self._on_completed, item.request_id, cost))
 
-    def _answered(self, request_id: int, cost: int, done: PendingResult[Any]) -> None:
+    def _on_completed(self, request_id: int, cost: int, done: PendingResult[Any]) -> None:
         self._ready.append((request_id, done.result(), cost))
         self._something_ready.notify()
 
     async def _wait_below(self, limit: int, writer: asyncio.Task[None]) -> None:
         """Waits until at most `limit` bytes are reserved for responses. Re-raises the writer task's exception."""
-        while self._unanswered > limit:
+        while self._in_flight_bytes > limit:
             await self._progress.wait()
             if writer.done():
                 writer.result()
@@ -218,7 +218,7 @@ class _Conversation:
             self._writing = True
             await self._stream.write(frame)
             self._writing = False
-            self._unanswered -= cost
+            self._in_flight_bytes -= cost
             self._progress.notify()
 
     def _next_frame(self) -> tuple[bytes, int]:

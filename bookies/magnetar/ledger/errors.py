@@ -83,7 +83,7 @@ class RecoveryUndecided(LedgerError):
     def __init__(self, ledger_id: int, reason: str, responses: Mapping[str, str]) -> None:
         each = " ".join(f"{bookie}=`{response}`" for bookie, response in responses.items())
         super().__init__(
-            f"recovery could not determine where the ledger ends: ledger=`{ledger_id}` reason=`{reason}` {each}".rstrip()
+            f"recovery could not find the ledger's end: ledger=`{ledger_id}` reason=`{reason}` {each}".rstrip()
         )
         self.ledger_id = ledger_id
         self.reason = reason

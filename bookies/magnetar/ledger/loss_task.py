@@ -91,13 +91,13 @@ async def take_stock(
     members = sorted(needed | others)
     holdings = Holdings(record, members)
     ends = await asyncio.gather(*(_ask_end(record, bookies, member, fence, holdings) for member in members))
-    answering = [member for member, end in zip(members, ends, strict=True) if not isinstance(end, str)]
+    responding = [member for member, end in zip(members, ends, strict=True) if not isinstance(end, str)]
     silent = {member: end for member, end in zip(members, ends, strict=True) if isinstance(end, str)}
     if needed & silent.keys():
         return holdings, {member: reason for member, reason in silent.items() if member in needed}
     end = record.last_entry if is_closed else max((end for end in ends if isinstance(end, int)), default=NO_ENTRY)
-    reasons = await asyncio.gather(*(_read_headers(holdings, bookies, m, end, is_closed) for m in answering))
-    silent |= {member: reason for member, reason in zip(answering, reasons, strict=True) if reason}
+    reasons = await asyncio.gather(*(_read_headers(holdings, bookies, m, end, is_closed) for m in responding))
+    silent |= {member: reason for member, reason in zip(responding, reasons, strict=True) if reason}
     # Entries that appear to be lost could be on any of the other bookies.
     decisive = members if holdings.lost() else needed
     return holdings, {member: reason for member, reason in silent.items() if member in decisive}

@@ -81,9 +81,9 @@ class Quorum:
         needed = (write_mask & filled).bit_count() - self.ack_quorum + 1
         return (write_mask & filled & answered).bit_count() >= max(needed, 1)
 
-    def can_acknowledge(self, answering: int) -> bool:
+    def can_acknowledge(self, responding: int) -> bool:
         """True if every write set has an ack quorum among these replicas."""
-        return all((mask & answering).bit_count() >= self.ack_quorum for mask in self._write_masks)
+        return all((mask & responding).bit_count() >= self.ack_quorum for mask in self._write_masks)
 
 
 def mask_of(replicas: Iterable[int]) -> int:

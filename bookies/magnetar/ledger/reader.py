@@ -62,17 +62,17 @@ class ReplicaOrder:
     replicas.
     """
 
-    __slots__ = ("_demerits", "_slow", "_turn")
+    __slots__ = ("_demerits", "_rotation", "_slow")
 
     def __init__(self, ledger_id: int, slow: SlowBookies) -> None:
-        self._turn = ledger_id
+        self._rotation = ledger_id
         self._slow = slow
         self._demerits: dict[str, int] = {}
 
     def order(self, bookies: Sequence[str], now: float) -> list[str]:
         """Returns the bookies in order of preference, omitting vacant slots."""
-        turn = self._turn % len(bookies)
-        filled = [bookie for bookie in (*bookies[turn:], *bookies[:turn]) if bookie != VACANT]
+        rotation = self._rotation % len(bookies)
+        filled = [bookie for bookie in (*bookies[rotation:], *bookies[:rotation]) if bookie != VACANT]
         return sorted(filled, key=lambda bookie: (self._slow.holds(bookie, now), self._demerits.get(bookie, 0)))
 
     def demote(self, bookie: str) -> None:
@@ -134,7 +134,7 @@ class ReaderCore:
         self._waiting = self._order.order(self._write_set, now)
         return self._ask_next(now)
 
-    def answered(self, sequence: int, responses: Sequence[EntryReply], message: str, now: float) -> list[ReadEffect]:
+    def on_response(self, sequence: int, responses: Sequence[EntryReply], message: str, now: float) -> list[ReadEffect]:
         """Handles a bookie's response. The caller has verified the copies and marked the damaged ones as UNKNOWN."""
         bookie = self._asked.pop(sequence, None)
         if bookie is None or self.done:

@@ -107,19 +107,19 @@ class ReaderTask:
             timeout = None if wake_at == inf else max(0.0, wake_at - loop.time())
             done, _ = await asyncio.wait(asked, timeout=timeout, return_when=asyncio.FIRST_COMPLETED)
             if done:
-                effects = self._answered(core, {asked.pop(future): future for future in done}, loop.time())
+                effects = self._on_responses(core, {asked.pop(future): future for future in done}, loop.time())
             else:
                 wake_at = inf
                 effects = core.tick(loop.time())
                 self._metrics.hedges.inc(sum(isinstance(effect, AskEntries) for effect in effects))
 
-    def _answered(
+    def _on_responses(
         self, core: ReaderCore, done: dict[AskEntries, asyncio.Future[ReadResult]], now: float
     ) -> list[ReadEffect]:
         effects: list[ReadEffect] = []
         for ask, future in sorted(done.items(), key=lambda item: item[0].sequence):
             responses, message = self._verified(ask, response_of(future, NO_READ_RESPONSE))
-            effects += core.answered(ask.sequence, responses, message, now)
+            effects += core.on_response(ask.sequence, responses, message, now)
         return effects
 
     def _verified(self, ask: AskEntries, result: ReadResult) -> tuple[list[EntryReply], str]:

@@ -183,7 +183,7 @@ class RecoveryCore:
         self._progress_at = now
         return self._end_event(now)
 
-    def lac_answered(self, sequence: int, result: LacResult, now: float) -> list[RecoveryEffect]:
+    def on_lac_response(self, sequence: int, result: LacResult, now: float) -> list[RecoveryEffect]:
         asked = self._asked.pop(sequence, None)
         if asked is None:
             return []
@@ -209,7 +209,7 @@ class RecoveryCore:
                 self._horizon = max(self._horizon, result.last_entry + 1)
         return self._end_event(now)
 
-    def read_answered(self, sequence: int, result: ReadResult, now: float) -> list[RecoveryEffect]:
+    def on_read_response(self, sequence: int, result: ReadResult, now: float) -> list[RecoveryEffect]:
         asked = self._asked.pop(sequence, None)
         if asked is None or self.phase is RecoveryPhase.DONE:
             return []
@@ -232,9 +232,9 @@ class RecoveryCore:
             self._progress_at = now
         return self._end_event(now)
 
-    def add_answered(self, sequence: int, result: AddResult, now: float) -> list[RecoveryEffect]:
+    def on_add_response(self, sequence: int, result: AddResult, now: float) -> list[RecoveryEffect]:
         if self.phase is not RecoveryPhase.DONE:
-            self._perform(self._writer.answered(sequence, result, now), now)
+            self._perform(self._writer.on_response(sequence, result, now), now)
         return self._end_event(now)
 
     def bookies_changed(self, registered: Sequence[BookieRegistration], now: float) -> list[RecoveryEffect]:

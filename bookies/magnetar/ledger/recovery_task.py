@@ -87,14 +87,14 @@ class RecoveryTask:
     def _bookies_changed(self) -> None:
         self._drive(self._core.bookies_changed(self._bookies.registered(), self._loop.time()))
 
-    def _lac_answered(self, sequence: int, future: asyncio.Future[LacResult]) -> None:
-        self._drive(self._core.lac_answered(sequence, response_of(future, NO_LAC_RESPONSE), self._loop.time()))
+    def _on_lac_response(self, sequence: int, future: asyncio.Future[LacResult]) -> None:
+        self._drive(self._core.on_lac_response(sequence, response_of(future, NO_LAC_RESPONSE), self._loop.time()))
 
-    def _read_answered(self, sequence: int, future: asyncio.Future[ReadResult]) -> None:
-        self._drive(self._core.read_answered(sequence, response_of(future, NO_READ_RESPONSE), self._loop.time()))
+    def _on_read_response(self, sequence: int, future: asyncio.Future[ReadResult]) -> None:
+        self._drive(self._core.on_read_response(sequence, response_of(future, NO_READ_RESPONSE), self._loop.time()))
 
-    def _add_answered(self, sequence: int, future: PendingResult[AddResult]) -> None:
-        self._drive(self._core.add_answered(sequence, response_of(future, NO_ADD_RESPONSE), self._loop.time()))
+    def _on_add_response(self, sequence: int, future: PendingResult[AddResult]) -> None:
+        self._drive(self._core.on_add_response(sequence, response_of(future, NO_ADD_RESPONSE), self._loop.time()))
 
     def _drive(self, effects: Sequence[RecoveryEffect]) -> None:
         if self._outcome.done():
@@ -103,13 +103,13 @@ class RecoveryTask:
             match effect:
                 case AskLac(sequence, bookie, query):
                     lac = self._bookies.rpc(bookie).read_lac(query)
-                    lac.add_done_callback(partial(self._lac_answered, sequence))
+                    lac.add_done_callback(partial(self._on_lac_response, sequence))
                 case AskEntries(sequence, bookie, group):
                     read = self._bookies.rpc(bookie).read(group)
-                    read.add_done_callback(partial(self._read_answered, sequence))
+                    read.add_done_callback(partial(self._on_read_response, sequence))
                 case Send(sequence, bookie, added):
                     add = self._bookies.rpc(bookie).add(added)
-                    add.add_done_callback(partial(self._add_answered, sequence))
+                    add.add_done_callback(partial(self._on_add_response, sequence))
                 case Wake(at):
                     self._alarm.set(at)
                 case Report():

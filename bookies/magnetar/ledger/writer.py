@@ -8,7 +8,7 @@ Events are method calls, and each call returns the effects that it caused, in or
 1. `add` assigns the next id and builds the envelope, which contains the current last add confirmed (LAC) and ledger
    length. No other bytes ever exist for this id; a resend carries the same bytes.
 2. `flush` sends all entries added since the last flush, in chunks, to every responsive member of the write set.
-3. `answered` counts acknowledgements per entry and replica. Entries are confirmed strictly in order, once they have Qa
+3. `on_response` counts acks per entry and replica. Entries are confirmed strictly in order, once they have Qa
    (ack quorum) acknowledgements.
 4. A failed member is replaced if there is a spare bookie, and a new fragment begins at LAC + 1. Having no spare is not
    an error: the ensemble stays the same, and the writer probes the member until it responds or a spare appears.
@@ -218,7 +218,7 @@ class WriterCore:
     @property
     def stalled(self) -> str | None:
         """The reason why entries cannot be confirmed although the ledger is not lost, or None if there is no stall."""
-        if not self._pending or self.quorum.can_acknowledge(self._answering() & self._counted):
+        if not self._pending or self.quorum.can_acknowledge(self._responding() & self._counted):
             return None
         reasons = "; ".join(
             f"{member.bookie or f'replica {member.replica}'} {member.state.name}: {member.reason}"
@@ -302,7 +302,7 @@ class WriterCore:
                     self._offer(member, chunk, now)
         return self._end(now)
 
-    def answered(self, sequence: int, result: AddResult, now: float) -> list[WriterEffect]:
+    def on_response(self, sequence: int, result: AddResult, now: float) -> list[WriterEffect]:
         """Handles a bookie's response, or its failure to respond. A response that is no longer expected is ignored."""
         sent = self._sends.get(sequence)
         if sent is None:
@@ -590,7 +590,7 @@ class WriterCore:
         if kind is not None:
             self._out.append(Report(kind, bookie, f"ledger=`{self.ledger_id}` reason=`{result.message}`"))
 
-    def _answering(self) -> int:
+    def _responding(self) -> int:
         return sum(member.bit for member in self._members if member.state is LIVE)
 
     def _is_replaceable(self, member: Member) -> bool:
@@ -610,7 +610,7 @@ class WriterCore:
         """
         replaceable = [member for member in self._members if self._is_replaceable(member)]
         replicas = [member.replica for member in replaceable if member.state is not LIVE]
-        remaining = self._answering()
+        remaining = self._responding()
         for member in replaceable:
             if member.state is LIVE:
                 remaining &= ~member.bit

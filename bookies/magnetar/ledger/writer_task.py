@@ -66,7 +66,7 @@ class WriterTask:
         self._lost: LedgerLost | None = None
         self._waiters: list[tuple[Callable[[], bool], asyncio.Future[None]]] = []
         self._alarm = Alarm(self._loop, self._tick)
-        self._listener = self._answered
+        self._listener = self._on_response
         """A single bound method reused for all responses, because there are three responses per entry."""
         self._forget_bookies = bookies.on_change(self._bookies_changed)
         # Fills a vacant replica slot, and replaces an unregistered member, before the first add.
@@ -257,8 +257,8 @@ class WriterTask:
     def _bookies_changed(self) -> None:
         self._drive(self._core.bookies_changed(self._bookies.registered(), self._loop.time()))
 
-    def _answered(self, sequence: int, response: PendingResult[AddResult]) -> None:
-        effects = self._core.answered(sequence, response_of(response, NO_ADD_RESPONSE), self._loop.time())
+    def _on_response(self, sequence: int, response: PendingResult[AddResult]) -> None:
+        effects = self._core.on_response(sequence, response_of(response, NO_ADD_RESPONSE), self._loop.time())
         if effects or self._waiters:
             self._drive(effects)
 

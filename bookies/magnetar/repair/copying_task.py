@@ -35,7 +35,7 @@ class CopyingTask:
     """Makes one copy of a ledger. Call `run` only once.
 
     Args:
-        turn: A lock that is held while a chunk is added. With two concurrent chunks, producers would wait behind both.
+        chunk_lock: Held while a chunk is added. With two concurrent chunks, producers would wait behind both.
         rate: Returns the rate limit in bytes per second.
         pace: Called with the number of entries and bytes just copied. It returns when more may be copied.
         is_needed: Returns False if the task was deleted or assigned to another bookie, which stops the copy.
@@ -47,7 +47,7 @@ class CopyingTask:
         task: CopyTask,
         target: BookieRpc,
         bookies: Bookies,
-        turn: asyncio.Lock,
+        chunk_lock: asyncio.Lock,
         rate: Callable[[], float],
         pace: Callable[[int, int], Awaitable[None]],
         is_needed: Callable[[], bool],
@@ -56,7 +56,7 @@ class CopyingTask:
         self._task = task
         self._target = target
         self._bookies = bookies
-        self._turn = turn
+        self._chunk_lock = chunk_lock
         self._rate = rate
         self._pace = pace
         self._is_needed = is_needed
@@ -127,12 +127,12 @@ class CopyingTask:
     def _order(self, sources: Sequence[str]) -> list[str]:
         """Returns the sources in the order in which to try them, with the bookies that have a session first."""
         living = {bookie.bookie_id for bookie in self._bookies.registered()}
-        turn = self._record.ledger_id % max(1, len(sources))
-        return sorted((*sources[turn:], *sources[:turn]), key=lambda bookie: bookie not in living)
+        rotation = self._record.ledger_id % max(1, len(sources))
+        return sorted((*sources[rotation:], *sources[:rotation]), key=lambda bookie: bookie not in living)
 
     async def _copy(self, run: Run, first: int, last: int) -> int:
         entries = await self._fetch(run, first, last)
-        async with self._turn:
+        async with self._chunk_lock:
             self._check_needed()
             await self._store(first, entries)
         await self._verify(first, entries)

@@ -92,7 +92,7 @@ class Replicator:
         self._running: dict[Key, asyncio.Task[None]] = {}
         self._changed = asyncio.Event()
         self._is_following = False
-        self._turn = asyncio.Lock()
+        self._chunk_lock = asyncio.Lock()
         self._throttle = Throttle(self.settings.bytes_per_s, 0.0)
         self._operation_rates = OperationRates()
         self._root: asyncio.Task[None] | None = None
@@ -330,7 +330,7 @@ class Replicator:
             current = self._tasks.get(key)
             return current is not None and current.target == self._bookie_id
 
-        return CopyingTask(ledger.record, task, self._target, self._bookies, self._turn, rate, pace, is_needed)
+        return CopyingTask(ledger.record, task, self._target, self._bookies, self._chunk_lock, rate, pace, is_needed)
 
     async def _wait_for_rate(self, task: CopyTask) -> None:
         pause_s = self._throttle_of(task).wait_s(self._now())

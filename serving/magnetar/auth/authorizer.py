@@ -14,7 +14,7 @@ from typing import Any
 
 import structlog
 
-from magnetar.auth.grants import allowing, common_namespace, refusal
+from magnetar.auth.grants import allowing, common_namespace, denial_message
 from magnetar.auth.static_tokens import presented
 from magnetar.catalog.errors import RETRY_AFTER_MS
 from magnetar.metadata.model.access_codec import decode_known_permissions, decode_mode, decode_token
@@ -171,7 +171,7 @@ class AccessView:
     def _granted(self, caller: Caller, rule: Rule, resource: Resource | None) -> str | None:
         if allowing(self.grants_of(caller.principal), rule, resource) is not None:
             return None
-        return refusal(caller.principal, rule, resource)
+        return denial_message(caller.principal, rule, resource)
 
     # --- authentication ---
 

@@ -107,7 +107,7 @@ def checked_principal(text: str) -> str:
     return text
 
 
-def refusal(principal: str, rule: Rule, resource: Resource | None) -> str:
+def denial_message(principal: str, rule: Rule, resource: Resource | None) -> str:
     """Returns the error message for a principal without a sufficient grant, including how to get access."""
     named = {} if resource is None else {"topic": resource.topic, "subscription": resource.subscription}
     details = " ".join(f"{key}=`{value}`" for key, value in named.items() if value)

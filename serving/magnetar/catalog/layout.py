@@ -180,7 +180,7 @@ def merge(record: TopicRecord, shard_ids: Sequence[int]) -> ReshardPlan:
     return ReshardPlan(ReshardKind.MERGE, tuple(parents), ((parents[0].first_slot, parents[-1].last_slot),))
 
 
-def cut(
+def resharded(
     record: TopicRecord, plan: ReshardPlan, child_ids: Sequence[int], *, now_us: int, mark: bytes, reason: str
 ) -> TopicRecord:
     """Returns the topic's record after the planned split or merge. `mark` identifies the request."""

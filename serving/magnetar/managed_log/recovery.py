@@ -111,7 +111,7 @@ async def end_ledgers(shard: OwnedShard, *, accept_loss: bool = False) -> Ended:
         current, following = await _accept_losses(shard, current_id)
         cursors = await _recover(shard, record.cursor_ledger, Segment(record.cursor_ledger, 0))
     else:
-        current, following, cursors = await _side_by_side(
+        current, following, cursors = await _gather_all(
             _recover_data(shard, current_id),
             _recover_data(shard, record.next_ledger),
             _recover(shard, record.cursor_ledger),
@@ -238,7 +238,7 @@ class _Plan:
         )
 
 
-async def _side_by_side(
+async def _gather_all(
     first: Coroutine[Any, Any, T], second: Coroutine[Any, Any, T], third: Coroutine[Any, Any, U]
 ) -> tuple[T, T, U]:
     """Runs three coroutines concurrently. All finish before an error is raised, so none is left running."""

@@ -154,7 +154,7 @@ class SegmentReads:
         entries: list[StoredEntry] = []
         following = entry_id
         while not entries and entry_id < source.end_entry:
-            for entry in await self._side_by_side(source, entry_id, reads, read_bytes):
+            for entry in await self._read_concurrently(source, entry_id, reads, read_bytes):
                 stored = self._store(entry)
                 entry_id = entry.entry_id + 1
                 if max(offset, stored.first_offset) < stored.end_offset <= self._end_offset():
@@ -171,7 +171,7 @@ class SegmentReads:
             self._cache.put_read(self._shard.shard_id, stored)
         return entries
 
-    async def _side_by_side(self, source: _Source, first: int, reads: int, read_bytes: int) -> list[Entry]:
+    async def _read_concurrently(self, source: _Source, first: int, reads: int, read_bytes: int) -> list[Entry]:
         """Reads consecutive entries starting at `first`, using up to `reads` concurrent reads.
 
         Entries that do not fit are left for the next call.

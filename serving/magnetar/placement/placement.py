@@ -23,7 +23,7 @@ from magnetar.placement.cluster_view import ClusterView
 from magnetar.placement.idle_shards import IdleShards
 from magnetar.placement.ownership import Ownership
 from magnetar.placement.peers import Peers
-from magnetar.placement.resharding.autoscale_task import AutoscaleTask, CutRequest
+from magnetar.placement.resharding.autoscale_task import AutoscaleTask, SplitOrMergeRequest
 from magnetar.placement.resharding.reshard_task import ReshardTask
 from magnetar.placement.resharding.retirement import Retirement
 from magnetar.placement.served_shards import ServedShards
@@ -60,7 +60,7 @@ class Placement:
         peers: Peers,
         metrics: BrokerMetrics,
         may_reshard: Callable[[], bool],
-        reshard: Callable[[CutRequest], Awaitable[object]],
+        reshard: Callable[[SplitOrMergeRequest], Awaitable[object]],
         now_us: Callable[[], int],
         rng: random.Random,
     ) -> None:

@@ -38,7 +38,7 @@ def back_up(file: Path, url: str, tls_dir: str, cluster: str) -> Backup:
 
 def check(file: Path) -> Backup:
     """Verifies a backup by reading all of it. Raises BackupFailed."""
-    with _refusals():
+    with _translating_errors():
         return backup_task.check_backup(file)
 
 
@@ -70,12 +70,12 @@ def _run(url: str, tls_dir: str, work: Callable[[EtcdMetadata], Awaitable[Backup
             return await work(store)
 
     configure_logging(os.environ.get("MAGNETAR_LOG", "warning"))
-    with _refusals():
+    with _translating_errors():
         return asyncio.run(run())
 
 
 @contextmanager
-def _refusals() -> Iterator[None]:
+def _translating_errors() -> Iterator[None]:
     try:
         yield
     except (BackupUnusable, BackupError, MetadataError) as refused:

@@ -92,7 +92,7 @@ def run_role(
     settings: Listening,
     start: Callable[[lifecycle.Stack], Coroutine[Any, Any, Ready]],
     on_ready: Callable[[Ready], None],
-    refusals: tuple[type[Exception], ...] = (),
+    start_errors: tuple[type[Exception], ...] = (),
     until_broken: Callable[[], Coroutine[Any, Any, str]] = never,
 ) -> None:
     """Runs a role until SIGINT or SIGTERM, which also interrupt startup. A second signal exits immediately.
@@ -106,7 +106,7 @@ def run_role(
     """
     configure_logging(os.environ.get("MAGNETAR_LOG", "warning"))
     _check_reachable(settings)
-    expected: tuple[type[Exception], ...] = (MetadataError, DamagedRecord, ListenError, IdInUse, *refusals)
+    expected: tuple[type[Exception], ...] = (MetadataError, DamagedRecord, ListenError, IdInUse, *start_errors)
 
     async def main(stop: asyncio.Event) -> None:
         parts = lifecycle.Stack()
@@ -117,8 +117,8 @@ def run_role(
                 broken = await unless_stopped(until_broken(), stop)
                 if broken is not None:
                     raise RoleError(broken)
-        except expected as refusal:
-            raise RoleError(str(refusal)) from None
+        except expected as error:
+            raise RoleError(str(error)) from None
         finally:
             await parts.close_in_time()
 

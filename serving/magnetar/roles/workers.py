@@ -119,7 +119,7 @@ class Worker:
         self._process: asyncio.subprocess.Process | None = None
         self._stopping = asyncio.Event()
         self._served = False
-        self._refusal = b""
+        self._startup_error = b""
         """The last message of a worker that is not serving yet. If the worker exits now, this is the reason."""
         self._ends: deque[float] = deque(maxlen=RESTARTS_MAX + 1)
 
@@ -136,7 +136,7 @@ class Worker:
             if self._stopping.is_set() and code in (0, -signal.SIGTERM):
                 return
             if not self._served:
-                reason = self._refusal.removeprefix(LINE_START).decode(errors="replace").strip()
+                reason = self._startup_error.removeprefix(LINE_START).decode(errors="replace").strip()
                 raise RoleError(f"worker {self.id} did not start: {reason or 'see its log'}")
             if self._stopping.is_set():
                 raise RoleError(f"worker {self.id} did not stop cleanly: see its log (exit_code=`{code}`)")
@@ -185,13 +185,13 @@ class Worker:
         async for line in _lines(errors):
             _write(sys.stderr, self._held_back())
             if line.startswith(LINE_START) and not self._served:
-                self._refusal = line
+                self._startup_error = line
             else:
                 _write(sys.stderr, line)
 
     def _held_back(self) -> bytes:
         """Takes the withheld message. It was not the reason for an exit, because the worker printed more."""
-        line, self._refusal = self._refusal, b""
+        line, self._startup_error = self._startup_error, b""
         return line
 
 

@@ -36,7 +36,7 @@ from magnetar.metadata.model.records import SubscriptionType
 from magnetar.node.authorization import Resource, Rule
 from magnetar.node.rpc import GONE, RpcError, ServerStream, invalid_argument, parse, unavailable
 from magnetar.shard.dispatch.dispatcher import Deliver
-from magnetar.shard.dispatch.redelivery import GivenBack
+from magnetar.shard.dispatch.redelivery import NackedMessages
 from magnetar.shard.metrics import BrokerMetrics
 from magnetar.shard.outbox import Outbox
 from magnetar.shard.reader import ShardReader
@@ -295,7 +295,7 @@ class ConsumeSession:
         """
         self._free: dict[int, None] = {}
         """Handles that have resumed since the outbox was last full, in order."""
-        self._had_turn: dict[int, None] = {}
+        self._has_delivered: dict[int, None] = {}
         """Handles that have delivered messages since the outbox was last full."""
         self._resuming: asyncio.Handle | None = None
         # Kept in start order, which makes cancelling them all cheap: each cancelled task is then first in the queue of
@@ -504,7 +504,7 @@ class ConsumeSession:
             # from the old position. The mismatch alone does not prove that, because the current owner can also know of
             # fewer seeks: after a restore, or if the previous owner did not store the last seek.
             await shard.confirm_owner()
-        await subscription.until_turn(request.consumer, stands_by=request.stands_by)
+        await subscription.wait_to_attach(request.consumer, stands_by=request.stands_by)
         # During the wait, the shard may have moved or the subscription may have been deleted. Those events close only
         # consumers that are already attached.
         shard.check_served()
@@ -599,7 +599,7 @@ class ConsumeSession:
         if not close.request_id:
             return
         if consumer is None or consumer.subscription is None:
-            self.outbox.response(broker_pb2.AckResult(request_id=close.request_id))
+            self.outbox.respond(broker_pb2.AckResult(request_id=close.request_id))
             return
         try:
             self._respond_when(consumer.subscription.flushed(), close.request_id)
@@ -634,7 +634,7 @@ class ConsumeSession:
     def _respond(self, request_id: int, refused: RpcError) -> None:
         self.metrics.refused(refused.reason)
         error = self._stream.for_caller(refused).to_error()
-        self.outbox.response(broker_pb2.AckResult(request_id=request_id, error=error))
+        self.outbox.respond(broker_pb2.AckResult(request_id=request_id, error=error))
 
     def _respond_when(
         self,
@@ -649,7 +649,7 @@ class ConsumeSession:
             self._progress.set()
             error = asyncio.CancelledError() if future.cancelled() else future.exception()
             if error is None:
-                (response or self.outbox.response)(broker_pb2.AckResult(request_id=request_id))
+                (response or self.outbox.respond)(broker_pb2.AckResult(request_id=request_id))
             else:
                 self._respond(request_id, _rpc_error(error, "storing an acknowledgement failed"))
 
@@ -659,7 +659,7 @@ class ConsumeSession:
         self._wake.set()
 
     def deliver(self, handle: int, delivery: Deliver) -> None:
-        self._had_turn[handle] = None
+        self._has_delivered[handle] = None
         self.outbox.deliver(handle, delivery)
 
     def holds_back(self, handle: int) -> bool:
@@ -677,10 +677,10 @@ class ConsumeSession:
             consumer = self._consumers.get(handle)
             if consumer is not None and handle not in self._held_back:
                 consumer.has_capacity(False)
-                if handle not in self._had_turn:
+                if handle not in self._has_delivered:
                     too_late.append(handle)
-        self._held_back = dict.fromkeys([*too_late, *self._held_back, *self._had_turn])
-        self._free, self._had_turn = {}, {}
+        self._held_back = dict.fromkeys([*too_late, *self._held_back, *self._has_delivered])
+        self._free, self._has_delivered = {}, {}
 
     def _resume_deliveries(self) -> None:
         """Resumes the handles that were waiting for outbox capacity, a few at a time.
@@ -746,8 +746,8 @@ def _ranges(ranges: Sequence[common_pb2.Range]) -> list[Range]:
     return [(item.start, item.end) for item in ranges]
 
 
-def _nacked(given: broker_pb2.Nack | broker_pb2.ReturnedMessages) -> GivenBack:
-    return GivenBack(_ranges(given.ranges), 1000 * given.delay_ms, not given.uncounted, _ranges(given.keyless))
+def _nacked(given: broker_pb2.Nack | broker_pb2.ReturnedMessages) -> NackedMessages:
+    return NackedMessages(_ranges(given.ranges), 1000 * given.delay_ms, not given.uncounted, _ranges(given.keyless))
 
 
 def _subscription_type(value: int) -> SubscriptionType:

@@ -146,7 +146,7 @@ class Outbox:
         error = broker_pb2.ConsumerError(handle=handle, error=refused.to_error())
         self._enqueue(_Item(handle, Kind.ERROR, lambda frame: frame.errors.append(error)))
 
-    def response(self, result: broker_pb2.AckResult) -> None:
+    def respond(self, result: broker_pb2.AckResult) -> None:
         """Queues the response to an acknowledgement or a close request."""
         self._responses.append(result)
         self._on_item()

@@ -104,7 +104,7 @@ class OpenProducer:
 
     Attributes:
         in_flight: The number of batches that were pushed to the log and have no response yet.
-        unanswered_bytes: The total size of the received batches that have no response yet.
+        outstanding_bytes: The total size of the received batches that have no response yet.
         resent: The first sequence, last sequence and size of each batch that was received again while in flight, in
             order.
     """
@@ -116,12 +116,12 @@ class OpenProducer:
         "handle",
         "in_flight",
         "opening",
+        "outstanding_bytes",
         "producer_id",
         "resent",
         "session",
         "shard",
         "state",
-        "unanswered_bytes",
         "window_bytes",
     )
 
@@ -134,7 +134,7 @@ class OpenProducer:
         self.state = OpenProducerState.OPENING
         self.shard: ServedShard | None = None
         self.window_bytes = 0
-        self.unanswered_bytes = 0
+        self.outstanding_bytes = 0
         self.in_flight = 0
         self.resent: list[tuple[int, int, int]] = []
         self.failure: RpcError | None = None
@@ -155,7 +155,7 @@ class OpenProducer:
         if self.state is _CLOSED:
             return
         self.in_flight -= 1
-        self.unanswered_bytes -= size_bytes
+        self.outstanding_bytes -= size_bytes
         self.session.report_stored(self.handle, first_sequence, last_sequence, first_offset)
         if self.resent:
             self._respond_to_resent(last_sequence)
@@ -190,7 +190,7 @@ class OpenProducer:
         assert self.shard is not None
         while self.resent and self.resent[0][1] <= persisted:
             first, last, size_bytes = self.resent.pop(0)
-            self.unanswered_bytes -= size_bytes
+            self.outstanding_bytes -= size_bytes
             self.session.report_stored(
                 self.handle, first, last, self.shard.producers.first_offset(self.producer_id, first, last)
             )
@@ -308,11 +308,11 @@ class ProduceSession:
                 )
             return
         size_bytes = len(data)
-        unanswered = producer.unanswered_bytes
-        if unanswered and unanswered + size_bytes > producer.window_bytes * WINDOW_EXCESS:
+        outstanding = producer.outstanding_bytes
+        if outstanding and outstanding + size_bytes > producer.window_bytes * WINDOW_EXCESS:
             raise violation(
                 f"the producer has more bytes in flight than its window allows: wait for responses (handle=`{handle}` "
-                f"bytes=`{unanswered + size_bytes}` window=`{producer.window_bytes}`)"
+                f"bytes=`{outstanding + size_bytes}` window=`{producer.window_bytes}`)"
             )
         try:
             header = parse_header(data)
@@ -339,7 +339,7 @@ class ProduceSession:
                 self._refuse(producer, refused, header)
                 return
             producer.in_flight += 1
-            producer.unanswered_bytes += len(data)
+            producer.outstanding_bytes += len(data)
             shard.push(producer, header, data)
             if shard.pending.exhausted:
                 self._crowded[shard] = None
@@ -351,7 +351,7 @@ class ProduceSession:
             )
         elif verdict is Verdict.PENDING:
             self._broker.metrics.duplicate_batches.inc()
-            producer.unanswered_bytes += len(data)
+            producer.outstanding_bytes += len(data)
             producer.resent.append((header.first_sequence, header.last, len(data)))
         else:
             self._refuse(producer, _sequence_error(verdict, header), header)

@@ -12,7 +12,7 @@ import pytest
 from google.protobuf.message_factory import GetMessageClass
 from prometheus_client import CollectorRegistry
 
-from magnetar.auth.grants import ALL_TOPICS, allowing, refusal
+from magnetar.auth.grants import ALL_TOPICS, allowing, denial_message
 from magnetar.bookie.service import BookieService
 from magnetar.metadata.model.access_records import Action, GrantRecord
 from magnetar.metadata.server.server import MetadataServer
@@ -76,7 +76,7 @@ async def authenticate(token: str, caller: Caller) -> Caller:
 def granted(caller: Caller, rule: Rule, resource: Resource | None) -> str | None:
     """Each client but the anonymous one has one grant, for all topics."""
     held = [GrantRecord(name, ALL_TOPICS, frozenset({Action(name)})) for name in (caller.principal,) if name != NONE]
-    return None if allowing(held, rule, resource) else refusal(caller.principal, rule, resource)
+    return None if allowing(held, rule, resource) else denial_message(caller.principal, rule, resource)
 
 
 def answering(service: Service) -> Service:
@@ -128,9 +128,9 @@ async def is_let_in(channel: grpc.aio.Channel, method: Any, caller: str) -> bool
     try:
         return await call.read() in (grpc.aio.EOF, b"")
     except grpc.aio.AioRpcError as error:
-        refusal = error_of(error)
-    if refusal is None or refusal.reason != common_pb2.ERROR_REASON_NOT_AUTHORIZED:
-        pytest.fail(f"{path} answered {refusal}")
+        rejection = error_of(error)
+    if rejection is None or rejection.reason != common_pb2.ERROR_REASON_NOT_AUTHORIZED:
+        pytest.fail(f"{path} answered {rejection}")
     return False
 
 

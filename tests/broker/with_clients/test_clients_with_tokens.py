@@ -249,11 +249,11 @@ async def test_a_consumer_that_waits_for_its_turn_learns_at_once_that_its_grant_
     """At a new owner of a shard it lets the one that was active come first."""
     waits = asyncio.Event()
 
-    async def until_turn(*_: object, **_more: object) -> None:
+    async def wait_to_attach(*_: object, **_more: object) -> None:
         waits.set()
         await asyncio.Event().wait()
 
-    monkeypatch.setattr(StreamSubscription, "until_turn", until_turn)
+    monkeypatch.setattr(StreamSubscription, "wait_to_attach", wait_to_attach)
     operator, client = ann
     async with client.producer("a/x/t") as producer:
         await producer.send(b"1")

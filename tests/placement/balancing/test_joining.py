@@ -32,7 +32,7 @@ class Elected:
             self.now_s += STEP_S
             self.joining.seen(sessions, self.now_s)
             due = self.joining.due(self.now_s)
-            self.joining.had_their_turn(due)
+            self.joining.mark_considered(due)
             self.given += [(self.now_s, name, sessions[name]) for name in due]
             found += due
         return found

@@ -182,7 +182,7 @@ class Simulated:
             return
         ids = range(self.next_id, self.next_id + len(plan.ranges))
         self.next_id = ids.stop
-        after = layout.cut(self.record, plan, ids, now_us=now_us, mark=b"m", reason="")
+        after = layout.resharded(self.record, plan, ids, now_us=now_us, mark=b"m", reason="")
         self.record = replace(after, shards=tuple(s for s in after.shards if s.state is ShardState.OPEN))
         self.cuts.append(((now_us - NOW) // DAY, plan.kind))
 

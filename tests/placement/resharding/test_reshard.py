@@ -55,7 +55,7 @@ PLAN = layout.split_evenly(BEFORE, 1, 2)
 
 def cut(record: TopicRecord, child_ids: Sequence[int] = (2, 3), shard_id: int = 1) -> TopicRecord:
     plan = layout.split_evenly(record, shard_id, 2)
-    return layout.cut(record, plan, child_ids, now_us=9, mark=b"m", reason="a test")
+    return layout.resharded(record, plan, child_ids, now_us=9, mark=b"m", reason="a test")
 
 
 @pytest.mark.parametrize(

@@ -71,7 +71,7 @@ def test_a_quiet_shard_is_not_sampled_and_not_divided() -> None:
     sample = SlotSample()
     assert not any(sample.stored(number * SECOND_US, 10, 10_000) for number in range(100))
     assert sample.division(0, 65535, 2) is None
-    assert sample.shares([0, 5, 10]) == [0.0, 0.0]
+    assert sample.traffic_fractions([0, 5, 10]) == [0.0, 0.0]
 
 
 def test_the_sample_has_a_limit_in_time_and_in_memory() -> None:

@@ -43,34 +43,34 @@ def began(start: Anchor = Anchor.EARLIEST, layout_epoch: int = 1, seeks: int = 0
 
 
 def test_a_shard_that_no_cut_created_waits_for_nothing() -> None:
-    assert not lineage.undrained(CUT_TWICE, 1, began(), 0, {})
+    assert not lineage.unconsumed(CUT_TWICE, 1, began(), 0, {})
 
 
 def test_an_empty_shard_between_does_not_hide_the_ancestors_above_it() -> None:
-    assert [*lineage.undrained(CUT_TWICE, 3, began(), 0, {2: NOTHING_LEFT})] == [1]
-    assert not lineage.undrained(CUT_TWICE, 3, began(), 0, {1: NOTHING_LEFT, 2: NOTHING_LEFT})
+    assert [*lineage.unconsumed(CUT_TWICE, 3, began(), 0, {2: NOTHING_LEFT})] == [1]
+    assert not lineage.unconsumed(CUT_TWICE, 3, began(), 0, {1: NOTHING_LEFT, 2: NOTHING_LEFT})
 
 
 def test_a_merged_shard_waits_for_all_parents_and_a_common_ancestor_once() -> None:
     found = layout((1, 0, ()), (2, 2, (1,)), (3, 2, (1,)), (4, 3, (3, 2)))
     assert [ancestor.shard_id for ancestor in lineage.ancestors(found, 4)] == [1, 2, 3]
-    assert [*lineage.undrained(found, 4, began(), 0, {1: NOTHING_LEFT, 3: NOTHING_LEFT})] == [2]
+    assert [*lineage.unconsumed(found, 4, began(), 0, {1: NOTHING_LEFT, 3: NOTHING_LEFT})] == [2]
 
 
 def test_a_retired_ancestor_holds_nothing_back() -> None:
     retired = layout((2, 2, (1,)), (3, 3, (2,)))
-    assert not lineage.undrained(retired, 3, began(), 0, {2: NOTHING_LEFT})
+    assert not lineage.unconsumed(retired, 3, began(), 0, {2: NOTHING_LEFT})
 
 
 @pytest.mark.parametrize("seeks", [0, 2])
 def test_a_record_counts_only_under_the_seeks_of_the_shards_own_cursor(seeks: int) -> None:
     """The shard applied a seek that its parent has not applied yet, or the reverse."""
-    assert [*lineage.undrained(CUT_TWICE, 2, began(seeks=1), 1, {1: Drained(seeks)})] == [1]
-    assert not lineage.undrained(CUT_TWICE, 2, began(seeks=1), 1, {1: Drained(1)})
+    assert [*lineage.unconsumed(CUT_TWICE, 2, began(seeks=1), 1, {1: Drained(seeks)})] == [1]
+    assert not lineage.unconsumed(CUT_TWICE, 2, began(seeks=1), 1, {1: Drained(1)})
 
 
 def test_an_ancestor_with_messages_left_in_some_slots_holds_back_a_stream() -> None:
-    assert lineage.undrained(CUT_TWICE, 2, began(), 0, {1: Drained(0, b"\1")})
+    assert lineage.unconsumed(CUT_TWICE, 2, began(), 0, {1: Drained(0, b"\1")})
 
 
 def test_a_queue_waits_only_for_slots_of_its_own_that_are_left() -> None:
@@ -79,28 +79,28 @@ def test_a_queue_waits_only_for_slots_of_its_own_that_are_left() -> None:
     split = replace(split, shards=(split.shards[0], low, high, replace(split.shards[3], last_slot=99)))
     queue = replace(began(), type=SubscriptionType.QUEUE)
     left = lineage.left_in(1 << 7 | 1 << 40_000, 0)
-    assert lineage.undrained(split, 2, queue, 0, {1: left}) == {1: 1 << 7}
-    assert lineage.undrained(split, 3, queue, 0, {1: left}) == {1: 1 << 40_000}
-    assert lineage.undrained(split, 4, queue, 0, {1: left}) == {1: 1 << 7, 2: (1 << 100) - 1}
-    assert lineage.undrained(split, 4, queue, 0, {1: left, 2: NOTHING_LEFT}) == {1: 1 << 7}
-    assert not lineage.undrained(split, 4, queue, 0, {1: lineage.left_in(1 << 100, 0), 2: NOTHING_LEFT})
+    assert lineage.unconsumed(split, 2, queue, 0, {1: left}) == {1: 1 << 7}
+    assert lineage.unconsumed(split, 3, queue, 0, {1: left}) == {1: 1 << 40_000}
+    assert lineage.unconsumed(split, 4, queue, 0, {1: left}) == {1: 1 << 7, 2: (1 << 100) - 1}
+    assert lineage.unconsumed(split, 4, queue, 0, {1: left, 2: NOTHING_LEFT}) == {1: 1 << 7}
+    assert not lineage.unconsumed(split, 4, queue, 0, {1: lineage.left_in(1 << 100, 0), 2: NOTHING_LEFT})
 
 
 def test_a_subscription_that_began_at_the_end_wants_nothing_of_shards_that_were_sealed_before() -> None:
-    assert not lineage.undrained(CUT_TWICE, 3, began(Anchor.LATEST, 3), 0, {})
-    assert [*lineage.undrained(CUT_TWICE, 3, began(Anchor.LATEST, 2), 0, {})] == [2], "2 was sealed in epoch 3"
-    assert [*lineage.undrained(CUT_TWICE, 3, began(Anchor.EARLIEST, 3), 0, {})] == [1, 2]
+    assert not lineage.unconsumed(CUT_TWICE, 3, began(Anchor.LATEST, 3), 0, {})
+    assert [*lineage.unconsumed(CUT_TWICE, 3, began(Anchor.LATEST, 2), 0, {})] == [2], "2 was sealed in epoch 3"
+    assert [*lineage.unconsumed(CUT_TWICE, 3, began(Anchor.EARLIEST, 3), 0, {})] == [1, 2]
 
 
 def test_a_shard_that_was_sought_by_itself_holds_back_though_the_subscription_began_at_the_end() -> None:
     left = lineage.left_in(lineage.ALL_SLOTS, 0)
-    assert [*lineage.undrained(CUT_TWICE, 3, began(Anchor.LATEST, 3), 0, {1: left})] == [1]
+    assert [*lineage.unconsumed(CUT_TWICE, 3, began(Anchor.LATEST, 3), 0, {1: left})] == [1]
 
 
 def test_a_seek_to_the_end_counts_once_the_shards_own_cursor_has_applied_it() -> None:
     sought = began(Anchor.LATEST, 3, seeks=1)
-    assert [*lineage.undrained(CUT_TWICE, 3, sought, 0, {})] == [1, 2]
-    assert not lineage.undrained(CUT_TWICE, 3, sought, 1, {})
+    assert [*lineage.unconsumed(CUT_TWICE, 3, sought, 0, {})] == [1, 2]
+    assert not lineage.unconsumed(CUT_TWICE, 3, sought, 1, {})
 
 
 def test_a_subscription_begins_at_the_start_of_shards_that_were_born_after_it() -> None:

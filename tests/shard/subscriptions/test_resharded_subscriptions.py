@@ -709,7 +709,7 @@ async def test_a_shard_whose_ancestors_are_known_as_drained_does_not_wait_for_re
     await client.offsets(10, handle=parent)
     await (client.ack((0, 10), handle=parent) if kind == QUEUE else client.ack(floor=10, handle=parent))
     waiting = (await topic.broker.shard(TOPIC, behind_low)).subscriptions["audit"]._lineage
-    await eventually(lambda: list(waiting.undrained or ()) == [low])
+    await eventually(lambda: list(waiting.unconsumed or ()) == [low])
     is_reading = asyncio.Event()
 
     async def unanswered(*_: object) -> None:
@@ -771,7 +771,7 @@ async def test_a_new_shard_reads_a_record_with_slots_although_another_shard_know
     await client.open(high, high, key_ordered=True)
     opened = (await topic.broker.shard(TOPIC, high)).subscriptions["audit"]._lineage
     await eventually(lambda: opened._has_read)
-    assert opened.undrained[parent] >> 40_000 & 1
+    assert opened.unconsumed[parent] >> 40_000 & 1
 
 
 async def test_a_plain_queue_keeps_nothing_about_ancestors(topic: CutTopic, parent: int, client: ConsumeClient) -> None:
@@ -781,4 +781,4 @@ async def test_a_plain_queue_keeps_nothing_about_ancestors(topic: CutTopic, pare
     await client.open(child, CHILD, kind=QUEUE)
     served = await topic.broker.shard(TOPIC, child)
     served.layout_changed(await topic.broker.topics.get(TOPIC))
-    assert not served.subscriptions["audit"]._lineage.undrained
+    assert not served.subscriptions["audit"]._lineage.unconsumed

@@ -8,7 +8,7 @@ from magnetar.managed_log.cursors.cursor import CursorTable
 from magnetar.managed_log.cursors.redeliveries import CursorRedelivery
 from magnetar.metadata.model.records import SubscriptionType
 from magnetar.shard.dispatch.offset_set import CHUNK, OffsetSet
-from magnetar.shard.subscriptions.unacknowledged import DeliveryState, end_of, located, shares
+from magnetar.shard.subscriptions.unacknowledged import DeliveryState, divide_by_backlog, end_of, located
 
 END = 3 * CHUNK
 
@@ -50,11 +50,11 @@ def test_so_many_messages_end_where_as_many_are_not_acknowledged() -> None:
 
 
 def test_shards_share_a_number_by_their_backlogs() -> None:
-    assert shares(8, {1: 300, 2: 100, 3: 0}) == {1: 6, 2: 2, 3: 0}
-    assert shares(500, {1: 300, 2: 100}) == {1: 300, 2: 100}
-    assert shares(1, {}) == {}
+    assert divide_by_backlog(8, {1: 300, 2: 100, 3: 0}) == {1: 6, 2: 2, 3: 0}
+    assert divide_by_backlog(500, {1: 300, 2: 100}) == {1: 300, 2: 100}
+    assert divide_by_backlog(1, {}) == {}
     for count in range(1, 60):
         backlogs = {1: 1, 2: 50, 3: 9}
-        found = shares(count, backlogs)
+        found = divide_by_backlog(count, backlogs)
         assert sum(found.values()) == count
         assert all(found[shard] <= backlogs[shard] for shard in backlogs)

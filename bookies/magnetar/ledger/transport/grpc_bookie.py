@@ -250,7 +250,7 @@ class _Pipe(Generic[ItemT, ResultT]):
         self._sent: dict[int, _Call[ItemT, ResultT]] = {}
         self._small_frames: deque[int] = deque()
         """The last request id of each small frame that may still be in flight."""
-        self._answered = Wakeup()
+        self._call_completed = Wakeup()
         self._held_bytes = 0
         self._next_request = 1
         self._pause_s = PAUSE_FIRST_S
@@ -302,7 +302,7 @@ class _Pipe(Generic[ItemT, ResultT]):
             self._lose([self._sent.pop(next(iter(self._sent)))], LATE)
         while self._queue and self._queue[0].since <= late:
             self._lose([self._queue.popleft()], LATE)
-        self._answered.notify()
+        self._call_completed.notify()
         oldest = next(iter(self._sent.values()), self._queue[0] if self._queue else None)
         self._timer = None if oldest is None else self._loop.call_later(oldest.since - late, self._end_late)
 
@@ -365,7 +365,7 @@ class _Pipe(Generic[ItemT, ResultT]):
             elif (frame := self._next_frame()) is not None:
                 await stream.write(frame)
                 while not self._may_send_small_frame():
-                    await self._answered.wait()
+                    await self._call_completed.wait()
 
     def _may_send_small_frame(self) -> bool:
         frames = self._small_frames
@@ -406,7 +406,7 @@ class _Pipe(Generic[ItemT, ResultT]):
                 if one is not None:
                     self._held_bytes -= one.held_bytes
                     one.set_result(result)
-            self._answered.notify()
+            self._call_completed.notify()
 
     def _parse(self, data: Any) -> Any:
         """Parses a frame. Raises StreamLost at the end of the stream, and for an error frame or a malformed frame."""

@@ -17,7 +17,7 @@ from magnetar.metadata.model.records import SubscriptionRecord, SubscriptionType
 from magnetar.node.rpc import Context, UnaryHandler, invalid_argument, parse, unavailable
 from magnetar.shard.scheduling.scheduled_batch import due_time_in
 from magnetar.shard.shard import ServedShard
-from magnetar.shard.subscriptions.unacknowledged import DeliveryState, Located, end_of, located, shares
+from magnetar.shard.subscriptions.unacknowledged import DeliveryState, Located, divide_by_backlog, end_of, located
 from magnetar.v1 import admin_pb2 as pb
 
 PEEKED_MAX = 1_000
@@ -99,8 +99,8 @@ class MessageAdmin:
         await self._record(topic, name)
         parts = await self._parts(topic, name, request)
         responses = await for_each_shard(self._skip_in(part) for part in parts)
-        response = pb.SkipMessagesResponse(messages=sum(answer.messages for answer in responses))
-        response.ranges.extend(found for answer in responses for found in answer.ranges)
+        response = pb.SkipMessagesResponse(messages=sum(skipped.messages for skipped in responses))
+        response.ranges.extend(found for skipped in responses for found in skipped.ranges)
         return response.SerializeToString()
 
     async def _skip_in(self, part: pb.SkipMessagesRequest) -> pb.SkipMessagesResponse:
@@ -147,7 +147,9 @@ class MessageAdmin:
         match request.WhichOneof("what"):
             case "count":
                 parts = []
-                for shard_id, count in shares(request.count, await self._backlogs(topic, name, shards)).items():
+                for shard_id, count in divide_by_backlog(
+                    request.count, await self._backlogs(topic, name, shards)
+                ).items():
                     parts.append(part(shard_id))
                     parts[-1].count = count
                 return [one for one in parts if one.count]

@@ -21,7 +21,7 @@ from magnetar.node.rpc import Context, RpcError, UnaryHandler, invalid_argument,
 from magnetar.placement.balancing.balance_task import measured_loads
 from magnetar.placement.cluster_view import ClusterView
 from magnetar.placement.peers import Peers
-from magnetar.placement.resharding.autoscale_task import CutRequest
+from magnetar.placement.resharding.autoscale_task import SplitOrMergeRequest
 from magnetar.placement.resharding.reshard_task import ReshardRequest, ReshardResult, ReshardTask
 from magnetar.runtime.backoff import ExponentialBackoff
 from magnetar.shard.producers.slot_sample import Division, SlotSample
@@ -78,7 +78,7 @@ class ReshardAdmin:
             raise invalid_argument("the request must name the shards to merge: set shard_ids")
         return pb.MergeShardsResponse(cut=await self.cut(request)).SerializeToString()
 
-    async def cut(self, request: CutRequest) -> pb.CutDescription:
+    async def cut(self, request: SplitOrMergeRequest) -> pb.CutDescription:
         """Has the shard's owner execute the split or merge, retrying for up to RESHARD_S while the owner changes."""
         order = _order(request)
         if request.passed_on:
@@ -96,7 +96,7 @@ class ReshardAdmin:
                     raise
             await asyncio.sleep(backoff.next_s())
 
-    async def _reshard_once(self, order: ReshardRequest, request: CutRequest) -> pb.CutDescription:
+    async def _reshard_once(self, order: ReshardRequest, request: SplitOrMergeRequest) -> pb.CutDescription:
         record = (await self._topics.read(order.topic)).record
         done = layout.reshard_with_mark(record, order.mark)
         if done is not None:
@@ -119,7 +119,7 @@ class ReshardAdmin:
             asked.checked_shard_id = shard_id
             await self._reshard_at_owner(_order(asked), asked)
 
-    async def _reshard_at_owner(self, order: ReshardRequest, request: CutRequest) -> pb.CutDescription:
+    async def _reshard_at_owner(self, order: ReshardRequest, request: SplitOrMergeRequest) -> pb.CutDescription:
         owner = await self._owners.find(order.topic, order.shard_id)
         if isinstance(owner, ServedShard):
             return await self._reshard_here(order, request)
@@ -127,7 +127,7 @@ class ReshardAdmin:
             return (await self._owners.call(owner, "SplitShard", request, pb.SplitShardResponse)).cut
         return (await self._owners.call(owner, "MergeShards", request, pb.MergeShardsResponse)).cut
 
-    async def _reshard_here(self, order: ReshardRequest, request: CutRequest) -> pb.CutDescription:
+    async def _reshard_here(self, order: ReshardRequest, request: SplitOrMergeRequest) -> pb.CutDescription:
         if request.dry_run:
             return _described(await self._reshard_task.planned(order))
         return _described(await self._reshard_task.cut(order))
@@ -141,7 +141,7 @@ class ReshardAdmin:
         return max(shards, key=lambda s: (loads.get(s.shard_id, 0.0), s.last_slot - s.first_slot)).shard_id
 
 
-def _order(request: CutRequest) -> ReshardRequest:
+def _order(request: SplitOrMergeRequest) -> ReshardRequest:
     topic, reason = topic_name(request.topic), request.reason or OPERATOR
     if isinstance(request, pb.SplitShardRequest):
         # Only automatic requests set `parts_max` on a split, or give a reason for a merge.

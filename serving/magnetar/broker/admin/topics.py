@@ -8,7 +8,7 @@ from typing import TypeVar
 
 from magnetar.broker.admin.unused_topics import UnusedTopics
 from magnetar.broker.server.limits import PAGE_MAX, for_each_shard, page_size
-from magnetar.broker.stats.describe import describe_shard, past_cut, records_suffice
+from magnetar.broker.stats.describe import describe_reshard, describe_shard, records_suffice
 from magnetar.broker.stats.shard_owners import ShardOwners
 from magnetar.catalog.errors import topic_name
 from magnetar.catalog.layout import even_ranges
@@ -147,7 +147,7 @@ class TopicAdmin:
             epoch=record.layout_epoch,
             shards=[shard for shard in shards if shard is not None],
             subscriptions=[subscription.name for subscription in subscriptions],
-            cuts=map(past_cut, record.cuts),
+            cuts=map(describe_reshard, record.cuts),
             partitions=partition_shards(record) if record.partitions else (),
         )
 

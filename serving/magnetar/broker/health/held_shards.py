@@ -15,7 +15,7 @@ from magnetar.metadata.model.codec import decode_drained
 from magnetar.metadata.model.keyspace import Keyspace
 from magnetar.metadata.model.records import ShardRecord, ShardState, TopicRecord
 from magnetar.metadata.store import MetadataStore
-from magnetar.shard.subscriptions.lineage import undrained
+from magnetar.shard.subscriptions.lineage import unconsumed
 
 HELD_US = 24 * 3600 * 1_000_000
 """A sealed shard is reported if a subscription has not consumed it after this long (one day)."""
@@ -80,7 +80,7 @@ class HeldShards:
             one.name
             for one in await self._topics.subscriptions.all(layout.topic)
             if shard_id
-            in undrained(
+            in unconsumed(
                 layout,
                 child_id,
                 one,

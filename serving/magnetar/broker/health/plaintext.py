@@ -74,14 +74,8 @@ def plain_ports(brokers: Iterable[BrokerRegistration], bookies: Iterable[BookieR
     servers = [(f"broker {broker.broker_id}", broker) for broker in brokers]
     servers += [(f"bookie {bookie.bookie_id}", bookie) for bookie in bookies]
     found = sorted(name for name, one in servers if one.internal_address not in ("", one.address))
-    return (
-        [
-            f"plain-text ports are still open on {_named(found)}: remove the setting `listen` from these servers when all "
-            "clients use TLS"
-        ]
-        if found
-        else []
-    )
+    remedy = "remove the setting `listen` from these servers when all clients use TLS"
+    return [f"plain-text ports are still open on {_named(found)}: {remedy}"] if found else []
 
 
 def _named(servers: Sequence[str]) -> str:

@@ -43,16 +43,16 @@ async def describe_shard(metadata: ShardMetadata, served: ServedShard | None) ->
     )
 
 
-def past_cut(cut: Reshard) -> admin_pb2.PastCut:
+def describe_reshard(reshard: Reshard) -> admin_pb2.PastCut:
     def parts(shards: Sequence[ReshardedShard]) -> list[admin_pb2.CutPart]:
         return [admin_pb2.CutPart(shard_id=s.shard_id, first_slot=s.first_slot, last_slot=s.last_slot) for s in shards]
 
     return admin_pb2.PastCut(
-        time_us=cut.time_us,
-        kind=cut.kind.value,  # type: ignore[arg-type]  # same numbers
-        reason=cut.reason,
-        parents=parts(cut.parents),
-        children=parts(cut.children),
+        time_us=reshard.time_us,
+        kind=reshard.kind.value,  # type: ignore[arg-type]  # same numbers
+        reason=reshard.reason,
+        parents=parts(reshard.parents),
+        children=parts(reshard.children),
     )
 
 

@@ -14,7 +14,7 @@ from magnetar.node.rpc import Context, RpcError, UnaryHandler, parse
 from magnetar.shard.shard import ServedShard
 from magnetar.v1 import admin_pb2 as pb
 
-SHARDS_PER_TURN = 100
+SHARDS_PER_YIELD = 100
 """Number of shards processed before yielding to the broker's other tasks."""
 
 log = structlog.get_logger("magnetar.broker")
@@ -39,7 +39,7 @@ class OpenLedgers:
         held = Counter[str]()
         for number, shard in enumerate(self._served(), 1):
             held.update(shard.log.open_bytes_held())
-            if number % SHARDS_PER_TURN == 0:
+            if number % SHARDS_PER_YIELD == 0:
                 await asyncio.sleep(0)
         return pb.ReportOpenLedgersResponse(bytes=held)
 

@@ -90,7 +90,7 @@ class Resolver:
             record = await self._topics.get(topic)
         if creates and role is not None and role.purpose is TopicPurpose.DEAD_LETTERS:
             await self._keep_dead_letters(topic, context)
-        return self._response(record, context)
+        return self._encode_response(record, context)
 
     async def _keep_dead_letters(self, topic: str, context: Context) -> None:
         """Creates the subscription that retains dead letters, on behalf of a caller that may only publish.
@@ -172,7 +172,7 @@ class Resolver:
 
         `sent` is the hash of the last response. Keeping a full copy for each client would take too much memory.
         """
-        response = self._response(record, stream)
+        response = self._encode_response(record, stream)
         if hash(response) != sent:
             await stream.write(response)
         return hash(response)
@@ -191,7 +191,7 @@ class Resolver:
         for shard in () if record is None else record.shards:
             del self._topic_of[shard.shard_id]
 
-    def _response(self, record: TopicRecord, context: Context) -> bytes:
+    def _encode_response(self, record: TopicRecord, context: Context) -> bytes:
         """Returns an encoded ResolveResponse, which is also a valid WatchLayoutResponse: the fields are the same."""
         brokers = broker_pb2.ResolveResponse(brokers=self._some_brokers(context)).SerializeToString()
         layout = message_field(broker_pb2.ResolveResponse.LAYOUT_FIELD_NUMBER, [self._layout(record, context)])

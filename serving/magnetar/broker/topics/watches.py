@@ -91,11 +91,11 @@ class TopicWatches:
             await self._update(watch)
             news = watch.topics.take_news() or News({}, [], 0)
             oldest = await self._oldest(subscription, list(watch.topics.chosen)) if subscription else 0
-            await stream.write(_response(news, oldest))
+            await stream.write(_encode_response(news, oldest))
             while True:
                 await self._update(watch)
                 if (more := watch.topics.take_news()) is not None:
-                    await stream.write(_response(more))
+                    await stream.write(_encode_response(more))
                 try:
                     async with asyncio.timeout(LISTED_AGAIN_S):
                         await watch.wake.wait()
@@ -168,7 +168,7 @@ def _patterns(request: broker_pb2.WatchTopicsRequest) -> TopicPatterns:
         raise invalid_argument(str(error)) from None
 
 
-def _response(news: News, oldest_subscription: int = 0) -> bytes:
+def _encode_response(news: News, oldest_subscription: int = 0) -> bytes:
     assert len(news.created) <= TOPICS_MAX
     return broker_pb2.WatchTopicsResponse(
         topics=[broker_pb2.MatchingTopic(topic=name, created_revision=at) for name, at in news.created.items()],

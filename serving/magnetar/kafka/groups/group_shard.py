@@ -177,7 +177,7 @@ class GroupShard:
         """Waits until the rebalance is complete. Raises RpcError if the shard moves in the meantime."""
         known = self._known(group)
         known.core.join(request, self._loop.time())
-        response: JoinResult = await self._response(group, known, request.caller)
+        response: JoinResult = await self._wait_for_response(group, known, request.caller)
         return response
 
     async def sync(
@@ -186,10 +186,10 @@ class GroupShard:
         """Waits until the leader has sent the assignment and it is durable. Raises the same errors as `join`."""
         caller, known = self.new_caller(), self._known(group)
         known.core.sync(caller, member_id, instance_id, generation, assignments, self._loop.time())
-        response: SyncResult = await self._response(group, known, caller)
+        response: SyncResult = await self._wait_for_response(group, known, caller)
         return response
 
-    async def _response(self, group: str, known: ServedGroup, caller: int) -> Any:
+    async def _wait_for_response(self, group: str, known: ServedGroup, caller: int) -> Any:
         response = known.callers[caller] = self._loop.create_future()
         self._follow(group)
         try:

@@ -104,7 +104,7 @@ class FetchRequests:
         self._count(reads)
         return {
             "responses": [
-                {"topic": name, "partitions": [read.response() async for read in in_slices(partitions, SLICE)]}
+                {"topic": name, "partitions": [read.build_response() async for read in in_slices(partitions, SLICE)]}
                 for name, partitions in topics
             ]
         }

@@ -152,7 +152,7 @@ class ConnectionProtocol(asyncio.Protocol):
         await self._closed.wait()
 
     def disconnect(self, why: str) -> None:
-        self._metrics.cut.inc()
+        self._metrics.disconnects.inc()
         log.info("closed the connection of a Kafka client", client=self._connection.peer, reason=why)
         self._request_queue.close()
         self._transport.abort()

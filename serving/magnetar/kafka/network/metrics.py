@@ -18,7 +18,7 @@ class KafkaMetrics:
         )
         requests = Counter("magnetar_kafka_requests", "Requests of Kafka clients, by API", ("api",), registry=registry)
         self.requests = {int(key): requests.labels(key.name.lower()) for key in ApiKey}
-        self.cut = Counter(
+        self.disconnects = Counter(
             "magnetar_kafka_cut_connections",
             "Connections of Kafka clients that the broker closed",
             registry=registry,

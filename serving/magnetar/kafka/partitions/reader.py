@@ -147,7 +147,7 @@ class PartitionRead:
         else:
             self.error = error
 
-    def response(self) -> Message:
+    def build_response(self) -> Message:
         if self.error is not ErrorCode.NONE or self.shard is None:
             # `records` is empty rather than null, because some clients drop the whole response if it is null.
             return {

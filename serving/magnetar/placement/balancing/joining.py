@@ -34,7 +34,7 @@ EMPTY = 0.5
 class _Present:
     session: int
     since_s: float
-    had_its_turn: bool = False
+    was_considered: bool = False
 
 
 class JoiningBrokers:
@@ -67,15 +67,15 @@ class JoiningBrokers:
         return [
             name
             for name, broker in self._present.items()
-            if not broker.had_its_turn
+            if not broker.was_considered
             and now_s - broker.since_s >= self._wait_s(name)
             and (is_quiet or now_s - broker.since_s >= PATIENCE * self._quiet_s)
         ]
 
-    def had_their_turn(self, brokers: Iterable[str]) -> None:
+    def mark_considered(self, brokers: Iterable[str]) -> None:
         for name in brokers:
             if name in self._present:
-                self._present[name].had_its_turn = True
+                self._present[name].was_considered = True
 
     def wait_again(self, brokers: Iterable[str], now_s: float) -> None:
         """Restarts the wait of brokers that did not receive their full share."""

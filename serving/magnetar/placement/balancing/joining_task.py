@@ -75,7 +75,7 @@ class JoiningTask:
                     log.exception("no shards were moved to newly joined brokers")
                     moved = False
                 if moved:
-                    joining.had_their_turn(due)
+                    joining.mark_considered(due)
                 else:
                     joining.wait_again(due, now_s())
             await asyncio.sleep(min(CHECK_S, self._quiet_s / LOOKS))

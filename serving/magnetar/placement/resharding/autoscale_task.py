@@ -48,7 +48,7 @@ UNKNOWN_LOAD = 1.0
 
 log = structlog.get_logger("magnetar.autoscale")
 
-CutRequest = pb.SplitShardRequest | pb.MergeShardsRequest
+SplitOrMergeRequest = pb.SplitShardRequest | pb.MergeShardsRequest
 
 
 class AutoscaleTask:
@@ -58,8 +58,6 @@ class AutoscaleTask:
         may_reshard: Returns whether the cluster's feature level allows resharding.
         own_loads: Returns the loads of this broker's shards.
         is_moving: Returns whether brokers are being rebalanced, in which case nothing is resharded.
-
-    Args:
         reshard: Executes a split or merge request as if an operator had sent it.
 
     Attributes:
@@ -75,7 +73,7 @@ class AutoscaleTask:
         topics: TopicCatalog,
         policies: PolicyRecords,
         may_reshard: Callable[[], bool],
-        reshard: Callable[[CutRequest], Awaitable[object]],
+        reshard: Callable[[SplitOrMergeRequest], Awaitable[object]],
         metrics: BrokerMetrics,
         own_loads: Callable[[], Sequence[ShardLoad]],
         is_moving: Callable[[], bool],
@@ -195,7 +193,7 @@ class AutoscaleTask:
     async def _carry_out(self, topic: str, decision: SplitDecision | MergeDecision) -> Overload | None:
         """Executes a scaling decision. Returns an overload report if a busy shard could not be split."""
         mark = self._rng.randbytes(MARK_BYTES)
-        request: CutRequest
+        request: SplitOrMergeRequest
         if isinstance(decision, SplitDecision):
             kind, shards = "split", [decision.shard_id]
             request = pb.SplitShardRequest(
@@ -214,13 +212,13 @@ class AutoscaleTask:
         try:
             await self._reshard(request)
         except Exception as error:
-            refusal = rpc_error_of(error)
-            if refusal is None:
+            rejection = rpc_error_of(error)
+            if rejection is None:
                 raise
-            self._refused.refused(tuple(shards), self._now_us(), refusal.message)
+            self._refused.refused(tuple(shards), self._now_us(), rejection.message)
             log.warning("shards were not split or merged", topic=topic, shards=shards, problem=str(error))
             if isinstance(decision, SplitDecision):
-                return refused_split(topic, decision.shard_id, decision.load, refusal.message)
+                return refused_split(topic, decision.shard_id, decision.load, rejection.message)
         return None
 
     # --- topics that may need resharding without being busy ---

@@ -258,8 +258,8 @@ class ReshardTask:
             await self._check_size(order.topic, plan, here)
         except CannotReshard as error:
             raise operation_refused(str(error)) from None
-        after = layout.cut(stored.record, plan, [0] * len(plan.ranges), now_us=0, mark=b"", reason=order.reason)
-        return ReshardResult(after.cuts[-1], shares=_shares(shard, plan))
+        after = layout.resharded(stored.record, plan, [0] * len(plan.ranges), now_us=0, mark=b"", reason=order.reason)
+        return ReshardResult(after.cuts[-1], shares=_traffic_fractions(shard, plan))
 
     def _ended(self, mark: bytes, task: asyncio.Task[ReshardResult]) -> None:
         del self._in_flight[mark]
@@ -275,7 +275,7 @@ class ReshardTask:
             shard = await self._open(order.shard_id)
             plan = order.plan(stored.record, shard.slot_sample)
             max_shards = await self._checked_limit(stored.record, plan)
-            shares = _shares(shard, plan)
+            shares = _traffic_fractions(shard, plan)
             parents = await self._gather(plan)
             with self._reserved(parents):
                 prepared = await self._prepare(order, stored, plan, parents, max_shards)
@@ -385,7 +385,7 @@ class ReshardTask:
         done: Reshard | None = None
         try:
             async with AsyncExitStack() as held:
-                applied, seals, revision = await self._cut(prepared, held)
+                applied, seals, revision = await self._pause_and_commit(prepared, held)
                 await asyncio.gather(*(_seal(*one, revision) for one in zip(prepared.parents, seals, strict=True)))
                 done = applied
         except (*GIVE_UP_ERRORS, _GivenUp) as error:
@@ -413,7 +413,7 @@ class ReshardTask:
         self._spreading.spawn(self._spread(prepared.child_ids), name="spread new shards")
         return ReshardResult(done, paused_s)
 
-    async def _cut(self, prepared: _Prepared, held: AsyncExitStack) -> tuple[Reshard, list[ShardTxn], int]:
+    async def _pause_and_commit(self, prepared: _Prepared, held: AsyncExitStack) -> tuple[Reshard, list[ShardTxn], int]:
         """Pauses the parents and commits the reshard. Nothing else changes their records until `held` is closed.
 
         Returns the reshard, the changes to the parents' records, and the revision. Raises the errors that
@@ -454,7 +454,7 @@ class ReshardTask:
         backoff = ExponentialBackoff(self._rng.random)
         compared, order = prepared.stored, prepared.order
         while True:
-            record = layout.cut(
+            record = layout.resharded(
                 compared.record,
                 prepared.plan,
                 prepared.child_ids,
@@ -593,11 +593,11 @@ async def _ended(shard: ServedShard) -> EndedParent:
     return EndedParent(shard.log.end_offset, last_time_us, producers, seeks)
 
 
-def _shares(shard: ServedShard, plan: ReshardPlan) -> tuple[float, ...]:
+def _traffic_fractions(shard: ServedShard, plan: ReshardPlan) -> tuple[float, ...]:
     """How a split divides the traffic among the children; empty if it is not known."""
     if len(plan.parents) > 1:
         return ()
-    shares = shard.slot_sample.shares([*(first for first, _ in plan.ranges), plan.ranges[-1][1] + 1])
+    shares = shard.slot_sample.traffic_fractions([*(first for first, _ in plan.ranges), plan.ranges[-1][1] + 1])
     return tuple(shares) if any(shares) else ()
 
 

@@ -259,7 +259,7 @@ class DispatchConsumer:
             may therefore crash this consumer too. Acknowledged messages are removed lazily.
         suspects_max: The maximum number of suspects that it may hold. A low limit isolates the message that is at
             fault.
-        last_turn: For a queue, the sequence number of the last delivery to this consumer.
+        last_delivery: For a queue, the sequence number of the last delivery to this consumer.
     """
 
     __slots__ = (
@@ -268,7 +268,7 @@ class DispatchConsumer:
         "credits",
         "id",
         "is_lost",
-        "last_turn",
+        "last_delivery",
         "paused",
         "pending",
         "suspects",
@@ -285,7 +285,7 @@ class DispatchConsumer:
         self.is_lost = False
         self.suspects: set[int] = set()
         self.suspects_max = 1
-        self.last_turn = 0
+        self.last_delivery = 0
 
 
 class Dispatch:
@@ -298,7 +298,7 @@ class Dispatch:
         reading: The read in progress. Its result is dropped if the cursor epoch changes before it completes.
         barred: A bit set of the slots (key hashes) that must not be delivered yet. After a split or merge, older
             messages with the same keys may still be unacknowledged in the shard's ancestors, and those come first.
-        is_drained: Whether the shard is sealed and all its messages are durably acknowledged.
+        is_consumed: Whether the shard is sealed and all its messages are durably acknowledged.
     """
 
     def __init__(self, cursor: CursorView) -> None:
@@ -309,7 +309,7 @@ class Dispatch:
         self.batches = LoadedBatches()
         self.reading: Read | None = None
         self.barred = 0
-        self.is_drained = False
+        self.is_consumed = False
         self._next_read: Read | None = None
         self._tail_at = -1
 
@@ -352,7 +352,7 @@ class Dispatch:
     def seek(self, offset: int) -> None:
         """Restarts delivery at the offset to which the cursor was moved."""
         self.cursor_epoch += 1
-        self.is_drained = False
+        self.is_consumed = False
         self._restart(offset)
 
     def bar(self, slots: int) -> None:
@@ -387,7 +387,7 @@ class Dispatch:
 
         Called for a sealed shard after a pass that produced no effects.
         """
-        receivers = self.consumers.values() if self.is_drained else self._finished(end_offset)
+        receivers = self.consumers.values() if self.is_consumed else self._finished(end_offset)
         new = [consumer for consumer in receivers if not consumer.at_end]
         for consumer in new:
             consumer.at_end = True

@@ -273,7 +273,7 @@ class QueueDispatch(Dispatch):
         self.waiting.check()
         assert self.unacked == sum(len(consumer.pending) for consumer in self.consumers.values())
         for consumer in self.consumers.values():
-            place = (len(consumer.pending), consumer.last_turn) if self._may_get(consumer) else None
+            place = (len(consumer.pending), consumer.last_delivery) if self._may_get(consumer) else None
             assert consumer.id in self._changed or self._rotation.place(consumer.id) == place, (
                 "the consumer has the wrong place in the rotation"
             )
@@ -371,7 +371,7 @@ class QueueDispatch(Dispatch):
 
     def _move_to_back(self, consumer: DispatchConsumer) -> None:
         self._deliveries += 1
-        consumer.last_turn = self._deliveries
+        consumer.last_delivery = self._deliveries
         self._changed.add(consumer.id)
         self._behind_end[consumer.id] = None
 
@@ -379,7 +379,7 @@ class QueueDispatch(Dispatch):
         for number in self._changed:
             consumer = self.consumers[number]
             if self._may_get(consumer):
-                self._rotation.put(number, len(consumer.pending), consumer.last_turn)
+                self._rotation.put(number, len(consumer.pending), consumer.last_delivery)
             else:
                 self._rotation.remove(number)
         self._changed.clear()

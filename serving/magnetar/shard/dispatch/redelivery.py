@@ -36,7 +36,7 @@ class ReturnCause(StrEnum):
 
 
 @dataclass(frozen=True, slots=True)
-class GivenBack:
+class NackedMessages:
     """Messages that a consumer nacks or releases.
 
     Attributes:
@@ -82,7 +82,7 @@ class RedeliveryQueue:
         """Completes when the most recent redelivery state is stored."""
 
     def add(
-        self, core: QueueDispatch, consumer: int, given: GivenBack, cause: ReturnCause = ReturnCause.NACK
+        self, core: QueueDispatch, consumer: int, given: NackedMessages, cause: ReturnCause = ReturnCause.NACK
     ) -> asyncio.Future[None]:
         """Takes the given messages back from the consumer, and records their delivery counts and delays in the cursor.
 
@@ -98,10 +98,12 @@ class RedeliveryQueue:
     def add_lost(self, core: QueueDispatch, consumer: int) -> None:
         """Releases all messages of a consumer that has not reconnected. Errors from the log propagate."""
         delay_us = SUSPECT_DELAY_US if self._log.stores_returned else 0
-        self.add(core, consumer, GivenBack(core.suspects_of(consumer), delay_us), ReturnCause.LOST)
-        self.add(core, consumer, GivenBack([(0, self._log.end_offset)]), ReturnCause.LOST)
+        self.add(core, consumer, NackedMessages(core.suspects_of(consumer), delay_us), ReturnCause.LOST)
+        self.add(core, consumer, NackedMessages([(0, self._log.end_offset)]), ReturnCause.LOST)
 
-    def _store(self, core: QueueDispatch, consumer: int, given: GivenBack, cause: ReturnCause) -> asyncio.Future[None]:
+    def _store(
+        self, core: QueueDispatch, consumer: int, given: NackedMessages, cause: ReturnCause
+    ) -> asyncio.Future[None]:
         has_effect = (given.is_counted or given.delay_us) and not self._is_sought()
         offsets = core.pending_among(consumer, given.ranges) if has_effect else None
         if not offsets:

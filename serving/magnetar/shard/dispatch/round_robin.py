@@ -31,12 +31,12 @@ class RoundRobin:
     def __len__(self) -> int:
         return len(self._places)
 
-    def put(self, consumer: int, pending: int, last_turn: int) -> None:
-        """Adds a consumer that may receive messages. Call this again whenever `pending` or `last_turn` changes."""
-        if self._places.get(consumer) == (pending, last_turn):
+    def put(self, consumer: int, pending: int, last_delivery: int) -> None:
+        """Adds a consumer that may receive messages. Call this again whenever `pending` or `last_delivery` changes."""
+        if self._places.get(consumer) == (pending, last_delivery):
             return
-        self._places[consumer] = pending, last_turn
-        heappush(self._order, (pending, last_turn, consumer))
+        self._places[consumer] = pending, last_delivery
+        heappush(self._order, (pending, last_delivery, consumer))
         if len(self._order) > 2 * len(self._places) + OUTDATED_MIN:
             self._order = [(*place, one) for one, place in self._places.items()]
             heapify(self._order)
@@ -47,8 +47,8 @@ class RoundRobin:
     def take(self) -> int | None:
         """Removes and returns the next consumer, or returns None if there is none. Use `put` to add it back."""
         while self._order:
-            pending, last_turn, consumer = heappop(self._order)
-            if self._places.get(consumer) == (pending, last_turn):
+            pending, last_delivery, consumer = heappop(self._order)
+            if self._places.get(consumer) == (pending, last_delivery):
                 del self._places[consumer]
                 return consumer
         return None

@@ -120,9 +120,9 @@ class SlotSample:
         is_hot = self._weights[hottest] >= total / 2
         wanted = [hottest, hottest + 1] if is_hot else self._equal_parts(total, parts)
         bounds = sorted({slot for slot in wanted if first_slot < slot <= last_slot})
-        return Division(bounds, self.shares([first_slot, *bounds, last_slot + 1])) if bounds else None
+        return Division(bounds, self.traffic_fractions([first_slot, *bounds, last_slot + 1])) if bounds else None
 
-    def shares(self, bounds: Sequence[int]) -> list[float]:
+    def traffic_fractions(self, bounds: Sequence[int]) -> list[float]:
         """Returns the share of the traffic between consecutive bounds, or all zeros if the sample is too small."""
         total = sum(self._weights.values())
         if self._observations < OBSERVATIONS_MIN or total <= 0.0:

@@ -234,11 +234,11 @@ class Scheduler:
     def first_due_us(self) -> int | None:
         """Returns the approximate due time of the oldest due message that is not listed yet, or None if none is."""
         due = [message.due_us for message in self._ready]
-        due += [since for offsets, since in self._turns if offsets]
+        due += [since for offsets, since in self._due_scans if offsets]
         return min(due, default=None)
 
     @property
-    def _turns(self) -> Sequence[tuple[BitMap64, int]]:
+    def _due_scans(self) -> Sequence[tuple[BitMap64, int]]:
         return (self._due, self._due_since), (self._due_next, self._next_since)
 
     def is_busy(self, now_us: int, within_us: int) -> bool:

@@ -192,15 +192,15 @@ def is_stuck(blocking: Iterable[Waiting]) -> bool:
     return all(one.reason in (WaitReason.DELAYED, WaitReason.STANDBY) for one in blocking)
 
 
-def limited(obstacles: Iterable[Blocker]) -> list[Blocker]:
+def limited(blockers: Iterable[Blocker]) -> list[Blocker]:
     """Returns at most CONSUMERS_NAMED_MAX + 1 blockers per reason, ordered by descending message count.
 
     The last blocker of a reason carries the total of all remaining ones. The limit is needed because a shard can have
     10,000 consumers.
     """
     by_reason: dict[str, list[Blocker]] = {}
-    for obstacle in obstacles:
-        by_reason.setdefault(obstacle.reason, []).append(obstacle)
+    for blocker in blockers:
+        by_reason.setdefault(blocker.reason, []).append(blocker)
     kept: list[Blocker] = []
     for same in by_reason.values():
         same.sort(key=lambda one: -one.messages)
@@ -211,19 +211,19 @@ def limited(obstacles: Iterable[Blocker]) -> list[Blocker]:
     return kept
 
 
-def explain(topic: str, subscription: str, obstacles: Sequence[Blocker], begun_us: int = 0) -> list[Explanation]:
+def explain(topic: str, subscription: str, blockers: Sequence[Blocker], begun_us: int = 0) -> list[Explanation]:
     """Returns the causes, most likely first.
 
     Args:
         begun_us: When the subscription started, if it started at the end of the topic.
     """
-    idle = [one for one in obstacles if one.reason == WaitReason.ALL_ACKNOWLEDGED.value]
-    busy = [one for one in obstacles if one.reason != WaitReason.ALL_ACKNOWLEDGED.value]
+    idle = [one for one in blockers if one.reason == WaitReason.ALL_ACKNOWLEDGED.value]
+    busy = [one for one in blockers if one.reason != WaitReason.ALL_ACKNOWLEDGED.value]
     if idle and all(one.reason in (WaitReason.STANDBY.value, WaitReason.EXPIRED.value) for one in busy):
         busy.append(_idle(idle, begun_us))
     by_reason: dict[str, list[Blocker]] = {}
-    for obstacle in busy:
-        by_reason.setdefault(obstacle.reason, []).append(obstacle)
+    for blocker in busy:
+        by_reason.setdefault(blocker.reason, []).append(blocker)
     ranked = sorted(by_reason, key=lambda reason: _ORDER.get(reason, len(_ORDER)))
     return [_cause(topic, subscription, by_reason[reason]) for reason in ranked]
 
@@ -248,9 +248,9 @@ def on_standby(shards_of: Iterable[tuple[str, bool]]) -> list[Blocker]:
     return [Blocker(WaitReason.STANDBY.value, 0, consumer) for consumer, is_used in active.items() if not is_used]
 
 
-def sentence(obstacle: Blocker) -> str:
+def sentence(blocker: Blocker) -> str:
     """Describes one blocker in words."""
-    return _cause("", "", [obstacle]).text
+    return _cause("", "", [blocker]).text
 
 
 def _cause(topic: str, subscription: str, same: Sequence[Blocker]) -> Explanation:

@@ -62,7 +62,7 @@ class GracePeriod:
             if not self._expected:
                 self.end()
 
-    async def until_turn(self, consumer: str, is_vacant: Callable[[], bool], *, stands_by: bool) -> None:
+    async def wait_to_attach(self, consumer: str, is_vacant: Callable[[], bool], *, stands_by: bool) -> None:
         """Waits until this stream consumer may attach, which is after the consumer that was active on the former owner.
 
         Args:

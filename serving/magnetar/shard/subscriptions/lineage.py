@@ -108,7 +108,7 @@ def is_older(layout: TopicRecord, shard_id: int, than: int) -> bool:
     return shard_id in shards and shards[shard_id].born_epoch < shards[than].born_epoch
 
 
-def undrained(
+def unconsumed(
     layout: TopicRecord,
     shard_id: int,
     subscription: SubscriptionRecord,

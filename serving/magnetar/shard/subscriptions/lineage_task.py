@@ -54,7 +54,7 @@ class LineageTask:
 
     Attributes:
         subscription: The subscription record that the cursor has applied.
-        undrained: The slots blocked by each ancestor, by ancestor ID, or None if that is not known yet.
+        unconsumed: The slots blocked by each ancestor, by ancestor ID, or None if that is not known yet.
     """
 
     def __init__(
@@ -67,7 +67,7 @@ class LineageTask:
         holds_back: Callable[[], bool],
     ) -> None:
         self.subscription = subscription
-        self.undrained: dict[int, int] | None = None
+        self.unconsumed: dict[int, int] | None = None
         self._topics = topics
         self._shard_id = shard_id
         self._cursor = cursor
@@ -84,7 +84,7 @@ class LineageTask:
 
     @property
     def is_blocked(self) -> bool:
-        return self.undrained != {}
+        return self.unconsumed != {}
 
     @property
     def is_following(self) -> bool:
@@ -115,10 +115,10 @@ class LineageTask:
 
     def describe(self, *, some_keys: bool) -> list[str]:
         """Describes in words what blocks the shard, or some of its keys."""
-        if self.undrained is None:
+        if self.unconsumed is None:
             return ["waits for the metadata store to show whether the parent shards are fully consumed"]
         what = "some keys wait" if some_keys else "waits"
-        return [f"{what} for {self._describe(ancestor)}" for ancestor in list(self.undrained)[:ASKED_MAX]]
+        return [f"{what} for {self._describe(ancestor)}" for ancestor in list(self.unconsumed)[:ASKED_MAX]]
 
     def _describe(self, ancestor: int) -> str:
         left = self._followed.responses.get(ancestor, NO_RESPONSE).backlog_messages
@@ -133,23 +133,23 @@ class LineageTask:
         if is_newer and self._shard_id in shards:
             self._layout = layout
             self._followed.forget_retired(layout.shards)
-            if self.undrained is None:
+            if self.unconsumed is None:
                 self.evaluate()
-            elif not self.undrained.keys() <= shards.keys():  # Some ancestors retired; none are ever added.
-                self._become({ancestor: left for ancestor, left in self.undrained.items() if ancestor in shards})
+            elif not self.unconsumed.keys() <= shards.keys():  # Some ancestors retired; none are ever added.
+                self._become({ancestor: left for ancestor, left in self.unconsumed.items() if ancestor in shards})
 
     def drained_changed(self, shard_id: int, record: Drained) -> None:
-        if self.undrained is None or self._layout is None or record.seeks != self._cursor.seeks:
+        if self.unconsumed is None or self._layout is None or record.seeks != self._cursor.seeks:
             self.evaluate()
             return
         # Update incrementally: most changes affect one ancestor, and a shard may have hundreds.
-        before = self.undrained.get(shard_id, 0)
+        before = self.unconsumed.get(shard_id, 0)
         left = lineage.slots_left(record) & lineage.wanted_slots(self._layout, self._shard_id, self.subscription)
         if left and not before:
             if lineage.is_older(self._layout, shard_id, self._shard_id):
                 self.evaluate()  # If that shard is an ancestor, a seek has rewound the subscription there.
         elif left != before:
-            slots = {**self.undrained, shard_id: left}
+            slots = {**self.unconsumed, shard_id: left}
             self._become({ancestor: of_it for ancestor, of_it in slots.items() if of_it})
 
     def evaluate(self) -> None:
@@ -159,14 +159,14 @@ class LineageTask:
             if not self._has_read:
                 partly = [shard_id for shard_id, one in drained.items() if one.except_slots and one.seeks == seeks]
                 drained = drained | dict.fromkeys(partly, lineage.left_in(lineage.ALL_SLOTS, seeks))
-            self._become(lineage.undrained(self._layout, self._shard_id, self.subscription, seeks, drained))
+            self._become(lineage.unconsumed(self._layout, self._shard_id, self.subscription, seeks, drained))
 
-    def _become(self, undrained: dict[int, int]) -> None:
-        if undrained and self.undrained == {}:
+    def _become(self, unconsumed: dict[int, int]) -> None:
+        if unconsumed and self.unconsumed == {}:
             self._woken.set()  # A seek rewound an ancestor, whose owner may have failed before completing it.
-        self.undrained = undrained
+        self.unconsumed = unconsumed
         barred = 0
-        for left in undrained.values():
+        for left in unconsumed.values():
             barred |= left
         if barred != self._blocked:
             self._blocked = barred
@@ -190,18 +190,18 @@ class LineageTask:
     async def _check(self) -> float | None:
         """Checks the ancestors. Returns the seconds until the next check, or None to wait for a change."""
         await self._read()
-        if self.undrained is None:
+        if self.unconsumed is None:
             return RETRY_S  # The store returned a layout that predates the shard.
-        if not self.undrained or not self._holds_back():
+        if not self.unconsumed or not self._holds_back():
             return None
-        await self._ask_owners(list(self.undrained)[:ASKED_MAX])
+        await self._ask_owners(list(self.unconsumed)[:ASKED_MAX])
         await self._read()
-        return ASK_S if self.undrained else None
+        return ASK_S if self.unconsumed else None
 
     async def _read(self) -> None:
         self.layout_changed(await self._topics.layout_with(self.subscription.topic, self._shard_id))
         without = 0
-        for ancestor in sorted(self.undrained or (), key=lambda ancestor: self._read_at.get(ancestor, 0))[:READ_MAX]:
+        for ancestor in sorted(self.unconsumed or (), key=lambda ancestor: self._read_at.get(ancestor, 0))[:READ_MAX]:
             self._reads += 1
             self._read_at[ancestor] = self._reads
             await self._refresh(ancestor)
@@ -211,7 +211,7 @@ class LineageTask:
                 # Ancestors without a valid record block all their slots. Query their owners before reading more
                 # records.
                 break
-        self._has_read = self.undrained is not None
+        self._has_read = self.unconsumed is not None
         self.evaluate()
 
     async def _refresh(self, ancestor: int) -> None:
@@ -240,7 +240,7 @@ class LineageTask:
     def _note(self, request: Hashable) -> None:
         self._followed.requests.note(request, self._shard_id, asyncio.get_running_loop().time())
 
-    async def _ask_owners(self, undrained: Sequence[int]) -> None:
+    async def _ask_owners(self, unconsumed: Sequence[int]) -> None:
         """Queries the ancestors' owners, and passes the first ancestor's active consumer on to the others.
 
         The parents of a merge may have different active consumers. A consumer may continue in the merged shard only if
@@ -248,7 +248,7 @@ class LineageTask:
         messages unacknowledged, neither happens, so the parents are given to a single consumer. All descendants must
         choose the same consumer, or they would move a parent back and forth.
         """
-        first, *others = undrained
+        first, *others = unconsumed
         consumer = await self._ask(first, "")
         await asyncio.gather(*(self._ask(ancestor, consumer) for ancestor in others))
 

@@ -19,7 +19,7 @@ from magnetar.node.rpc import RpcError, invalid_argument
 from magnetar.shard.dispatch.dispatcher import Deliver, Notice
 from magnetar.shard.dispatch.key_ordered import KeyOrderedDispatch
 from magnetar.shard.dispatch.queue import QueueDispatch
-from magnetar.shard.dispatch.redelivery import GivenBack, RedeliveryQueue, ReturnCause
+from magnetar.shard.dispatch.redelivery import NackedMessages, RedeliveryQueue, ReturnCause
 from magnetar.shard.dispatch.slot_assignment import CONSUMERS_MAX
 from magnetar.shard.subscriptions.subscription import (
     CONSUMERS_PER_SUBSCRIPTION_MAX,
@@ -85,7 +85,7 @@ class QueueSubscription(Subscription):
         if replaced is not None:
             core.cursor_epoch = replaced.cursor_epoch + 1
             core.bar(replaced.barred)
-            core.is_drained = replaced.is_drained
+            core.is_consumed = replaced.is_consumed
         return core
 
     # --- consumers ---
@@ -97,7 +97,7 @@ class QueueSubscription(Subscription):
         key_ordered: bool = False,
         held: Sequence[Range] = (),
         followed: int | None = None,
-        nacked: Sequence[GivenBack] = (),
+        nacked: Sequence[NackedMessages] = (),
         was_active: bool = False,
     ) -> Attached:
         held = self._begin_attach(port, held, nacked)
@@ -121,8 +121,8 @@ class QueueSubscription(Subscription):
         self._grace.arrived(port.name)
         self._grace.begin()
         self._start_delivering()
-        if self._on_drained is not None and key_ordered:
-            self._on_drained()
+        if self._on_consumed is not None and key_ordered:
+            self._on_consumed()
         return self._finish_attach()
 
     def _admit(self, key_ordered: bool) -> None:
@@ -165,7 +165,7 @@ class QueueSubscription(Subscription):
             if taken is None:
                 self._returned.add_lost(self._core, consumer)
             else:
-                self._returned.add(self._core, consumer, GivenBack(taken), ReturnCause.CLOSE)
+                self._returned.add(self._core, consumer, NackedMessages(taken), ReturnCause.CLOSE)
         self._core.detach(consumer)
         self._returned.end_delays()
 
@@ -205,7 +205,7 @@ class QueueSubscription(Subscription):
                 f"(subscription=`{self.name}`)"
             )
 
-    def nack(self, port: ConsumerPort, given: GivenBack, positions: int | None = None) -> asyncio.Future[None]:
+    def nack(self, port: ConsumerPort, given: NackedMessages, positions: int | None = None) -> asyncio.Future[None]:
         for start, end in given.ranges:
             if not start < end:
                 raise invalid_argument(f"a range of offsets must end after it starts (start=`{start}` end=`{end}`)")
@@ -217,7 +217,7 @@ class QueueSubscription(Subscription):
                 "level --raise`"
             )
         if positions is not None and positions < self.positions:
-            given = GivenBack(())  # The seek redelivers these messages, and they may already be in flight.
+            given = NackedMessages(())  # The seek redelivers these messages, and they may already be in flight.
         consumer = self._ids[port]
         with self._translating_log_errors():
             durable = self._returned.add(self._core, consumer, given)

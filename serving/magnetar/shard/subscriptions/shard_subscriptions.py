@@ -99,7 +99,7 @@ class SubscribedShard:
         # whose record says that nothing is left. Always acquired after `_subscription_changes`.
         self._cursor_moves = asyncio.Lock()
         self._seek_marks = deque[bytes](maxlen=MARKS_KEPT)
-        self._drained = DrainedRecorder(self.shard_id, self._record_drained)
+        self._drained = DrainedRecorder(self.shard_id, self._record_consumed)
         self.expiry = Expiry(shard_log, self.subscriptions, metrics.keeping)
         self.quota = Quota(shard_log, self.expiry, metrics.keeping)
         self._unused = UnusedSubscriptions(record.topic, shard_log.shard_id, topics)
@@ -210,11 +210,11 @@ class SubscribedShard:
 
     async def expire(self) -> None:
         """Drops the messages that exceed the policy's TTL or quota from all subscriptions. Raises LogReleased."""
-        self._note_drained(await self.quota.check())
+        self._note_consumed(await self.quota.check())
         if self._expected != {} and asyncio.get_running_loop().time() < self.grace_ends_at:
             return  # The former owner's consumers may still reconnect with messages that they hold.
         if self.log.keeping.ttl_us:
-            self._note_drained(await self.expiry.expire())
+            self._note_consumed(await self.expiry.expire())
 
     async def _delete_unused(self) -> None:
         """Deletes subscriptions that have had no consumer for the time that the policy specifies."""
@@ -226,7 +226,7 @@ class SubscribedShard:
             # instead.
             await self._unused.check(with_consumers, self.log.keeping.expire_subscriptions_us if now_us else 0, now_us)
 
-    def _note_drained(self, subscriptions: Iterable[str]) -> None:
+    def _note_consumed(self, subscriptions: Iterable[str]) -> None:
         for name in subscriptions if self.is_sealed else ():
             self._drained.note(name)
 
@@ -544,7 +544,7 @@ class SubscribedShard:
     def _seal(self, subscription: Subscription) -> None:
         subscription.seal(lambda: self._drained.note(subscription.name))
 
-    async def _record_drained(self, name: str, with_slots: bool = False) -> DrainProgress:
+    async def _record_consumed(self, name: str, with_slots: bool = False) -> DrainProgress:
         """Records that the subscription has fully consumed the sealed shard, if it has.
 
         Raises the same errors as `DrainedRecords.write`.
@@ -567,7 +567,7 @@ class SubscribedShard:
             await asyncio.shield(self.log.ack(name))  # Wait until all earlier acknowledgements are durable.
             await self._topics.drained.write(self.log, cursor.subscription_id, drained)
             if subscription is not None and not left:
-                subscription.drained()
+                subscription.mark_consumed()
             return DrainProgress.LEFT if left else DrainProgress.SETTLED
 
     async def respond_to_descendant(self, name: str, consumer: str) -> AncestorState:
@@ -579,7 +579,7 @@ class SubscribedShard:
         async with self._subscription_changes:
             # A stale read does no harm here: the descendant asks again, and the watch reports each change.
             await self._follow(name, await self._topics.subscriptions.get(self.topic, name))
-        await self._record_drained(name)
+        await self._record_consumed(name)
         cursor, subscription = self.log.cursors.get(name), self.subscriptions.get(name)
         backlog = 0 if cursor is None else cursor.backlog(self.log.end_offset)
         if subscription is None:

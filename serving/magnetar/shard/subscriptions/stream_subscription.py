@@ -13,7 +13,7 @@ from magnetar.metadata.model.records import (
 )
 from magnetar.node.rpc import RpcError, invalid_argument
 from magnetar.shard.dispatch.dispatcher import Activated, Deliver, EndReached, Notice
-from magnetar.shard.dispatch.redelivery import GivenBack
+from magnetar.shard.dispatch.redelivery import NackedMessages
 from magnetar.shard.dispatch.stream import StreamDispatch
 from magnetar.shard.subscriptions.assignment_task import AssignmentTask
 from magnetar.shard.subscriptions.subscription import (
@@ -47,9 +47,9 @@ class StreamSubscription(Subscription):
 
     # --- consumers ---
 
-    async def until_turn(self, consumer: str, *, stands_by: bool = False) -> None:
+    async def wait_to_attach(self, consumer: str, *, stands_by: bool = False) -> None:
         if not self._ports:
-            await self._grace.until_turn(consumer, lambda: not self._ports, stands_by=stands_by)
+            await self._grace.wait_to_attach(consumer, lambda: not self._ports, stands_by=stands_by)
 
     def attach(
         self,
@@ -58,7 +58,7 @@ class StreamSubscription(Subscription):
         key_ordered: bool = False,
         held: Sequence[Range] = (),
         followed: int | None = None,
-        nacked: Sequence[GivenBack] = (),
+        nacked: Sequence[NackedMessages] = (),
         was_active: bool = False,
     ) -> Attached:
         assert not key_ordered
@@ -93,7 +93,7 @@ class StreamSubscription(Subscription):
     def _active_port(self) -> ConsumerPort | None:
         return None if self._core.active is None else self._ports.get(self._core.active)
 
-    def nack(self, port: ConsumerPort, given: GivenBack, positions: int | None = None) -> asyncio.Future[None]:
+    def nack(self, port: ConsumerPort, given: NackedMessages, positions: int | None = None) -> asyncio.Future[None]:
         raise invalid_argument(
             "stream subscriptions do not support negative acknowledgements: use a queue subscription "
             f"(subscription=`{self.name}`)"
@@ -136,7 +136,7 @@ class StreamSubscription(Subscription):
         This lets one consumer read all parents of a merge, so that it can continue in the merged shard.
         """
         port = self._named.get(consumer)
-        if port is None or self._ended is None or self._core.is_drained:
+        if port is None or self._ended is None or self._core.is_consumed:
             return
         active, since = self._ended
         if active != self._core.active:

@@ -37,7 +37,7 @@ from magnetar.shard.dispatch.dispatcher import Activated, CaughtUp, Deactivated,
 from magnetar.shard.dispatch.dispatcher_task import DispatchTask
 from magnetar.shard.dispatch.flow import CONSUMER_UNACKED_MAX, InvalidCredit
 from magnetar.shard.dispatch.queue import QueueDispatch
-from magnetar.shard.dispatch.redelivery import GivenBack
+from magnetar.shard.dispatch.redelivery import NackedMessages
 from magnetar.shard.dispatch.stream import StreamDispatch
 from magnetar.shard.subscriptions.assignment_task import SharingPort
 from magnetar.shard.subscriptions.grace_period import GracePeriod
@@ -124,7 +124,7 @@ class Subscription(ABC):
         """Whether the most recent open request created the subscription."""
         self._seeks = 0
         self._lineage: LineageTask | None = None
-        self._on_drained: Callable[[], None] | None = None
+        self._on_consumed: Callable[[], None] | None = None
         self._grace = GracePeriod(grace_ends_at, self._update_suspended)
         self._core = self._first_dispatcher()
         self._task = DispatchTask(shard_log, self._core, self._send_effect, self._trimmed, self._pass, self.close, name)
@@ -143,7 +143,7 @@ class Subscription(ABC):
         key_ordered: bool = False,
         held: Sequence[Range] = (),
         followed: int | None = None,
-        nacked: Sequence[GivenBack] = (),
+        nacked: Sequence[NackedMessages] = (),
         was_active: bool = False,
     ) -> Attached:
         """Attaches a consumer, which then receives messages within its credit.
@@ -163,7 +163,7 @@ class Subscription(ABC):
                 them, or INVALID_ARGUMENT.
         """
 
-    def _begin_attach(self, port: ConsumerPort, held: Sequence[Range], nacked: Sequence[GivenBack]) -> list[Range]:
+    def _begin_attach(self, port: ConsumerPort, held: Sequence[Range], nacked: Sequence[NackedMessages]) -> list[Range]:
         """Closes an older consumer with the same name, and returns the offsets that the new consumer holds."""
         checked = self._checked_held([*held, *(item for given in nacked for item in given.ranges)])
         # During a seek the dispatcher does not know the cursor's new position. It restarts after the seek.
@@ -219,7 +219,7 @@ class Subscription(ABC):
         """Sets the former owner's consumers, with a stream's active consumer first. See GracePeriod."""
         self._grace.expect([name for name in names if name not in self._named or not name], until)
 
-    async def until_turn(self, consumer: str, *, stands_by: bool = False) -> None:
+    async def wait_to_attach(self, consumer: str, *, stands_by: bool = False) -> None:
         """Waits until this consumer may attach. Only the consumers of a stream ever have to wait. See GracePeriod."""
         return
 
@@ -303,7 +303,7 @@ class Subscription(ABC):
         consumer = None if port is None else self._ids.get(port)
         self._core.acked(consumer, [(0, floor), *ranges] if floor else ranges)
         self._task.wake()
-        self._notice_drained()
+        self._notice_consumed()
         return durable
 
     def _check_floor(self, floor: int) -> None:
@@ -311,7 +311,7 @@ class Subscription(ABC):
         return
 
     @abstractmethod
-    def nack(self, port: ConsumerPort, given: GivenBack, positions: int | None = None) -> asyncio.Future[None]:
+    def nack(self, port: ConsumerPort, given: NackedMessages, positions: int | None = None) -> asyncio.Future[None]:
         """Schedules redelivery of the given messages, if the consumer holds them.
 
         The messages are redelivered once their delay has passed and their redelivery count is stored. `positions` has
@@ -426,7 +426,7 @@ class Subscription(ABC):
         with suppress(CursorNotFound):
             self._log.ack(self.name, ranges=ranges)
             self._core.acked(None, ranges)
-            self._notice_drained()
+            self._notice_consumed()
 
     def pass_below(self, offset: int, *, spares_pending: bool) -> None:
         """Skips all messages below the offset. With `spares_pending`, messages held by queue consumers are kept."""
@@ -469,23 +469,23 @@ class Subscription(ABC):
         if self._lineage is not None and (self._keeps_order or self._lineage.is_following):
             self._lineage.layout_changed(layout)
 
-    def seal(self, on_drained: Callable[[], None]) -> None:
+    def seal(self, on_consumed: Callable[[], None]) -> None:
         """Records that the shard will receive no more messages.
 
         Args:
-            on_drained: Called when everything is acknowledged, though not necessarily durably. Also called when a
+            on_consumed: Called when everything is acknowledged, though not necessarily durably. Also called when a
                 key-ordered consumer attaches, because progress in individual slots then matters too.
         """
-        self._on_drained = on_drained
+        self._on_consumed = on_consumed
         self._task.wake()
         if self.has_ordered_keys:
-            on_drained()
+            on_consumed()
         else:
-            self._notice_drained()
+            self._notice_consumed()
 
-    def _notice_drained(self) -> None:
-        if self._on_drained is not None and self._cursor.floor >= self._log.end_offset:
-            self._on_drained()
+    def _notice_consumed(self) -> None:
+        if self._on_consumed is not None and self._cursor.floor >= self._log.end_offset:
+            self._on_consumed()
 
     @property
     def has_ordered_keys(self) -> bool:
@@ -499,9 +499,9 @@ class Subscription(ABC):
         """
         return None
 
-    def drained(self) -> None:
+    def mark_consumed(self) -> None:
         """Notes that the sealed shard is fully and durably acknowledged, and that its `Drained` record says so."""
-        self._core.is_drained = True
+        self._core.is_consumed = True
         self._task.wake()
 
     def _bar(self, slots: int) -> None:

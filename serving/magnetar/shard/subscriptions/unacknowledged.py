@@ -91,7 +91,7 @@ def end_of(cursor: Cursor, count: int, end: int) -> int:
     return low
 
 
-def shares(count: int, backlogs: Mapping[int, int]) -> dict[int, int]:
+def divide_by_backlog(count: int, backlogs: Mapping[int, int]) -> dict[int, int]:
     """Divides `count` messages among the shards in proportion to their backlogs."""
     whole = sum(backlogs.values())
     if count >= whole:
