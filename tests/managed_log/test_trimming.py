@@ -519,11 +519,10 @@ async def test_large_new_messages_do_not_let_small_old_ones_count_as_large(
     await former.log.create_cursor("s", 1, QUEUE, 0)
     owner = await cluster.take_over(former, settings=SMALL)
     assert owner.log.record.pages == 3
-    held = await owner.log.held_bytes(0)
+    held = sum(segment.bytes for segment in {await owner.log.segment_at(one) for one in range(small_end + 3)})
     assert 95_000 < held < 105_000
-    within = await owner.log.offset_within(0, 80_000)
+    within = next(offset for offset in range(small_end) if owner.log.backlog_bytes(offset) <= 80_000)
     assert 0 < small_end - within < 600
-    assert (await owner.log.held_bytes(within)) <= 80_000
 
     owner.log.keeping = RetentionRules(retention_bytes=held)
     await owner.log.ack("s", floor=owner.log.end_offset)

@@ -28,6 +28,7 @@ from magnetar.broker.admin.schemas import SchemaCalls
 from magnetar.broker.admin.service import admin_parts
 from magnetar.broker.changes import ChangeFanOut
 from magnetar.broker.health.clock_task import ClockTask
+from magnetar.broker.health.policy_notices import PolicyNotices
 from magnetar.broker.health.stall_watch import StallWatch
 from magnetar.broker.server.background import BackgroundTasks
 from magnetar.broker.server.features import EnabledFeatures
@@ -283,6 +284,7 @@ class Broker:
         self.lag_task = LagTask(
             self.served, self.metrics, stored, parts.now_us, lambda: self.ports.notices(self.access.mode)
         )
+        self.policy_notices = PolicyNotices(self.served)
         self.idle_shards = IdleShards(self.served, self.ownership, parts, self.metrics, on_closing=self._closing_idle)
         self.delay_limit = DelayLimit(self.served)
         self.deletions = TopicDeletions(self.topics, self.served, rng)
@@ -446,6 +448,7 @@ class Broker:
 
     def _closing_idle(self, shard: ServedShard) -> None:
         self.lag_task.closing_idle(shard)
+        self.policy_notices.closing_idle(shard)
         self.schedules.closing_idle(shard)
 
     def _watch_sizes(self) -> None:

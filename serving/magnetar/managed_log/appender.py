@@ -51,7 +51,7 @@ from magnetar.managed_log.segments.chain import (
 )
 from magnetar.metadata.cluster.shards import ShardChange
 from magnetar.metadata.model.records import NO_ENTRY, LedgerPurpose, LedgerRecord, Segment, ShardRecord, ShardState
-from magnetar.wire.entry import BATCH_OVERHEAD, encode_entry
+from magnetar.wire.entry import BATCH_OVERHEAD, HEADER_SIZE, encode_entry
 
 log = structlog.get_logger(__name__)
 
@@ -176,6 +176,12 @@ class Appender:
     @property
     def open_bytes(self) -> int:
         return self._writer.length if self._writer is not None else 0
+
+    def confirmed_part(self, segment: Segment) -> Segment:
+        """Describes the open segment as if it ended at its last confirmed entry."""
+        in_flight_bytes = sum(HEADER_SIZE + sum(batch.size for batch in entry.batches) for entry in self._in_flight)
+        messages = self.end_offset - segment.first_offset
+        return replace(segment, messages=messages, bytes=self.open_bytes - in_flight_bytes)
 
     @property
     def is_idle(self) -> bool:

@@ -40,7 +40,7 @@ from magnetar.managed_log.replay import ReplayLimit
 from magnetar.managed_log.segment_reads import SegmentReads
 from magnetar.managed_log.segments.cache import ReadCache, StoredEntry
 from magnetar.managed_log.segments.chain import Chain
-from magnetar.managed_log.segments.retention import ClosedLog, RetentionRules, look_again_us, offset_within
+from magnetar.managed_log.segments.retention import ClosedLog, RetentionRules, look_again_us
 from magnetar.managed_log.trimming import Trimmer
 from magnetar.metadata.cluster.shards import OutcomeUnknown, OwnershipLost, ShardMetadata
 from magnetar.metadata.model.records import (
@@ -67,6 +67,7 @@ class ManagedLog:
         on_appended: Called once for each confirmed group of batches, in order, after `end_offset` has advanced. The
             batches have their offsets by then.
         on_end: Callbacks that are called each time `end_offset` advances.
+        on_entry: If set, it is called with each confirmed entry, before `on_appended`.
         producer_chunks: The producer table from the last durable snapshot when the log was opened. It is valid until
             `producer_snapshot` is set.
         producers_covered_offset: The offset up to which `producer_chunks` is complete.
@@ -80,6 +81,7 @@ class ManagedLog:
         self._chain = Chain(shard.record)
         self.on_appended: Callable[[list[PendingBatch]], None] = lambda batches: None
         self.on_end: list[Callable[[], None]] = []
+        self.on_entry: Callable[[StoredEntry], None] | None = None
         self.producer_chunks = taken.replay.producers
         self.producers_covered_offset = taken.replay.covered_offset
         self.has_lost_cursors = taken.replay.has_gaps
@@ -218,21 +220,15 @@ class ManagedLog:
         """Returns the approximate number of bytes that the log holds at or above the offset `floor`."""
         return self._chain.bytes_above(floor, self._appender.open_bytes, self.end_offset)
 
-    async def held_bytes(self, floor: int) -> int:
-        """Like `backlog_bytes`, but never extrapolates from other messages. Use it before dropping messages.
+    async def segment_at(self, offset: int) -> Segment:
+        """Returns the segment that holds the offset, which must be below the end offset.
 
-        Raises ReadFailed.
+        The open segment is described as if it ended at its last confirmed entry. Raises OffsetTrimmed or ReadFailed.
         """
-        await self._reads.learn_sizes(floor)
-        return self.backlog_bytes(floor)
-
-    async def offset_within(self, floor: int, kept_bytes: int) -> int:
-        """Returns the first offset at or above `floor` that is followed by at most `kept_bytes`. Raises ReadFailed."""
-        await self._reads.learn_sizes(floor)
-        near = offset_within(self.backlog_bytes, floor, self.end_offset, kept_bytes)
-        # `near` was estimated from whole pages of segments. Load the segment sizes of its page and repeat the search.
-        await self._reads.learn_sizes(near)
-        return offset_within(self.backlog_bytes, floor, self.end_offset, kept_bytes)
+        segment = await self._reads.segment_at(offset)
+        if segment is None:
+            raise OffsetTrimmed(offset, self.start_offset)
+        return segment if segment.messages else self._appender.confirmed_part(segment)
 
     def open_bytes_held(self) -> dict[str, int]:
         """Returns the approximate number of bytes of the open segment that each bookie stores."""
@@ -272,6 +268,8 @@ class ManagedLog:
             stored = StoredEntry(entry.first_offset, entry.end_offset, entry.publish_time_us, parts)
             self._cache.put_appended(self.shard_id, stored)
             self._reads.appended(ledger_id, entry.entry_id, stored)
+            if self.on_entry is not None:
+                self.on_entry(stored)
             batches += entry.batches
         self.on_appended(batches)
         open_bytes, snapshot_bytes = self._appender.open_bytes, self._cursors.snapshot_bytes

@@ -122,6 +122,7 @@ class ServedShard(SubscribedShard):
         super().__init__(shard_log, topics, metrics, now_us, has_session)
         self.producers = producers
         self.pending = ByteBudget(pending_bytes_max)
+        self.quota.pending_bytes = lambda: self.pending.used_bytes
         self.published_bytes = 0
         self.published_messages = 0
         self.published_batches = 0
@@ -165,6 +166,8 @@ class ServedShard(SubscribedShard):
         self.check_served()
         if self.is_sealed:
             raise shard_sealed(self.shard_id)
+        if (rules := self._topics.known_retention(self.topic)) is not None:
+            self.log.keeping = rules  # A new quota, or the quota of a shard that has just arrived, applies at once.
         if (over_quota := self.quota.admit()) is not None:
             raise over_quota
         if self.log.record.parents and producer.older_client:

@@ -214,7 +214,7 @@ async def test_messages_beyond_the_ttl_are_dropped_but_for_those_that_a_consumer
 
 @pytest.mark.parametrize(
     ("strict", "slow"),
-    [({"ttl": 1e-6}, "offset_at"), ({"quota_bytes": 1, "quota_action": "drop-oldest"}, "offset_within")],
+    [({"ttl": 1e-6}, "offset_at"), ({"quota_bytes": 1, "quota_action": "drop-oldest"}, "segment_at")],
 )
 async def test_a_policy_that_is_taken_back_while_messages_are_looked_for_takes_none(
     broker: Broker, monkeypatch: pytest.MonkeyPatch, strict: dict[str, Any], slow: str

@@ -15,7 +15,6 @@ from magnetar.managed_log.segments.retention import (
     droppable_below,
     is_full,
     look_again_us,
-    offset_within,
 )
 from magnetar.metadata.model.records import Segment
 
@@ -90,9 +89,3 @@ def test_producers_go_on_when_a_tenth_of_the_quota_is_free() -> None:
     for size_bytes in held:
         full.append(is_full(size_bytes, rules, was_full=full[-1]))
     assert full[1:] == [False, False, True, True, True, False, False]
-
-
-def test_as_few_messages_are_dropped_as_bring_a_log_within_its_quota() -> None:
-    assert offset_within(lambda offset: 10 * (100 - offset), 20, 100, 555) == 45
-    assert offset_within(lambda offset: 10 * (100 - offset), 60, 100, 555) == 60
-    assert offset_within(lambda offset: 10, 20, 100, 5) == 100

@@ -30,7 +30,7 @@ from magnetar.broker.admin.traffic import TrafficAdmin
 from magnetar.broker.admin.unused_topics import UnusedTopics
 from magnetar.broker.health.clock_task import ClockTask
 from magnetar.broker.health.held_shards import HeldShards
-from magnetar.broker.health.policy_notices import policy_notices
+from magnetar.broker.health.policy_notices import PolicyNotices
 from magnetar.broker.health.storage_reports import StorageReports
 from magnetar.broker.server.features import EnabledFeatures
 from magnetar.broker.server.interceptor import AdminPart
@@ -64,6 +64,7 @@ class AdministeredBroker(OwningBroker, Protocol):
     view: ClusterView
     served: ServedShards
     lag_task: LagTask
+    policy_notices: PolicyNotices
     placement: Placement
     clock: ClockTask
     idle_shards: IdleShards
@@ -92,7 +93,7 @@ def admin_parts(
     open_ledgers = OpenLedgers(lambda: broker.served, reports)
 
     def notices() -> list[str]:
-        return [*broker.placement.autoscale_task.notices, *policy_notices(broker.served)]
+        return [*broker.placement.autoscale_task.notices, *broker.policy_notices.notices()]
 
     groups = broker.group_reports
     storage = StorageReports(lambda: broker.served, bookies, store, reports, notices, broker.clock)

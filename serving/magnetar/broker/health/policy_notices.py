@@ -7,29 +7,60 @@ from __future__ import annotations
 
 import asyncio
 from collections import Counter
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 
 from magnetar.node.wording import number_of
+from magnetar.placement.served_shards import ServedShards
 from magnetar.shard.shard import ServedShard
-
-NEAR_QUOTA = 0.8
-"""The fraction of its quota at which a subscription is reported."""
+from magnetar.shard.subscriptions.backlog_quota import NEAR_QUOTA
 
 LOST_S = 3600.0
 """How long a loss of messages continues to be reported."""
 
 NOTICES_MAX = 20
 
+IDLE_MAX = 10_000
+"""The maximum number of idle shards whose notices are remembered."""
 
-def policy_notices(served: Iterable[ServedShard]) -> list[str]:
-    """Returns up to NOTICES_MAX notices of each kind, with remedies. A subscription appears in at most one notice."""
-    near: dict[tuple[str, str], str] = {}
+
+QuotaNotices = Mapping[tuple[str, str], str]
+"""Notices about backlogs that are near their quota, by topic and subscription."""
+
+
+def _quota_notices(shard: ServedShard) -> QuotaNotices:
+    """Returns a notice about the shard's slowest subscription if it is near its quota or has reached it."""
+    quota, quota_bytes = shard.quota, shard.log.keeping.quota_bytes
+    is_near = quota_bytes and quota.held_bytes >= NEAR_QUOTA * quota_bytes
+    return {(shard.topic, quota.slowest): _near(shard)} if is_near else {}
+
+
+class PolicyNotices:
+    """Reports on a broker's open shards, and on the quotas that were nearly full when their idle shards were closed."""
+
+    def __init__(self, served: ServedShards) -> None:
+        self._served = served
+        self._idle: dict[int, QuotaNotices] = {}
+
+    def closing_idle(self, shard: ServedShard) -> None:
+        """Remembers the shard's quota notice. An idle shard is reopened before its backlog or policy changes."""
+        self._idle.pop(shard.shard_id, None)
+        if notices := _quota_notices(shard):
+            self._idle[shard.shard_id] = notices
+            if len(self._idle) > IDLE_MAX:
+                del self._idle[next(iter(self._idle))]
+
+    def notices(self) -> list[str]:
+        """Returns up to NOTICES_MAX notices of each kind, with remedies. A subscription appears in at most one."""
+        idle = (notices for shard_id, notices in self._idle.items() if self._served.unused_epoch(shard_id))
+        return _notices(self._served, idle)
+
+
+def _notices(served: Iterable[ServedShard], idle: Iterable[QuotaNotices]) -> list[str]:
+    near = {subscription: notice for notices in idle for subscription, notice in notices.items()}
     lost: Counter[tuple[str, str]] = Counter()
     now = asyncio.get_running_loop().time()
     for shard in served:
-        quota, quota_bytes = shard.quota, shard.log.keeping.quota_bytes
-        if quota_bytes and quota.held_bytes >= NEAR_QUOTA * quota_bytes:
-            near[shard.topic, quota.slowest] = _near(shard)
+        near |= _quota_notices(shard)
         if now - shard.expiry.lost_at < LOST_S:
             lost.update({(shard.topic, name): messages for name, messages in shard.expiry.lost.items()})
     return [

@@ -6,6 +6,8 @@ brokers changes, and otherwise reads only the shards whose owner has changed.
 
 A cleanly closed shard has its cursors in its record if they are small. The cursors of any other shard are in a ledger,
 so the broker opens that shard once and measures it like every open shard.
+
+The broker also opens a shard whose backlog may be near its quota, so that health can report it.
 """
 
 from __future__ import annotations
@@ -26,6 +28,7 @@ from magnetar.node.rpc import RpcError
 from magnetar.placement.cluster_view import ClusterView
 from magnetar.placement.ownership import Ownership
 from magnetar.placement.served_shards import ServedShards
+from magnetar.shard.subscriptions.backlog_quota import NEAR_QUOTA
 from magnetar.wire.names import SCHEDULE_SUFFIX
 
 REFRESH_S = 5.0
@@ -59,6 +62,7 @@ class StoredLags:
         self._view = view
         self._ownership = ownership
         self._served = served
+        self._topics = topics
         self.lags: dict[int, Lags] = {}
         self._shards_of: dict[str, set[int]] = {}
         self._to_read: set[int] = set()
@@ -132,6 +136,8 @@ class StoredLags:
                     self._to_read.add(record.shard_id)
                 else:
                     self._keep(record, record.segments)
+                    if await self._may_be_near_quota(record, record.segments):
+                        self._to_read.add(record.shard_id)
             scanned += 1
             if scanned % SCANNED_AT_ONCE == 0:
                 await asyncio.sleep(PAUSE_S)
@@ -144,12 +150,24 @@ class StoredLags:
         if metadata is None or not _may_lag(metadata.record) or not self._is_reported_here(shard_id):
             return False
         if not metadata.ledgers and not metadata.record.cursor_ledger:
-            self._keep(metadata.record, await segments(metadata))
-            return False
+            chain = await segments(metadata)
+            self._keep(metadata.record, chain)
+            if not await self._may_be_near_quota(metadata.record, chain):
+                return False
         # A shard that cannot be opened is a health problem, and is tried again after the next scan.
         with suppress(RpcError, ShardNotFound):
             await self._served.open(shard_id)
         return True
+
+    async def _may_be_near_quota(self, record: ShardRecord, chain: Sequence[Segment]) -> bool:
+        if record.shard_id not in self.lags:
+            return False
+        try:
+            quota_bytes = (await self._topics.keeping(record.topic)).quota_bytes
+        except RpcError:
+            return False  # The topic is being deleted.
+        floor = min(cursor.floor for cursor in (inline_cursors(record) or {}).values())
+        return 0 < NEAR_QUOTA * quota_bytes <= sum(segment.bytes for segment in chain if segment.end_offset > floor)
 
     def _keep(self, record: ShardRecord, chain: Sequence[Segment]) -> None:
         self.forget(record.shard_id)

@@ -14,8 +14,7 @@ Pure: this module does no I/O.
 
 from __future__ import annotations
 
-from bisect import bisect_left
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass
 
 from magnetar.managed_log.segments.chain import boundary_before
@@ -113,11 +112,6 @@ def _below_size(oldest: OldestSegments, kept_bytes: int) -> int:
 def is_full(held_bytes: int, rules: RetentionRules, *, was_full: bool) -> bool:
     """Returns whether the backlog exceeds its quota, so that producers must wait. They resume when 10% is free."""
     return held_bytes > (rules.quota_bytes * 9 // 10 if was_full else rules.quota_bytes)
-
-
-def offset_within(bytes_above: Callable[[int], int], floor: int, end: int, kept_bytes: int) -> int:
-    """Returns the first offset between `floor` and `end` above which the log holds at most `kept_bytes`."""
-    return floor + bisect_left(range(floor, end), True, key=lambda offset: bytes_above(offset) <= kept_bytes)
 
 
 @dataclass(frozen=True, slots=True)

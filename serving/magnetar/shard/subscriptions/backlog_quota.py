@@ -1,28 +1,52 @@
 """The backlog quota of a shard: how many bytes its slowest subscription may leave unacknowledged.
 
-When the quota is reached, the policy decides what happens: either producers are rejected until a tenth of the quota is
-free, or subscriptions lose their oldest messages. The quota is checked every few seconds, so a shard may briefly exceed
-it.
+When the quota is reached, the policy decides what happens:
+
+- Producers are rejected until a tenth of the quota is free. This is decided for each batch, without reading the log.
+- Or subscriptions lose their oldest messages. This happens in a check that runs every few seconds.
+
+The check also reads the parts of a backlog whose size is only estimated (`backlog_size.py`), if that backlog may be
+near the quota.
 """
 
 from __future__ import annotations
 
 import asyncio
-from functools import partial
+from collections.abc import Callable
+from contextlib import suppress
 
-from magnetar.managed_log.cursors.cursor import Cursor
-from magnetar.managed_log.errors import ReadFailed
+from pyroaring import BitMap64
+
+from magnetar.managed_log.errors import OffsetTrimmed, ReadFailed
 from magnetar.managed_log.log import ManagedLog
-from magnetar.managed_log.segments.retention import RetentionRules, is_full, offset_within
+from magnetar.managed_log.segments.cache import StoredEntry
+from magnetar.managed_log.segments.retention import DEFAULT_RULES, is_full
 from magnetar.node.rpc import RpcError
 from magnetar.shard.metrics import RetentionMetrics
+from magnetar.shard.subscriptions.backlog_size import (
+    BacklogSize,
+    Span,
+    append_span,
+    entry_span,
+    exact_span,
+    message_spans,
+)
 from magnetar.shard.subscriptions.ttl import Expiry
 from magnetar.v1 import common_pb2
 
-RETRY_AFTER_MS = 1_000
+RETRY_AFTER_MS = 250
 
-SPANS_MAX = 64
-"""The number of spans in which a backlog with gaps is measured. This bounds the work for each subscription."""
+NEAR_QUOTA = 0.8
+"""The fraction of its quota from which a backlog is measured, and reported by health."""
+
+SPANS_PER_QUOTA = 100
+"""Backlogs are measured in steps of a hundredth of the quota."""
+
+READS_PER_CHECK = 32
+"""The maximum number of reads, of about 1 MiB each, in one check. The next check continues."""
+
+SEGMENTS_PER_CHECK = 512
+"""The maximum number of segment sizes that one check looks up for a subscription."""
 
 
 class Quota:
@@ -32,6 +56,7 @@ class Quota:
         slowest: The subscription with the largest backlog, or "" if there is none.
         held_bytes: The approximate number of bytes that the slowest subscription has not acknowledged.
         is_reached: Whether producers have to wait. See `admit`.
+        pending_bytes: Returns the size of the batches that were admitted and are not stored yet.
     """
 
     def __init__(self, shard_log: ManagedLog, expiry: Expiry, metrics: RetentionMetrics) -> None:
@@ -41,57 +66,111 @@ class Quota:
         self.slowest = ""
         self.held_bytes = 0
         self.is_reached = False
+        self.pending_bytes: Callable[[], int] = lambda: 0
+        self._rules = DEFAULT_RULES
+        self._backlogs: dict[str, BacklogSize] = {}
+        self._appended: list[Span] = []
+        """The entries that were stored since the last `_update`."""
+        self._appended_bytes = 0
+        self._span_bytes = 0
+        self._checks = 0
 
     async def check(self) -> set[str]:
         """Enforces the quota and returns the subscriptions that lost messages.
 
-        Should be called every few seconds. Raises LogReleased.
+        Call this every few seconds. Raises LogReleased.
         """
-        rules, cursors = self._log.keeping, self._log.cursors
-        if not rules.quota_bytes or not cursors:
-            self.slowest, self.held_bytes, self.is_reached = "", 0, False
-            return set()
-        slowest, most_bytes = "", 0
+        self._update()
+        rules, backlogs, reads = self._rules, list(self._backlogs.values()), READS_PER_CHECK
+        self._checks += 1
+        first = self._checks % max(1, len(backlogs))  # Subscriptions take turns, because they share the reads.
         lost: set[str] = set()
-        try:
-            for cursor in sorted(cursors.values(), key=lambda cursor: cursor.floor):
-                if await self._log.held_bytes(cursor.floor) <= min(most_bytes, rules.quota_bytes):
-                    break  # Neither this subscription nor a later one can have a larger backlog.
-                held_bytes = self._unacked_bytes(cursor, cursor.floor)
-                if held_bytes > most_bytes:
-                    slowest, most_bytes = cursor.name, held_bytes
-                if rules.drops_oldest and held_bytes > rules.quota_bytes:
-                    lost |= await self._drop_oldest(cursor, rules)
-                await asyncio.sleep(0)
-        except ReadFailed:
-            return lost  # The next round tries again.
-        self.slowest, self.held_bytes = slowest, most_bytes
-        self.is_reached = not rules.drops_oldest and is_full(most_bytes, rules, was_full=self.is_reached)
+        for backlog in backlogs[first:] + backlogs[:first]:
+            with suppress(ReadFailed, OffsetTrimmed):  # The next check tries again.
+                reads -= await self._measure(backlog, reads)
+            if rules.drops_oldest and self._is_current(backlog):
+                backlog.update()  # Messages that were acknowledged during the reads must not count.
+                offset = backlog.droppable_below(rules.quota_bytes)
+                lost |= self._expiry.pass_below(offset, rules, spares_pending=False, only=backlog.cursor)
+            await asyncio.sleep(0)
+        self._update()
         return lost
 
-    def _unacked_bytes(self, cursor: Cursor, start: int) -> int:
-        """Estimates the bytes of the cursor's unacknowledged messages at or above the offset `start`.
+    def _update(self) -> None:
+        """Applies the current policy, cursors and acknowledgements, without reading the log."""
+        shard_log, rules = self._log, self._log.keeping
+        known = self._backlogs if rules.quota_bytes == self._rules.quota_bytes else {}
+        self._rules, self._span_bytes, self._backlogs = rules, rules.quota_bytes // SPANS_PER_QUOTA, {}
+        shard_log.on_entry = self._entry_stored if rules.quota_bytes else None
+        for name, cursor in shard_log.cursors.items() if rules.quota_bytes else ():
+            backlog = known.get(name)
+            if backlog is not None and backlog.describes(cursor):
+                backlog.update(self._appended)
+            else:
+                estimate = shard_log.backlog_bytes(cursor.floor)
+                backlog = BacklogSize(cursor, self._span_bytes, shard_log.end_offset, estimate)
+            self._backlogs[name] = backlog
+        self._appended, self._appended_bytes = [], 0
+        sizes = ((backlog.size_bytes, name) for name, backlog in self._backlogs.items())
+        self.held_bytes, self.slowest = max(sizes, default=(0, ""))
+        may_wait = bool(self._backlogs) and not rules.drops_oldest
+        self.is_reached = may_wait and is_full(self.held_bytes + self.pending_bytes(), rules, was_full=self.is_reached)
 
-        The log knows the sizes of segments, not of messages. The offsets are therefore divided into spans, and each
-        span counts with the fraction of its messages that is unacknowledged.
-        """
-        bytes_above, end = self._log.backlog_bytes, self._log.end_offset
-        start = max(start, cursor.floor)
-        if not cursor.acked_above:
-            return bytes_above(start)
-        total, step = 0, 1 + (end - cursor.floor) // SPANS_MAX
-        for low in range(start, end, step):
-            high = min(low + step, end)
-            if unacked := high - low - cursor.acked.range_cardinality(low, high):
-                total += (bytes_above(low) - bytes_above(high)) * unacked // (high - low)
-        return total
+    def _entry_stored(self, entry: StoredEntry) -> None:
+        span = entry_span(entry)
+        self._appended_bytes += span.size_bytes
+        append_span(self._appended, span, self._span_bytes)
 
-    async def _drop_oldest(self, cursor: Cursor, rules: RetentionRules) -> set[str]:
-        """Drops this subscription's oldest messages until the rest fits into the quota. Raises ReadFailed."""
-        kept_from = await self._log.offset_within(cursor.floor, rules.quota_bytes)
-        if cursor.acked_above:
-            kept_from = offset_within(partial(self._unacked_bytes, cursor), cursor.floor, kept_from, rules.quota_bytes)
-        return self._expiry.pass_below(kept_from, rules, spares_pending=False, only=cursor)
+    def _is_current(self, backlog: BacklogSize) -> bool:
+        return backlog.describes(self._log.cursors.get(backlog.cursor.name))
+
+    async def _measure(self, backlog: BacklogSize, reads_max: int) -> int:
+        """Replaces estimates with exact sizes, and returns the number of reads. Raises as `ManagedLog.read`."""
+        rules, reads = self._rules, 0
+        for _ in range(SEGMENTS_PER_CHECK):
+            if not self._is_current(backlog):
+                break
+            backlog.update()
+            span = backlog.to_measure(rules.quota_bytes, drops_oldest=rules.drops_oldest)
+            if span is None or sum(one.size_bytes_max for one in backlog.spans) < NEAR_QUOTA * rules.quota_bytes:
+                break
+            begin = backlog.cursor.next_unacked(span.begin)
+            first = await self._first_segment(span, begin)
+            if not first and reads < reads_max:
+                reads += 1
+                first = await self._first_entries(backlog, span, begin)
+            if not first or not self._is_current(backlog):
+                break
+            backlog.split(span, first, self._estimate(first[-1].end, span.end))
+            await asyncio.sleep(0)
+        return reads
+
+    async def _first_segment(self, span: Span, begin: int) -> list[Span]:
+        """Returns the part of an estimated span in the segment at `begin`, if the segment's size says more about it."""
+        segment = await self._log.segment_at(begin)
+        if span.is_exact or (segment.end_offset >= span.end and segment.bytes >= span.size_bytes_max):
+            return []
+        end = min(segment.end_offset, span.end)
+        if end - begin == segment.messages:
+            return [exact_span(begin, end, segment.bytes)]
+        return [Span(begin, end, end - begin, self._estimate(begin, end), segment.bytes)]
+
+    async def _first_entries(self, backlog: BacklogSize, span: Span, begin: int) -> list[Span]:
+        """Reads the log at `begin`, and returns exact spans for the part of `span` that was read."""
+        spans: list[Span] = []
+        for entry in await self._log.read(begin, tail=True):
+            whole, end = entry_span(entry), min(entry.end_offset, span.end)
+            first = max(entry.first_offset, begin, backlog.cursor.floor)
+            unacked = backlog.unacked(first, end)
+            if unacked == whole.messages and (unacked == 1 or unacked < span.messages):
+                append_span(spans, whole, self._span_bytes)
+            elif unacked:
+                offsets = BitMap64(range(first, end)) - backlog.cursor.acked
+                spans += await asyncio.to_thread(message_spans, entry, offsets, self._span_bytes)
+        return spans
+
+    def _estimate(self, begin: int, end: int) -> int:
+        return max(0, self._log.backlog_bytes(begin) - self._log.backlog_bytes(end))
 
     @property
     def problem(self) -> str:
@@ -107,7 +186,15 @@ class Quota:
 
     def admit(self) -> RpcError | None:
         """Checks whether a native or Kafka producer may publish. If not, counts the rejection and returns its error."""
+        rules = self._log.keeping
+        if rules is not self._rules or (rules.quota_bytes and not rules.drops_oldest and self._may_be_full()):
+            self._update()
         if not self.is_reached:
             return None
         self._metrics.quota_refusals.inc()
         return RpcError(common_pb2.ERROR_REASON_QUOTA_EXCEEDED, self.problem, retry_after_ms=RETRY_AFTER_MS)
+
+    def _may_be_full(self) -> bool:
+        """Returns whether the quota is reached if nothing was acknowledged since the last `_update`."""
+        size_bytes = self.held_bytes + self._appended_bytes + self.pending_bytes()
+        return self.is_reached or size_bytes > self._rules.quota_bytes

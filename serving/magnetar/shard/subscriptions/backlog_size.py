@@ -1,0 +1,188 @@
+"""Tracks how many bytes a subscription has not acknowledged in a shard.
+
+The size of a message is its share of the log entry that stores it. A backlog is a list of spans of offsets. The size of
+a span is exact if the span was appended or read while the backlog was tracked. When some of its messages are
+acknowledged, the size becomes an estimate, because those messages may have been the largest or the smallest. Only exact
+sizes can justify dropping messages.
+
+Pure: this module does no I/O.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Sequence
+from itertools import accumulate, pairwise
+from typing import NamedTuple
+
+from magnetar.managed_log.cursors.cursor import Cursor
+from magnetar.managed_log.segments.cache import StoredEntry
+from magnetar.wire.batch import BatchBody, MalformedBatch, parse_header
+from magnetar.wire.entry import BATCH_OVERHEAD, HEADER_SIZE, EntryBatch
+
+SPANS_MAX = 512
+"""The maximum number of spans in a list. Beyond it, the oldest spans are merged."""
+
+UNKNOWN_BYTES = 1 << 63
+
+
+class Span(NamedTuple):
+    """The unacknowledged messages with begin <= offset < end.
+
+    Attributes:
+        messages: The number of these messages.
+        size_bytes: Their size, which is an estimate unless `is_exact` is true.
+        size_bytes_max: An upper bound for their size.
+    """
+
+    begin: int
+    end: int
+    messages: int
+    size_bytes: int
+    size_bytes_max: int
+    is_exact: bool = False
+
+
+def exact_span(begin: int, end: int, size_bytes: int) -> Span:
+    """Returns a span of a known size in which no message is acknowledged."""
+    return Span(begin, end, end - begin, size_bytes, size_bytes, True)
+
+
+def entry_span(entry: StoredEntry) -> Span:
+    """Returns the span of a whole entry. Like the size of a segment, its size includes the entry's framing."""
+    size_bytes = entry.size + HEADER_SIZE + BATCH_OVERHEAD * len(entry.batches)
+    return exact_span(entry.first_offset, entry.end_offset, size_bytes)
+
+
+def append_span(spans: list[Span], span: Span, span_bytes: int) -> None:
+    """Appends a span, or merges it into the last one if both are exact and together have at most `span_bytes`."""
+    if spans and span.is_exact and spans[-1].is_exact and spans[-1].size_bytes + span.size_bytes <= span_bytes:
+        spans[-1] = _merged(spans[-1], span)
+    elif span.messages:
+        spans.append(span)
+        if len(spans) > SPANS_MAX:
+            oldest = SPANS_MAX // 4 * 2
+            spans[:oldest] = map(_merged, spans[:oldest:2], spans[1:oldest:2])
+
+
+def _merged(first: Span, second: Span) -> Span:
+    return Span(
+        first.begin,
+        second.end,
+        first.messages + second.messages,
+        first.size_bytes + second.size_bytes,
+        first.size_bytes_max + second.size_bytes_max,
+        first.is_exact and second.is_exact,
+    )
+
+
+class BacklogSize:
+    """The backlog of one cursor, from the cursor's creation or last seek on.
+
+    Args:
+        span_bytes: The size up to which neighbouring spans are merged.
+        end: The end offset of the log.
+        estimated_bytes: The estimated size of the log above the cursor's floor.
+
+    Attributes:
+        spans: The spans that have unacknowledged messages, oldest first, as of the last `update`.
+    """
+
+    def __init__(self, cursor: Cursor, span_bytes: int, end: int, estimated_bytes: int) -> None:
+        self.cursor = cursor
+        self._positions = cursor.positions
+        self._span_bytes = span_bytes
+        self.spans: list[Span] = []
+        self.update([Span(cursor.floor, end, max(0, end - cursor.floor), estimated_bytes, UNKNOWN_BYTES)])
+
+    def describes(self, cursor: Cursor | None) -> bool:
+        """Returns whether the spans are valid for the cursor. A seek invalidates them: it undoes acknowledgements."""
+        return cursor is self.cursor and cursor.positions == self._positions
+
+    @property
+    def size_bytes(self) -> int:
+        """The best estimate of the backlog's size."""
+        return sum(span.size_bytes for span in self.spans)
+
+    def unacked(self, begin: int, end: int) -> int:
+        """Returns the current number of unacknowledged messages with begin <= offset < end."""
+        begin = max(begin, self.cursor.floor)
+        return end - begin - self.cursor.acked.range_cardinality(begin, end) if begin < end else 0
+
+    def update(self, appended: Iterable[Span] = ()) -> None:
+        """Applies new acknowledgements, and adds the spans that were appended to the log since the last call."""
+        if self.spans and self.unacked(0, self.spans[-1].end) != sum(span.messages for span in self.spans):
+            appended, self.spans = [*self.spans, *appended], []
+        for span in appended:
+            if messages := self.unacked(span.begin, span.end):
+                if messages != span.messages:
+                    estimate = span.size_bytes * messages // span.messages
+                    span = Span(span.begin, span.end, messages, estimate, span.size_bytes_max)
+                append_span(self.spans, span, self._span_bytes)
+
+    def split(self, span: Span, first: Sequence[Span], rest_bytes: int) -> None:
+        """Replaces the start of a span with newly measured spans. Does nothing if the span no longer exists.
+
+        Args:
+            first: Spans that cover all unacknowledged messages of `span` up to some offset.
+            rest_bytes: The estimated size of the log from that offset to the end of `span`.
+        """
+        self.update()
+        place = next((place for place, one in enumerate(self.spans) if one[:2] == span[:2]), None)
+        if place is None:
+            return
+        span, begin = self.spans[place], first[-1].end
+        rest = Span(begin, span.end, span.end - begin, min(rest_bytes, span.size_bytes_max), span.size_bytes_max)
+        if span.is_exact and all(one.is_exact for one in first):
+            size_bytes = span.size_bytes - sum(one.size_bytes for one in first)
+            rest = Span(begin, span.end, self.unacked(begin, span.end), size_bytes, size_bytes, True)
+        following, self.spans = self.spans[place + 1 :], self.spans[:place]
+        self.update([*first, rest, *following])
+
+    def overflowing(self, quota_bytes: int) -> Span | None:
+        """Returns the newest span from which on the backlog certainly exceeds the quota, or None."""
+        for span in reversed(self.spans):
+            if span.is_exact:
+                quota_bytes -= span.size_bytes
+                if quota_bytes < 0:
+                    return span
+        return None
+
+    def droppable_below(self, quota_bytes: int) -> int:
+        """Returns an offset below which no message fits into the quota together with all newer messages."""
+        span = self.overflowing(quota_bytes)
+        return 0 if span is None else self.cursor.next_unacked(span.begin) + 1
+
+    def to_measure(self, quota_bytes: int, *, drops_oldest: bool) -> Span | None:
+        """Returns the span to read next, or None if the backlog is known precisely enough to enforce the quota."""
+        overflowing = self.overflowing(quota_bytes)
+        newer = [span for span in self.spans if overflowing is None or span.begin > overflowing.begin]
+        estimated = [span for span in newer if not span.is_exact]
+        if sum(span.size_bytes_max for span in estimated) > self._span_bytes:
+            return estimated[-1]
+        if drops_oldest and overflowing and overflowing.messages > 1 and overflowing.size_bytes > self._span_bytes:
+            return overflowing
+        return None
+
+
+def message_spans(entry: StoredEntry, offsets: Iterable[int], span_bytes: int) -> list[Span]:
+    """Decodes an entry and returns the spans of its messages at these ascending offsets."""
+    sizes = [size for batch in entry.batches for size in _message_sizes(batch)]
+    sizes = sizes or [0] * (entry.end_offset - entry.first_offset)  # A lost entry has offsets, but no batches.
+    sizes[0] += HEADER_SIZE
+    spans: list[Span] = []
+    for offset in offsets:
+        append_span(spans, exact_span(offset, offset + 1, sizes[offset - entry.first_offset]), span_bytes)
+    return spans
+
+
+def _message_sizes(batch: EntryBatch) -> list[int]:
+    """Divides the stored size of a batch among its messages, in proportion to their uncompressed sizes."""
+    try:
+        body = BatchBody(batch.batch, parse_header(batch.batch, check=False), selection=batch.selection)
+        columns = [column for column in (body.payloads, body.keys, body.encoded_properties) if column]
+        weights = [1 + sum(len(value or b"") for value in message) for message in zip(*columns, strict=True)]
+    except MalformedBatch:
+        weights = [1] * batch.count
+    size_bytes, total = len(batch.batch) + len(batch.selection) + BATCH_OVERHEAD, sum(weights)
+    ends = (size_bytes * weight // total for weight in accumulate(weights, initial=0))
+    return [end - begin for begin, end in pairwise(ends)]
