@@ -237,12 +237,14 @@ class ProducerError(_message.Message):
     def __init__(self, handle: _Optional[int] = ..., error: _Optional[_Union[_common_pb2.Error, _Mapping]] = ..., sequence: _Optional[int] = ...) -> None: ...
 
 class ProducerWindow(_message.Message):
-    __slots__ = ("handle", "window_bytes")
+    __slots__ = ("handle", "window_bytes", "throttled")
     HANDLE_FIELD_NUMBER: _ClassVar[int]
     WINDOW_BYTES_FIELD_NUMBER: _ClassVar[int]
+    THROTTLED_FIELD_NUMBER: _ClassVar[int]
     handle: int
     window_bytes: int
-    def __init__(self, handle: _Optional[int] = ..., window_bytes: _Optional[int] = ...) -> None: ...
+    throttled: bool
+    def __init__(self, handle: _Optional[int] = ..., window_bytes: _Optional[int] = ..., throttled: bool = ...) -> None: ...
 
 class ConsumeRequest(_message.Message):
     __slots__ = ("hello", "open", "open_readers", "credits", "acks", "nacks", "seeks", "close")

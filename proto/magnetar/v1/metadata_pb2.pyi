@@ -481,7 +481,7 @@ class Policy(_message.Message):
     def __init__(self, scaling: _Optional[_Union[ScalingPolicy, _Mapping]] = ..., keeping: _Optional[_Union[KeepingPolicy, _Mapping]] = ...) -> None: ...
 
 class TopicRecord(_message.Message):
-    __slots__ = ("topic", "layout_epoch", "shards", "created_us", "deleting", "scaling", "cuts", "by_use", "policy", "keeping", "purpose", "source", "partitions", "kafka_settings", "exact_retention")
+    __slots__ = ("topic", "layout_epoch", "shards", "created_us", "deleting", "scaling", "cuts", "by_use", "policy", "keeping", "purpose", "source", "partitions", "kafka_settings", "exact_retention", "created_by")
     class KafkaSettingsEntry(_message.Message):
         __slots__ = ("key", "value")
         KEY_FIELD_NUMBER: _ClassVar[int]
@@ -504,6 +504,7 @@ class TopicRecord(_message.Message):
     PARTITIONS_FIELD_NUMBER: _ClassVar[int]
     KAFKA_SETTINGS_FIELD_NUMBER: _ClassVar[int]
     EXACT_RETENTION_FIELD_NUMBER: _ClassVar[int]
+    CREATED_BY_FIELD_NUMBER: _ClassVar[int]
     topic: str
     layout_epoch: int
     shards: _containers.RepeatedCompositeFieldContainer[LayoutShard]
@@ -519,7 +520,8 @@ class TopicRecord(_message.Message):
     partitions: int
     kafka_settings: _containers.ScalarMap[str, str]
     exact_retention: bool
-    def __init__(self, topic: _Optional[str] = ..., layout_epoch: _Optional[int] = ..., shards: _Optional[_Iterable[_Union[LayoutShard, _Mapping]]] = ..., created_us: _Optional[int] = ..., deleting: bool = ..., scaling: _Optional[_Union[Scaling, _Mapping]] = ..., cuts: _Optional[_Iterable[_Union[Cut, _Mapping]]] = ..., by_use: bool = ..., policy: _Optional[_Union[ScalingPolicy, _Mapping]] = ..., keeping: _Optional[_Union[KeepingPolicy, _Mapping]] = ..., purpose: _Optional[_Union[TopicPurpose, str]] = ..., source: _Optional[str] = ..., partitions: _Optional[int] = ..., kafka_settings: _Optional[_Mapping[str, str]] = ..., exact_retention: bool = ...) -> None: ...
+    created_by: str
+    def __init__(self, topic: _Optional[str] = ..., layout_epoch: _Optional[int] = ..., shards: _Optional[_Iterable[_Union[LayoutShard, _Mapping]]] = ..., created_us: _Optional[int] = ..., deleting: bool = ..., scaling: _Optional[_Union[Scaling, _Mapping]] = ..., cuts: _Optional[_Iterable[_Union[Cut, _Mapping]]] = ..., by_use: bool = ..., policy: _Optional[_Union[ScalingPolicy, _Mapping]] = ..., keeping: _Optional[_Union[KeepingPolicy, _Mapping]] = ..., purpose: _Optional[_Union[TopicPurpose, str]] = ..., source: _Optional[str] = ..., partitions: _Optional[int] = ..., kafka_settings: _Optional[_Mapping[str, str]] = ..., exact_retention: bool = ..., created_by: _Optional[str] = ...) -> None: ...
 
 class SubscriptionRecord(_message.Message):
     __slots__ = ("topic", "name", "subscription_id", "type", "start", "created_us", "layout_epoch", "begun_us", "seeks", "seek_marks", "used_us")

@@ -471,6 +471,7 @@ def encode_topic(record: TopicRecord) -> bytes:
         partitions=record.partitions,
         kafka_settings=dict(record.kafka_settings),
         exact_retention=record.exact_retention,
+        created_by=record.created_by,
     ).SerializeToString(deterministic=True)
 
 
@@ -492,6 +493,7 @@ def decode_topic(data: bytes) -> TopicRecord:
         partitions=message.partitions,
         kafka_settings=tuple(sorted(message.kafka_settings.items())),
         exact_retention=message.exact_retention,
+        created_by=message.created_by,
     )
 
 

@@ -22,6 +22,8 @@ access/tokens/<id>                  Token                       any broker, for 
 access/grants/<p>/<t>/<n>/<t>/<s>   Grant to a principal        any broker, CAS                     revoked
 policies/<t>/<n>                    Policy                      any broker, for an operator, CAS    when it is empty
 policies/cluster                    Policy                      any broker, for an operator, CAS    when it is empty
+limits/<kind>/<name>                LimitPolicy                 any broker, for an operator, CAS    when it is empty
+created/<principal>/<t>/<n>/<topic> empty: counts for a limit   the broker that creates the topic   with its topic
 drained/<shard>/<subscription id>   Drained                     the owner of the sealed shard, CAS  with the shard
 shards/<shard>/record               ShardRecord                 its owner; a claimer                deletion's last step
 shards/<shard>/ledgers/<ledger>     LedgerRecord, not CLOSED    the shard's owner; a claimer        closed: to ledgers/
@@ -92,6 +94,8 @@ class KeyKind(Enum):
     PRODUCER = ("producers", NAME, NAME, NAME, NAME)
     POLICY = ("policies", NAME, NAME)
     CLUSTER_POLICY = ("policies", "cluster")
+    LIMITS = ("limits", NAME, NAME)
+    CREATED_TOPIC = ("created", NAME, NAME, NAME, NAME)
     ACCESS_MODE = ("access", "mode")
     TOKEN = ("access", "tokens", NAME)
     GRANT = ("access", "grants", NAME, NAME, NAME, NAME, NAME)
@@ -335,6 +339,21 @@ class Keyspace:
     def policies_prefix(self) -> str:
         """Returns the prefix of all namespace policies and the cluster policy."""
         return self._prefix(KeyKind.POLICY)
+
+    # Limits. The names of namespaces and principals are percent-encoded.
+
+    def limits(self, kind: str, name: str) -> str:
+        return self._key(KeyKind.LIMITS, kind, name)
+
+    def limits_prefix(self) -> str:
+        return self._prefix(KeyKind.LIMITS)
+
+    def created_topic(self, principal: str, topic: str) -> str:
+        """Returns the key that exists while the topic counts toward the principal's topic limit."""
+        return self._key(KeyKind.CREATED_TOPIC, principal, *_topic_parts(topic))
+
+    def created_topics_prefix(self, principal: str) -> str:
+        return self._prefix(KeyKind.CREATED_TOPIC, principal)
 
     # Access.
 

@@ -42,6 +42,9 @@ SCHEMA_MODES = "schema-modes"
 CLOCK_CHECKPOINT = "clock-checkpoint"
 """A single host stores the time regularly, to detect a jump of its clock across a restart."""
 
+LIMITS = "limits"
+"""Brokers enforce the limits of namespaces and principals."""
+
 FEATURE_LEVELS = {
     ELASTIC: 2,
     LOSSES: 2,
@@ -52,6 +55,7 @@ FEATURE_LEVELS = {
     VIEW: 6,
     SCHEMA_MODES: 7,
     CLOCK_CHECKPOINT: 7,
+    LIMITS: 7,
 }
 """The minimum feature level of each feature."""
 

@@ -387,6 +387,7 @@ class TopicRecord:
         kafka_settings: The settings provided by Kafka clients, by name.
         exact_retention: Whether the retention policy limits how long messages are kept even if the topic has no
             subscription.
+        created_by: The principal that created the topic, if that principal had a topic limit at the time.
     """
 
     topic: str
@@ -403,6 +404,7 @@ class TopicRecord:
     partitions: int = 0
     kafka_settings: tuple[tuple[str, str], ...] = ()
     exact_retention: bool = False
+    created_by: str = ""
 
 
 class Anchor(Enum):
