@@ -8,7 +8,6 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping
 from dataclasses import replace
 
-from magnetar.broker.server.limits import for_each_shard
 from magnetar.broker.stats.blockers import decode_blocker, encode_blocker, encode_explanation
 from magnetar.broker.stats.group_reports import GroupReports
 from magnetar.broker.stats.shard_owners import ShardOwners
@@ -18,6 +17,7 @@ from magnetar.catalog.topics import TopicCatalog
 from magnetar.metadata.model.records import Anchor, SubscriptionRecord, SubscriptionType, TopicPurpose
 from magnetar.node.authorization import Resource, Rule
 from magnetar.node.rpc import Context, UnaryHandler, parse
+from magnetar.runtime.bounded import bounded_map
 from magnetar.shard.dispatch.dispatcher import WaitReason
 from magnetar.shard.subscriptions.explain import Blocker, Explanation, explain, on_standby
 from magnetar.v1 import admin_pb2 as pb
@@ -48,22 +48,21 @@ class ExplainAdmin:
         records = [record for record in known if context.allows(Rule.CONSUME, Resource(topic, record.name))]
         names = [record.name for record in records]
         is_whole = not request.subscription
-        reasons = await for_each_shard(self._owners.blocked(shard.shard_id) for shard in layout.shards)
+        reasons = await bounded_map(self._owners.blocked, [shard.shard_id for shard in layout.shards])
         blocked = {shard.shard_id: why for shard, why in zip(layout.shards, reasons, strict=True) if why}
         shards = [shard.shard_id for shard in layout.shards if shard.shard_id not in blocked]
-        responses = await for_each_shard(
-            self._owners.describe(
-                pb.DescribeShardRequest(
-                    topic=topic,
-                    shard_id=shard_id,
-                    segments=is_whole,
-                    subscriptions=names,
-                    causes=True,
-                    open_only=request.open_only,
-                )
+        requests = [
+            pb.DescribeShardRequest(
+                topic=topic,
+                shard_id=shard_id,
+                segments=is_whole,
+                subscriptions=names,
+                causes=True,
+                open_only=request.open_only,
             )
             for shard_id in shards
-        )
+        ]
+        responses = await bounded_map(self._owners.describe, requests)
         by_shard = dict(zip(shards, responses, strict=True))
         by_shard |= {shard_id: _of_blocked(shard_id, why, names) for shard_id, why in blocked.items()}
         response = pb.ExplainSubscriptionResponse()
@@ -88,14 +87,13 @@ class ExplainAdmin:
             return []
         name, schedule = SCHEDULE_SUBSCRIPTION, found.record.topic
         shards = [shard.shard_id for shard in found.record.shards]
-        responses = await for_each_shard(
-            self._owners.describe(
-                pb.DescribeShardRequest(
-                    topic=schedule, shard_id=shard_id, subscriptions=[name], causes=True, open_only=open_only
-                )
+        requests = [
+            pb.DescribeShardRequest(
+                topic=schedule, shard_id=shard_id, subscriptions=[name], causes=True, open_only=open_only
             )
             for shard_id in shards
-        )
+        ]
+        responses = await bounded_map(self._owners.describe, requests)
         blockers = [
             blocker
             for shard_id, response in zip(shards, responses, strict=True)

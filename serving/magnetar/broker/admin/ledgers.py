@@ -5,7 +5,7 @@ from __future__ import annotations
 import time
 from collections.abc import Mapping
 
-from magnetar.broker.server.limits import for_each_shard, page_size
+from magnetar.broker.server.limits import page_size
 from magnetar.broker.stats.describe import ledger_description
 from magnetar.catalog.errors import topic_name
 from magnetar.catalog.topics import TopicCatalog
@@ -14,6 +14,7 @@ from magnetar.metadata.cluster.cluster_records import ClusterRecords
 from magnetar.metadata.model.records import LedgerRecord, TopicRecord
 from magnetar.node.rpc import Context, RpcError, UnaryHandler, parse
 from magnetar.repair.verification import Verification, verify
+from magnetar.runtime.bounded import bounded_map
 from magnetar.v1 import admin_pb2, common_pb2, rebalance_pb2
 
 VERIFY_S = 4.0
@@ -48,7 +49,7 @@ class LedgerAdmin:
             metadata = await self._records.shard(shard_id)
             return [] if metadata is None else await self._records.ledgers_of_shard(metadata)
 
-        shards = await for_each_shard(of_shard(shard.shard_id) for shard in record.shards)
+        shards = await bounded_map(of_shard, [shard.shard_id for shard in record.shards])
         ledgers = [ledger for shard in shards for ledger in shard if ledger.ledger_id > after]
         return [(ledger, record.topic) for ledger in sorted(ledgers, key=lambda ledger: ledger.ledger_id)]
 

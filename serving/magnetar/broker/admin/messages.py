@@ -8,13 +8,13 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Iterable, Iterator, Mapping
 
-from magnetar.broker.server.limits import for_each_shard
 from magnetar.broker.stats.group_reports import GroupReports
 from magnetar.broker.stats.shard_owners import ShardOwners
 from magnetar.catalog.errors import RETRY_AFTER_MS, checked_name, topic_name
 from magnetar.catalog.topics import TopicCatalog
 from magnetar.metadata.model.records import SubscriptionRecord, SubscriptionType
 from magnetar.node.rpc import Context, UnaryHandler, invalid_argument, parse, unavailable
+from magnetar.runtime.bounded import bounded_map
 from magnetar.shard.scheduling.scheduled_batch import due_time_in
 from magnetar.shard.shard import ServedShard
 from magnetar.shard.subscriptions.unacknowledged import DeliveryState, Located, divide_by_backlog, end_of, located
@@ -98,7 +98,7 @@ class MessageAdmin:
             return (await _skip(shard, name, request)).SerializeToString()
         await self._record(topic, name)
         parts = await self._parts(topic, name, request)
-        responses = await for_each_shard(self._skip_in(part) for part in parts)
+        responses = await bounded_map(self._skip_in, parts)
         response = pb.SkipMessagesResponse(messages=sum(skipped.messages for skipped in responses))
         response.ranges.extend(found for skipped in responses for found in skipped.ranges)
         return response.SerializeToString()

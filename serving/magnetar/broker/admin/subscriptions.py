@@ -7,7 +7,6 @@ from collections.abc import Callable, Mapping, Sequence
 from copy import copy
 from functools import partial
 
-from magnetar.broker.server.limits import for_each_shard
 from magnetar.broker.stats.describe import cursor_at
 from magnetar.broker.stats.group_reports import GroupReports
 from magnetar.broker.stats.shard_owners import CHANGES_OWNER, ShardOwners
@@ -17,6 +16,7 @@ from magnetar.catalog.topics import TopicCatalog
 from magnetar.metadata.model.codec import start_position_from_message
 from magnetar.metadata.model.records import AtOffset, ShardState, StartPosition, SubscriptionRecord, SubscriptionType
 from magnetar.node.rpc import Context, RpcError, UnaryHandler, invalid_argument, parse
+from magnetar.runtime.bounded import bounded_map
 from magnetar.shard.shard import ServedShard
 from magnetar.v1 import admin_pb2 as pb
 from magnetar.wire.names import is_name
@@ -70,11 +70,13 @@ class SubscriptionAdmin:
     async def _update_cursors(self, topic: str, name: str) -> None:
         """Waits until all open shards have applied the subscription's record. A sealed shard may do so later."""
         layout = await self._topics.get(topic)
-        await for_each_shard(
-            self._try_update_cursor(topic, shard.shard_id, name)
-            if shard.state is ShardState.SEALED
-            else self._owners.update_cursor_in_time(topic, shard.shard_id, name)
-            for shard in layout.shards
+        await bounded_map(
+            lambda shard: (
+                self._try_update_cursor(topic, shard.shard_id, name)
+                if shard.state is ShardState.SEALED
+                else self._owners.update_cursor_in_time(topic, shard.shard_id, name)
+            ),
+            layout.shards,
         )
 
     async def list_subscriptions(self, data: bytes, _context: Context) -> bytes:
@@ -134,7 +136,7 @@ class SubscriptionAdmin:
         wanted = [request.shard_id] if request.shard_id else [shard.shard_id for shard in layout.shards]
         # Find all owners first, so that an ownerless shard fails the seek before any cursor moves. A seek that fails
         # later can be repeated.
-        owners = await for_each_shard(self._owners.find(topic, shard_id) for shard_id in wanted)
+        owners = await bounded_map(lambda shard_id: self._owners.find(topic, shard_id), wanted)
         response = pb.SeekSubscriptionResponse()
         for shard_id, owner in zip(wanted, owners, strict=True):
             if isinstance(owner, ServedShard):
@@ -157,9 +159,11 @@ class SubscriptionAdmin:
         """
         layout = (await self._topics.read(topic)).record
         here = partial(_seek, record=record, position=position, request=request)
-        found = await for_each_shard(
-            self._owners.ask_owner(shard.shard_id, "SeekSubscription", copy(request), here, pb.SeekSubscriptionResponse)
-            for shard in layout.shards
+        found = await bounded_map(
+            lambda shard: self._owners.ask_owner(
+                shard.shard_id, "SeekSubscription", copy(request), here, pb.SeekSubscriptionResponse
+            ),
+            layout.shards,
         )
         return pb.SeekSubscriptionResponse(shards=[cursor for one in found for cursor in one.shards])
 
@@ -183,7 +187,7 @@ class SubscriptionAdmin:
         if not request.dry_run:
             await self._topics.subscriptions.delete(topic, name)
             layout = await self._topics.get(topic)
-            await for_each_shard(self._try_update_cursor(topic, shard.shard_id, name) for shard in layout.shards)
+            await bounded_map(lambda shard: self._try_update_cursor(topic, shard.shard_id, name), layout.shards)
         return pb.DeleteSubscriptionResponse(backlog_messages=described.backlog_messages).SerializeToString()
 
     async def _try_update_cursor(self, topic: str, shard_id: int, name: str) -> None:
@@ -207,14 +211,13 @@ class SubscriptionAdmin:
         """Describes each subscription across all shards of the topic."""
         layout = await self._topics.get(topic)
         names = [record.name for record in records]
-        shards = await for_each_shard(
-            self._owners.describe(
-                pb.DescribeShardRequest(
-                    topic=topic, shard_id=shard.shard_id, subscriptions=names, ages=ages, open_only=open_only
-                )
+        requests = [
+            pb.DescribeShardRequest(
+                topic=topic, shard_id=shard.shard_id, subscriptions=names, ages=ages, open_only=open_only
             )
             for shard in layout.shards
-        )
+        ]
+        shards = await bounded_map(self._owners.describe, requests)
         described = [
             pb.SubscriptionDescription(subscription=record.name, type=record.type.value)  # type: ignore[arg-type]
             for record in records

@@ -7,7 +7,7 @@ from dataclasses import replace
 from typing import TypeVar
 
 from magnetar.broker.admin.unused_topics import UnusedTopics
-from magnetar.broker.server.limits import PAGE_MAX, for_each_shard, page_size
+from magnetar.broker.server.limits import PAGE_MAX, page_size
 from magnetar.broker.stats.describe import describe_reshard, describe_shard, records_suffice
 from magnetar.broker.stats.shard_owners import ShardOwners
 from magnetar.catalog.errors import topic_name
@@ -18,6 +18,7 @@ from magnetar.metadata.cluster.cluster_records import ClusterRecords
 from magnetar.metadata.model.records import ShardState, TopicRecord
 from magnetar.node.authorization import Caller, Resource, Rule
 from magnetar.node.rpc import Context, RpcError, UnaryHandler, invalid_argument, parse, unavailable
+from magnetar.runtime.bounded import bounded_map
 from magnetar.v1 import admin_pb2 as pb
 from magnetar.v1 import common_pb2, metadata_pb2
 
@@ -126,7 +127,7 @@ class TopicAdmin:
         request = parse(pb.DeleteTopicRequest, data)
         topic = topic_name(request.topic)
         if (marked := await self._topics.marked(topic)) is not None:
-            found = await for_each_shard(self._from_records(shard.shard_id) for shard in marked.shards)
+            found = await bounded_map(self._from_records, [shard.shard_id for shard in marked.shards])
             shards = [shard for shard in found if shard is not None]
         else:
             shards = list((await self._description(await self._topics.get(topic))).shards)
@@ -140,7 +141,7 @@ class TopicAdmin:
         ).SerializeToString()
 
     async def _description(self, record: TopicRecord, *, open_only: bool = False) -> pb.TopicDescription:
-        shards = await for_each_shard(self._shard(record.topic, shard.shard_id, open_only) for shard in record.shards)
+        shards = await bounded_map(lambda shard: self._shard(record.topic, shard.shard_id, open_only), record.shards)
         subscriptions = await self._topics.subscriptions.all(record.topic)
         return pb.TopicDescription(
             topic=record.topic,

@@ -8,13 +8,13 @@ from __future__ import annotations
 from collections import defaultdict
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 
-from magnetar.broker.server.limits import for_each_shard
 from magnetar.broker.stats.reports import BrokerReports
 from magnetar.broker.stats.shard_owners import ShardOwners
 from magnetar.catalog.errors import operation_refused, subscription_not_found, topic_name
 from magnetar.catalog.internal_topics import KAFKA_GROUPS
 from magnetar.catalog.topics import TopicCatalog
 from magnetar.node.rpc import Context, RpcError, UnaryHandler, parse, unavailable
+from magnetar.runtime.bounded import bounded_map
 from magnetar.v1 import admin_pb2 as pb
 
 OwnGroups = Callable[[str, str], Awaitable[Sequence[pb.SubscriptionDescription]]]
@@ -92,18 +92,17 @@ class GroupReports:
         for group in groups:
             for cursor in group.shards:
                 positions[cursor.shard_id].append((group, cursor))
-        responses = await for_each_shard(
-            self._owners.describe(
-                pb.DescribeShardRequest(
-                    topic=topic,
-                    shard_id=shard_id,
-                    positions=[cursor.floor for _, cursor in asked],
-                    ages=ages,
-                    open_only=open_only,
-                )
+        requests = [
+            pb.DescribeShardRequest(
+                topic=topic,
+                shard_id=shard_id,
+                positions=[cursor.floor for _, cursor in asked],
+                ages=ages,
+                open_only=open_only,
             )
             for shard_id, asked in positions.items()
-        )
+        ]
+        responses = await bounded_map(self._owners.describe, requests)
         for (shard_id, asked), response in zip(positions.items(), responses, strict=True):
             for number, (group, cursor) in enumerate(asked):
                 if response is None or number >= len(response.positions):
