@@ -104,7 +104,7 @@ class LedgerClient:
     def lowest_id(self) -> int:
         """Returns the lowest ledger id that every bookie accepts.
 
-        A bookie with an incomplete store rejects older ledgers.
+        A bookie that has lost data rejects the ledgers whose ids were allocated before the loss.
         """
         return max((bookie.ledger_floor for bookie in self._bookies.registered()), default=0)
 
@@ -175,7 +175,7 @@ class LedgerClient:
         """Creates the writer of a new ledger whose OPEN record has been committed. A ledger only ever has one writer.
 
         Args:
-            record: The committed ledger record.
+            record: The committed ledger record. The caller must ensure that nothing was written to the ledger yet.
             commit: Commits an ensemble change with a compare-and-set. It must not return until the outcome is known,
                 however long that takes.
             on_confirmed: Called with the id of the last confirmed entry each time that id advances, in order.
@@ -183,7 +183,7 @@ class LedgerClient:
             on_roll_needed: Called at most once, when the log should continue in a new ledger.
 
         Raises:
-            ValueError: The record is not OPEN and empty.
+            ValueError: The record is not OPEN.
         """
         return WriterTask(
             record,

@@ -38,7 +38,7 @@ class Randomness(Protocol):
 def is_eligible(bookie: BookieRegistration, ledger_id: int) -> bool:
     """Returns whether the bookie accepts ordinary adds to the ledger.
 
-    A bookie with an incomplete store rejects ledger ids below its ledger floor.
+    A bookie that has lost data rejects the ledgers whose ids were allocated before the loss.
     """
     return bookie.state is BookieState.WRITABLE and ledger_id >= bookie.ledger_floor
 

@@ -1,5 +1,7 @@
 """The writer's view of one ensemble member: its state, what was sent to it and what it has stored.
 
+The ensemble is the set of bookies that store a ledger. The diagram shows a member's state transitions.
+
 VACANT ──────────────────────────────────────────────► LEAVING
 LIVE ◄──► RESENDING ──► FAILED ◄──► PROBING ──► LIVE      ▲
   └───────────────────► REJECTED ─────────────────────────┘  (from every state)

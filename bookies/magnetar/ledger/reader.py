@@ -5,8 +5,9 @@
 2. The reader queries the next replica when a replica fails, or when none has responded for a while (a hedged read).
 3. The first verified copy completes the read. The task that drives the state machine verifies the copies, and a copy
    that fails verification counts as UNKNOWN.
-4. If no copy is found, the entry is missing only if all members of its write set denied having it. An UNKNOWN response
-   or a vacant replica slot makes the entry unavailable instead, because neither proves that the entry does not exist.
+4. If no copy is found, the entry is missing only if all bookies that should store it reported that they never had it.
+   An UNKNOWN response or a vacant replica slot makes the entry unavailable instead, because neither proves that the
+   entry does not exist.
 
 Pure: this module does no I/O.
 """

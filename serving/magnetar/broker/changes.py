@@ -1,8 +1,8 @@
 """Notifies each component of a broker about relevant changes to watched records and to the broker's session.
 
-Shards of expired sessions, and shards that were handed off to this broker, are taken over in batches in the background.
-Watches may miss a change, so a sweep at startup and once a minute looks for leftover work: shards to take over, topic
-deletions that another broker started, and schedules that no broker serves.
+Shards whose owner's session in the metadata store has expired, and shards that were handed off to this broker, are
+taken over in batches in the background. Watches may miss a change, so a sweep at startup and once a minute looks for
+leftover work: shards to take over, topic deletions that another broker started, and schedules that no broker serves.
 """
 
 from __future__ import annotations

@@ -1,8 +1,8 @@
 """The effective policy of a topic: when its shards split and merge automatically, and what it retains for how long.
 
 Each field is resolved separately. The value comes from the first of these that sets it: the topic's policy, the
-namespace's policy, the cluster's policy, DEFAULT. A new field must be added to `ScalingPolicy` or `RetentionPolicy`,
-and to DEFAULT.
+namespace's policy, the cluster's policy, DEFAULT. To define a new policy field, add it to `ScalingPolicy` or
+`RetentionPolicy`, and to DEFAULT.
 
 Pure: this module does no I/O.
 """

@@ -1,4 +1,7 @@
-"""Registered names of a topic's producers in the metadata store: the newest epoch of each name."""
+"""Registered names of a topic's producers in the metadata store: the newest epoch of each name.
+
+Each connection that registers a name gets a higher epoch, with which shards reject the name's older connections.
+"""
 
 from __future__ import annotations
 

@@ -184,7 +184,7 @@ class CursorLedger:
         self._on_stored()
 
     async def _producers(self) -> tuple[list[bytes], int]:
-        """Returns the result of `producer_snapshot`.
+        """Returns the encoded producer table and the offset up to which it is complete.
 
         Encoding thousands of producers is slow, so this yields to the event loop between chunks.
         """

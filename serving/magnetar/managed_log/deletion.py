@@ -1,8 +1,8 @@
 """Deletes a shard by changing only its metadata. Bookies delete the entries of ledgers that have no record.
 
 No ledger is recovered or read, so deletion works whatever state the ledgers are in. Each step is one transaction that
-unlinks and deletes some ledgers. A crash between two steps leaves a smaller shard, which the next owner continues to
-delete.
+removes some ledgers from the shard's record and deletes their records. A crash between two steps leaves a smaller
+shard, which the next owner continues to delete.
 """
 
 from __future__ import annotations

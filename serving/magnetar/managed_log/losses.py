@@ -1,5 +1,8 @@
 """Builds substitutes for lost entries of a shard's ledgers, so that readers can skip the loss.
 
+A ledger must have no gaps. When an operator accepts that entries are permanently lost, placeholder entries called
+substitutes are stored in their place.
+
 In a data ledger, one entry of the kind LOST covers the offsets of all messages in a run of lost entries, and the other
 substitutes are control entries. Offsets have no gaps, so the lost offsets can be derived from the entries around the
 run or from the bounds of the segment.

@@ -1,5 +1,9 @@
 """Takes over the log of a claimed shard by recovering its open ledgers and its cursors.
 
+To *recover* a ledger is to fence it, so that the previous owner can no longer write to it, and to find its last entry.
+A ledger is *linked* when the shard's record refers to it. An owner links the next ledger before the current one is
+full.
+
 1. The ledgers that are not closed (the open data ledger, the next ledger that was linked in advance, and the cursor
    ledger) are recovered concurrently.
 2. The open ledger ends where its last entry ends. The next ledger is kept if its first entry begins exactly there,

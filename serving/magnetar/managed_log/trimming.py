@@ -2,9 +2,9 @@
 
 1. `segments/retention.py` computes the trim offset. Messages may be dropped once all subscriptions have durably
    acknowledged them and they have been retained for as long as the topic's policy requires.
-2. A segment is deleted only if the last durable snapshot of the producer table covers it, because the next owner
-   rebuilds the table from that snapshot and the messages after it. If this is the only thing that prevents a deletion,
-   a snapshot is written first. A sealed shard has no producer table.
+2. A segment is deleted only if the last durable snapshot of the producer table (the state for detecting duplicates)
+   covers it, because the next owner rebuilds the table from that snapshot and the messages after it. If this is the
+   only thing that prevents a deletion, a snapshot is written first. A sealed shard has no producer table.
 3. Ledgers are deleted in the transaction that unlinks them. Bookies delete the entries of ledgers that have no record.
 4. Cursors can move and the policy can change while a trim reads metadata, so both are checked again when the
    transaction is built. From then on, no cursor may be placed below `start_offset`, because messages below the start of

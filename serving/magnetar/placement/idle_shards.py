@@ -2,7 +2,7 @@
 
 An idle shard is still owned by this broker, has no open ledger and uses almost no resources. It was either unused on
 this broker for a while, or claimed from a broker that is gone (`transfer/failover.py`). A request reopens the shard by
-claiming it.
+claiming it again in the metadata store.
 """
 
 from __future__ import annotations

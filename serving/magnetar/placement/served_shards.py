@@ -1,8 +1,9 @@
 """The shards that a broker serves. They are opened at first use, and closed when idle, handed off or deleted.
 
-Their states are defined in `shard_table.py`. To open a shard, the broker claims it, recovers and opens its log,
-rebuilds its producer table, and aligns its cursors with the topic's subscriptions. A shard that another broker is about
-to hand off counts as opening from the moment it is expected, so that requests wait for it on this broker.
+Their states are defined in `shard_table.py`. To open a shard, the broker claims it (records itself as the owner),
+recovers and opens its log, rebuilds its producer table, and aligns its cursors with the topic's subscriptions. A shard
+that another broker is about to hand off counts as opening from the moment it is expected, so that requests wait for it
+on this broker.
 """
 
 from __future__ import annotations

@@ -1,7 +1,8 @@
 """Publishes scheduled messages that are due, using the client library.
 
-Each shard of a schedule has a named producer. The shard's newest owner therefore fences the producers of earlier
-owners, and messages that are resent with the same sequence numbers are stored only once.
+Scheduled messages wait in a schedule topic, and every owner of one of its shards publishes under the same producer
+name. Opening that name fences the producers of earlier owners, and messages that are resent with the same sequence
+numbers are stored only once.
 """
 
 from __future__ import annotations

@@ -6,10 +6,10 @@
     low              no         no                 yes                 yes
     full             no         no                 no                  yes
 
-The space that remains when the bookie stops accepting messages is the reserve. Brokers need the reserve in order to
-delete messages: they store acknowledgements, subscription deletions and the producer table before they unlink a
-segment, and a new owner first recovers the open ledgers. The store needs the reserve too, because it still has to write
-out the data in its memory, and it frees files by writing new ones.
+The space that remains when the bookie stops accepting messages is the reserve. Brokers need the reserve because even
+deleting messages requires writes: they store acknowledgements, subscription deletions and the producer table before
+they unlink a segment, and a new owner first recovers the open ledgers. The store needs the reserve too, because it
+still has to write out the data in its memory, and it frees files by writing new ones.
 
 Nothing that grows with the message volume may use up the reserve. Cursors do not grow that way: each shard replaces its
 cursor ledger at a few MiB, and while no messages are accepted, acknowledgements stop once the backlog is consumed. A

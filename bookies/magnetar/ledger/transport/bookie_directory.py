@@ -1,7 +1,7 @@
 """Tracks the bookies that are registered in the metadata store and keeps a connection to each.
 
-The directory is only a hint for placing ledgers and reaching bookies; it proves nothing about a ledger. While the
-metadata store is unavailable, the directory keeps its last known state.
+The directory is only a hint for placing ledgers and reaching bookies; it may be stale, so no decision about a ledger's
+contents relies on it. While the metadata store is unavailable, the directory keeps its last known state.
 """
 
 from __future__ import annotations

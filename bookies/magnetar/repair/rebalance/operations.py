@@ -1,8 +1,8 @@
 """Decides the next step of a running rebalancing: which copies to start or withdraw, and what progress to record.
 
 An operation's moves are stored in pages in the metadata store, so that the next elected process can continue the
-operation. Each move becomes a copy task (`copies/<ledger>/<source>`), which the target's replicator handles like any
-other task. The outcome of a move is always read from the ledger's record rather than kept in memory.
+operation. Each move becomes a copy task (`copies/<ledger>/<source>`), which the target bookie's replicator handles like
+any other task. The outcome of a move is always read from the ledger's record rather than kept in memory.
 
 A step does the following, in order:
 

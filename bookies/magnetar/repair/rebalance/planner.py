@@ -220,7 +220,7 @@ def _even_out(balance: _Balance, ledgers: Sequence[LedgerRecord]) -> None:
 
 
 class _Step(Enum):
-    """The three phases of evening out the loads, each with its own condition for a move. See rule 5."""
+    """The three phases of evening out the loads, which rule 5 of the module docstring describes."""
 
     SHORT_OF_BOTH = 1
     NEARER = 2

@@ -1,7 +1,7 @@
 """Admin handlers that split and merge shards. Any broker accepts the request, and the shard's owner executes it.
 
-Each request has a random mark as its idempotency key. The request is retried while the shard changes owners, but is
-executed only once, because the topic's record contains the marks of the latest reshards.
+Each request has a random idempotency key, called its mark. The request is retried while the shard changes owners, but
+is executed only once, because the topic's record contains the marks of the latest reshards.
 """
 
 from __future__ import annotations

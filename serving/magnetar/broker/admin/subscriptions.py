@@ -22,7 +22,7 @@ from magnetar.v1 import admin_pb2 as pb
 from magnetar.wire.names import is_name
 
 MARK_BYTES = 16
-"""Length of the mark that the broker generates when a request from an older client has none."""
+"""Length of the mark (a unique request ID) that the broker generates if an older client sends none."""
 
 MARK_BYTES_MAX = 64
 

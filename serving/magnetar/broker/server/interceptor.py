@@ -48,7 +48,8 @@ class CallGuard:
                 try:
                     return await handler(data, context)
                 except NameNotFound as refused:
-                    # The exception itself would form a cycle with this frame, which keeps the request in memory.
+                    # Keep only the names. Keeping the exception would form a reference cycle with this frame, and so
+                    # keep the request in memory.
                     topic, subscription = refused.topic, refused.subscription
                 raise await self._names.not_found(
                     topic, subscription, lambda name: context.allows(Rule.DESCRIBE, Resource(name))

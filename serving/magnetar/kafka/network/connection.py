@@ -283,7 +283,7 @@ class ConnectionProtocol(asyncio.Protocol):
         is_large = frame.size_bytes > SMALL_BYTES
         if not is_large or header.key in MAY_WAIT:
             if is_large and (header.key != ApiKey.PRODUCE or frame.size_bytes > MAY_WAIT_BYTES_MAX):
-                # The request may name a very large number of partitions.
+                # Decode in a thread, because the request may name a very large number of partitions.
                 body = await asyncio.to_thread(read_body, frame, header)
             else:
                 body = read_body(frame, header)

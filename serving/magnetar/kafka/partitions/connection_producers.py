@@ -98,7 +98,7 @@ class ConnectionProducers:
         now_s, idle = self._loop.time(), []
         for key, producer in self._producers.items():
             if producer.last_batch is not None and not producer.last_batch.has_response:
-                # If that batch fails, the producer must still be here to keep later batches behind its retry.
+                # If the pending batch fails, this producer's state is needed to keep later batches behind the retry.
                 producer.kept_until_s = now_s + 2 * IDLE_S
             elif now_s >= max(producer.used_s + IDLE_S, producer.kept_until_s):
                 idle.append(key)

@@ -1,5 +1,7 @@
 """Cursors, which track the messages that each subscription has acknowledged in one shard.
 
+A cursor plays the role of a committed offset in Kafka, but can also record acknowledgements out of order.
+
 Rules:
 
 1. A cursor consists of an ack floor, below which everything is acknowledged, and a bitmap of the acknowledged offsets

@@ -1,8 +1,8 @@
 """The state of each move in a running broker rebalancing.
 
 Hand-offs are made one at a time. The outcome of each is read from the shard's record rather than remembered, so the
-next elected broker can tell which shards have arrived and move the rest. A failed move is retried after all other
-moves, up to FAILURES_MAX attempts in total.
+next broker that is elected as balancer can tell which shards have arrived and move the rest. A failed move is retried
+after all other moves, up to FAILURES_MAX attempts in total.
 
 Pure: this module does no I/O.
 """

@@ -1,7 +1,7 @@
 """Hands off all shards of a drained broker, for as long as it is drained.
 
 An operator drains a broker by writing a metadata key. The key outlives the broker process, so draining continues after
-a restart. Each shard goes to its preferred broker among the others, a limited number at a time, and failed hand-offs
+a restart. Each shard goes to the remaining broker that its id maps to, a limited number at a time, and failed hand-offs
 are retried. Nothing is handed off if no other broker may own shards.
 
 A broker that takes a long time to stop also hands off its idle shards. No other broker would claim them before its

@@ -1,7 +1,7 @@
 """The task that carries out a dispatcher's effects: it reads from the log and passes deliveries to consumers.
 
-The task runs while consumers are attached. Failed reads are retried with exponential backoff. A read that was requested
-before a seek carries the old cursor epoch, so the dispatcher drops its result.
+The task runs while consumers are attached. Failed reads are retried with exponential backoff. If a seek happens while a
+read is in progress, the dispatcher drops the result of that read.
 """
 
 from __future__ import annotations

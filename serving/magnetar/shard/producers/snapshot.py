@@ -1,4 +1,7 @@
-"""The stored form of the producer table: chunks in the cursor ledger's snapshots."""
+"""The stored form of the producer table: chunks in the cursor ledger's snapshots.
+
+The producer table (`dedup.py`) holds the sequence numbers with which a shard detects duplicate batches.
+"""
 
 from __future__ import annotations
 

@@ -2,8 +2,8 @@
 
 1. Every subscription of the topic has a cursor in the shard. The cursor is created at the subscription's start
    position, and moved by a seek of the whole subscription, which increments `seeks` in the record.
-2. For a sealed shard, the broker records which subscriptions have fully consumed it. The shards created by the split or
-   merge wait for that record. The rules are in `lineage.py`.
+2. For a sealed shard (one that a split or merge has replaced), the broker records which subscriptions have fully
+   consumed it. The shards created by the split or merge wait for that record. The rules are in `lineage.py`.
 """
 
 from __future__ import annotations
