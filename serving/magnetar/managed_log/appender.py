@@ -194,7 +194,7 @@ class Appender:
         if writer is not None and writer.stalled:
             return writer.stalled
         needs_ledger = writer is None or writer.length >= self._settings.segment_bytes_hard
-        return self._shard.obstacle if self._queue and needs_ledger else ""
+        return self._shard.blocker if self._queue and needs_ledger else ""
 
     @property
     def lacks_space(self) -> bool:

@@ -456,13 +456,15 @@ class ManagedLog:
 
     def _check_ack(self, floor: int, ranges: Sequence[Range]) -> None:
         if floor < 0:
-            raise InvalidAck(f"floor is not in the log (floor=`{floor}`)")
+            raise InvalidAck(f"the cumulative acknowledgement names an offset that is not in the log (floor=`{floor}`)")
         for start, stop in ranges:
             if not 0 <= start < stop or stop - start > RANGE_MESSAGES_MAX:
-                raise InvalidAck(f"range is not in the log (start=`{start}` end=`{stop}`)")
+                raise InvalidAck(f"the acknowledged range is not in the log (start=`{start}` end=`{stop}`)")
         acked, end = max([floor, *(stop for _, stop in ranges)]), self.end_offset
         if acked > end:
-            raise AckBeyondEnd(f"acknowledged beyond the end (acked=`{acked}` end_offset=`{end}`)")
+            raise AckBeyondEnd(
+                f"the acknowledged offset is beyond the end of the log (acked=`{acked}` end_offset=`{end}`)"
+            )
 
     async def _stored(self, future: asyncio.Future[None]) -> None:
         """Awaits a shared future, so that cancelling one waiter does not cancel the others."""

@@ -115,7 +115,7 @@ class OwnedShard:
         return self._silent
 
     @property
-    def obstacle(self) -> str:
+    def blocker(self) -> str:
         """The reason why no ledger can be created, or "" if nothing prevents it."""
         return "the metadata store is not responding" if self._silent else self._missing_bookies
 

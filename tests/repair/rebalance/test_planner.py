@@ -290,7 +290,7 @@ def test_ledgers_that_cannot_move_to_the_rack_they_lack_are_counted_with_the_rea
     start = after_a_rack_was_away()
     for changed, reason in (
         ({"state": BookieState.READ_ONLY}, "d is read-only (9)"),
-        ({"ledger_floor": 8}, "d accepts no older ledgers, because it lost its data (7)"),
+        ({"ledger_floor": 8}, "d lost its data, and accepts no ledgers that were created before the loss (7)"),
     ):
         d = replace(start.bookies["d"], **changed)  # type: ignore[arg-type]
         found = plan(replace(start, bookies={**start.bookies, "d": d}))

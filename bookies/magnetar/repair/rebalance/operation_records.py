@@ -119,10 +119,10 @@ class OperationRecords:
         """Reads the snapshot that the planner takes as input."""
         cluster = await self.cluster()
         busy = {one.task.ledger_id: "it is waiting to be copied" for one in cluster.tasks}
-        under_way = {one.task.ledger_id: _move_of(one.task) for one in cluster.tasks if one.task.target}
+        in_progress = {one.task.ledger_id: _move_of(one.task) for one in cluster.tasks if one.task.target}
         for name, move in await self.pending_moves(CopyOperation, CopyMove):
             busy[move.ledger_id] = f"{name} moves it"
-            under_way[move.ledger_id] = move
+            in_progress[move.ledger_id] = move
         ledgers: list[LedgerRecord] = []
         changed: dict[int, int] = {}
         async for stored in self._records.closed_ledgers():
@@ -132,7 +132,7 @@ class OperationRecords:
             if stored.revision > cluster.revision:
                 busy.setdefault(ledger_id, "it changed while the plan was created")
         return LedgerSnapshot(
-            cluster.revision, cluster.bookies, cluster.sessions, ledgers, changed, cluster.draining, busy, under_way
+            cluster.revision, cluster.bookies, cluster.sessions, ledgers, changed, cluster.draining, busy, in_progress
         )
 
 

@@ -88,7 +88,7 @@ class LedgerSnapshot:
         changed: The revision at which each ledger's record was last changed.
         draining: The bookies that an operator is draining.
         busy: The ledgers that a task or an operation is moving or completing, each with a description of that work.
-        under_way: The in-progress moves of busy ledgers whose target is known. Loads are computed as if these moves
+        in_progress: The in-progress moves of busy ledgers whose target is known. Loads are computed as if these moves
             were done.
     """
 
@@ -99,7 +99,7 @@ class LedgerSnapshot:
     changed: Mapping[int, int]
     draining: Collection[str] = ()
     busy: Mapping[int, str] = field(default_factory=dict)
-    under_way: Mapping[int, CopyMove] = field(default_factory=dict)
+    in_progress: Mapping[int, CopyMove] = field(default_factory=dict)
 
     def is_counted(self, bookie_id: str) -> bool:
         bookie = self.bookies.get(bookie_id)
@@ -361,7 +361,7 @@ class _Balance:
 
 def _held_soon(snapshot: LedgerSnapshot, record: LedgerRecord) -> dict[str, int]:
     held = record.bytes_held()
-    move = snapshot.under_way.get(record.ledger_id)
+    move = snapshot.in_progress.get(record.ledger_id)
     if move is not None and move.source in held:
         held[move.target] = held.get(move.target, 0) + held.pop(move.source)
     return held
@@ -411,7 +411,7 @@ def objection(snapshot: LedgerSnapshot, record: LedgerRecord, source: str, targe
         what = (
             "is read-only"
             if bookie.state is BookieState.READ_ONLY
-            else "accepts no older ledgers, because it lost its data"
+            else "lost its data, and accepts no ledgers that were created before the loss"
         )
         return f"{target} {what}"
     members = record.bookies() & snapshot.bookies.keys() | {target}
@@ -433,7 +433,8 @@ def objections(snapshot: LedgerSnapshot, moves: Sequence[CopyMove], revision: in
     found: list[str] = []
     if revision > snapshot.revision:
         return [
-            f"the plan belongs to another cluster: its revision is {revision}, this one has reached {snapshot.revision}"
+            f"the plan belongs to another cluster: it was created at metadata revision {revision}, but this cluster "
+            f"has only reached {snapshot.revision}"
         ]
     found += (
         f"bookie {name} registered after the plan was created"
@@ -502,7 +503,8 @@ def _limits(balance: _Balance, tolerance: float) -> list[str]:
     if balance.skew() > tolerance:
         again = "; create another plan when this one is done" if balance.moves else ""
         return [
-            "this plan cannot make the bookies more even: it moves each ledger once, within --max-bytes and --topic, "
-            f"and never to a bookie that has a copy of it or no disk space, or into fewer racks{again}"
+            "this plan cannot make the bookies more even: a plan moves each ledger at most once, stays within "
+            "--max-bytes and --topic, never reduces a ledger's racks, and skips targets that lack disk space or "
+            f"already have the ledger{again}"
         ]
     return []

@@ -57,8 +57,8 @@ class SubscriptionAdmin:
         kind = _subscription_type(request.type)
         if request.start.HasField("shards"):
             raise invalid_argument(
-                "a new subscription must start at the earliest or latest message or at a time: create it there, "
-                "then seek"
+                "a new subscription must start at the earliest or latest message or at a time: create it at one of "
+                "those positions, then seek"
             )
         start = start_position_from_message(request.start)
         await self._topics.subscriptions.create(topic, name, kind, start, _checked_mark(request.mark))
@@ -256,7 +256,10 @@ def _merge(description: pb.SubscriptionDescription, known: pb.SubscriptionDescri
 def _checked_mark(mark: bytes) -> bytes:
     """Checks the length of a mark, which is stored in the subscription's record."""
     if len(mark) > MARK_BYTES_MAX:
-        raise invalid_argument(f"the request's mark must be at most {MARK_BYTES_MAX} bytes (bytes=`{len(mark)}`)")
+        raise invalid_argument(
+            f"the request's idempotency key (the field `mark`) must be at most {MARK_BYTES_MAX} bytes "
+            f"(bytes=`{len(mark)}`)"
+        )
     return mark
 
 

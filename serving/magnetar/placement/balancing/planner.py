@@ -237,7 +237,8 @@ def objections(snapshot: BrokerSnapshot, moves: Sequence[ShardMove], revision: i
     """Returns the reasons why a plan created at `revision` cannot be applied: later changes and invalid moves."""
     if revision > snapshot.revision:
         return [
-            f"the plan belongs to another cluster: its revision is {revision}, this one has reached {snapshot.revision}"
+            f"the plan belongs to another cluster: it was created at metadata revision {revision}, but this cluster "
+            f"has only reached {snapshot.revision}"
         ]
     found = [
         f"broker {name} registered after the plan was created"
