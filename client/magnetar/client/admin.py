@@ -56,7 +56,7 @@ from magnetar.client._admin.results import LostBookie as LostBookie
 from magnetar.client._admin.results import PastCut as PastCut
 from magnetar.client._admin.results import SegmentDescription as SegmentDescription
 from magnetar.client._admin.results import ShardDescription as ShardDescription
-from magnetar.client._admin.rollout import obstacles
+from magnetar.client._admin.rollout import rollout_blockers
 from magnetar.client._admin.traffic import ClusterTraffic, cluster_traffic
 from magnetar.client._core.lifetime import Lifetime
 from magnetar.client._core.names import checked_name, checked_namespace, full_topic
@@ -765,7 +765,7 @@ class Cluster(PolicyCalls):
             The blockers, each with its remedy. The result is empty if the restart is safe.
         """
         found = await self._ask("ListBookies", admin_pb2.ListBookiesRequest(), admin_pb2.ListBookiesResponse)
-        return obstacles([bookie_description(one) for one in found.bookies], await self.repair(), bookies)
+        return rollout_blockers([bookie_description(one) for one in found.bookies], await self.repair(), bookies)
 
     async def traffic(self, *, count: int = 20) -> ClusterTraffic:
         """Returns the `count` busiest topics and the `count` subscriptions that retain the most data.

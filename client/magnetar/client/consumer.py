@@ -172,7 +172,7 @@ class Receiver(OnlyAsync, Generic[ValueT_co]):
         """Raises InvalidArgument if the start position is not valid for the topic's shards."""
         offsets = first_offsets(self._start)
         if offsets is not None:
-            check_offsets(self.topic, offsets, _parents(layout), cut=layout.epoch > FIRST_EPOCH)
+            check_offsets(self.topic, offsets, _parents(layout), resharded=layout.epoch > FIRST_EPOCH)
         if isinstance(self._start, MessageId | After):
             for shard_id in offsets or ():
                 check_message(self.topic, shard_id, _parents(layout))

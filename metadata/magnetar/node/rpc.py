@@ -332,7 +332,7 @@ def generic_handler(
         if method.client_streaming:
             handlers[method.name] = grpc.stream_stream_rpc_method_handler(_streaming(entrance, handler))
         elif method.server_streaming:
-            handlers[method.name] = grpc.stream_stream_rpc_method_handler(_answering(entrance, handler))
+            handlers[method.name] = grpc.stream_stream_rpc_method_handler(_server_streaming(entrance, handler))
         else:
             handlers[method.name] = grpc.stream_unary_rpc_method_handler(_unary(entrance, handler))
     return grpc.method_handlers_generic_handler(service.descriptor.full_name, handlers)
@@ -385,7 +385,7 @@ class Entrance:
             stream.check(*stream.needs)
         return bytes(data)
 
-    def answered(self, stream: ServerStream, data: bytes) -> None:
+    def report_completed(self, stream: ServerStream, data: bytes) -> None:
         """Reports a completed unary call to the authorizer if it is an admin call."""
         if self.authorizer is not None and self.rule in OF_ADMINISTRATORS:
             self.authorizer.administered(stream.caller, GetMessageClass(self.method.input_type).FromString(data))
@@ -406,21 +406,21 @@ async def _identified(caller: Caller, authorizer: Authorizer, context: GrpcConte
 
 
 def _unary(entrance: Entrance, handler: UnaryHandler) -> Callable[[Any, GrpcContext], Awaitable[bytes]]:
-    async def answer(context: GrpcContext) -> bytes:
+    async def run_handler(context: GrpcContext) -> bytes:
         stream = await entrance.enter(context)
         request = await entrance.only_request(stream)
         response = await handler(request, stream)
-        entrance.answered(stream, request)
+        entrance.report_completed(stream, request)
         return response
 
     # gRPC keeps an aborted call, this stack frame and the error in a reference cycle until the cycle collector runs.
     # Keep the request and the stack frames that parsed it out of that cycle, so that their memory is freed immediately.
     async def call(_requests: Any, context: GrpcContext) -> bytes:
         try:
-            return await answer(context)
+            return await run_handler(context)
         except Exception as error:
-            refusal = _to_client(entrance, error)
-        await _abort(context, refusal)
+            rejection = _to_client(entrance, error)
+        await _abort(context, rejection)
         raise AssertionError("abort always raises")
 
     return call
@@ -432,13 +432,15 @@ def _streaming(entrance: Entrance, handler: StreamHandler) -> Callable[[Any, Grp
             await entrance.handle(await entrance.enter(context), handler)
             return
         except Exception as error:
-            refusal = _to_client(entrance, error)
-        await _end_stream(entrance.method, context, refusal)
+            rejection = _to_client(entrance, error)
+        await _end_stream(entrance.method, context, rejection)
 
     return call
 
 
-def _answering(entrance: Entrance, handler: ServerStreamHandler) -> Callable[[Any, GrpcContext], Awaitable[None]]:
+def _server_streaming(
+    entrance: Entrance, handler: ServerStreamHandler
+) -> Callable[[Any, GrpcContext], Awaitable[None]]:
     async def respond(stream: ServerStream) -> None:
         await handler(await entrance.only_request(stream), stream)
 

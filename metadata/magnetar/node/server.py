@@ -188,7 +188,7 @@ def _reflection(names: Sequence[str]) -> Service:
     health = health_pb2.DESCRIPTOR.services_by_name["Health"]
     servicer = reflection.aio.ReflectionServicer([*names, health.full_name, descriptor.full_name])
 
-    async def answer(stream: ServerStream) -> None:
+    async def respond(stream: ServerStream) -> None:
         async def requests() -> AsyncIterator[Any]:
             while (data := await stream.read()) is not None:
                 yield parse(reflection_pb2.ServerReflectionRequest, data)
@@ -196,7 +196,7 @@ def _reflection(names: Sequence[str]) -> Service:
         async for response in servicer.ServerReflectionInfo(requests(), None):
             await stream.write(response.SerializeToString())
 
-    return Service(descriptor, {"ServerReflectionInfo": answer}, {"ServerReflectionInfo": Rule.OPERATE})
+    return Service(descriptor, {"ServerReflectionInfo": respond}, {"ServerReflectionInfo": Rule.OPERATE})
 
 
 def check_free(listen: str) -> None:

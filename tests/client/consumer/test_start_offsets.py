@@ -44,8 +44,8 @@ def test_what_comes_before_a_named_shard_is_behind_the_start() -> None:
 
 def test_a_start_must_be_in_the_topic_and_say_where_each_key_begins() -> None:
     with pytest.raises(InvalidArgument, match="a shard that this topic does not have"):
-        check_offsets("t", {9: 1}, SPLIT, cut=False)
-    check_offsets("t", {9: 1}, SPLIT, cut=True)  # It may have been split, and deleted since.
+        check_offsets("t", {9: 1}, SPLIT, resharded=False)
+    check_offsets("t", {9: 1}, SPLIT, resharded=True)  # It may have been split, and deleted since.
     with pytest.raises(InvalidArgument, match="pass an offset for each"):
         check_message("t", 2, SPLIT)
     check_message("t", 3, {1: (), 3: (1,)})

@@ -20,7 +20,7 @@ def test_what_is_queued_together_is_one_group_with_one_answer() -> None:
     assert shard.take(1) is group
     assert group.ranges == [(3, 6), (9, 10)]
     assert shard.open is not group
-    assert shard.answered(1) is group
+    assert shard.on_response(1) is group
     assert not shard
 
 
@@ -31,12 +31,12 @@ def test_groups_without_an_answer_are_sent_again_first_and_in_order() -> None:
         shard.open.floor = 10 + number
         groups.append(shard.take(number))
     shard.open.floor = 50
-    shard.answered(0)
+    shard.on_response(0)
     shard.lost()
     assert [shard.take(100 + n) for n in range(2)] == groups[1:]
     assert shard.take(200).floor == 50
-    assert shard.answered(1) is None
-    assert shard.answered(101) is groups[2]
+    assert shard.on_response(1) is None
+    assert shard.on_response(101) is groups[2]
 
 
 def test_too_many_unanswered_groups_make_the_next_one_wait_and_grow() -> None:
@@ -46,7 +46,7 @@ def test_too_many_unanswered_groups_make_the_next_one_wait_and_grow() -> None:
         shard.take(number)
     shard.open.offsets += [100, 101]
     assert not shard.queued
-    shard.answered(0)
+    shard.on_response(0)
     assert shard.queued
     assert shard.take(99).ranges == [(100, 102)]
 
@@ -73,7 +73,7 @@ def test_unanswered_acknowledgements_are_known_in_every_state() -> None:
     shard.open.offsets.append(2)
     shard.take(2)
     shard.open.ranges.append((5, 7))
-    assert shard.unanswered() == [(1, 3), (5, 7)]
+    assert shard.unconfirmed_ranges() == [(1, 3), (5, 7)]
 
 
 @pytest.mark.slow

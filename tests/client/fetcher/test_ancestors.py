@@ -22,9 +22,9 @@ def ancestors() -> Ancestors:
     return ancestors
 
 
-def ended(ancestors: Ancestors, *shards: int, seeks: int = 0, drained: bool = False) -> None:
+def ended(ancestors: Ancestors, *shards: int, seeks: int = 0, fully_consumed: bool = False) -> None:
     for shard in shards:
-        ancestors.took_end(shard, TakenEnd(10 * shard, seeks, drained))
+        ancestors.took_end(shard, TakenEnd(10 * shard, seeks, fully_consumed))
 
 
 def test_the_ancestors_of_a_shard_are_all_above_it_that_are_left_the_oldest_first() -> None:
@@ -53,7 +53,7 @@ def test_a_consumer_follows_when_it_has_taken_all_ancestors_under_the_same_numbe
 
 
 def test_a_consumer_does_not_follow_to_a_shard_that_its_broker_delivers_without_it(ancestors: Ancestors) -> None:
-    ended(ancestors, 1, 2, drained=True)
+    ended(ancestors, 1, 2, fully_consumed=True)
     assert ancestors.follow(3) is None, "the broker hears that they are drained"
     ended(ancestors, 1)
     ancestors.opened(3, delivers=True)
@@ -87,15 +87,15 @@ def test_a_drained_ancestor_can_only_be_lost_by_a_move(ancestors: Ancestors) -> 
 
 def test_a_shard_whose_child_is_delivered_without_following_is_drained(ancestors: Ancestors) -> None:
     """Its loss concerns no consumer of the subscription."""
-    assert not ancestors.is_drained(1)
+    assert not ancestors.is_fully_consumed(1)
     ancestors.opened(3, delivers=True)
-    assert ancestors.is_drained(1)
-    assert not ancestors.is_drained(3)
+    assert ancestors.is_fully_consumed(1)
+    assert not ancestors.is_fully_consumed(3)
 
 
 def test_before_a_message_its_ancestors_are_acknowledged_to_the_ends_that_the_user_took(ancestors: Ancestors) -> None:
     ended(ancestors, 2, 3)
-    ended(ancestors, 1, drained=True)
+    ended(ancestors, 1, fully_consumed=True)
     assert ancestors.acknowledged_first(4, 0) == [(2, 20), (3, 30)]
     ancestors.withdraw(2)
     assert ancestors.acknowledged_first(4, 0) == [(2, 20), (3, 30)], "the user took it before, all the same"
@@ -123,7 +123,7 @@ def test_nothing_is_acknowledged_before_messages_that_came_without_following(anc
 def test_drained_ancestors_are_looked_at_once_for_all_acknowledgements_until_one_is_taken_again(
     ancestors: Ancestors, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    ended(ancestors, 1, 2, 3, drained=True)
+    ended(ancestors, 1, 2, 3, fully_consumed=True)
     assert ancestors.acknowledged_first(4, 0) == []
     with monkeypatch.context() as patch:
         patch.delattr("magnetar.client._fetcher.ancestors.ancestors_of")
@@ -147,7 +147,7 @@ def test_nothing_is_kept_of_retired_shards() -> None:
     for shard in range(1, 100):
         ancestors.adopt({shard: (), shard + 1: (shard,)})
         ancestors.opened(shard, delivers=True)
-        ancestors.took_end(shard, TakenEnd(10, 0, drained=False))
+        ancestors.took_end(shard, TakenEnd(10, 0, fully_consumed=False))
         ancestors.opened(shard + 1, delivers=False)
         assert ancestors.follow(shard + 1) == 0
         ancestors.withdraw(shard)
@@ -164,7 +164,7 @@ def test_a_topic_with_a_thousand_sealed_shards_costs_no_minutes() -> None:
     ancestors.adopt(parents)
     reached = [1]
     for shard in parents:
-        reached += ancestors.took_end(shard, TakenEnd(10, 0, drained=True))
+        reached += ancestors.took_end(shard, TakenEnd(10, 0, fully_consumed=True))
     assert sorted(reached) == sorted(parents)
 
 

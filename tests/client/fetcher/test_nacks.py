@@ -57,7 +57,7 @@ def test_groups_without_an_answer_are_named_and_end_once() -> None:
     assert nacks.name_all() == [sent, later]
     assert not nacks.overtaking([9], [7]), "what comes after the opening comes in order"
     assert sent.delay_ms(102.0) == 3000
-    assert nacks.answered(1) is None
+    assert nacks.on_response(1) is None
     newer = nacks.add([(7, 8)], 0.0, 101.0, counted=True)
     nacks.end_named([sent, later])
     assert nacks.groups() == [newer]

@@ -72,7 +72,7 @@ class Consumer:
     def acked(self) -> None:
         """The broker makes durable what is queued."""
         group = self.position.acks.take(7)
-        self.position.acks.answered(7)
+        self.position.acks.on_response(7)
         self.position.acked(group)
 
 

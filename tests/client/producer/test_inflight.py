@@ -139,13 +139,13 @@ def test_a_refused_batch_fails_alone_and_those_behind_close_the_gap(chain: Produ
     chain.opened(-1, [], WINDOW)
     batches = [send(chain, n) for n in range(4)]
     error = InvalidArgument("no")
-    assert chain.refuse(1, error) == [batches[1]]
+    assert chain.reject(1, error) == [batches[1]]
     assert batches[1].error is error
     chain.lost()
     chain.opened(0, [], WINDOW)
     assert [chain.resend() for _ in range(2)] == batches[2:]
     assert [batch.previous for batch in batches[2:]] == [0, 2]
-    assert chain.refuse(99, error) == []
+    assert chain.reject(99, error) == []
 
 
 def test_the_window_lets_a_batch_larger_than_itself_go_alone(chain: ProducerChain) -> None:

@@ -22,7 +22,7 @@ def number_in(bookie: str) -> int | None:
     return int(found[0]) if found else None
 
 
-def obstacles(bookies: Sequence[BookieDescription], repair: RepairStatus, keep: int | None) -> tuple[str, ...]:
+def rollout_blockers(bookies: Sequence[BookieDescription], repair: RepairStatus, keep: int | None) -> tuple[str, ...]:
     """Returns each blocker of the rollout with its remedy. The result is empty if there are no blockers.
 
     Args:

@@ -13,15 +13,17 @@ from magnetar.client._fetcher.ancestors import ancestors_of, begin_at
 from magnetar.client.errors import InvalidArgument
 
 
-def check_offsets(topic: str, offsets: Mapping[int, int], parents: Mapping[int, Sequence[int]], *, cut: bool) -> None:
+def check_offsets(
+    topic: str, offsets: Mapping[int, int], parents: Mapping[int, Sequence[int]], *, resharded: bool
+) -> None:
     """Raises InvalidArgument if `offsets` names a shard that the topic never had.
 
     Args:
         parents: The parents of each shard of the topic.
-        cut: Whether the topic was resharded, in which case some of its shards may have been deleted.
+        resharded: Whether the topic was resharded, in which case some of its shards may have been deleted.
     """
     unknown = [shard_id for shard_id in offsets if shard_id not in parents]
-    if unknown and not cut:
+    if unknown and not resharded:
         raise InvalidArgument(
             f"the start position refers to a shard that this topic does not have (topic=`{topic}` shard=`{unknown[0]}`)"
         )

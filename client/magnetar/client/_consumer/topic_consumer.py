@@ -465,7 +465,7 @@ class TopicConsumer:
 
     def fetcher_unreachable(self, fetcher: ShardFetcher, error: MagnetarError) -> None:
         is_opening = self.status.lifetime.over is not None
-        if self._ancestors.is_drained(fetcher.shard_id) or (is_opening and fetcher.shard_id not in self._open):
+        if self._ancestors.is_fully_consumed(fetcher.shard_id) or (is_opening and fetcher.shard_id not in self._open):
             return
         self.status.unreachable(fetcher, error)
 

@@ -129,7 +129,7 @@ class ShardAcks:
         """The group that is in flight under this id."""
         return self._in_flight.get(request_id)
 
-    def answered(self, request_id: int) -> AckGroup | None:
+    def on_response(self, request_id: int) -> AckGroup | None:
         """Removes and returns the group for this response, or None if it is not in flight. The caller completes it."""
         return self._in_flight.pop(request_id, None)
 
@@ -142,7 +142,7 @@ class ShardAcks:
         """Resets the highest floor after the shard was opened or a seek, since later acknowledgements may be lower."""
         self._highest, self.are_late = 0, False
 
-    def unanswered(self) -> list[OffsetRange]:
+    def unconfirmed_ranges(self) -> list[OffsetRange]:
         """Returns the individually acknowledged ranges that the broker has not confirmed yet."""
         groups = [*self._again, *self._in_flight.values(), self.open]
         return merged(r for group in groups for r in (*group.ranges, *ranges_of(group.offsets)))

@@ -2,9 +2,9 @@
 
 A split or merge *seals* the old shards (the parents), and new messages go to the shards that replace them (the
 children). The older messages of a key are therefore in a shard's ancestors: its parents, and their ancestors. The
-application receives those messages first. A sealed shard is fully consumed (`drained` in the code) when all its
-messages are durably acknowledged. A shard is *taken to its end* when the application has received all its messages,
-whether or not it has acknowledged them.
+application receives those messages first. A sealed shard is *fully consumed* when all its messages are durably
+acknowledged. A shard is *taken to its end* when the application has received all its messages, whether or not it has
+acknowledged them.
 
 - A reader reads a child once the application has taken all ancestors to their ends.
 - The broker delivers a child to a stream consumer once all ancestors are fully consumed. With that rule alone, an
@@ -33,14 +33,14 @@ class TakenEnd(NamedTuple):
     Attributes:
         offset: The end offset of the shard.
         seeks: The number of seeks of the whole subscription that the shard had applied.
-        drained: Whether all messages in the shard are durably acknowledged, so that no other consumer receives them.
-            Always true for a reader.
+        fully_consumed: Whether all messages in the shard are durably acknowledged, so that no other consumer receives
+            them. Always true for a reader.
         acknowledged: Whether all messages in the shard are acknowledged, though perhaps not yet durably.
     """
 
     offset: int
     seeks: int
-    drained: bool
+    fully_consumed: bool
     acknowledged: bool = False
 
 
@@ -115,9 +115,9 @@ class Ancestors:
         """Records that a shard was taken to its end. Returns the shards whose ancestors have now all been taken."""
         self._ends[shard_id] = end
         self._withdrawn.discard(shard_id)
-        if not end.drained:
+        if not end.fully_consumed:
             self._checked.clear()
-        if end.drained or end.acknowledged:
+        if end.fully_consumed or end.acknowledged:
             self._left.discard(shard_id)
         else:
             self._left.add(shard_id)
@@ -143,16 +143,16 @@ class Ancestors:
         """Records that everything below `floor` in the shard is durably acknowledged."""
         end = self._ends.get(shard_id)
         if end is not None and floor >= end.offset:
-            self._ends[shard_id] = end._replace(drained=True)
+            self._ends[shard_id] = end._replace(fully_consumed=True)
             self._left.discard(shard_id)
 
-    def is_drained(self, shard_id: int) -> bool:
+    def is_fully_consumed(self, shard_id: int) -> bool:
         """Returns whether the shard is known to be fully consumed.
 
         This is also known if a broker has delivered a child that was not opened as followed.
         """
         end = self._ends.get(shard_id)
-        return (end is not None and end.drained) or not self._clear.isdisjoint(self._children.get(shard_id, ()))
+        return (end is not None and end.fully_consumed) or not self._clear.isdisjoint(self._children.get(shard_id, ()))
 
     def acknowledged_first(self, shard_id: int, seeks: int) -> list[tuple[int, int]]:
         """Returns the ancestors, with their end offsets, to acknowledge before a message of this shard.
@@ -162,10 +162,10 @@ class Ancestors:
         if shard_id in self._clear or shard_id in self._checked or not self._parents.get(shard_id):
             return []
         ends = ((ancestor, self._ends.get(ancestor)) for ancestor in ancestors_of(shard_id, self._parents))
-        undrained = [(ancestor, end) for ancestor, end in ends if end and not end.drained]
-        if not undrained:
+        unfinished = [(ancestor, end) for ancestor, end in ends if end and not end.fully_consumed]
+        if not unfinished:
             self._checked.add(shard_id)
-        return [(ancestor, end.offset) for ancestor, end in undrained if end.seeks == seeks]
+        return [(ancestor, end.offset) for ancestor, end in unfinished if end.seeks == seeks]
 
     # --- the brokers ---
 
@@ -211,11 +211,11 @@ class Ancestors:
         followed.
         """
         end = self._ends.get(shard_id)
-        return end is not None and not end.drained and bool(self._followed)
+        return end is not None and not end.fully_consumed and bool(self._followed)
 
     def withdraw(self, shard_id: int) -> list[int]:
         """Records that another consumer may get the shard's messages. Returns the shards to reopen as not followed."""
-        if shard_id not in self._ends or self._ends[shard_id].drained:
+        if shard_id not in self._ends or self._ends[shard_id].fully_consumed:
             return []
         self._withdrawn.add(shard_id)
         return self._unfollow(shard_id)

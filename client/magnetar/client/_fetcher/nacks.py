@@ -175,7 +175,7 @@ class ShardNacks:
     def sent(self, request_id: int, group: NackGroup) -> None:
         self._in_flight[request_id] = group
 
-    def answered(self, request_id: int) -> NackGroup | None:
+    def on_response(self, request_id: int) -> NackGroup | None:
         """Removes and returns the group that a response confirms. The caller completes it."""
         return self._in_flight.pop(request_id, None)
 

@@ -160,7 +160,7 @@ class SubscriptionProgress:
         self._void_acks()
         return True
 
-    def _answered(self, seek: Seek, cursor_epoch: int, times_sought: int) -> bool:
+    def _on_seek_response(self, seek: Seek, cursor_epoch: int, times_sought: int) -> bool:
         """Applies a seek's response. Returns whether messages from the new position preceded it and were dropped."""
         self._epoch = cursor_epoch
         self.times_sought = max(self.times_sought, times_sought)
@@ -299,7 +299,7 @@ class StreamPosition(SubscriptionProgress):
         """Applies a seek's response. Returns whether the shard must be reopened because deliveries were dropped."""
         self.standby = False
         self.next = self.received = self.floor = next_offset
-        return self._answered(seek, cursor_epoch, times_sought)
+        return self._on_seek_response(seek, cursor_epoch, times_sought)
 
     def seek_failed(self, seek: Seek) -> None:
         """Records a failed seek. The position is unknown, and the shard must be reopened as deliveries were dropped."""
@@ -409,7 +409,7 @@ class QueueHoldings(SubscriptionProgress):
         hold = self._holds.of(first_offset, count)
         delivered = bytearray(selection.to_mask(chosen, count))
         if redelivered and self.acks:
-            for start, end in self.acks.unanswered():
+            for start, end in self.acks.unconfirmed_ranges():
                 low, high = max(0, start - first_offset), min(count, end - first_offset)
                 if low < high:
                     delivered[low:high] = bytes(high - low)
@@ -425,7 +425,7 @@ class QueueHoldings(SubscriptionProgress):
 
     def seeked(self, seek: Seek, next_offset: int, cursor_epoch: int, times_sought: int = 0) -> bool:
         """Applies a seek's response. Returns whether the shard must be reopened because deliveries were dropped."""
-        return self._answered(seek, cursor_epoch, times_sought)
+        return self._on_seek_response(seek, cursor_epoch, times_sought)
 
     def seek_failed(self, seek: Seek) -> None:
         """Records a failed seek. The shard must be reopened, because deliveries were dropped."""
@@ -439,7 +439,7 @@ class QueueHoldings(SubscriptionProgress):
 
         They include the acknowledged messages that the broker may not know about.
         """
-        return [] if self._is_late else self._holds.ranges(self.acks.unanswered())
+        return [] if self._is_late else self._holds.ranges(self.acks.unconfirmed_ranges())
 
     # --- the application ---
 

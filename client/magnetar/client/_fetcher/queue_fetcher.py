@@ -269,7 +269,7 @@ class QueueFetcher(SubscriptionFetcher):
         if refused is not None and not refused.final:
             # The nack group stays unconfirmed, and the next open request lists it.
             self._reopen(refused)
-        elif (group := self._nacks.answered(result.request_id)) is not None:
+        elif (group := self._nacks.on_response(result.request_id)) is not None:
             self._progressed()
             group.end(None if refused is None else refused.public())
 

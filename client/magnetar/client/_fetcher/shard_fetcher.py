@@ -304,7 +304,7 @@ class ShardFetcher(ShardLink[ConsumeStream]):
 
     def _end_of_shard(self, offset: int, seeks: int) -> TakenEnd:
         """Describes the end of a sealed shard that the broker has delivered completely."""
-        return TakenEnd(offset, seeks, drained=True)
+        return TakenEnd(offset, seeks, fully_consumed=True)
 
     def _ends_at(self, end: TakenEnd) -> None:
         self._shard_end = end
@@ -525,7 +525,7 @@ class ReaderFetcher(ShardFetcher):
     def _finish_at_stop(self) -> None:
         if self._progress.finished:
             self._consumer.fetcher_finished(self)
-            self._ends_at(TakenEnd(self._progress.stop or 0, 0, drained=True))
+            self._ends_at(TakenEnd(self._progress.stop or 0, 0, fully_consumed=True))
 
     def _may_read(self) -> bool:
         return self._consumer.is_next(self.shard_id)

@@ -75,8 +75,8 @@ class StreamFetcher(SubscriptionFetcher):
         """
         position = self._progress
         if offset and self.is_active:
-            return TakenEnd(offset, seeks, drained=False, acknowledged=position.floor >= offset)
-        return TakenEnd(offset, seeks, drained=True)
+            return TakenEnd(offset, seeks, fully_consumed=False, acknowledged=position.floor >= offset)
+        return TakenEnd(offset, seeks, fully_consumed=True)
 
     def _forget(self, void: Void) -> None:
         super()._forget(void)

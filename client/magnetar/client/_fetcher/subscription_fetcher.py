@@ -257,9 +257,9 @@ class SubscriptionFetcher(ShardFetcher):
             ack.ranges.add(start=start, end=end)
         return len(group.ranges) + 1
 
-    def _request(self, answered: Callable[[broker_pb2.AckResult], None]) -> int:
+    def _request(self, on_response: Callable[[broker_pb2.AckResult], None]) -> int:
         assert self._stream is not None
-        return self._stream.request(self._number, answered)
+        return self._stream.request(self._number, on_response)
 
     # --- responses ---
 
@@ -271,7 +271,7 @@ class SubscriptionFetcher(ShardFetcher):
             # The ack group stays in flight, and is sent again after the shard is reopened.
             self._reopen(refused)
             return
-        self._acks.answered(result.request_id)
+        self._acks.on_response(result.request_id)
         if result.HasField("error"):
             self._end(group, refused.public())
         else:

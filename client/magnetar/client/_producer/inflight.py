@@ -203,7 +203,7 @@ class ProducerChain:
         self.stored = max(self.stored, response.last)
         return ended + self._end_duplicates() if self._duplicates else ended
 
-    def refuse(self, sequence: int, error: MagnetarError) -> list[Batch]:
+    def reject(self, sequence: int, error: MagnetarError) -> list[Batch]:
         """Fails the rejected batch that starts at `sequence`. Later batches are resent without it, in order."""
         for batches in (self._in_flight, self._resend):
             for batch in batches:

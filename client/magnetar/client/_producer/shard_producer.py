@@ -233,16 +233,16 @@ class ShardProducer(ShardLink[ProduceStream]):
         self.wake()
 
     def ended(self, refused: BrokerError, sequence: int = -1) -> None:
-        condemned: list[Batch] = []
+        rejected: list[Batch] = []
         if sequence >= 0 and refused.reason in OF_ONE_BATCH:
-            condemned = self.chain.refuse(sequence, refused.public())
-            refused.one_batch = bool(condemned)
+            rejected = self.chain.reject(sequence, refused.public())
+            refused.one_batch = bool(rejected)
         if refused.reason == QUOTA_EXCEEDED:
             self.quota = refused
         super().ended(refused, sequence)
-        if condemned:
+        if rejected:
             self._progressed()
-            self._producer.batches_ended(condemned)
+            self._producer.batches_ended(rejected)
 
     # --- the connection ---
 

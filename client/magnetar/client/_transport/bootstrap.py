@@ -117,7 +117,7 @@ class Brokers:
     def watch(self, address: str, method: str, request: bytes) -> RpcStream:
         return self._rpc.responses(address, method, request)
 
-    async def responses(self, address: str, method: str, request: bytes) -> bool:
+    async def is_responding(self, address: str, method: str, request: bytes) -> bool:
         """Returns whether the broker responds to the request within SILENCE_S_MAX."""
         return await self.try_at(address, method, request, SILENCE_S_MAX) is not None
 

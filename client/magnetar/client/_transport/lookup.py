@@ -335,8 +335,8 @@ class _Watch:
             await asyncio.gather(self._suspecting, return_exceptions=True)
 
     async def _leave_if_silent(self, address: str, stream: RpcStream) -> None:
-        responses = await self._brokers.responses(address, BROKER_SERVICE + "Resolve", self._probe)
-        if not responses and stream is self._stream:
+        is_responding = await self._brokers.is_responding(address, BROKER_SERVICE + "Resolve", self._probe)
+        if not is_responding and stream is self._stream:
             self._silent.add(address)
             await stream.close()
 
@@ -350,7 +350,9 @@ class _Watch:
         if not bystanders:
             return await stream.read()
         reading = asyncio.create_task(stream.read())
-        probing = asyncio.create_task(self._brokers.responses(bystanders[0], BROKER_SERVICE + "Resolve", self._probe))
+        probing = asyncio.create_task(
+            self._brokers.is_responding(bystanders[0], BROKER_SERVICE + "Resolve", self._probe)
+        )
         try:
             await asyncio.wait({reading, probing}, return_when=asyncio.FIRST_COMPLETED)
             if not probing.done():

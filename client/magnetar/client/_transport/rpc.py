@@ -20,7 +20,7 @@ from magnetar.client._transport.broker_error import (
     unavailable,
 )
 from magnetar.client._transport.credentials import Credentials, TokenSource
-from magnetar.client._transport.tls import obstacle
+from magnetar.client._transport.tls import diagnose_tls
 from magnetar.rpc.address import BROKER_PORT
 from magnetar.rpc.channel import Channel, error_of, open_channel, other_protocol
 from magnetar.rpc.version import VERSION
@@ -90,7 +90,7 @@ class GrpcRpc:
         except BrokerError as refused:
             left_s = min(PROBE_S, deadline - time())
             own = self._credentials
-            if refused.hung_up and (problem := await obstacle(address, own.tls, own.certificate, left_s)):
+            if refused.hung_up and (problem := await diagnose_tls(address, own.tls, own.certificate, left_s)):
                 raise BrokerError(UNAVAILABLE, problem, no_broker=True) from None
             if refused.reason != UNSUPPORTED or await self._is_broker(address):
                 raise

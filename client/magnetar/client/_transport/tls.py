@@ -60,7 +60,7 @@ def system_roots() -> bytes:
     return roots
 
 
-async def obstacle(address: str, tls: ChannelTls | None, certificate: Path | None, timeout_s: float) -> str:
+async def diagnose_tls(address: str, tls: ChannelTls | None, certificate: Path | None, timeout_s: float) -> str:
     """Returns why connecting to a broker fails if TLS is the cause, or an empty string. Sends only a handshake.
 
     Args:

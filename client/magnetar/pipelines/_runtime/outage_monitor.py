@@ -19,7 +19,7 @@ CLOSE_S = 1.0
 REPORT_S = 60.0
 """Minimum interval between reports about an outage."""
 
-LOOK_S = 0.2
+CHECK_S = 0.2
 
 
 class OutageMonitor:
@@ -36,7 +36,7 @@ class OutageMonitor:
     def __init__(self, report: Callable[[str], None]) -> None:
         self._report = report
         self.what = ""
-        self._answered_at = time.monotonic()
+        self._responded_at = time.monotonic()
         self._response_s = RESPONSE_S
         self._is_reported = False
         self._reported_at = -REPORT_S
@@ -51,12 +51,12 @@ class OutageMonitor:
     def begin(self, what: str, response_s: float | None = None) -> None:
         """Starts waiting for the cluster, which is expected to respond within `response_s`."""
         if not self.what:
-            self._answered_at = time.monotonic()
+            self._responded_at = time.monotonic()
         self.what, self._response_s = what, RESPONSE_S if response_s is None else response_s
 
     def progressed(self) -> None:
         """Records a partial response. The wait continues."""
-        self._answered_at = time.monotonic()
+        self._responded_at = time.monotonic()
 
     def answered(self) -> None:
         self.what = ""
@@ -72,25 +72,25 @@ class OutageMonitor:
 
     @property
     def _is_unavailable(self) -> bool:
-        return bool(self.what) and time.monotonic() - self._answered_at >= self._response_s
+        return bool(self.what) and time.monotonic() - self._responded_at >= self._response_s
 
     async def run(self, work: Coroutine[None, None, None], is_ending: Callable[[], bool]) -> bool:
         """Runs `work`. Returns False if it was cancelled because the run is stopping during an outage."""
-        task, is_cut = asyncio.create_task(work), False
+        task, was_cancelled = asyncio.create_task(work), False
         try:
-            while not (await asyncio.wait([task], timeout=LOOK_S))[0]:
+            while not (await asyncio.wait([task], timeout=CHECK_S))[0]:
                 if not self._is_unavailable:
                     continue
                 if not self._is_reported:
                     self._is_reported = True
                     self._report(f"the cluster is not responding: waiting until {self.what}")
                 if is_ending():  # Cancel repeatedly, because each consumer and producer would wait while closing.
-                    is_cut = task.cancel()
+                    was_cancelled = task.cancel()
         except asyncio.CancelledError:
             task.cancel()
             await asyncio.wait([task])
             raise
-        if is_cut and task.cancelled():
+        if was_cancelled and task.cancelled():
             return False
         task.result()
         return True

@@ -19,13 +19,13 @@ from magnetar.pipelines._runtime.sink_writer import SinkWriter, dead_letter_topi
 from magnetar.pipelines._state.checkpoint import StateRow
 from magnetar.pipelines._state.outbox import confirm, is_sink, results_waiting, unconfirmed
 from magnetar.pipelines._state.result_columns import ResultColumns
-from magnetar.pipelines._state.store import AWAY, PIPELINE, RESULTS, PipelineState, targets_unavailable
+from magnetar.pipelines._state.store import PIPELINE, RESULTS, UNAVAILABLE, PipelineState, targets_unavailable
 from magnetar.pipelines.pipeline import Pipeline
 
 PUBLISHED_BYTES = 16 << 20
 """Maximum bytes of results in flight, well below the size of a producer's buffer."""
 
-TURNS = 3
+SEND_ITERATIONS = 3
 """The number of event loop iterations needed to send results.
 
 The pipeline yields this many times before it continues. Otherwise the thread that processes the next rows would delay
@@ -127,9 +127,9 @@ class Publishing:
                 confirm(self._state, target, numbers)
         for writer in self._sinks:
             writer.note_arrivals()
-        away = [writer.sink.name for writer in self._sinks if writer.is_unavailable]
-        if away != targets_unavailable(self._state):
-            self._state.put(PIPELINE, AWAY, StateRow(json.dumps(away).encode()) if away else None)
+        unavailable = [writer.sink.name for writer in self._sinks if writer.is_unavailable]
+        if unavailable != targets_unavailable(self._state):
+            self._state.put(PIPELINE, UNAVAILABLE, StateRow(json.dumps(unavailable).encode()) if unavailable else None)
 
     async def arrived(self) -> None:
         """Waits until the topics have stored all results that were sent. Raises the errors of `note_arrivals`."""
@@ -148,7 +148,7 @@ class Publishing:
         if topics := [target for target in results_waiting(self._state) if not is_sink(target)]:
             results = {target: unconfirmed(self._state, target) for target in topics}
             self._sending = asyncio.create_task(self._publish_to_all(results))
-            for _ in range(TURNS):
+            for _ in range(SEND_ITERATIONS):
                 await asyncio.sleep(0)
         await self._wait([writer for writer in self._sinks if writer.start() and not writer.sink.pause_s], AT_ONCE_S)
         while (self._has_rejected or any(writer.is_full for writer in self._sinks)) and not self._ends():

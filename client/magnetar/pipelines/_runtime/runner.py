@@ -23,7 +23,7 @@ from magnetar.pipelines._runtime.steps import RESULTS, ROWS
 from magnetar.pipelines._state.changelog import create_state_topic, is_running
 from magnetar.pipelines.pipeline import Pipeline
 
-STANDBY_LOOKS = 3
+STANDBY_CHECKS = 3
 """How many consecutive checks must find no other instance before this one takes over.
 
 One check is not enough, because a running instance is briefly not listed while a shard moves to another broker.
@@ -129,7 +129,7 @@ class PipelineRun:
                 return True
         self.options.report("another instance is running; this one is on standby")
         looks, began = 0, time.monotonic()
-        while looks < STANDBY_LOOKS and not self.options.stopping:
+        while looks < STANDBY_CHECKS and not self.options.stopping:
             if not self.options.wait and not looks and time.monotonic() - began >= OTHER_ENDS_S:
                 raise OrderRefused(
                     "another instance is running and processes the stored rows: stop it first to process them here "

@@ -41,7 +41,7 @@ CLOSED = "closed"
 BEGINS = "begins"
 """Key of the data that `_sql/first_windows.py` stores."""
 
-AWAY = "away"
+UNAVAILABLE = "away"
 """Key, in the `pipeline` space, of the names of the unavailable targets."""
 
 LOG_BYTES_MIN = 64 << 20
@@ -250,5 +250,5 @@ def topics_in(state: PipelineState, kind: str = "topics") -> list[str]:
 
 def targets_unavailable(state: PipelineState) -> list[str]:
     """Returns the sinks that the instance could not reach at its last commit."""
-    row = state.rows(PIPELINE).get(AWAY)
+    row = state.rows(PIPELINE).get(UNAVAILABLE)
     return [] if row is None else json.loads(row.value)

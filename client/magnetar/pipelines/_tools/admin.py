@@ -39,7 +39,7 @@ from magnetar.pipelines._state.store import (
 from magnetar.pipelines._state.summary import StateSummary
 
 LOOKS = 4
-LOOK_S = 0.5
+CHECK_S = 0.5
 """Interval between checks. An instance that has just exited is still listed for a moment."""
 
 
@@ -88,10 +88,10 @@ async def describe_pipeline(client: Client, name: str) -> PipelineSummary:
     summary = await _summary_of(client, name)
     state, is_run = summary.state(), await is_running(client, name)
     lag, waiting_for = await _lag(client, name, state)
-    if away := targets_unavailable(state):
+    if unavailable := targets_unavailable(state):
         waiting_for = tuple(
             f"{target}: the target is unavailable, locked or full; see the pipeline's log for the cause"
-            for target in away
+            for target in unavailable
         )
     return PipelineSummary(
         name,
@@ -170,7 +170,7 @@ async def check_stopped(client: Client, name: str) -> None:
     for _ in range(LOOKS):
         if not await is_running(client, name):
             return
-        await asyncio.sleep(LOOK_S)
+        await asyncio.sleep(CHECK_S)
     raise OrderRefused(f"the pipeline is running: stop it first (pipeline=`{name}`)")
 
 

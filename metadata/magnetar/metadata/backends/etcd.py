@@ -116,9 +116,9 @@ class EtcdMetadata:
         try:
             await store._await_endpoint(open_s)
             await store.get(known_key)
-        except NotPermitted as refusal:
+        except NotPermitted as rejection:
             await store.close()
-            raise MetadataError(str(refusal)) from None
+            raise MetadataError(str(rejection)) from None
         except BaseException:
             await store.close()
             raise

@@ -69,7 +69,7 @@ LINEARIZABLE: frozenset[str] = frozenset({RANGE.path, TXN.path})
 LEASE_NOT_FOUND = "lease not found"
 PERMISSIONS_CHANGED = "auth store is old"
 """Part of etcd's error text for a request that was not applied because users or roles changed concurrently."""
-REFUSALS = (
+REJECTION_CODES = (
     grpc.StatusCode.INVALID_ARGUMENT,
     grpc.StatusCode.UNAUTHENTICATED,
     grpc.StatusCode.PERMISSION_DENIED,
@@ -135,7 +135,7 @@ _CONNECTION_FAILURES = {
 """Maps fragments of gRPC's error text to an explanation and a remedy."""
 
 
-def unanswered(error: grpc.aio.AioRpcError) -> NoResponse:
+def no_response_error(error: grpc.aio.AioRpcError) -> NoResponse:
     code = error.code()
     text = " ".join((error.details() or code.name.lower()).split())
     details = text[:REASON_CHARS_MAX]
@@ -155,12 +155,12 @@ def unanswered(error: grpc.aio.AioRpcError) -> NoResponse:
     return NoResponse(details, code)
 
 
-def remedy_of(refusal: NoResponse) -> str:
-    if "etcdserver" not in str(refusal):
+def remedy_of(rejection: NoResponse) -> str:
+    if "etcdserver" not in str(rejection):
         return ""
-    if refusal.code is grpc.StatusCode.PERMISSION_DENIED:
+    if rejection.code is grpc.StatusCode.PERMISSION_DENIED:
         return "grant the etcd user named in the certificate a role for the prefix /magnetar/: "
-    if refusal.code is grpc.StatusCode.INVALID_ARGUMENT and "user name" not in str(refusal):
+    if rejection.code is grpc.StatusCode.INVALID_ARGUMENT and "user name" not in str(rejection):
         return ""
     return (
         "Magnetar sends no passwords: switch authentication off in etcd, or use etcds:// and a certificate whose "
@@ -182,7 +182,7 @@ class EtcdStream(Generic[ResponseT]):
         try:
             await self._call.write(request.SerializeToString())
         except grpc.aio.AioRpcError as error:
-            raise unanswered(error) from error
+            raise no_response_error(error) from error
         except asyncio.InvalidStateError:
             await self.receive()  # Raises the error that ended the stream.
         except asyncio.CancelledError as error:
@@ -194,7 +194,7 @@ class EtcdStream(Generic[ResponseT]):
         try:
             data = await self._call.read()
         except grpc.aio.AioRpcError as error:
-            raise unanswered(error) from error
+            raise no_response_error(error) from error
         except asyncio.CancelledError as error:
             raise _closed_or(error, cancels) from None
         if data is grpc.aio.EOF:
@@ -241,7 +241,7 @@ class Connection:
         try:
             data: bytes = await call(request.SerializeToString(), timeout=timeout_s, metadata=METADATA)
         except grpc.aio.AioRpcError as error:
-            raise unanswered(error) from error
+            raise no_response_error(error) from error
         except grpc.aio.UsageError as error:
             raise NoResponse("it was disconnected") from error
         except asyncio.CancelledError as error:
@@ -308,7 +308,7 @@ class EtcdChannel:
         self._changed = asyncio.Event()
         self._closing = TaskSet()
         self._closed = False
-        self._logged_refusal = ""
+        self._logged_rejection = ""
         self._keeper = asyncio.create_task(self._run(), name="metadata-connection")
 
     # Calls.
@@ -374,13 +374,13 @@ class EtcdChannel:
                 "the metadata store has no space left, or the request or its response is too large: see `etcdctl "
                 f"alarm list`: {reason}"
             ) from error
-        if error.code in REFUSALS:
+        if error.code in REJECTION_CODES:
             remedy = remedy_of(error)
             message = f"etcd rejected the request: {remedy}{reason}"
             if not remedy:
                 raise MetadataError(message) from error
-            if message != self._logged_refusal:
-                self._logged_refusal = message
+            if message != self._logged_rejection:
+                self._logged_rejection = message
                 log.warning("the metadata store rejected a request: trying again", reason=message)
             raise NotPermitted(message) from error
         self.disconnect(connection, str(error))
@@ -489,7 +489,7 @@ class EtcdChannel:
         except BadResponse as error:
             raise NoResponse(str(error), definite=True) from error
         except NoResponse as error:
-            if error.code in REFUSALS:
+            if error.code in REJECTION_CODES:
                 raise NoResponse(f"{remedy_of(error)}{error}", error.code, definite=True) from error
             raise
         if not status.leader:

@@ -161,15 +161,15 @@ def txn_request(compares: Sequence[Compare], operations: Sequence[Operation]) ->
     return request
 
 
-def txn_result(answer: pb.TxnResponse, request: pb.TxnRequest) -> TxnResult:
-    branch = request.success if answer.succeeded else request.failure
+def txn_result(result: pb.TxnResponse, request: pb.TxnRequest) -> TxnResult:
+    branch = request.success if result.succeeded else request.failure
     asked = [operation.WhichOneof("request") for operation in branch]
-    answered = [response.WhichOneof("response") for response in answer.responses]
-    if asked != answered:
+    returned = [response.WhichOneof("response") for response in result.responses]
+    if asked != returned:
         raise BadResponse(
-            f"the server's response does not match the operations of the request: answers=`{len(answer.responses)}`"
+            f"the server's response does not match the operations of the request: answers=`{len(result.responses)}`"
         )
-    return TxnResult(answer.succeeded, answer.header.revision)
+    return TxnResult(result.succeeded, result.header.revision)
 
 
 def _compare(compare: Compare) -> pb.Compare:

@@ -30,7 +30,7 @@ REVOKE_S = 1.5
 A stopping process does not wait longer than this, because the lease expires anyway.
 """
 
-CLOCK_LOOK_S = 1.0
+CLOCK_POLL_S = 1.0
 """How often the clock is read. Polling is needed because event loop timers stop while the system is suspended."""
 
 log = structlog.get_logger("magnetar.metadata.etcd_lease")
@@ -141,7 +141,7 @@ class EtcdLease:
             self._lost.set()
         else:
             loop = asyncio.get_running_loop()
-            self._timer = loop.call_later(min(self._term.ends_at - now, CLOCK_LOOK_S), self._watch_clock)
+            self._timer = loop.call_later(min(self._term.ends_at - now, CLOCK_POLL_S), self._watch_clock)
 
     async def _run(self) -> None:
         try:

@@ -38,7 +38,7 @@ class SqliteStore:
     """The SQLite implementation of `store.MetadataStore`. Create it with `open`."""
 
     def __init__(self, history_changes_max: int) -> None:
-        self._feed = _RecentChanges(history_changes_max)
+        self._recent = _RecentChanges(history_changes_max)
         self.engine: SqliteEngine
 
     @classmethod
@@ -60,7 +60,7 @@ class SqliteStore:
             MetadataError: The database cannot be used. The one-line message tells the operator what to change.
         """
         store = cls(history_changes_max)
-        store.engine = await SqliteEngine.open(path, store._feed, drop_leases=drop_leases, clock=clock)
+        store.engine = await SqliteEngine.open(path, store._recent, drop_leases=drop_leases, clock=clock)
         return store
 
     async def get(self, key: str) -> KeyValue | None:
@@ -81,7 +81,7 @@ class SqliteStore:
         return await self.engine.ask(lambda tables: self._txn(tables, compares, operations), writes=bool(operations))
 
     def watch(self, prefix: str, *, from_revision: int) -> HistoryWatch:
-        return self._feed.history.watch(prefix, from_revision)
+        return self._recent.history.watch(prefix, from_revision)
 
     async def grant_lease(self, ttl_s: float) -> HeldLease:
         lease = HeldLease(await self.grant_remote_lease(ttl_s), ttl_s, self.revoke_lease)
@@ -108,7 +108,7 @@ class SqliteStore:
     async def close(self) -> None:
         """Completes earlier requests, ends watches and leases, and releases the file. All data is then durable."""
         await self.engine.close()
-        self._feed.history.close()
+        self._recent.history.close()
 
     async def __aenter__(self) -> Self:
         return self
@@ -133,7 +133,7 @@ class SqliteStore:
                 tables.delete(span_of_prefix(operation.prefix.encode()))
             else:
                 tables.delete(span_of_key(operation.key.encode()))
-        oldest = self._feed.history.oldest
+        oldest = self._recent.history.oldest
         if oldest - tables.compacted >= TRIM_REVISIONS:
             tables.compact(oldest)
         return TxnResult(True, tables.revision + tables.changed)

@@ -86,11 +86,11 @@ class SqliteEngine:
 
     opened: DatabaseFacts
 
-    def __init__(self, path: Path, feed: RevisionListener, clock: Callable[[], float]) -> None:
+    def __init__(self, path: Path, listener: RevisionListener, clock: Callable[[], float]) -> None:
         self.path = path
         self.clock = clock
         self.leases = LeaseTable()
-        self._feed = feed
+        self._listener = listener
         self._loop = asyncio.get_running_loop()
         self._ended_leases: set[int] = set()
         self._requests: queue.SimpleQueue[_Request | None] = queue.SimpleQueue()
@@ -107,7 +107,7 @@ class SqliteEngine:
     async def open(
         cls,
         path: str | os.PathLike[str],
-        feed: RevisionListener,
+        listener: RevisionListener,
         *,
         drop_leases: bool = False,
         serving: bool = False,
@@ -123,7 +123,7 @@ class SqliteEngine:
         Raises:
             MetadataError: The database cannot be used. The one-line message tells the operator what to change.
         """
-        engine = cls(Path(path), feed, clock or asyncio.get_running_loop().time)
+        engine = cls(Path(path), listener, clock or asyncio.get_running_loop().time)
         thread = threading.Thread(
             target=engine._run_thread, args=(drop_leases, serving), name="metadata-sqlite", daemon=True
         )
@@ -231,7 +231,7 @@ class SqliteEngine:
         if self._broken:
             self._broke.set()
         for revision in revisions:
-            self._feed.append(revision)
+            self._listener.append(revision)
         for request in group:
             self._waiting -= 1
             if request.error is None and request.on_commit is not None:
@@ -299,9 +299,9 @@ class SqliteEngine:
                 tables.begin_term()
             tables.commit()
             oldest = tables.first_of_newest(RECENT_VERSIONS_MAX)
-            self._feed.start(oldest, tables.revision)
+            self._listener.start(oldest, tables.revision)
             for revision in tables.revisions(oldest):
-                self._feed.append(revision)
+                self._listener.append(revision)
         except (sqlite3.Error, OSError) as error:
             tables.close()
             raise MetadataError(f"cannot read the metadata database: path=`{self.path}` error=`{error}`") from error

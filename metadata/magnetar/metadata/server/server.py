@@ -29,7 +29,7 @@ from magnetar.metadata.server.evaluation import run_compact, run_delete, run_put
 from magnetar.metadata.server.metrics import ServerMetrics
 from magnetar.metadata.server.retention import Retention
 from magnetar.metadata.server.watch_stream import WatchStream
-from magnetar.metadata.server.watches import Watches, cut_page
+from magnetar.metadata.server.watches import Watches, take_page
 from magnetar.metadata.store import LeaseExpired, MetadataError, MetadataUnavailable
 from magnetar.node.authorization import Authorizer, Rule
 from magnetar.node.rpc import Context, ServerStream, Service, parse
@@ -201,10 +201,10 @@ class MetadataServer:
             for service in pb.DESCRIPTOR.services_by_name.values()
         ]
 
-    def _counted(self, name: str, answer: Callable[[bytes], Awaitable[Message | bytes]]) -> Any:
+    def _counted(self, name: str, respond: Callable[[bytes], Awaitable[Message | bytes]]) -> Any:
         async def call(data: bytes, context: Context) -> bytes:
             with self._metrics.request(name):
-                response = await answer(data)
+                response = await respond(data)
                 return response if isinstance(response, bytes) else response.SerializeToString()
 
         return call
@@ -298,7 +298,7 @@ class MetadataServer:
             if first < tables.compacted:
                 return None
             with closing(tables.revisions(first)) as revisions:
-                return cut_page(revisions)
+                return take_page(revisions)
 
         return await self._ask(read)
 

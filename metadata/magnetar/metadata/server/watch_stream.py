@@ -118,18 +118,18 @@ class WatchStream:
         next_revision = request.start_revision or self._all.revision + 1
         watch = watch_of(request, request.watch_id or self._free_id(), next_revision, self._on_ready)
         response = WatchResponse(header=self._header(self._all.revision), watch_id=watch.watch_id, created=True)
-        refusal = self._refusal(watch)
-        if refusal:
+        rejection = self._rejection_reason(watch)
+        if rejection:
             response.watch_id = -1
             response.canceled = True
-            response.cancel_reason = refusal
+            response.cancel_reason = rejection
         self._responses.append(response)
-        if not refusal:
+        if not rejection:
             self._watches[watch.watch_id] = watch
             self._keys_bytes += watch.keys_bytes
             self._all.enter(watch)
 
-    def _refusal(self, watch: ServedWatch) -> str:
+    def _rejection_reason(self, watch: ServedWatch) -> str:
         if watch.span.high is not None and watch.span.high <= watch.span.low:
             return EMPTY_RANGE
         if watch.watch_id in self._watches:
@@ -168,12 +168,12 @@ class WatchStream:
             await self._wake.wait()
             self._wake.clear()
             while not self._ended and (self._responses or self._ready or self._progress_is_due()):
-                await self._write_turn()
+                await self._write_round()
             if self._ended:
                 raise RequestRejected(EtcdReason.STOPPED)
             await self._write_progress()
 
-    async def _write_turn(self) -> None:
+    async def _write_round(self) -> None:
         if self._progress_is_due():
             self._responses.append(WatchResponse(header=self._header(self._progress_at or 0), watch_id=-1))
             self._progress_at = None
@@ -210,7 +210,7 @@ class WatchStream:
         self._all.update_state(watch)
         if events:
             watch.has_sent = True
-            for response in self._cut(watch, events, seen):
+            for response in self._split_events(watch, events, seen):
                 await self._send(response)
 
     async def _write_progress(self) -> None:
@@ -223,7 +223,7 @@ class WatchStream:
         wanted = self._progress_at
         return wanted is not None and all(w.next_revision > wanted or w.synced for w in self._watches.values())
 
-    def _cut(self, watch: ServedWatch, events: list[Event], seen: int) -> Iterator[WatchResponse]:
+    def _split_events(self, watch: ServedWatch, events: list[Event], seen: int) -> Iterator[WatchResponse]:
         """Yields the events as one response, or as several if they are large and the client accepts fragments."""
         start = size_bytes = 0
         for i, event in enumerate(events):

@@ -130,7 +130,7 @@ class Watches:
         if first < self._oldest:
             return None
         start = max(0, first - self._window[0].number) if self._window else 0
-        return cut_page(islice(self._window, start, None))
+        return take_page(islice(self._window, start, None))
 
     def _drop_oldest(self) -> None:
         dropped = self._window.popleft()
@@ -167,7 +167,7 @@ class Watches:
             del self._of_key[watch.span.low]
 
 
-def cut_page(revisions: Iterator[Revision]) -> list[Revision]:
+def take_page(revisions: Iterator[Revision]) -> list[Revision]:
     """Returns as many of the leading revisions as a watch reads in one step."""
     page: list[Revision] = []
     changes = size_bytes = 0
