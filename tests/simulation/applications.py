@@ -1,12 +1,13 @@
-"""Applications to which splits and merges are hard.
+"""Producer applications that stress deduplication across splits and merges.
 
-1. One numbers its messages, and goes back to its last checkpoint when its process was started again, often because it
-   died while it sent some. It then sends what was stored and what was not, in the old order and slowly. So low numbers
-   are stored in a shard after higher ones in its neighbour, and children are asked for both.
-2. The other sends many small batches at once. Many are under way when their shard is cut. In a child with a narrow
-   window most of them wait, and it may be cut, too.
-3. The third is as the first, but cuts the shards of its topic itself, and dies each time. So what a shard stored can be
-   less than what it inherited, and its own children are asked for both.
+1. The first application numbers its messages, and is often killed while it sends. After a restart it slowly resends
+   everything since its last checkpoint, stored or not, in the original order. One shard can therefore store low
+   sequence numbers after its neighbour has stored higher ones, and child shards must deduplicate both.
+2. The second sends many small batches at once, so many are in flight when their shard is split or merged. If the child
+   shard allows few bytes in flight, most of the batches wait, and the child may be split or merged meanwhile.
+3. The third is like the first, but splits and merges its topic's shards itself, and is killed each time. The last
+   sequence number that a shard stored can then be lower than the number that it inherited from its parents, and the
+   shard's own children must know both.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""What a subscription has left, for the checks at the end of a run."""
+"""Finds the messages that a subscription has not consumed, for the checks at the end of a run."""
 
 from __future__ import annotations
 

@@ -1,13 +1,16 @@
-"""A subscription that an operator seeks while shards are cut: to its beginning, or to its end.
+"""An operator seeks a subscription to its beginning or its end while shards are split and merged.
 
-Whatever its consumer has acknowledged:
+These rules hold whatever the subscription's consumer has acknowledged:
 
-1. After a seek to the beginning all there is comes. After one to the end, what was sent after the call returned, and
-   everything in shards that were created later than the seek was recorded.
-2. If an old message of a key comes again, all newer ones come again after it, unless a later seek skips them.
-3. After each seek, the first deliveries of a key are in order.
+1. After a seek to the beginning, every stored message is delivered. After a seek to the end, every message that was
+   sent after the call returned is delivered, and so is every message in shards that were created after the seek was
+   recorded.
+2. If an old message of a key is redelivered, all newer messages of that key are redelivered after it, unless a later
+   seek skips them.
+3. After each seek, the first deliveries of a key's messages are in order.
 
-Other subscriptions are created at the end of the topic while shards are cut. They keep what number 1 says of a seek.
+Other subscriptions are created at the end of the topic during splits and merges. They must deliver the same messages as
+after a seek to the end.
 """
 
 from __future__ import annotations

@@ -1,8 +1,8 @@
-"""The boundary between brokers and bookies: see `ledger.bookie_rpc`. The far end is the real `BookieHandlers`.
+"""Simulates the calls from brokers to bookies (`ledger/transport/bookie_rpc.py`). The real `BookieHandlers` serve them.
 
-Three streams to a bookie, as in `ledger.grpc_bookie`: adds, reads, queries of the LAC; each keeps its order. A stream
-that breaks leaves what was sent without an answer; the next call opens another one. Now and then a call arrives a
-second time, later, and nobody waits for its answer.
+As with gRPC, there are three ordered streams to each bookie: for adds, for reads, and for queries of the last confirmed
+entry (LAC). If a stream breaks, its calls in flight get no response, and the next call opens a new stream. Occasionally
+a call arrives a second time, later, and the response to that duplicate is discarded.
 """
 
 from __future__ import annotations

@@ -1,17 +1,19 @@
-"""What must hold of every single answer at the boundaries, whatever clients see of it later.
+"""Checks every response of a bookie and every change in the metadata store, whether or not clients would notice.
 
 At a bookie:
-1. An add that is answered OK is durable.
-2. Once a fence was answered, no ordinary add stores anything more.
-3. "Provably not" is never said of what stands there.
+
+1. An entry is durable when the bookie confirms it.
+2. Once the bookie has confirmed that a ledger is fenced, it stores no more entries from that ledger's writer.
+3. The bookie never reports an entry that it stores as absent (PROVABLY_NOT).
 
 In the metadata store:
-4. A ledger that is CLOSED never changes its end, and never opens again; it ends at or above all that its writer had
-   seen acknowledged. Its epoch never falls.
-5. A shard's epoch never falls. It gets an owner whose session lives; and it is taken from another one only when that
-   one's session is over, or by itself.
-6. What `copies.py` says of copies, and of the operations that move them.
-7. What `lineages.py` says of shards that are split and merged.
+
+4. A CLOSED ledger never changes its last entry and is never reopened. It includes every entry that was confirmed to its
+   writer. A ledger's epoch never decreases.
+5. A shard's epoch never decreases. A new owner has a live session. The previous owner loses the shard only if its
+   session has ended, or if it gives the shard up itself.
+6. Ledger copies and rebalance operations follow the rules in `copies.py`.
+7. Shards that are split or merged follow the rules in `lineages.py`.
 """
 
 from __future__ import annotations

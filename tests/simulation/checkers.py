@@ -1,19 +1,20 @@
-"""What must hold after all faults have ended. `verify` reads everything and checks what is stored where.
+"""The checks that run after all faults have ended. `verify` reads all topics and inspects the stored data.
 
-1. Whatever is deliverable is delivered, within bounded time: every call returns, every subscription gives what was not
-   acknowledged, every topic can be read.
-2. What was confirmed to a producer is there, with the same bytes; a topic's offsets have no holes.
-3. Messages of one producer with one key stand in the order in which they were sent. The publish times of a key never
-   fall, through all its shards.
-4. What was acknowledged durably does not come again; nothing was trimmed that was not acknowledged by all.
-5. A key-ordered subscription gave each key's messages in order.
-6. The records fit together, and every entry of a closed ledger stands on an ack quorum, the same bytes everywhere.
-7. The open shards of a topic have every slot once. A subscription that has finished a sealed shard, by its record, has
-   acknowledged all of it.
-8. Consumers of a stream share the open shards: each shard has one of them, and shares differ by at most one.
-9. A job that always fails is in the dead letter topic, once, and once more after a seek.
-10. A subscription has lost what its topic's policy says, and nothing else.
-11. What `workers.py` says of jobs, dead letters and the operator who redrives them.
+1. Within a bounded time, every call returns, every subscription delivers its unacknowledged messages, and every topic
+   can be read.
+2. Every message that was confirmed to a producer is stored with the same bytes. Offsets have no gaps.
+3. One producer's messages with the same key are stored in the order in which they were sent. The publish times of a key
+   never decrease, even across splits and merges.
+4. A durably acknowledged message is not redelivered. No message was deleted before all subscriptions acknowledged it.
+5. A key-ordered subscription delivered each key's messages in order.
+6. The metadata records are consistent. Every entry of a closed ledger is stored on an ack quorum of bookies, and all
+   its replicas are identical.
+7. The open shards of a topic cover every slot exactly once. If the metadata says that a subscription has finished a
+   sealed shard, the subscription has acknowledged all of that shard.
+8. Each open shard is assigned to one consumer of a stream, and the consumers' shard counts differ by at most one.
+9. A job that always fails is in the dead letter topic once, and once more after a seek.
+10. A subscription has lost exactly the messages that its topic's policy drops.
+11. Jobs, dead letters and redrives follow the rules in `workers.py`.
 """
 
 from __future__ import annotations

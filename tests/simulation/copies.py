@@ -1,15 +1,17 @@
-"""What must hold of every change of closed ledgers' copies, their tasks, and the operations that move them.
+"""Checks every change to the replicas of closed ledgers, to their copy tasks, and to rebalance operations.
 
-1. No two copies on one bookie; the fragments of a closed ledger change only where its claim says, from the bookie that
-   it replaces to its target, in the transaction that ends the claim, and while the copy's task stands. So there are
-   never fewer copies than before.
-2. A task of an operation is made while the operation runs: not when it is paused, cancelled, or has ended.
-3. Only a broker changes an operation's state and rate, as it was told. Who carries it out ends it, and goes not back.
-   What has ended never changes, and leaves no task.
-4. What an operation's tasks have moved stands in its moves when it has ended: else nothing would take it back.
-5. A bookie that is removed is in no closed ledger.
-6. What a rebalancing moves leaves no fragment in fewer racks, whatever happened since it was planned.
-7. A shard of which an operation says that it moved it has been where it was to go since the operation began.
+1. No bookie has two replicas of an entry. A closed ledger's list of bookies changes only as its copy claim says: the
+   target takes the place of the replaced bookie. The change happens in the transaction that ends the claim, while the
+   copy task exists. The number of replicas therefore never drops.
+2. An operation creates tasks only while it is running, and not when it is paused, cancelled or finished.
+3. Only a broker changes an operation's state and rate, and only as an operator requested. The process that runs the
+   operation may finish it, but never returns it to an earlier state. A finished operation never changes and leaves no
+   task.
+4. A finished operation has recorded every move that its tasks made. Otherwise a rollback would miss that move.
+5. No closed ledger names a bookie that was decommissioned.
+6. A rebalance never reduces the number of racks that store a fragment, whatever has happened since it was planned.
+7. If an operation reports a shard as moved, the target broker has owned that shard at some time since the operation
+   began.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Workers, some of whose jobs always fail, or kill them: each of these ends in the dead letter topic, once."""
+"""Workers with some jobs that always fail or that kill the worker. Each such job must become a dead letter once."""
 
 from __future__ import annotations
 

@@ -1,7 +1,7 @@
-"""The boundary to the disk: the in-memory entry store on a disk that outlives its process.
+"""Simulates a bookie's disk with an in-memory entry store that outlives the bookie's process.
 
-A commit takes time before it is durable; a crash in that time leaves any part of the group. The disk can be slow, can
-fail an fsync, can be full, and can break its word.
+A commit takes time to become durable, and a crash during that time leaves an arbitrary part of its entries. The disk
+can also be slow, fail an fsync, be full, or lose data that it had synced.
 """
 
 from __future__ import annotations

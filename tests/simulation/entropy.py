@@ -1,7 +1,8 @@
-"""Time and chance for everything in this process, from the seed alone, and the names of host and process.
+"""Makes the clock, random numbers, host name and process id of this process depend only on the seed.
 
-The code under test takes both through its boundary; what a library, or a forgotten default, would take from the system
-is caught here. It replaces functions of the standard library, so it is for a process that runs one seed and ends.
+The code under test gets its clock and randomness as arguments. This module covers libraries, and default arguments that
+were overlooked, which would otherwise use the operating system. It replaces functions of the standard library, so use
+it only in a process that runs one seed and then exits.
 """
 
 from __future__ import annotations

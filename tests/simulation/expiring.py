@@ -1,10 +1,11 @@
-"""A topic whose subscription loses messages by its policy: those that are too old, or for which its quota has no room.
+"""A topic whose policy drops messages that are older than a TTL or that exceed a backlog quota.
 
-1. The TTL takes nothing that is younger, and nothing that a consumer has.
-2. At the end it takes the rest, also without a consumer. A quota leaves as much as it has room for.
-3. Each message reaches a consumer, unless a TTL or a quota that drops the oldest has taken it.
+1. The TTL drops no message that is younger than the TTL or that a consumer holds.
+2. By the end of the run the TTL has dropped all remaining messages, even without a consumer. A quota keeps as many
+   messages as fit into it.
+3. Each message reaches a consumer, unless a TTL or a `drop-oldest` quota has dropped it.
 
-In some seeds an operator changes the policy all the time, also to retention or to a quota for which producers wait.
+In some seeds an operator keeps changing the policy, including to plain retention or to a quota that blocks producers.
 """
 
 from __future__ import annotations

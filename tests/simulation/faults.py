@@ -1,6 +1,7 @@
-"""What goes wrong, and when: the seed chooses some kinds, how often each strikes, and for how long.
+"""Injects faults. The seed chooses the kinds of fault, how often each occurs, and how long it lasts.
 
-Every kind is a coroutine that strikes once and mends what it did. They overlap as they like; a calm mends everything.
+Each kind is a coroutine that injects one fault and later repairs it. Faults may overlap. During a quiet period, all
+faults are repaired.
 """
 
 from __future__ import annotations

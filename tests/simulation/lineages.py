@@ -1,7 +1,8 @@
-"""Which shards came from which, and where each begins and ends, by their records; those of retired shards, too.
+"""Tracks the parents and the offset range of every shard, including deleted shards, from their metadata records.
 
-A sealed shard takes no more messages: its end never changes, lies above every message that a client has seen in it,
-and it never opens again. A child begins at the highest end of its parents, so the offsets of a key only grow.
+A sealed shard accepts no more messages and is never reopened. Its end offset never changes, and is above every message
+that a client has seen in it. A child begins at the highest end offset of its parents, so the offsets of a key only
+increase.
 """
 
 from __future__ import annotations

@@ -1,17 +1,17 @@
-"""An asyncio event loop under virtual time, shared by simulated processes, in an order that a seed decides.
+"""An asyncio event loop with virtual time. Simulated processes share it, and a seed decides their order.
 
 Rules:
 
-1. Nothing here reads a clock or a random source but the seed. Time stands still while anything is ready, but for
-   TIME_SLICE_S a callback, and then jumps to the next timer.
-2. A process runs its callbacks in the order asyncio promises: first in, first out. Which process runs next, and for how
-   many callbacks, the seed decides: that is all the freedom real processes have.
-3. A callback belongs to the process in whose context it was scheduled. Those of a killed process never run again, so
-   neither do its `finally` blocks; those of a paused one wait.
-4. There are no threads: what is given to an executor runs at once, in the loop.
+1. The loop reads no real clock, and the seed is its only source of randomness. Each callback advances the time by
+   TIME_SLICE_S. When no callback is ready, the time jumps to the next timer.
+2. A process runs its callbacks first in, first out, as asyncio guarantees. The seed decides which process runs next and
+   for how many callbacks, as the operating system does for real processes.
+3. A callback belongs to the process in whose context it was scheduled. The callbacks of a killed process never run, so
+   neither do its `finally` blocks. The callbacks of a paused process wait.
+4. There are no threads. A function that is passed to an executor runs immediately, in the loop.
 
-Tasks are hashed by the order in which they were made, futures by that of being hashed first: what iterates over sets of
-them is repeatable.
+To make iteration over sets repeatable, tasks are hashed by their order of creation, and futures by the order in which
+they were first hashed.
 """
 
 from __future__ import annotations

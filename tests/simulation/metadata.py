@@ -1,8 +1,9 @@
-"""The boundary to the metadata store: each process reaches one store over the network, and may not.
+"""Simulates the unreliable connection from each process to the metadata store.
 
-The store is the real `MemoryStore`, in a process of its own. A call without an answer raises MetadataUnavailable, and
-may still be applied, now or much later. Reads may be stale. Watches come late, in order, and are Reset at times. Leases
-are kept alive by calls, and judged lost here before the store drops them.
+The store is a `MemoryStore` in a simulated process of its own. A call that gets no response raises MetadataUnavailable,
+and may still be applied, immediately or much later. Reads may be stale. Watch events arrive late but in order, and
+watches sometimes get a Reset. Leases are renewed by calls, and a holder considers its lease lost before the store
+expires it.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
-"""Moments at which a strike does most harm: a broker asks the metadata store for a change, or has just made it; or a
-consumer gives a message back.
+"""Times faults for the moments at which they do the most harm.
 
-What stands between two transactions lasts milliseconds: what strikes at any time hardly ever meets it.
+These moments are just before and after a broker changes the metadata, and when a consumer nacks a message. The state
+between two transactions lasts only milliseconds, so a fault at a random time would hardly ever hit it.
 """
 
 from __future__ import annotations

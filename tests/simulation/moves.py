@@ -1,4 +1,4 @@
-"""An operator who moves shards between brokers, drains brokers and undrains them, at random and whatever happens."""
+"""An operator who randomly moves shards between brokers, and drains and undrains brokers, even during faults."""
 
 from __future__ import annotations
 

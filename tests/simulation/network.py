@@ -1,9 +1,9 @@
-"""The network between hosts: delays, partitions in one direction or both, connections that break.
+"""Simulates the network between hosts: delays, partitions in one or both directions, and broken connections.
 
-What TCP promises holds and nothing more. A connection carries frames in order, each way by itself. When it breaks, any
-number of the frames under way still arrive, the others never do, and each end hears of it in its own time: at once when
-a process died, at its keepalive when the other host is silent. What was under way in a partition may arrive long after
-its sender has given up.
+The network gives the guarantees of TCP and no others. A connection carries frames in order, independently in each
+direction. When it breaks, some of the frames in flight may still arrive, and the rest are lost. Each end notices
+separately: immediately if the other process died, or at its keepalive timeout if the other host is silent. Frames that
+were in flight during a partition may arrive long after their sender has given up.
 """
 
 from __future__ import annotations

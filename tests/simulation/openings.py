@@ -1,10 +1,15 @@
-"""A promise about the future is an owner's: a producer's name is opened for a new connection only by a broker that
-owned the shard after it was asked to. One that was replaced promises what its successor does not know of.
+"""Checks that a broker opens a new epoch of a named producer only if it owned the shard at some time since the request.
 
-A connection that was opened before may be opened again by a broker that knows of it: the promise is made. So may one
-that the broker was asked for before, if it was the owner since, whether it has answered or not. That includes a
-parent of the shard while it was open: the connection is then older than the child, so every later owner of the child
-finds it in the record of the name.
+Opening a producer promises that the shard will reject older producers with that name. A broker that was already
+replaced cannot make this promise, because the shard's new owner would not know of it.
+
+A broker may still open the producer in these cases:
+
+- The same epoch was opened in this shard before, so the promise has already been made.
+- The broker received an earlier request for the same epoch and has owned the shard since then, whether or not it
+  responded to that request.
+- The previous case applies to a parent of the shard that was not yet sealed. The epoch is then older than the child
+  shard, so every owner of the child finds it in the producer's metadata record.
 """
 
 from __future__ import annotations

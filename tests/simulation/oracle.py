@@ -1,10 +1,11 @@
-"""What clients saw, and what can be concluded from it at once. The rest is concluded at the end, in `checkers`.
+"""Records what clients observe, and runs the checks that are possible immediately. `checkers.py` runs the rest.
 
-Every payload is sent by one producer, once, or again under the same sequence. So a payload names a message, and:
+Each payload is sent by only one producer, either once or repeatedly with the same sequence number. A payload therefore
+identifies a message, which allows two checks:
 
-- one place: a message stands at one offset of one shard, wherever and however often it is seen (no duplicate);
-- one log: at one offset of a shard stands one message, for every reader, consumer and answer to a producer, so nothing
-  that an old owner wrote after its fence is ever served, and all see one order.
+- one place: A message always appears at the same offset of the same shard, so there are no duplicates.
+- one log: All readers, consumers and producers see the same message at a given offset of a shard. All therefore see the
+  same order, and nothing that a former owner wrote after it was fenced is ever delivered.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
-"""Strikes an instance of a pipeline at the steps of its work: what lies between two of them lasts milliseconds, so that
-faults at any time hardly ever meet it.
+"""Injects faults into a pipeline instance at specific steps of its work, or a moment after them.
 
-Its process ends, or stands still until another instance has taken over: at the step, or a moment later.
+The instance's process is killed, or is paused until another instance has taken over. The time between two steps is only
+milliseconds, so a fault at a random time would hardly ever hit it.
 """
 
 from __future__ import annotations

@@ -1,6 +1,6 @@
-"""A table for the results of a simulated pipeline: it keeps the promises of a sink, and is often away.
+"""A simulated table for a pipeline's results. It follows the `Sink` contract, but is often unavailable.
 
-It outlives all instances, as a database does. An error may come after the rows were stored.
+Like a database, it outlives all instances of the pipeline. A write may raise an error after its rows were stored.
 """
 
 from __future__ import annotations

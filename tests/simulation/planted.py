@@ -1,6 +1,6 @@
-"""Bugs to plant: each replaces one function of the code under test by one that makes a classic mistake.
+"""Planted bugs, which show that the simulator's checks can fail.
 
-They show that the simulator's checks can fail.
+Each replaces one function of the code under test with a version that makes a classic mistake.
 """
 
 from __future__ import annotations

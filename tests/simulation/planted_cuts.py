@@ -1,4 +1,4 @@
-"""Bugs to plant in splits, merges, and what follows shards through them; see `planted.py`."""
+"""Planted bugs in splits and merges, and in the producers and consumers that follow them. See `planted.py`."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Planted bugs of dead letters, and of workers."""
+"""Planted bugs in dead letters and workers. See `planted.py`."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Planted bugs of consumers of several topics."""
+"""Planted bugs in consumers of several topics. See `planted.py`."""
 
 from __future__ import annotations
 

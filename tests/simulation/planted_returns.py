@@ -1,4 +1,4 @@
-"""Bugs to plant in what becomes of messages that were given back; see `planted.py`."""
+"""Planted bugs in the redelivery of nacked and released messages. See `planted.py`."""
 
 from __future__ import annotations
 

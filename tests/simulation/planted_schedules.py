@@ -1,4 +1,4 @@
-"""Planted bugs of messages with a due time."""
+"""Planted bugs in scheduled messages. See `planted.py`."""
 
 from __future__ import annotations
 

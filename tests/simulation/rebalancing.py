@@ -1,18 +1,19 @@
-"""An operator who rebalances bookies and brokers, drains bookies and removes one, at random and whatever happens.
+"""An operator who randomly rebalances bookies and brokers, drains bookies and removes a bookie, even during faults.
 
-Each bookie's process makes copies, scrubs, and may be elected, as a real one does (`repair/workers.py`): who carries an
-operation out dies, stands still and is cut off with its bookie. Orders go through the admin service of any broker.
+As in a real cluster (`repair/workers.py`), each bookie's process copies and scrubs ledgers, and may be elected to run
+operations. The runner of an operation is therefore killed, paused or partitioned together with its bookie. The
+operator's requests go through the admin service of any broker.
 
-`stop` begins when all faults are over. What it waits for is bounded:
+`stop` begins when all faults have ended, and checks the following within a bounded time:
 
-1. Every operation ends, but for those that the operator has paused; resumed, these end, too.
-2. An operation that is rolled back as a whole leaves the fragment lists as they were, though its runner is killed.
-3. The same of one that moves shards: they are where they were to go, and back.
-4. A bookie that is drained is empty, and can be removed and started again; nothing is lost.
-5. No task and no claim is left; every copy that a closed ledger's record names is there, the same bytes, and the admin
-   service's comparison says so.
+1. Every operation ends, unless the operator has paused it. A paused operation ends after it is resumed.
+2. A complete rollback of an operation restores each ledger's list of bookies, even if the runner is killed.
+3. An operation that moves shards puts them on their target brokers, and its rollback moves them back.
+4. A drained bookie is empty, and can be removed and started again without losing data.
+5. No copy task or claim remains. Every replica in a closed ledger's record exists with identical bytes, and the admin
+   service's verification confirms that.
 
-Every single change is judged by `copies.py`.
+`copies.py` checks each individual change.
 """
 
 from __future__ import annotations

@@ -1,9 +1,9 @@
-"""Moves copies of closed ledgers between bookies while everything fails: the real replicators and auditor.
+"""Runs the real replicators and auditor, which move replicas of closed ledgers between bookies during faults.
 
-Each bookie has a replicator in a process of its own, and one process audits; any of them is killed and started again,
-or stands still, at any await. A driver gives orders as a rebalancing does: tasks that move a part from one bookie to
-another, often back to one that has just been left, where a collector may be about to delete the old copy; and it takes
-some of them back. Tasks that owners write when they close ledgers are carried out beside them.
+Each bookie has a replicator in a separate process, and one more process runs the auditor. Any of these processes can be
+killed and restarted, or paused, at any `await`. A driver creates copy tasks as a rebalance would, and cancels some of
+them. It often moves a replica back to the bookie that it has just left, whose garbage collector may be about to delete
+the old copy. The tasks that brokers create when they close ledgers run at the same time.
 """
 
 from __future__ import annotations

@@ -1,18 +1,17 @@
-"""What a queue gave, and what its consumers gave back: with delays, failures, and deaths.
+"""Checks the redelivery of queue messages after nacks, delays and consumer crashes.
 
-1. The count of a message never falls, also when the shard has another owner.
-   A failure that a consumer was told is stored counts. While the shard keeps its owner, every nack counts, also if its
-   connection broke.
-2. A message that was given back with a delay does not come before its time, but for the difference of brokers' clocks.
-3. Between a nack and the message's return no later message of its key is delivered for the first time. It has also
-   returned when it comes to a consumer whose user still works on a copy: the client does not give it out twice.
-   Such a user has the message before the later ones, whatever another consumer does with its copy.
-4. No message is delivered while its count is being stored.
+1. A message's delivery count never decreases, even if the shard gets another owner. A nack that was confirmed to the
+   consumer is counted. While the shard keeps its owner, every nack is counted, even if its connection broke.
+2. A message that was nacked with a delay is not redelivered early, apart from differences between brokers' clocks.
+3. Between a nack and the redelivery, no later message with the same key is delivered for the first time. A redelivery
+   also counts if the client drops it because the application is still processing an earlier delivery of that message.
+   That application got the message before the later messages, whatever another consumer does with it.
+4. No message is delivered while its delivery count is being stored.
 
-That what was given back comes again at all is checked at the end, as for everything without an acknowledgement.
+The checks at the end of the run verify that nacked messages are redelivered at all, like all unacknowledged messages.
 
-A consumer may still have copies from before: others had the message meanwhile, or its broker was replaced and does not
-know it. So a consumer is judged by what was known when it was opened.
+A consumer may hold outdated deliveries, because other consumers have had the message since, or because its broker was
+replaced without noticing. Each consumer is therefore checked only against what was known when it was opened.
 """
 
 from __future__ import annotations

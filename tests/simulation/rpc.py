@@ -1,7 +1,7 @@
-"""The boundary between clients and brokers: calls and streams of bytes, as gRPC gives them, over the simulated network.
+"""Simulates the gRPC calls and streams between clients and brokers, over the simulated network.
 
-At the broker the real dispatch of `node.rpc` runs (raw bytes in, errors translated), with a context that stands in for
-gRPC's. At the client errors become the exceptions that the real `client.rpc` makes of them.
+The broker runs the real dispatch code of `node/rpc.py`, with a substitute for gRPC's context. The client gets the same
+exceptions as from the real `client/_transport/rpc.py`.
 """
 
 from __future__ import annotations

@@ -1,6 +1,7 @@
 """Runs seeds of the simulator: `make sim SEEDS=n`, `make sim SEED=x`. See README.md.
 
-Each seed runs in a process of its own, forked from one that has imported everything: all begin alike.
+Each seed runs in its own process. These are forked from a process that has imported everything, so all seeds start from
+the same state.
 """
 
 from __future__ import annotations

@@ -1,8 +1,8 @@
-"""An application that sends messages with a due time. Each that was confirmed enters its topic once, come what may.
+"""An application that sends scheduled messages. Each confirmed message must enter its topic once, despite all faults.
 
-None enters it before its time, but for the difference of brokers' clocks.
-
-At the end all brokers stop in an orderly way, so that no shard has an owner, and no client comes to the schedule.
+No message may enter the topic before its due time, apart from differences between brokers' clocks. At the end all
+brokers shut down cleanly, so that no shard has an owner. The remaining messages must then be delivered although no
+client uses the topic that holds them.
 """
 
 from __future__ import annotations

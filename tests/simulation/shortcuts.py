@@ -1,6 +1,7 @@
-"""What the processes of a world need not do as often as real ones. No run can tell the difference.
+"""Speeds up the simulator by skipping work that cannot affect a run.
 
-They all decode the same records and build the same keys in one interpreter, and no thread disturbs their metrics.
+All simulated processes share one interpreter, so they can share decoded records and built keys. There are no threads,
+so their metrics need no locks.
 """
 
 from __future__ import annotations

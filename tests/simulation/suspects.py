@@ -1,4 +1,4 @@
-"""Messages that may have killed their consumers: a consumer gets one of them, and more only when it lives on."""
+"""Checks that a consumer gets only one message that may have crashed other consumers, and more only if it survives."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The runner, as `make sim` runs it: a few seeds, and the promise that a seed is a run."""
+"""Runs a few seeds as `make sim` does, and checks that the same seed always gives the same run."""
 
 from __future__ import annotations
 

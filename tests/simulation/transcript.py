@@ -1,4 +1,4 @@
-"""What happened in a run, in order: the same for the same seed, to the last byte."""
+"""Records the events of a run in order. The same seed gives the same transcript, byte for byte."""
 
 from __future__ import annotations
 

@@ -1,13 +1,14 @@
 """Workers that call `queue.run`, with handlers that fail, hang, take long, are cancelled or kill their process.
 
-An operator redrives dead letters, skips messages, and in some seeds seeks. At the end the handlers are corrected, and
+An operator redrives dead letters, skips messages, and in some seeds seeks. At the end the handlers stop failing, and
 all dead letters are redriven.
 
-1. Each message of the topic was handled, is a dead letter, or was skipped.
-2. Without a seek, a message is a dead letter once. It had all its attempts.
-3. A dead letter is redriven once, and only the subscription that failed gets it.
-4. With key order, a message is handled for the first time only after all earlier ones of its key have ended as in
-   number 1. A worker never handles two messages of a key at once, nor more messages than its concurrency.
+1. Each message of the topic was handled, became a dead letter, or was skipped.
+2. Without a seek, a message becomes a dead letter at most once, and only after all its attempts.
+3. A dead letter is redriven once, and only the subscription in which it failed receives it.
+4. In key-ordered mode, a message is first handled only after all earlier messages of its key were handled, became dead
+   letters or were skipped. A worker never handles two messages of a key at once, nor more messages than its
+   concurrency.
 """
 
 from __future__ import annotations

@@ -1,7 +1,8 @@
-"""What clients do: producers, consumers, readers and an administrator, each in a process that may be killed.
+"""The simulated clients: producers, consumers, readers and an administrator, each in a process that may be killed.
 
-An actor is an application: it is started again after its process was killed, with what a real one would have kept. It
-makes one call after the other, tells the oracle before and after each, and ends when the workload's calls are used up.
+Each *actor* stands for an application. If its process is killed, it restarts with the state that a real application
+would have saved. It makes one call at a time, reports to the oracle (`oracle.py`) before and after each call, and ends
+when the workload's budget of calls is used up.
 """
 
 from __future__ import annotations

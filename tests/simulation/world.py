@@ -1,8 +1,8 @@
-"""A cluster in one event loop: a metadata store, bookies, brokers and the processes of clients.
+"""A cluster in one event loop: a metadata store, bookies, brokers and client processes.
 
-Every process can be killed and started again at any moment, stand still, lose its connections or its clock. A killed
-process does nothing any more, not even clean up: what it leaves is what its disk has made durable and what stands in
-the metadata store. What should run and does not is started again after a while, as an init system does.
+At any moment, a process can be killed and restarted, be paused, lose its connections, or have its clock jump. A killed
+process runs no cleanup code. It leaves only the durable data on its disk and its records in the metadata store. A
+process that should be running is restarted after a while, as an init system would do.
 """
 
 from __future__ import annotations

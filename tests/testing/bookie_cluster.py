@@ -1,4 +1,4 @@
-"""Bookies of one process, over entry stores in memory and one metadata store that can fail."""
+"""Runs several bookies in one process, with in-memory entry stores and a metadata store that can fail."""
 
 from __future__ import annotations
 

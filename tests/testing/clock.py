@@ -1,4 +1,4 @@
-"""Time as a test sets it."""
+"""A clock that the test sets."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""All verbs and options of `magnetar`, for tests that compare other files with them."""
+"""Lists all subcommands and options of `magnetar`, for tests that check other files against them."""
 
 from __future__ import annotations
 

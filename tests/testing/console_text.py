@@ -1,4 +1,4 @@
-"""What a person reads on a page."""
+"""Extracts the visible text of a console page."""
 
 from __future__ import annotations
 

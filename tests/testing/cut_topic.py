@@ -1,4 +1,4 @@
-"""Topics after a split or merge, written into the records as the transaction does."""
+"""Writes the metadata records of a topic as a split or merge would leave them."""
 
 from __future__ import annotations
 

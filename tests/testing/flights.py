@@ -1,4 +1,4 @@
-"""Real flights and weather as messages, and what plain SQL over the files finds in them: of January, or of the year."""
+"""Real flight and weather data as messages, for January or the whole year, with expected results from plain SQL."""
 
 from __future__ import annotations
 

@@ -1,7 +1,7 @@
-"""`magnetar` and `python` in shell scripts of tests: a process that `forked_server` forks runs them. This one passes
-signals on, and ends as that one does.
+"""Stands in for `magnetar` and `python` in the shell scripts of tests.
 
-It imports little: a script runs many commands.
+The command runs in a process that `forked_server` forks. This program forwards signals to that process and exits with
+its status. It imports little, because a script runs many commands.
 """
 
 import json

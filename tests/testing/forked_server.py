@@ -1,8 +1,8 @@
-"""Runs `magnetar`, and programs with its client, in processes that are forked from one that has imported everything.
+"""Runs `magnetar` and client programs in processes that are forked from a process that has imported everything.
 
-Importing takes most of the time in which a server starts, or a command runs. So each test process has one process that
-imports once, and forks for each of them. From the command line on, they run as in a fresh interpreter. The README's
-test and those of clusters start these.
+Imports take most of the time needed to start a server or run a command. Each test process therefore has one helper
+process, which imports once and then forks for each server or command. From the parsing of the command line onward, the
+forked process behaves like a fresh interpreter. The README test and the cluster tests start fresh interpreters instead.
 """
 
 from __future__ import annotations

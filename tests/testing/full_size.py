@@ -1,6 +1,6 @@
-"""Tests that have a small size for every day, and another one for `make full-size`, which takes an hour.
+"""Chooses between a test's small everyday size and its size in `make full-size`, which takes an hour.
 
-They have the marker `full_size`.
+Such tests have the marker `full_size`.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""A Kafka client that sends what a test wants, one request after the other."""
+"""A minimal Kafka client that sends the requests that a test specifies, one at a time."""
 
 from __future__ import annotations
 

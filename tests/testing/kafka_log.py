@@ -1,4 +1,4 @@
-"""What Kafka clients have published, as it is stored."""
+"""Gives tests access to the stored form of the records that Kafka clients have published."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Reads as a Kafka client asks for them, and what it publishes before."""
+"""Publishes and fetches records with raw Kafka requests."""
 
 from __future__ import annotations
 

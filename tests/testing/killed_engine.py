@@ -1,4 +1,4 @@
-"""An engine that copies a topic, while it and the server are killed."""
+"""Has a stream processing engine copy a topic while both the engine and the server are repeatedly killed."""
 
 from __future__ import annotations
 

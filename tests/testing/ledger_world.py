@@ -1,8 +1,8 @@
-"""A cluster under the control of a test: it decides when each call is handled, answered or lost.
+"""A model cluster for ledger tests. The test decides when each call is handled, gets its response, or is lost.
 
-The cores and the bookies' decisions (`magnetar.bookie.admission`) are the real ones; the network, the clock, and one
-ledger's record with its compare-and-set are models. A bookie handles each call as a group of its own. After every
-event, each core checks its invariants.
+The ledger protocol's state machines and the bookies' admission logic (`magnetar.bookie.admission`) are the real code.
+The network, the clock, and the ledger's record with its compare-and-set are models. A bookie commits each call
+separately. After every event, each state machine checks its invariants.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Logs of one shard on bookies of this process."""
+"""Runs the log of one shard on in-process bookies."""
 
 from __future__ import annotations
 

@@ -1,6 +1,6 @@
-"""The metadata store in memory: the reference that other engines are compared with, and the store of tests.
+"""An in-memory metadata store. Tests use it as their store, and as the reference for the other implementations.
 
-Deterministic: no call suspends, revisions and lease ids are counted, and time is read from the given clock.
+It is deterministic: no call suspends, revisions and lease ids come from counters, and time comes from the given clock.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Ports for servers that cannot choose one themselves, or whose port others must know before they start."""
+"""Allocates ports for servers that cannot pick a free port, or whose port must be known before they start."""
 
 from __future__ import annotations
 

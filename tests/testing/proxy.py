@@ -1,4 +1,4 @@
-"""A proxy that no part of the product may use."""
+"""Names a proxy in the environment, to check that no part of the product connects to it."""
 
 from __future__ import annotations
 

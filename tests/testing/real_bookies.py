@@ -1,4 +1,4 @@
-"""Bookies in this process: the real queue, decisions and reads on a store in memory."""
+"""In-process bookies that run the real queueing, admission and read code on an in-memory store."""
 
 from __future__ import annotations
 

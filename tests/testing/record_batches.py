@@ -1,4 +1,4 @@
-"""Record batches as a Kafka client makes them, and what a Kafka client finds in them."""
+"""Encodes and decodes record batches as a Kafka client does."""
 
 from __future__ import annotations
 

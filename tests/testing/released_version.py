@@ -1,4 +1,4 @@
-"""The released commits: what was recorded of them, and their sources from the repository's history."""
+"""Provides the recorded data of the released commits, and their sources from the repository's history."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Closed ledgers on bookies of this process, and what repairs them."""
+"""Sets up closed ledgers on in-process bookies, together with the components that repair them."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A cluster as it is meant to run, each role a process."""
+"""Runs a cluster as in production, with each server role in its own process."""
 
 from __future__ import annotations
 

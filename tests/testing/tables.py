@@ -1,6 +1,6 @@
-"""Tables of each kind to which a pipeline writes, and another engine that reads them.
+"""Creates each kind of table that a pipeline can write to, and reads it back with another engine.
 
-pyiceberg is imported where it is used: that takes a second, and few test processes need it.
+pyiceberg is imported only where it is used, because the import takes a second and few test processes need it.
 """
 
 from __future__ import annotations

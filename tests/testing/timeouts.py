@@ -1,4 +1,4 @@
-"""A short timeout for only that part of a test in which it is meant to end."""
+"""Shortens a timeout for only the part of a test in which the timeout is meant to expire."""
 
 from __future__ import annotations
 
