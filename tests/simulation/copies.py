@@ -5,8 +5,8 @@
    copy task exists. The number of replicas therefore never drops.
 2. An operation creates tasks only while it is running, and not when it is paused, cancelled or finished.
 3. Only a broker changes an operation's state and rate, and only as an operator requested. The process that runs the
-   operation may finish it, but never returns it to an earlier state. A finished operation never changes and leaves no
-   task.
+   operation may finish it, and never reduces its counts of finished moves. A finished operation never changes and
+   leaves no task.
 4. A finished operation has recorded every move that its tasks made. Otherwise a rollback would miss that move.
 5. No closed ledger names a bookie that was decommissioned.
 6. A rebalance never reduces the number of racks that store a fragment, whatever has happened since it was planned.

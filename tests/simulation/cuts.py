@@ -1,4 +1,4 @@
-"""An operator who splits shards, merges neighbours and isolates keys, at random and whatever happens."""
+"""An operator who randomly splits shards, merges adjacent shards and isolates keys, even during faults."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A group of consumers reads all topics of a pattern, while others appear: it gets every message of them."""
+"""A consumer group reads a topic pattern while new matching topics appear. It must get all their messages."""
 
 from __future__ import annotations
 

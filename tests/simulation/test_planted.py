@@ -1,4 +1,4 @@
-"""A planted bug replaces something that exists: after a renaming it would change nothing, and never be found."""
+"""Checks that each planted bug replaces something that exists. After a rename, the bug would have no effect."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""`magnetar.client.testing.standalone` for this project's own tests: it starts in a fifth of the processor time."""
+"""A version of `magnetar.client.testing.standalone` for this project's tests that starts with 80% less CPU time."""
 
 from __future__ import annotations
 

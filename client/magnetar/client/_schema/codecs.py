@@ -225,7 +225,7 @@ class AvroValues(Values):
         except Exception as error:  # Besides BadValue, the value's own methods can raise any exception.
             raise _mismatch("a value does not fit the schema", error) from None
         if self._may_exceed_limits:
-            super()._from_avro(self._own, data)  # Reject what the limits of consumers would reject.
+            super()._from_avro(self._own, data)  # Reject a value that would exceed a consumer's decoding limits.
         return data
 
     def _from_avro(self, writer: WriterSchema, data: bytes, reader: Any = None) -> Any:

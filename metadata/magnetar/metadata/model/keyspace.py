@@ -41,7 +41,7 @@ copies/<ledger>/<replica slot>      CopyTask                    the closing owne
 drains/bookies/<bookie>             Drain                       any broker, for an operator, CAS    undrained, removed
 losses/<bookie>                     Loss                        the auditor, CAS                    bookie back, removed
 repair                              RepairSettings              any broker, for an operator, CAS    never
-operations/<operation>              Operation                   any broker; its runner, CAS         when it is old
+operations/<operation>              Operation                   any broker; its runner, CAS         once many are newer
 moves/<operation>/<page>            its moves                   any broker; its runner, CAS         with the operation
 schemas/id/<schema>                 Schema                      any broker, with its hash           never
 schemas/hash/<sha-256>              its id, decimal text        any broker, with the counter, CAS   never
