@@ -12,6 +12,7 @@ import pytest
 from grpc_health.v1 import health_pb2, health_pb2_grpc
 from grpc_reflection.v1alpha import reflection_pb2, reflection_pb2_grpc
 
+from magnetar.node import host_limit, rpc
 from magnetar.node.authorization import Rule
 from magnetar.node.rpc import (
     ListenError,
@@ -190,3 +191,44 @@ async def test_a_name_is_in_use_if_one_of_its_addresses_is(
 def test_a_service_with_an_undeclared_method_does_not_start() -> None:
     with pytest.raises(AssertionError, match="declare who may call these methods of BrokerService: Resolve"):
         Service(DESCRIPTOR, {"Resolve": resolve, "Produce": echo}, {"Produce": Rule.PRODUCE})
+
+
+async def test_a_call_that_sends_no_request_is_ended_but_a_quiet_stream_stays_open(channel, monkeypatch) -> None:
+    quiet = channel.stream_stream(f"/{DESCRIPTOR.full_name}/Produce")()
+    await quiet.write(b"")
+    assert await quiet.read() == b""
+    monkeypatch.setattr(rpc, "REQUEST_S", 0.01)
+    await quiet.write(b"")
+    assert await quiet.read() == b""
+    status, text, _ = await refusal(channel.stream_unary(f"/{DESCRIPTOR.full_name}/Resolve")())
+    assert (status, "did not arrive" in text) == (grpc.StatusCode.UNAVAILABLE, True)
+    silent = channel.stream_stream(f"/{DESCRIPTOR.full_name}/Produce")()
+    assert "did not arrive" in broker_pb2.ProduceResponse.FromString(await silent.read()).error.message
+    assert await silent.read() is grpc.aio.EOF
+    await quiet.write(b"")
+    assert await quiet.read() == b""
+
+
+async def test_a_host_loses_only_its_newest_connections_beyond_the_limit(monkeypatch) -> None:
+    monkeypatch.setattr(host_limit, "CHECK_S", 0.01)
+    monkeypatch.setattr("magnetar.node.server.HANDSHAKE_MS_MAX", 600_000)
+    running, writers = await serve([], "127.0.0.1:0", per_host_max=2), []
+
+    async def until_closed(host: str) -> None:
+        reader, writer = await asyncio.open_connection("127.0.0.1", running.port, local_addr=(host, 0))
+        writers.append(writer)
+        await reader.read()
+
+    try:
+        async with asyncio.timeout(30):
+            other = asyncio.create_task(until_closed("127.0.0.3"))
+            first = [asyncio.create_task(until_closed("127.0.0.2")) for _ in range(3)]
+            _, kept = await asyncio.wait(first, return_when=asyncio.FIRST_COMPLETED)
+            await asyncio.gather(*(until_closed("127.0.0.2") for _ in range(20)))
+            async with grpc.aio.insecure_channel(f"127.0.0.1:{running.port}") as channel:
+                await health_pb2_grpc.HealthStub(channel).Check(health_pb2.HealthCheckRequest())
+        assert [task.done() for task in (other, *kept)] == [False] * 3
+    finally:
+        for writer in writers:
+            writer.close()
+        await running.stop(0)

@@ -343,7 +343,9 @@ class Bookie:
         settings = self.settings
         services = [BookieService(self.id, settings.cluster, self.handlers, self._status).service()]
         if settings.listen:
-            plain = await serve(services, settings.listen, authorizer=authorizer)
+            plain = await serve(
+                services, settings.listen, authorizer=authorizer, per_host_max=settings.connections_per_host
+            )
             self._stack.push("service", lambda: plain.stop(STOP_GRACE_S))
             host = settings.listen.rpartition(":")[0]
             self._address = settings.advertised_address or f"{host}:{plain.port}"
@@ -351,7 +353,7 @@ class Bookie:
             assert self._certificate is not None, "internal_listen needs a certificate"
             port = InternalPort(settings.internal_listen, settings.internal_host, self._certificate)
             internal, self._internal_address = await port.serve(
-                services, authorizer or certificates_only(settings.cluster)
+                services, authorizer or certificates_only(settings.cluster), per_host_max=settings.connections_per_host
             )
             self._stack.push("internal service", lambda: internal.stop(STOP_GRACE_S))
             self._address = self._address or self._internal_address

@@ -58,6 +58,8 @@ log = structlog.get_logger("magnetar.rpc")
 
 ABORT_BYTES_MAX = 1500
 """The maximum size of an error message. It is also encoded in the metadata, which clients limit to 8 KiB."""
+REQUEST_S = 60.0
+"""The time that a caller has to send its request, or the hello frame of a stream."""
 GONE = (grpc.RpcError, grpc.aio.UsageError, grpc.aio.InternalError, grpc.aio.AbortError, asyncio.InvalidStateError)
 """Raised by reads and writes when the client has ended the call, or its connection is lost."""
 
@@ -206,13 +208,19 @@ class ServerStream(Context):
         self.peer = caller.peer
         self.needs: tuple[Rule, Resource | None] = Rule.ANYONE, None
         self.on_permissions_changed: Callable[[], None] | None = None
+        self.awaits_hello = False
+        """Whether the next request is a hello frame, which has a deadline."""
         self._task = asyncio.current_task()
         self._writer: asyncio.Task[Any] | None = None
         self._end: tuple[common_pb2.ErrorReason, str] | None = None
 
     async def read(self) -> bytes | None:
         """Returns the next request, or None after the last request."""
-        data: Any = await self.context.read()
+        if self.awaits_hello:
+            self.awaits_hello = False
+            data = await _read_in_time(self.context)
+        else:
+            data = await self.context.read()
         if data is grpc.aio.EOF:
             return None
         frames.received += 1
@@ -363,6 +371,7 @@ class Entrance:
 
     async def handle(self, stream: ServerStream, handler: StreamHandler) -> None:
         """Runs the handler of a stream. Raises RpcError if the server ends the stream."""
+        stream.awaits_hello = "hello" in self.method.input_type.fields_by_name
         if self.authorizer is None:
             await handler(stream)
             return
@@ -377,7 +386,7 @@ class Entrance:
 
     async def only_request(self, stream: ServerStream) -> bytes:
         """Reads and authorizes the request of a method that takes a single request. Raises RpcError."""
-        data: Any = await stream.context.read()
+        data = await _read_in_time(stream.context)
         if data is grpc.aio.EOF:
             raise malformed(f"the call has no {self.method.input_type.name}")
         if self.authorizer is not None and self.rule in OF_RESOURCES:
@@ -389,6 +398,17 @@ class Entrance:
         """Reports a completed unary call to the authorizer if it is an admin call."""
         if self.authorizer is not None and self.rule in OF_ADMINISTRATORS:
             self.authorizer.administered(stream.caller, GetMessageClass(self.method.input_type).FromString(data))
+
+
+async def _read_in_time(context: GrpcContext) -> Any:
+    """Reads the first request of a call. Without a deadline, an unfinished request would hold its memory forever."""
+    try:
+        async with asyncio.timeout(REQUEST_S):
+            return await context.read()
+    except TimeoutError:
+        raise unavailable(
+            f"the request did not arrive within {REQUEST_S:g} s: check the network and try again"
+        ) from None
 
 
 async def _identified(caller: Caller, authorizer: Authorizer, context: GrpcContext) -> Caller:

@@ -16,6 +16,7 @@ from grpc_health.v1 import health_pb2
 from grpc_reflection.v1alpha import reflection, reflection_pb2
 
 from magnetar.node.authorization import Authorizer, PortKind, Rule
+from magnetar.node.host_limit import HostLimit
 from magnetar.node.rpc import (
     AddressFor,
     Context,
@@ -62,10 +63,13 @@ class RunningServer:
     server: grpc.aio.Server
     port: int
     _health: Health
+    _limiting: asyncio.Task[None] | None = None
 
     async def stop(self, grace_s: float) -> None:
         """Rejects new calls, and cancels running calls after `grace_s` seconds."""
         self._health.stopping.set()
+        if self._limiting is not None:
+            self._limiting.cancel()
         await self.server.stop(grace_s)
 
 
@@ -113,13 +117,14 @@ async def serve(
     port_kind: PortKind = PortKind.PLAIN,
     credentials: grpc.ServerCredentials | None = None,
     address_for: AddressFor = as_registered,
+    per_host_max: int = 0,
 ) -> RunningServer:
     """Listens on `host:port`, where port 0 selects any free port. `options` override SERVER_OPTIONS.
 
     A process has one server for each kind of port, so that handlers know on which port a call arrived. Without an
     authorizer, every caller may call every method. Without credentials, the server uses plaintext.
 
-    Raises ListenError.
+    `per_host_max` limits the connections from one host, unless it is 0. Raises ListenError.
     """
     files = resource.getrlimit(resource.RLIMIT_NOFILE)[0]
     connections = CONNECTIONS_MAX if files == resource.RLIM_INFINITY else min(CONNECTIONS_MAX, files // 2)
@@ -141,7 +146,8 @@ async def serve(
     except RuntimeError:
         raise _cannot_listen(listen) from None
     await server.start()
-    return RunningServer(server, port, health)
+    limiting = asyncio.create_task(HostLimit(port, per_host_max).run(), name="host limit") if per_host_max else None
+    return RunningServer(server, port, health, limiting)
 
 
 class Health:

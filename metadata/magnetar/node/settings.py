@@ -165,6 +165,11 @@ class Listening(Settings):
     advertised_address: AdvertisedAddress = ""
     tls_dir: TlsDirectory = ""
     internal_listen: InternalAddress = ""
+    connections_per_host: int = Field(
+        default=0,
+        ge=0,
+        description="The maximum number of connections from one host to each gRPC port, or 0 for no limit.",
+    )
     metrics_token_file: Annotated[
         str, Field(description=("A file with the token that /metrics requires. If empty, no token is required."))
     ] = ""

@@ -50,7 +50,10 @@ async def _start(settings: MetadataSettings, parts: Stack, started: list[Metadat
         advertised_address=settings.advertised_address,
         authorizer=authorizer,
         internal=internal,
+        per_host_max=settings.connections_per_host,
     )
+    if not settings.metrics_token_file:
+        server.plain_metrics_url = f"http://{http}/metrics"
     parts.push("metadata server", server.stop)
     started.append(server)
     return Ready("metadata", "", server.address, http, "")

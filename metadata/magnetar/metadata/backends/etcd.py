@@ -217,11 +217,11 @@ class EtcdMetadata:
         self._leases = {held for held in self._leases if not held.lost} | {lease}
         return lease
 
-    async def client_urls(self) -> list[str]:
-        """Returns the URLs that the store's members advertise to clients. Raises MetadataError."""
+    async def advertised_urls(self) -> list[str]:
+        """Returns the client URLs and plaintext metrics URLs of the store's members. Raises MetadataError."""
         self._channel.check_open()
         response = await self._channel.ask(MEMBER_LIST, pb.MemberListRequest(), repeatable=True)
-        return [url for member in response.members for url in member.client_urls]
+        return [url for member in response.members for url in (*member.client_urls, member.plain_metrics_url) if url]
 
     async def close(self) -> None:
         """Ends watches, and stops renewing leases, which then expire at the server."""

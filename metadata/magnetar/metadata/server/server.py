@@ -66,6 +66,8 @@ class MetadataServer:
     ) -> None:
         self._watches = watches
         self._engine = engine
+        self.plain_metrics_url = ""
+        """The URL at which this process serves its metrics in plaintext, if it does. Cluster health reports it."""
         self._retention = retention
         self._streams: set[WatchStream] = set()
         self._stream_counts = {"watch": 0, "keep_alive": 0}
@@ -94,6 +96,7 @@ class MetadataServer:
         retention: Retention | None = None,
         authorizer: Authorizer | None = None,
         internal: InternalPort | None = None,
+        per_host_max: int = 0,
     ) -> Self:
         """Opens or creates the database in `data_dir` and starts serving it.
 
@@ -121,7 +124,7 @@ class MetadataServer:
         watches.compacted = engine.opened.compacted
         server = cls(watches, engine, registry, retention or Retention())
         try:
-            await server._start(listen, advertised_address, authorizer, internal)
+            await server._start(listen, advertised_address, authorizer, internal, per_host_max)
         except BaseException:
             await engine.close()
             raise
@@ -160,17 +163,26 @@ class MetadataServer:
         await self.stop()
 
     async def _start(
-        self, listen: str, advertised_address: str, authorizer: Authorizer | None, internal: InternalPort | None
+        self,
+        listen: str,
+        advertised_address: str,
+        authorizer: Authorizer | None,
+        internal: InternalPort | None,
+        per_host_max: int,
     ) -> None:
         await self._measure()
         services = self._services()
         if listen:
-            self._servers.append(await serve(services, listen, options=_OPTIONS, authorizer=authorizer))
+            self._servers.append(
+                await serve(services, listen, options=_OPTIONS, authorizer=authorizer, per_host_max=per_host_max)
+            )
             self.port = self._servers[0].port
             self.address = advertised_address or f"{listen.rpartition(':')[0]}:{self.port}"
         if internal is not None:
             assert authorizer is not None, "an authorizer is required to check client certificates"
-            server, self.internal_address = await internal.serve(services, authorizer, options=_OPTIONS)
+            server, self.internal_address = await internal.serve(
+                services, authorizer, options=_OPTIONS, per_host_max=per_host_max
+            )
             self._servers.append(server)
             self.port, self.address = self.port or server.port, self.address or self.internal_address
         self._housekeeper = asyncio.create_task(self._keep_house(), name="metadata-housekeeping")
@@ -370,6 +382,7 @@ class MetadataServer:
         urls = [f"http://{self.address}"] if self.address != self.internal_address else []
         urls += [f"https://{self.internal_address}"] if self.internal_address else []
         member = pb.Member(id=self._engine.opened.member_id, name=MEMBER_NAME, client_urls=urls)
+        member.plain_metrics_url = self.plain_metrics_url
         return pb.MemberListResponse(header=self._header(), members=[member])
 
     async def _alarm(self, data: bytes) -> Message:

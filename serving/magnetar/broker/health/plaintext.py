@@ -51,21 +51,28 @@ def plain_links(brokers: Collection[BrokerRegistration], bookies: Collection[Boo
 class RemoteStore(Protocol):
     """A metadata store that listens on ports of its own."""
 
-    async def client_urls(self) -> list[str]: ...
+    async def advertised_urls(self) -> list[str]: ...
 
 
 async def plain_metadata_ports(store: MetadataStore) -> list[str]:
-    """Returns at most one notice, naming the plaintext ports that the metadata store advertises."""
+    """Returns at most one notice per remedy, naming the plaintext ports that the metadata store advertises."""
     try:
-        urls = await store.client_urls() if isinstance(store, RemoteStore) else []
+        urls = await store.advertised_urls() if isinstance(store, RemoteStore) else []
     except MetadataError as error:
         return [f"could not check whether the metadata store has a plain-text port (cause=`{error}`)"]
-    plain = ", ".join(url for url in urls if url.startswith("http://"))
-    notice = (
-        f"the metadata store has a plain-text port at {plain}, which exposes all metadata: remove listen from the "
-        "metadata server's settings, or the http:// client URL from etcd's"
-    )
-    return [notice] if plain else []
+    metrics = [url for url in urls if url.endswith("/metrics")]
+    found = []
+    if plain := ", ".join(url for url in urls if url.startswith("http://") and url not in metrics):
+        found.append(
+            f"the metadata store has a plain-text port at {plain}, which exposes all metadata: remove listen from the "
+            "metadata server's settings, or the http:// client URL from etcd's"
+        )
+    if metrics:
+        found.append(
+            f"the metadata server serves its metrics in plain text at {', '.join(metrics)}: set metrics_token_file "
+            "there, and scrape them over https"
+        )
+    return found
 
 
 def plain_ports(brokers: Iterable[BrokerRegistration], bookies: Iterable[BookieRegistration]) -> list[str]:

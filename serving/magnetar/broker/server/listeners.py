@@ -89,7 +89,13 @@ class Listeners:
             assert self._certificate is not None, "a TLS port needs a certificate"
             credentials = self._certificate.credentials(for_servers=kind is PortKind.SERVERS)
         server = await self._serve(
-            services, listen, authorizer=authorizer, port_kind=kind, credentials=credentials, address_for=address_for
+            services,
+            listen,
+            authorizer=authorizer,
+            port_kind=kind,
+            credentials=credentials,
+            address_for=address_for,
+            per_host_max=self._settings.connections_per_host,
         )
         self._servers.append(server)
         self.port = self.port or server.port
