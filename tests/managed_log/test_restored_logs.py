@@ -84,7 +84,7 @@ async def test_messages_are_found_at_bookies_that_the_backup_does_not_name(clust
 
 async def test_a_log_does_not_end_while_bookies_that_may_have_its_last_messages_are_away(cluster: Cluster) -> None:
     cluster.cut = set(sorted(await replaced_after_backup(cluster))[:2])
-    with pytest.raises(LogUndecided, match="is from a backup") as undecided:
+    with pytest.raises(LogUndecided, match="restored from a backup") as undecided:
         await cluster.open("broker1", FAST)
     assert all(name in str(undecided.value) for name in cluster.cut)
     with pytest.raises(LogUndecided, match="may have entries does not respond"):
@@ -100,7 +100,7 @@ async def test_a_loss_is_accepted_without_what_other_bookies_have(cluster: Clust
     for name in present[:2]:
         await cluster.lose_disk(name)
     await until(lambda: len([one for one in cluster.directory.registered() if one.ledger_floor]) == 2)
-    with pytest.raises(LogUndecided, match="is from a backup"):
+    with pytest.raises(LogUndecided, match="restored from a backup"):
         await cluster.open("broker1", FAST)
     [ledger] = [one for one in (await cluster.ledgers()).values() if one.possible_bookies]
     assert (await take_stock(ledger, cluster.directory))[0].last_entry == len(MESSAGES) - 1
