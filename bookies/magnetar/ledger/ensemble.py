@@ -1,9 +1,12 @@
 """Chooses the bookies that form a ledger's ensemble.
 
+The ensemble is the list of bookies that store the ledger, and each position in it is a *replica slot*. An entry's
+*write set* is the part of the ensemble that stores that entry.
+
 Rules:
-1. A bookie is eligible only if it accepts new entries of the ledger: it is WRITABLE, and its ledger floor is not above
-   the ledger id. A ledger that may use the reserved space of read-only bookies is placed on them if there are not
-   enough other bookies.
+1. A bookie is eligible only if it accepts new entries of the ledger: it is WRITABLE, and it has not lost data since the
+   ledger's id was allocated. A ledger that may use the reserved space of read-only bookies is placed on them if there
+   are not enough other bookies.
 2. Each member is placed in the rack that has the fewest members so far. A slot is never left vacant because of racks.
    Bookies without a rack count as one rack.
 3. Among equally suitable bookies, the random choice is weighted by free disk space. A weight is capped at

@@ -18,8 +18,8 @@ planner leaves a ledger to repair if the ledger is being copied, lacks a copy, o
 Every plan follows these rules:
 
 1. A move transfers one member's copy to another bookie, and changes nothing else. The number of copies stays the same,
-   and no bookie ever holds two copies of an entry. The target has no role in the ledger, unless the move adds a rack
-   to a fragment. In that case, the source keeps the fragments that the target already stores.
+   and no bookie ever holds two copies of an entry. The target neither stores the ledger nor is receiving it, unless the
+   move adds a rack to a fragment. In that case, the source keeps the fragments that the target already stores.
 2. No fragment of the ledger ends up in fewer racks than before.
 3. The target is writable for the ledger, is not draining, and keeps FREE_SHARE_MIN of its disk free.
 4. The first moves spread ledgers over more racks, regardless of their effect on the loads. A fragment can span as many
@@ -29,11 +29,11 @@ Every plan follows these rules:
    placement, bookies without a rack count as one rack.
 5. The next moves even out the loads. Each move goes from a bookie with an excess to a bookie with a deficit, and at
    least one of the two is outside the tolerance. Moves that are smaller than both the excess and the deficit come
-   first; each lowers the distance by twice its size. Once every ledger is larger than what remains, the planner adds
-   moves that still lower the distance by their own size. Last come moves to a bookie with a larger deficit (or a
-   smaller excess) than the source, for cases in which racks or roles allow no other moves. These leave the distance
-   unchanged but bring the two loads closer together. Two bookies in one rack thus share what that rack must hold,
-   whatever the loads of the other bookies are.
+   first; each lowers the distance by twice its size. Once every ledger is larger than the remaining excess or deficit,
+   the planner adds moves that still lower the distance by their own size. Last come moves to a bookie with a larger
+   deficit (or a smaller excess) than the source, for cases in which racks or roles allow no other moves. These leave
+   the distance unchanged but bring the two loads closer together. Two bookies in one rack thus share what that rack
+   must hold, whatever the loads of the other bookies are.
 6. A ledger moves at most once per plan, so no move depends on another and there are never more moves than ledgers. If
    that is not enough (because the number of bookies has more than doubled), the next plan continues the work.
 7. Large ledgers move before ledgers of half their size, newer ledgers move before older ones, and one source is

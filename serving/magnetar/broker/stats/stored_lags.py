@@ -1,8 +1,8 @@
 """Finds the lag of closed shards that this broker has not had open, so that backlog metrics survive restarts.
 
-Each such shard is reported by one broker: its owner, or its preferred broker if it has no live owner. A closed shard
-does not change, so its record is read once. The broker scans all shard records when it starts and when the set of
-brokers changes, and otherwise reads only the shards whose owner has changed.
+Each such shard is reported by one broker: its owner, or the broker that its id maps to if it has no live owner. A
+closed shard does not change, so its record is read once. The broker scans all shard records when it starts and when the
+set of brokers changes, and otherwise reads only the shards whose owner has changed.
 
 A cleanly closed shard has its cursors in its record if they are small. The cursors of any other shard are in a ledger,
 so the broker opens that shard once and measures it like every open shard.
