@@ -5,6 +5,7 @@
 3. All windows have closed some time after the last row.
 4. Which rows are late depends on the log of their shard alone, unless it had no new row for `IDLE_S`.
 5. The state of each key is that of a function which sees the rows in their order, once.
+6. A join sees every table row that was confirmed before the stream row was published.
 
 After a reset, results come once more from the first row on.
 """
@@ -16,7 +17,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from datetime import datetime
 from graphlib import TopologicalSorter
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 from simulation.entropy import EPOCH_S
 
@@ -201,6 +202,14 @@ class Expected:
             if not (having or letters) or (having and letters and self._times_max == 1):
                 return f"dead letters: {row} is {letters} times among them, and in these windows: {having}"
         return ""
+
+
+def stale_join(results: Sequence[Mapping[str, Any]], confirmed: Mapping[int, int]) -> str:
+    """Describes the first result with an older version than the one confirmed before its row, or returns ""."""
+    for result in results:
+        if (result["version"] or 0) < confirmed[result["n"]]:
+            return f"join: {result} misses version {confirmed[result['n']]}, which was confirmed before its row"
+    return ""
 
 
 def microseconds_of(text: str) -> int:

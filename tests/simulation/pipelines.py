@@ -1,7 +1,7 @@
 """Runs seeds of a simulated pipeline: `make sim-pipelines SEEDS=n`, `make sim-pipelines SEED=x`. See README.md.
 
 The runner, its client and the brokers are real. Two machines run the pipeline. An operator lets it begin again, seeks
-its subscription, and splits and merges the shards of its topic.
+its subscription, and splits and merges the shards of its stream and of the table that the stream is joined with.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ import os
 import random
 import sys
 from collections import defaultdict
-from collections.abc import AsyncIterator, Callable, Iterable
+from collections.abc import AsyncIterator, Callable, Sequence
 from contextlib import asynccontextmanager, nullcontext, suppress
 from functools import partial
 from pathlib import Path
@@ -30,7 +30,7 @@ from simulation import planted_pipelines
 from simulation.entropy import EPOCH_S
 from simulation.faults import Faults
 from simulation.loop import PROCESS, Process
-from simulation.pipeline_checks import AHEAD_S, EVERY_US, Expected, Results, Row, Window, microseconds_of
+from simulation.pipeline_checks import AHEAD_S, EVERY_US, Expected, Results, Row, Window, microseconds_of, stale_join
 from simulation.pipeline_steps import Strikes
 from simulation.pipeline_table import SimulatedTable
 from simulation.world import Shape, World
@@ -49,6 +49,8 @@ from magnetar.pipelines._tools.admin import reset_pipeline
 from magnetar.pipelines.sinks import SinkRejected
 
 NAME, ROWS, COUNTS, WINDOWS = "simulated", "rows", "counts", "windows"
+VERSIONS = "versions"
+"""A table. Before rows of a key are published, the key may get a new version."""
 STATE = state_topic(NAME)
 DEAD = f"{ROWS}.{NAME}.dead"
 MACHINES = ("machine0", "machine1")
@@ -99,6 +101,11 @@ class PipelineSimulation(Simulation):
         self._pipeline = self._declared()
         self._lags_s = {f"k{key}": rng.choice([0.0, rng.random() * LAG_S]) for key in range(KEYS)}
         self._sent: dict[int, tuple[float, float]] = {}
+        self._versions: dict[str, int] = {}
+        """The newest confirmed version of each key."""
+        self._versions_before: dict[int, int] = {}
+        """For the number of each row, the version of its key that was confirmed before the row was published."""
+        self._changes = rng.choice([0.1, 0.5, 1.0])
         self._runs: dict[str, PipelineRun] = {}
         self._may_run, self._is_over = asyncio.Event(), False
         self._resets = 0
@@ -112,7 +119,7 @@ class PipelineSimulation(Simulation):
         await world.start()
         outside = Process("operator")
         async with world.client(outside) as client:
-            for topic in (ROWS, COUNTS, WINDOWS, DEAD):
+            for topic in (ROWS, VERSIONS, COUNTS, WINDOWS, DEAD):
                 await client.admin.topics.create(topic, shards=rng.choice([1, 2, 3]))
                 # Else its messages would be deleted before they are checked.
                 await client.admin.subscriptions.create(topic, "kept", type="stream", start=EARLIEST)
@@ -121,8 +128,10 @@ class PipelineSimulation(Simulation):
             if self._faults.kinds:
                 self._faults.start()
             producer = await client.producer(ROWS).__aenter__()
-            work = [self._publish(producer)]
-            work += [one(client) for one in (self._cut, self._seek, self._reset, self._lose) if rng.random() < 0.5]
+            self._versions_producer = await client.producer(VERSIONS).__aenter__()
+            operations = [partial(self._cut, topic=topic) for topic in (ROWS, VERSIONS)]
+            operations += [self._seek, self._reset, self._lose]
+            work = [self._publish(producer), *(one(client) for one in operations if rng.random() < 0.5)]
             publishing, *operating = [world.spawn(outside, one, "operator") for one in work]
             await publishing
             self._is_over = True
@@ -160,13 +169,14 @@ class PipelineSimulation(Simulation):
     def _declared(self) -> Pipeline:
         pipeline = Pipeline(NAME)
         pipeline.stream(ROWS, time="made", late="1 second")
+        pipeline.table(VERSIONS, columns={"k": "VARCHAR", "version": "BIGINT"})
 
         @pipeline.each(ROWS, to=COUNTS)
         def count(row: dict[str, Any], state: dict[str, int]) -> dict[str, Any]:
             state[row["k"]] = state.get(row["k"], 0) + 1
             return {"n": row["n"], "k": row["k"], "count": state[row["k"]]}
 
-        pipeline.sql(f"SELECT n, k FROM {ROWS}", to=self._table, name="copied")
+        pipeline.sql(f"SELECT n, k, version FROM {ROWS} LEFT JOIN {VERSIONS} USING (k)", to=self._table, name="copied")
         pipeline.sql(
             f"SELECT window_start, k, list(n ORDER BY n) AS numbers FROM {ROWS} GROUP BY ALL",
             every=f"{EVERY_US // SECOND_US} seconds",
@@ -206,9 +216,11 @@ class PipelineSimulation(Simulation):
             await self._send(producer, [f"k{rng.randrange(KEYS)}" for _ in range(rng.randint(1, BURST_ROWS_MAX))])
             await asyncio.sleep(min(rng.expovariate(1 / pause_s), 8.0) if rng.random() < 0.98 else 14.0)
 
-    async def _send(self, producer: Producer, keys: Iterable[str]) -> None:
+    async def _send(self, producer: Producer, keys: Sequence[str]) -> None:
         """Rows of these keys. Some are late, and some devices have a wrong clock."""
         rng, world = self._rng, self.world
+        if rng.random() < self._changes:
+            await self._change_versions(keys)
         rows, began = {}, world.loop.time()
         for number, key in enumerate(keys, start=len(self._sent)):
             roll, made = rng.random(), EPOCH_S + began - rng.random() - self._lags_s.get(key, 0.0)
@@ -216,10 +228,17 @@ class PipelineSimulation(Simulation):
             made += 100_000.0 if roll > 0.995 else AHEAD_S * rng.random() if roll > 0.95 else 0.0
             rows[number] = (key, json.dumps({"n": number, "k": key, "made": round(made, 3)}).encode())
             self._sent[number] = (began, began)
+            self._versions_before[number] = self._versions.get(key, 0)
         await producer.send_many([payload for _, payload in rows.values()], [key for key, _ in rows.values()])
         self._sent |= dict.fromkeys(rows, (began, world.loop.time()))
 
-    async def _cut(self, client: Client) -> None:
+    async def _change_versions(self, keys: Sequence[str]) -> None:
+        new = {key: self._versions.get(key, 0) + 1 for key in keys}
+        payloads = [json.dumps({"k": key, "version": version}).encode() for key, version in new.items()]
+        await self._versions_producer.send_many(payloads, list(new))
+        self._versions |= new
+
+    async def _cut(self, client: Client, topic: str) -> None:
         """Splits and merges the shards of the topic."""
         rng, topics, pause_s = self._rng, client.admin.topics, self._rng.choice(CUTS_S)
         for _ in range(RESHARDS_MAX):
@@ -227,15 +246,15 @@ class PipelineSimulation(Simulation):
             if self._is_over:
                 return
             with suppress(MagnetarError):
-                found = [one for one in (await topics.describe(ROWS)).shards if one.state == "OPEN"]
+                found = [one for one in (await topics.describe(topic)).shards if one.state == "OPEN"]
                 found.sort(key=lambda one: one.slots)
                 if len(found) >= SHARDS_MAX or (len(found) > 1 and rng.random() < 0.5):
                     first = rng.randrange(len(found) - 1)
                     async with self._deafened(SOON_S * rng.random()) if rng.random() < 0.5 else nullcontext():
-                        await topics.merge(ROWS, [one.shard for one in found[first : first + 2]])
+                        await topics.merge(topic, [one.shard for one in found[first : first + 2]])
                 else:
                     one = rng.choice(found)
-                    await topics.split(ROWS, one.shard, at=[rng.randint(one.slots[0] + 1, one.slots[1])])
+                    await topics.split(topic, one.shard, at=[rng.randint(one.slots[0] + 1, one.slots[1])])
 
     @asynccontextmanager
     async def _deafened(self, pause_s: float) -> AsyncIterator[None]:
@@ -262,9 +281,10 @@ class PipelineSimulation(Simulation):
         while not self._is_over:
             await asyncio.sleep(self._rng.expovariate(0.1))
             with suppress(MagnetarError):
-                for one in await client.admin.subscriptions.list(ROWS):
+                topic = self._rng.choice([ROWS, ROWS, VERSIONS])
+                for one in await client.admin.subscriptions.list(topic):
                     if one.subscription.startswith(f"{NAME}."):
-                        await client.admin.subscriptions.seek(ROWS, one.subscription, EARLIEST)
+                        await client.admin.subscriptions.seek(topic, one.subscription, EARLIEST)
 
     async def _reset(self, client: Client) -> None:
         await asyncio.sleep(5.0 + 25.0 * self._rng.random())
@@ -306,7 +326,8 @@ class PipelineSimulation(Simulation):
             [json.loads(message.payload)["n"] for message in await _read(client, DEAD)],
             [row["n"] for row in self._table.rows],
         )
-        return Expected(rows, parents, self._sent, self._over_us, self._resets).problem(results)
+        expected = Expected(rows, parents, self._sent, self._over_us, self._resets)
+        return expected.problem(results) or stale_join(self._table.rows, self._versions_before)
 
 
 async def _read(client: Client, topic: str) -> list[Message]:

@@ -103,6 +103,13 @@ def silent_connection_that_counts_as_an_end() -> None:
     PipelineSources.ends_known_at = property(lambda self: self.looked_at)  # type: ignore[assignment]
 
 
+def join_that_trusts_a_caught_up_consumer() -> None:
+    def planted(self: PipelineSources, ends: Any) -> Any:
+        return {} if self._steps.has_reached(ends) else ends
+
+    PipelineSources.unreached = planted  # type: ignore[method-assign]
+
+
 PLANTS: dict[str, Callable[[], None]] = {
     "published before the commit": published_before_the_commit,
     "numbers from 0 after a reset": numbers_from_0_after_a_reset,
@@ -113,4 +120,5 @@ PLANTS: dict[str, Callable[[], None]] = {
     "functions see rows that are read again": functions_see_rows_that_are_read_again,
     "incomplete commit that counts": incomplete_commit_that_counts,
     "silent connection that counts as an end": silent_connection_that_counts_as_an_end,
+    "join that trusts a caught-up consumer": join_that_trusts_a_caught_up_consumer,
 }

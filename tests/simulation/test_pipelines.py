@@ -21,6 +21,7 @@ def violations(plant, seeds):
 
 print([*violations("", range(1, 3))])
 print(next(filter(None, violations({PLANT!r}, range(1, 21)))))
+print(next(filter(None, violations("join that trusts a caught-up consumer", range(1, 21)))))
 """
 """All in one process: it takes longer to import what is simulated than to run a seed."""
 
@@ -29,6 +30,7 @@ def test_each_row_counts_once_in_simulated_pipelines_and_a_planted_bug_is_found(
     environment = {**os.environ, "PYTHONHASHSEED": "0", "PYTHONPATH": str(Path(__file__).resolve().parent.parent)}
     result = subprocess.run([sys.executable, "-c", PROGRAM], env=environment, capture_output=True, text=True)
     assert result.returncode == 0, result.stderr
-    healthy, planted = result.stdout.splitlines()
+    healthy, planted, join = result.stdout.splitlines()
     assert healthy == "['', '']"
     assert planted.startswith("state: ")
+    assert join.startswith("join: ")

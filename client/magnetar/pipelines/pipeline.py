@@ -54,6 +54,7 @@ class Pipeline:
         self.steps: list[EachStep | SqlStep] = []
         self.sinks: dict[str, Sink] = {}
         """The databases and data lakes that the pipeline writes to, by name."""
+        self._declared: set[str] = set()
         self._inputs: dict[str, StreamInput | TableInput] = {}
         """Inputs declared by `stream` and `table`, or read by a query. Keys are lowercase because SQL ignores case."""
 
@@ -82,6 +83,12 @@ class Pipeline:
     def tables(self) -> list[str]:
         """The topics that queries read as tables, seeing only the newest row of each key."""
         return list(dict.fromkeys(one.topic for step in self.queries for one in step.tables))
+
+    @property
+    def _undeclared_topics(self) -> list[str]:
+        """The input topics whose names occur only in the text of queries."""
+        named = self._declared | {step.topic for step in self.functions}
+        return [topic for topic in self.topics if topic not in named]
 
     def dead_letters_of(self, topic: str) -> str:
         """Returns the dead-letter topic for an input topic.
@@ -261,6 +268,7 @@ class Pipeline:
                 f"name=`{new.name}` topic=`{former.topic}`"
             )
         self._inputs[new.name.lower()] = new
+        self._declared.add(new.topic)
 
     def _check_names(self, inputs: Sequence[StreamInput | TableInput]) -> None:
         """Raises InvalidArgument if queries would read one topic as two different inputs."""

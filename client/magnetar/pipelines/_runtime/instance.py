@@ -3,6 +3,9 @@
 Each row is processed exactly once because the new positions, the state changes and the results form a single commit.
 Results are published after the commit, with sequence numbers, and a topic accepts each number only once. After a crash,
 the next instance reads from the committed positions and republishes the results that may not have arrived.
+
+A query sees every table row that was confirmed before its stream row was published. After receiving stream rows, the
+instance fetches the end offsets of the tables and reads the tables up to them. Only then does it run the queries.
 """
 
 from __future__ import annotations
@@ -17,6 +20,7 @@ from typing import TypeVar
 
 from magnetar.client import EARLIEST, Client, Message
 from magnetar.pipelines._model.functions import StepFailed
+from magnetar.pipelines._runtime.missing_topics import find_missing_topics
 from magnetar.pipelines._runtime.outage_monitor import OutageMonitor
 from magnetar.pipelines._runtime.publishing import Publishing
 from magnetar.pipelines._runtime.removed_steps import (
@@ -32,7 +36,8 @@ from magnetar.pipelines._runtime.steps import DEAD_LETTERS, MISSING_ROWS, StepsO
 from magnetar.pipelines._runtime.topic_schemas import TopicSchemas
 from magnetar.pipelines._state.changelog import RUN, PipelineLog
 from magnetar.pipelines._state.checkpoint import StateRow
-from magnetar.pipelines._state.store import PIPELINE, POSITIONS, TABLES, PipelineState, names_in
+from magnetar.pipelines._state.result_columns import ResultColumns
+from magnetar.pipelines._state.store import COLUMNS, PIPELINE, POSITIONS, TABLES, PipelineState, names_in
 from magnetar.pipelines.pipeline import Pipeline
 
 IDLE_S = 1.0
@@ -42,6 +47,9 @@ ACK_S = 1.0
 """Interval between acknowledgements. The cluster stores each of them, and commits already hold the positions."""
 
 TRIM_S = 30.0
+
+TABLE_S = 0.2
+"""How long stream rows wait for the next table row before the cluster is asked whether that row still exists."""
 
 DEAD_LETTERS_S = 60.0
 """Minimum interval between reports about dead letters."""
@@ -88,17 +96,12 @@ class PipelineInstance:
         with self._waiting.on("the pipeline's state is loaded"):
             await self._stack.enter_async_context(presence)
             await self._stack.enter_async_context(self._log)
+        if self._pipeline.queries and not self._state.rows(COLUMNS):
+            await self._check_queries()
         await self._begin(self._options.drop)
         tables = self._pipeline.tables
         streams = [topic for topic in self._pipeline.topics if topic not in tables]
-        await self._sources.open(tables, EARLIEST)
-        await self._sources.open(streams, EARLIEST if self._options.start is None else self._options.start)
-        # Opened after the subscriptions, which retain the rows and show the lag while a target is unavailable.
-        await self._publishing.open(self._commit)
-        self._statistics.starts += 1
-        await self._publishing.publish()
-        await self._publishing.arrived()
-        if self._pipeline.queries and not await self._learn_columns():
+        if not await self._open(tables, streams) or (self._pipeline.queries and not await self._learn_columns()):
             return
         self._sources.look()
         await self._read_tables(tables)
@@ -106,15 +109,19 @@ class PipelineInstance:
         if not self._options.stopping:
             self._options.report(f"{self._pipeline.name} is running and reads {', '.join(self._pipeline.topics)}")
         while not self._options.stopping:
-            messages = await self._receive(*tables[:1], timeout_s=0.0)
-            messages += await self._receive(*streams[:1], timeout_s=0.0 if messages else IDLE_S)
+            changes = await self._receive(*tables[:1], timeout_s=0.0)
+            await self._work_on(changes)
+            messages = await self._receive(*streams[:1], timeout_s=0.0 if changes else IDLE_S)
+            await self._update_tables(messages)
             await self._work_on(messages)
+            self._sources.look()
             await self._close_windows()
-            if not messages:
+            if not changes and not messages:
                 await self._commit()
                 await self._publishing.publish()
-            if not messages and ends is not None and self._steps.has_reached(ends):
-                break
+                if ends is not None and self._steps.has_reached(ends):
+                    await self._close_last_windows()
+                    break
             if time.monotonic() - self._trimmed_at >= TRIM_S:
                 self._trimmed_at = time.monotonic()
                 self._steps.forget_retired(time.time())
@@ -122,6 +129,53 @@ class PipelineInstance:
                     await self._log.trim()
         await self._commit()
         await self._finish()
+
+    async def _check_queries(self) -> None:
+        """Checks the queries of a first start, so that a refused pipeline leaves no subscription that retains rows."""
+        from magnetar.pipelines._runtime.samples import sample_if_exists
+        from magnetar.pipelines._sql.queries import Queries
+
+        state = PipelineState()
+        results = ResultColumns(state, self._pipeline.sinks)
+        queries = await asyncio.to_thread(Queries, self._pipeline, state, results, self._options.memory)
+        for topic in queries.without_columns:
+            with self._waiting.on(f"the first rows of {topic} are fetched"):
+                sample = await sample_if_exists(self._client, topic)
+            if sample.rows or sample.registered.types:
+                await asyncio.to_thread(queries.learn, topic, *sample)
+
+    async def _open(self, tables: Sequence[str], streams: Sequence[str]) -> bool:
+        """Opens the inputs and the targets. Returns False if the run ends before all input topics exist."""
+        start = EARLIEST if self._options.start is None else self._options.start
+        missing = await self._missing_topics()
+        await self._sources.open(tables, EARLIEST)
+        if missing:
+            await self._sources.subscribe([topic for topic in streams if topic not in missing], start)
+        else:
+            await self._sources.open(streams, start)
+        # Opened after the subscriptions, which retain the rows and show the lag while a target is unavailable.
+        await self._publishing.open(self._commit)
+        self._statistics.starts += 1
+        await self._publishing.publish()
+        await self._publishing.arrived()
+        if missing:
+            self._options.report(
+                f"no rows yet in {', '.join(missing)}, because there is no such topic: publish a row, or check the "
+                "spelling and case of the name in the query"
+            )
+            while await self._missing_topics():
+                if self._options.stopping or not self._options.wait:
+                    return False
+                await asyncio.sleep(IDLE_S)
+            await self._sources.open(streams, start)
+        return True
+
+    async def _missing_topics(self) -> list[str]:
+        with self._waiting.on("the input topics are looked up"):
+            missing = await find_missing_topics(self._client, self._pipeline, self._state)
+        if self._state.has_changed:
+            await self._store()
+        return missing
 
     async def _finish(self) -> None:
         """Writes the results that are still pending for sinks, then commits and acknowledges."""
@@ -177,6 +231,19 @@ class PipelineInstance:
         ends = await self._sources.ends(topics)
         while not self._options.stopping and not self._steps.has_reached(ends):
             await self._work_on(await self._receive(topics[0], timeout_s=IDLE_S))
+
+    async def _update_tables(self, messages: Sequence[Message]) -> None:
+        """Processes all table rows that were confirmed before these stream messages were received."""
+        joins = [step for step in self._pipeline.queries if step.tables]
+        topics = {message.batch.topic for message in messages} if joins else set()
+        tables = sorted({one.topic for step in joins if not topics.isdisjoint(step.topics) for one in step.tables})
+        ends = await self._sources.confirmed_ends(tables) if tables else {}
+        while not self._options.stopping and (ends := self._sources.unreached(ends)):
+            if changes := await self._receive(tables[0], timeout_s=TABLE_S):
+                await self._work_on(changes)
+            else:
+                await self._commit()  # The subscription's floor passes a gap only after the rows before it.
+                ends = await self._sources.still_expected(ends)
 
     async def _receive(self, *topic: str, timeout_s: float) -> list[Message]:
         messages = await self._sources.receive(*topic, timeout_s=timeout_s)
@@ -274,6 +341,13 @@ class PipelineInstance:
         ):
             await self._commit()
             await self._publishing.publish()
+
+    async def _close_last_windows(self) -> None:
+        """Closes the windows that only idle shards hold open. A run that does not wait ends before shards time out."""
+        if self._steps.has_open_windows:
+            ends = await self._sources.confirmed_ends(self._pipeline.topics)
+            self._steps.input_ended(ends.keys(), (await self._sources.still_expected(ends)).keys())
+            await self._close_windows()
 
     async def _commit(self) -> None:
         self._publishing.note_arrivals()

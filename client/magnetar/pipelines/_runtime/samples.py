@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import NamedTuple
 
-from magnetar.client import Client
+from magnetar.client import Client, TopicNotFound
 from magnetar.pipelines._model.functions import InputRow
 from magnetar.pipelines._model.schema_columns import columns_in
 from magnetar.pipelines._model.topic_schema import NO_SCHEMA, TopicSchema
@@ -29,6 +29,14 @@ async def sample_of(client: Client, topic: str) -> TopicSample:
     full = [row for row in rows if row.payload]
     has_schema = not full or any(row.sent is not None for row in full)
     return TopicSample(rows, await registered_columns(client, topic) if has_schema else NO_SCHEMA)
+
+
+async def sample_if_exists(client: Client, topic: str) -> TopicSample:
+    """Like `sample_of`, but returns an empty sample for a topic that does not exist."""
+    try:
+        return await sample_of(client, topic)
+    except TopicNotFound:
+        return TopicSample([], NO_SCHEMA)
 
 
 async def registered_columns(client: Client, topic: str) -> TopicSchema:

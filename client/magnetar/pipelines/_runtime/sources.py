@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from contextlib import AsyncExitStack
 
 from magnetar.client import (
@@ -21,10 +21,10 @@ from magnetar.client._admin.results import CursorDescription
 from magnetar.client._consumer.topic_consumer import TopicConsumer
 from magnetar.client.consumer import core_of
 from magnetar.client.positions import ReceivedShard
-from magnetar.pipelines._runtime.end_offsets import KnownEnds
+from magnetar.pipelines._runtime.end_offsets import KnownEnds, TopicShard
 from magnetar.pipelines._runtime.outage_monitor import OutageMonitor
 from magnetar.pipelines._runtime.steps import StepsOfRun
-from magnetar.pipelines._state.cursors import describe_all_shards
+from magnetar.pipelines._state.cursors import confirmed_ends, describe_all_shards
 
 GROUP_ROWS_MAX = 10_000
 
@@ -52,6 +52,10 @@ class PipelineSources:
         """The number of messages that the steps have not processed, as last counted."""
         self.looked_at = self._counted_at = time.monotonic()
         self._ends = KnownEnds(self.looked_at)
+        self._shards: dict[str, dict[int, ReceivedShard]] = {}
+        """The shards of each topic, as the steps know them."""
+        self._floors: dict[TopicShard, int] = {}
+        """The subscription delivers nothing below these offsets. A child shard starts at the end of its parents."""
         self._counting: asyncio.Future[bool] = asyncio.get_running_loop().create_future()
         self._counting.set_result(True)
         stack.callback(lambda: self._counting.cancel())
@@ -64,12 +68,22 @@ class PipelineSources:
             with self._waiting.on(f"{', '.join(topics)} can be read"):
                 self._sources |= dict.fromkeys(topics, await self._stack.enter_async_context(source))
 
+    async def subscribe(self, topics: Sequence[str], start: Position) -> None:
+        """Creates the subscriptions, so that the topics retain their rows until `open` is called."""
+        if topics:
+            with self._waiting.on(f"{', '.join(topics)} can be read"):
+                async with self._client.stream_consumer(topics, subscription=self._subscription, start=start):
+                    pass
+
     async def receive(self, *topic: str, timeout_s: float) -> list[Message]:
         """Receives messages from all topics that share a consumer with the given topic."""
         if not topic:
             return []
-        found = await self._sources[topic[0]].receive_batch(GROUP_ROWS_MAX, timeout=timeout_s)
-        self.look()
+        source = self._sources[topic[0]]
+        found = await source.receive_batch(GROUP_ROWS_MAX, timeout=timeout_s)
+        # The other consumer's shards stay as they were, because its last messages may not have been processed yet.
+        self._shards = self._shards | {one.topic: self._received(one) for one in core_of(source).by_topic}
+        self._steps.layout(self._shards)
         is_reached = self._is_reached()
         if found or is_reached:
             self._waiting.answered()
@@ -78,9 +92,10 @@ class PipelineSources:
         return found
 
     def look(self) -> None:
-        """Records which shards the topics have, and which shards have been read to the end."""
+        """Records which shards exist and which were read to the end. All received messages must be processed."""
         self.looked_at = time.monotonic()
-        self._steps.layout({topic_consumer.topic: self._received(topic_consumer) for topic_consumer in self._intakes})
+        self._shards = {one.topic: self._received(one) for one in self._intakes}
+        self._steps.layout(self._shards)
 
     def _received(self, topic_consumer: TopicConsumer) -> dict[int, ReceivedShard]:
         return {
@@ -118,6 +133,37 @@ class PipelineSources:
     async def ends(self, topics: Sequence[str]) -> dict[tuple[str, int], int]:
         """Returns the end offset of each shard that has messages to process."""
         return {(topic, cursor.shard): cursor.end_offset for topic, cursor in await self._cursors(topics)}
+
+    async def confirmed_ends(self, topics: Sequence[str]) -> dict[TopicShard, int]:
+        """Returns end offsets that follow every message which was confirmed before this call."""
+        with self._waiting.on(f"the end offsets of {', '.join(topics)} are confirmed"):
+            return {
+                (topic, shard): end
+                for topic in topics
+                for shard, end in (await confirmed_ends(self._client, topic, self._subscription)).items()
+            }
+
+    def unreached(self, ends: Mapping[TopicShard, int]) -> dict[TopicShard, int]:
+        """Returns the end offsets below which messages may still arrive.
+
+        Only offsets decide. A consumer also appears to be at the end of a shard while messages are on their way to it.
+        """
+        return {
+            shard: end
+            for shard, end in ends.items()
+            if end > max(self._steps.next_in(*shard), self._floors.get(shard, 0))
+        }
+
+    async def still_expected(self, ends: Mapping[TopicShard, int]) -> dict[TopicShard, int]:
+        """Like `unreached`, but first asks the cluster which messages were deleted or skipped."""
+        if not (ends := self.unreached(ends)):
+            return {}
+        topics = sorted({topic for topic, _ in ends})
+        existing = await self.confirmed_ends(topics)
+        cursors = await self._cursors(sorted({topic for topic, _ in existing}))
+        self._floors = {shard: floor for shard, floor in self._floors.items() if shard[0] not in topics}
+        self._floors |= {(topic, cursor.shard): cursor.floor for topic, cursor in cursors}
+        return self.unreached({shard: end for shard, end in ends.items() if shard in existing})
 
     async def trimmed(self, topics: Sequence[str]) -> list[str]:
         """Returns the topics whose first messages were deleted. Requires that no message has been processed yet."""

@@ -6,7 +6,7 @@ import json
 import time
 from bisect import bisect_left, bisect_right
 from collections import Counter
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from datetime import UTC, datetime
 from typing import TYPE_CHECKING
 
@@ -333,6 +333,14 @@ class StepsOfRun:
             for topic, shards in self._received.items():
                 for shard, one in shards.items():
                     step.received(topic, shard, at_end=one.at_end, finished=one.finished, now_s=now_s)
+
+    def input_ended(self, shards: Collection[tuple[str, int]], unread: Collection[tuple[str, int]]) -> None:
+        """Tells windowed steps that the run ends. `shards` are all current shards, and `unread` have more rows."""
+        if all(shard in self._received.get(topic, ()) for topic, shard in shards):
+            for step in self.queries.windows if self.queries else ():
+                for topic, shard in shards:
+                    if (topic, shard) not in unread:
+                        step.input_ended(topic, shard)
 
     @property
     def ahead_s(self) -> float:

@@ -21,6 +21,11 @@ Other streams are visible around those windows.
 6. No window closes before this machine's clock has reached its limit. Publish times never decrease, so after a broker's
    clock was briefly ahead, the publish times of its shards stay at a point in the future. Without this rule, the window
    at that point would close, and all rows until then would be late.
+7. A row without a value in its time column has the time of its message, which says nothing about the age of the other
+   rows. It therefore neither advances the watermark nor keeps its shard from being idle. If it is more than a day ahead
+   of the watermark, as in an import of old rows, no window accepts it.
+8. A run that does not wait ends before rule 3 applies, so at its end, publish times decide which shards are idle. Such
+   a shard follows the newest watermark of its stream. Rule 4 does not apply: the next run may continue an import.
 
 Example:
     marks = StepWatermarks(WindowSize(MINUTE, MINUTE), {"clicks": StreamTime()})
@@ -40,7 +45,7 @@ from itertools import accumulate
 from operator import sub
 from typing import NamedTuple
 
-from magnetar.pipelines._model.event_time import SECOND_US, StreamTime, WindowSize
+from magnetar.pipelines._model.event_time import AHEAD_US_MAX, SECOND_US, StreamTime, WindowSize
 
 NEVER = -(1 << 62)
 """Before all times."""
@@ -72,6 +77,8 @@ class ShardTime:
         next: The offset after the last row.
         end_since: When the shard was seen to have no more rows, or None if it has a backlog or is unreachable.
         finished: Whether the shard is sealed and has been read to its end.
+        published_us: The publish time of the last row that this run has read.
+        follows: The watermark that windows assume for the shard if it is idle at the end of a run.
         _open: The ends of open windows in ascending order, each with the first row that is needed only by windows up to
             that end.
     """
@@ -82,6 +89,7 @@ class ShardTime:
         self.next = 0
         self.end_since: float | None = None
         self.finished = False
+        self.published_us = self.follows = NEVER
         self._open: deque[tuple[int, NeededRow]] = deque()
 
     @property
@@ -119,7 +127,9 @@ class StepWatermarks:
         self._newest = NEVER
         """The watermark of the windowed stream."""
         self._around, self._around_since = NEVER, 0.0
-        """The first event time in a surrounding stream, and since when the windowed stream has been silent."""
+        """The first time of a row that does not advance `_newest`, and since when the windowed stream is silent."""
+        self._first_published_us = -NEVER
+        """The oldest publish time that this run has read. A shard without rows has been idle since then."""
         self._shards: dict[str, dict[int, ShardTime]] = {stream: {} for stream in inputs}
         self.clock_us = -NEVER
         """The time on this machine's clock. Until it is set, it delays no window."""
@@ -153,6 +163,14 @@ class StepWatermarks:
         """Records that a shard is sealed and fully received. The rows of its children follow."""
         self._shards[stream][shard].finished = True
         self._begin_children(self._shards[stream])
+
+    def input_ended(self, stream: str, shard: int) -> None:
+        """Records that the run ends, and that a shard had no more rows at the time `clock_us`."""
+        known = self._shards[stream][shard]
+        since_us = self._first_published_us if known.published_us == NEVER else known.published_us
+        is_idle = self.clock_us - since_us >= max(IDLE_S_MIN * SECOND_US, self.inputs[stream].late_us)
+        if is_idle and known.end_since is not None:
+            known.follows = max(one.watermark for one in self._shards[stream].values())
 
     def _begin_children(self, shards: Mapping[int, ShardTime]) -> None:
         """Gives each shard that starts the lowest watermark of its parents. Parents are handled before children."""
@@ -200,20 +218,32 @@ class StepWatermarks:
             first: The offset of the first row.
             last: The offset of the last row.
             times: The event time of each row.
-            published: The publish time of each row.
+            published: The publish time of each row, or NEVER for a row without a value in its time column.
 
         Returns:
             A bound for each row: the row counts only in those of its windows that end after the bound. The bound is
-            None if the row is late for all its windows.
+            None if no window accepts the row.
         """
         known, time = self._shards[stream][shard], self.inputs[stream]
         needed = NeededRow(first, known.watermark)
         *before, known.watermark = accumulate(map(min, times, published), max, initial=known.watermark)
-        known.next, known.end_since = max(known.next, last + 1), None
-        self._see(stream, min(times[0], published[0]), known.watermark)
-        if not time.versions:  # Table versions are kept in the state.
+        known.next = max(known.next, last + 1)
+        bounds = self._bounds(time, times, before)
+        if (timed := next((at for at, one in enumerate(published) if one != NEVER), None)) is not None:
+            known.end_since, known.published_us = None, max(published)
+            self._first_published_us = min(self._first_published_us, published[timed])
+            self._see(stream, min(times[timed], published[timed]), known.watermark)
+        if time.versions:  # Table versions are kept in the state.
+            return bounds
+        if NEVER in published:
+            self._around = times[0] if self._around == NEVER else self._around
+            for at, watermark in enumerate(before):
+                if published[at] == NEVER and WITHOUT_ROWS < watermark < times[at] - AHEAD_US_MAX:
+                    bounds[at] = None
+            times = [one for one, bound in zip(times, bounds, strict=True) if bound is not None]
+        if times:
             known.hold(self.size.last_end(max(times) + time.around_us), needed)
-        return self._bounds(time, times, before)
+        return bounds
 
     def _see(self, stream: str, first: int, watermark: int) -> None:
         if self.inputs[stream].is_cut:
@@ -268,7 +298,7 @@ class StepWatermarks:
             for shard in counting:
                 is_idle = shard.is_idle(now_s, time.late_us)
                 if not is_idle:
-                    waited.append(shard.watermark - time.delay_us)
+                    waited.append(max(shard.watermark, shard.follows) - time.delay_us)
                 if time.is_cut:
                     is_silent, idle_since = is_silent and is_idle, max(idle_since, shard.end_since or 0.0)
         if is_silent:

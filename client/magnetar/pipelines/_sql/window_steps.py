@@ -105,6 +105,11 @@ class WindowStep:
         else:
             self.marks.behind(stream, shard)
 
+    def input_ended(self, topic: str, shard: int) -> None:
+        """Records that the run ends, and that the shard's owner has confirmed that there are no more rows."""
+        if topic in self._names:
+            self.marks.input_ended(self._names[topic], shard)
+
     def add(self, topic: str, table: pa.Table, rows: RowGroup) -> list[tuple[int, str]]:
         """Adds rows, given also as a table. Returns the index and reason for each row that no window accepts."""
         if topic not in self._names:
@@ -117,7 +122,9 @@ class WindowStep:
             return []
         times, around_us = table[TIME], self.marks.inputs[self._names[topic]].around_us
         if self._begins.needs_rows(topic, rows.shards, self.marks.closed_us):
-            self._begin(table, rows.shards, around_us)
+            untimed = self.windows.without_time(self._names[topic], table)
+            if len(timed := table if untimed is None else table.filter(pc.invert(untimed))):
+                self._begin(timed, rows.shards, around_us)
         if (end := self._begins.ends[topic]) != NEVER:
             first = pa.scalar(self.marks.size.needed_from(end) - around_us, pa.timestamp("us"))
             if pc.less(pc.min(times), first).as_py():

@@ -29,7 +29,7 @@ from magnetar.pipelines._model.event_time import AHEAD_US_MAX
 from magnetar.pipelines._model.functions import StepFailed
 from magnetar.pipelines._model.value_types import quoted
 from magnetar.pipelines._sql.table_versions import TableVersions
-from magnetar.pipelines._sql.watermark import StepWatermarks
+from magnetar.pipelines._sql.watermark import NEVER, StepWatermarks
 from magnetar.pipelines._sql.window_buffer import AFTER, WINDOW, OpenRows, first_line, no_capacity
 from magnetar.pipelines._sql.window_order import read_order
 
@@ -39,6 +39,7 @@ WEIGHT_AT_ONCE = 100_000
 
 LATE = "the windows of its time have closed"
 AHEAD = "its time is more than a day ahead of the time at which it was published"
+NO_TIME = "its time column has no value, and the time of its message is too far from the times of the other rows"
 
 
 class ClosedWindows(NamedTuple):
@@ -73,6 +74,7 @@ class Windows:
             for stream, time in marks.inputs.items()
         }
         [self._cut] = [rows for rows in self._streams.values() if rows.time.is_cut]
+        self._time_columns: dict[str, str | None] = {}
         self._next_end: int | None = None
         """The end of the first open window that has rows, or None if there is none."""
         self._together: str | None = None
@@ -85,7 +87,13 @@ class Windows:
             columns: Supplies the defaults and aliases with which the rows of open windows get new columns.
         """
         self._streams[stream].use(empty.schema, columns)
+        self._time_columns[stream] = None if columns is None else columns.time
         self._together = None
+
+    def without_time(self, stream: str, rows: pa.Table) -> pa.ChunkedArray | None:
+        """Returns a mask of the rows that have no value in the stream's time column, or None if there are none."""
+        column = self._time_columns.get(stream)
+        return rows[column].is_null() if column is not None and rows[column].null_count else None
 
     def versions(self, stream: str) -> TableVersions:
         """The versions in a table's history."""
@@ -117,6 +125,9 @@ class Windows:
             ahead = [time > published[index] + AHEAD_US_MAX for index, time in zip(indexes, times, strict=True)]
             dead += [(index, AHEAD) for index in compress(indexes, ahead)]
             rows, indexes, times = _with_times(rows.filter(pa.array([not one for one in ahead], pa.bool_())))
+        if (mask := self.without_time(stream, rows)) is not None:
+            untimed = set(compress(indexes, mask.to_pylist()))
+            published = [NEVER if index in untimed else time for index, time in enumerate(published)]
         bounds: list[int | None] = []
         for shard, group in groupby(map(shards.__getitem__, indexes)):
             start = len(bounds)
@@ -125,7 +136,8 @@ class Windows:
             of_shard = offsets[some[0]], offsets[some[-1]], times[start:stop], [published[index] for index in some]
             bounds += self.marks.rows(stream, shard, *of_shard)
         if None in bounds:
-            dead += [(index, LATE) for index, bound in zip(indexes, bounds, strict=True) if bound is None]
+            refused = [index for index, bound in zip(indexes, bounds, strict=True) if bound is None]
+            dead += [(index, NO_TIME if published[index] == NEVER else LATE) for index in refused]
             rows, _, times = _with_times(rows.filter(pa.array([bound is not None for bound in bounds], pa.bool_())))
             bounds = [bound for bound in bounds if bound is not None]
         if times:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from magnetar.client import Client, ClusterUnavailable
+from magnetar.client import LATEST, Client, ClusterUnavailable, SubscriptionNotFound, TopicNotFound
 from magnetar.client._admin.results import SubscriptionDescription
 
 
@@ -22,3 +22,21 @@ async def describe_all_shards(client: Client, topic: str, subscription: str) -> 
             f"shards=`{found.uncounted_shards}`)"
         )
     return found
+
+
+async def confirmed_ends(client: Client, topic: str, subscription: str) -> dict[int, int]:
+    """Returns an end offset for each shard. Every message that was confirmed before this call is below these offsets.
+
+    A description of the subscription would not do, because it may come from a replaced owner or miss a recent split.
+    For the dry run of a seek, the broker reads the current layout, and each owner confirms its ownership.
+
+    Raises:
+        RetriableError: An owner or the metadata store did not respond, or the subscription has to be created again.
+    """
+    try:
+        cursors = await client.admin.subscriptions.seek(topic, subscription, LATEST, dry_run=True)
+    except TopicNotFound:
+        return {}
+    except SubscriptionNotFound:
+        raise ClusterUnavailable(f"the pipeline's subscription was deleted (topic=`{topic}`)") from None
+    return {cursor.shard: cursor.floor for cursor in cursors}

@@ -7,8 +7,7 @@ from dataclasses import dataclass
 
 from magnetar.client import Client, TopicNotFound
 from magnetar.pipelines._model.columns import find_columns
-from magnetar.pipelines._model.topic_schema import NO_SCHEMA
-from magnetar.pipelines._runtime.samples import TopicSample, sample_of
+from magnetar.pipelines._runtime.samples import sample_if_exists
 from magnetar.pipelines._state.changelog_tail import read_columns
 from magnetar.pipelines._state.result_columns import ResultColumns
 from magnetar.pipelines._state.store import PipelineState
@@ -38,7 +37,7 @@ async def find_pipeline_columns(client: Client, pipeline: Pipeline) -> PipelineC
         state = await read_columns(client, pipeline.name)
     except TopicNotFound:
         state = PipelineState()
-    samples = {topic: await _sample_of(client, topic) for topic in pipeline.topics}
+    samples = {topic: await sample_if_exists(client, topic) for topic in pipeline.topics}
     topics = {topic: find_columns(sample.rows, registered=sample.registered).types for topic, sample in samples.items()}
     if not pipeline.queries:
         return PipelineColumns(topics, {})
@@ -50,10 +49,3 @@ async def find_pipeline_columns(client: Client, pipeline: Pipeline) -> PipelineC
     results = queries.results()
     in_order = {step.name: results[step.name] for step in pipeline.queries if step.name in results}
     return PipelineColumns({**topics, **queries.columns()}, in_order)
-
-
-async def _sample_of(client: Client, topic: str) -> TopicSample:
-    try:
-        return await sample_of(client, topic)
-    except TopicNotFound:
-        return TopicSample([], NO_SCHEMA)

@@ -1,0 +1,38 @@
+"""Waits for input topics that do not exist and that the pipeline must not create.
+
+A pipeline creates the topics that it declares, as any consumer does. A name that occurs only in the text of a query may
+be a typing error or a misspelled alias, so the pipeline waits until another program creates that topic. The wait delays
+no result, because the pipeline needs the topic's first row anyway to infer its columns.
+"""
+
+from __future__ import annotations
+
+import json
+from contextlib import suppress
+
+from magnetar.client import EARLIEST, AlreadyExists, Client, SubscriptionNotFound, TopicNotFound
+from magnetar.pipelines._state.checkpoint import StateRow
+from magnetar.pipelines._state.store import COLUMNS, PIPELINE, PipelineState, names_in, topics_in
+from magnetar.pipelines.pipeline import Pipeline
+
+AWAITED = "awaited"
+"""The state key of the topics that were missing. All their rows are newer than the pipeline, whatever `--from` says."""
+
+
+async def find_missing_topics(client: Client, pipeline: Pipeline, state: PipelineState) -> list[str]:
+    """Returns the topics to wait for, and records them in the state. Subscribes to those that have appeared."""
+    subscription, awaited, missing = names_in(state, pipeline.name)[1], topics_in(state, AWAITED), []
+    unknown = [topic for topic in pipeline._undeclared_topics if topic not in state.rows(COLUMNS)]
+    for topic in pipeline.topics:
+        try:
+            with suppress(AlreadyExists, SubscriptionNotFound):
+                if topic in awaited:
+                    await client.admin.subscriptions.create(topic, subscription, type="stream", start=EARLIEST)
+                elif topic in unknown:
+                    await client.admin.subscriptions.describe(topic, subscription)
+        except TopicNotFound:
+            if topic in unknown and await client.admin.schemas._newest_of(topic) is None:
+                missing.append(topic)
+    if missing != awaited:
+        state.put(PIPELINE, AWAITED, StateRow(json.dumps(missing).encode()) if missing else None)
+    return missing
