@@ -1,6 +1,6 @@
 """How much processor time a pipeline that is behind takes for its rows, and for what.
 
-    python tests/performance/backlog.py [--rows ROWS]
+    python tests/performance/backlog.py [--rows ROWS] [--against CHECKOUT] [--seconds 210]
 
 `make bench-backlog`. The flights of 2013, 16 columns in JSON, are stored before the pipeline starts. It counts the
 processor time of its process alone: so other work on the machine changes little. Python's `json.loads` of the same rows
@@ -23,12 +23,14 @@ from typing import Any
 sys.path.insert(0, str(Path(__file__).parents[1]))
 sys.path.insert(0, str(Path(__file__).parent / "peers"))
 
+from performance.backlog_turns import BENCHMARK, compare
+
 from magnetar.cli.framework.command import GC_THRESHOLDS
 from magnetar.client import EARLIEST, Client, connect
 from magnetar.pipelines import Pipeline
 from magnetar.pipelines._runtime.runner import PipelineRun
 from magnetar.pipelines._runtime.steps import StepsOfRun
-from magnetar.pipelines._sql import queries, window_steps
+from magnetar.pipelines._sql import growing_columns, window_steps
 from testing.flights import DAYS, files, messages, year
 from testing.forked_standalone import standalone
 
@@ -103,7 +105,7 @@ async def main(rows: int) -> None:
     gc.set_threshold(*GC_THRESHOLDS)
     counted(StepsOfRun, "handle", "steps")
     counted(StepsOfRun, "close_windows", "steps")
-    for module in (queries, window_steps):
+    for module in (growing_columns, window_steps):
         counted(module, "to_rows", "columns")
     with standalone() as address, files(rows, year()) as connection:
         async with connect(address, timeout=TIMEOUT_S) as client:
@@ -127,4 +129,12 @@ async def main(rows: int) -> None:
 if __name__ == "__main__":
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--rows", type=int, default=1 << 30, help="flights; there are 336,776")
-    asyncio.run(main(parser.parse_args().rows))
+    parser.add_argument("--against", type=Path, help="another checkout, to compare with in alternating turns")
+    parser.add_argument("--seconds", type=float, default=210, help="the time limit of a comparison")
+    asked = parser.parse_args()
+    if asked.against is None:
+        asyncio.run(main(asked.rows))
+    elif (asked.against / BENCHMARK).is_file():
+        compare(asked.against, list(QUERIES), asked.rows, asked.seconds)
+    else:
+        parser.error(f"--against must name the top folder of a checkout that has {BENCHMARK}")
