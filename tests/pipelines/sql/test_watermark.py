@@ -44,6 +44,43 @@ def test_a_window_closes_when_all_shards_have_reached_its_limit():
     assert reached(found) == 60
 
 
+def see_without_time(found, time, offset):
+    """Returns whether a window accepts a row that has only the time of its message."""
+    return found.rows("clicks", 0, offset, offset, [time * SECOND_US], [NEVER]) != [None]
+
+
+def test_a_row_without_a_time_counts_among_current_rows_but_makes_none_late():
+    found = marks()
+    assert see_without_time(found, 500, offset=0)
+    assert see(found, 5, offset=1) == [0]
+    assert see_without_time(found, 500, offset=2)
+    assert not see_without_time(found, 100_000, offset=3)
+    assert (see(found, 6, offset=4), reached(found)) == ([0], 0)
+    found.close(540 * SECOND_US)
+    assert not found.has_open_windows
+
+
+def test_windows_close_by_the_clock_if_no_row_has_a_time():
+    found = marks()
+    for second in range(90):
+        assert see_without_time(found, second, offset=second)
+        found.at_end("clicks", 0, float(second))
+        closed = reached(found, float(second))
+    assert closed == 60
+
+
+@pytest.mark.parametrize(("age", "at_end", "closed"), [(9, True, 0), (9999, False, 0), (9999, True, 180)])
+def test_at_the_end_of_a_run_an_idle_shard_follows_the_others(age, at_end, closed):
+    found = marks(shards=2)
+    see(found, 5, 200, published=500)
+    see(found, 5, shard=1, published=1000)
+    found.clock_us = (1000 + age) * SECOND_US
+    if at_end:
+        found.at_end("clicks", 1, 0.0)
+    found.input_ended("clicks", 1)
+    assert reached(found) == closed
+
+
 def test_a_row_is_late_by_the_watermark_of_its_own_shard():
     found = marks(shards=2)
     see(found, 200)

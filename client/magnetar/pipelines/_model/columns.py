@@ -52,6 +52,8 @@ OWN = "_magnetar_"
 INDEX, TIME = f"{OWN}index", f"{OWN}time"
 """Columns that `to_rows` adds."""
 
+_BULK = {b"parsed": b"in bulk"}
+
 FORMAT = 2
 """The version of the stored columns. In version 1, fields were not added while the pipeline ran."""
 
@@ -89,10 +91,15 @@ class TopicColumns:
         return cls(found["types"], found["time"], found.get("units", {}), frozenset(found.get("large", ())))
 
     @property
+    def inferred(self) -> dict[str, ValueType]:
+        """The types of the columns that neither a declaration nor the schema defines."""
+        defined = self.fixed.union(self.shape.fields, *(one.aliases for one in self.shape.fields.values()))
+        return {name: arrow_type(type) for name, type in self.types.items() if name not in defined}
+
+    @property
     def infers_nested(self) -> bool:
-        """Whether a column that neither a declaration nor the schema defines is nested."""
-        inferred = (type for name, type in self.types.items() if name not in self.fixed | self.shape.fields.keys())
-        return any(pa.types.is_nested(arrow_type(type)) for type in inferred)
+        """Whether an inferred column is nested."""
+        return any(map(pa.types.is_nested, self.inferred.values()))
 
     def declared(self, columns: Mapping[str, str], time: str | None) -> TopicColumns:
         """Returns the columns with the user's declarations applied. Raises InvalidArgument if `time` is no column."""
@@ -253,6 +260,11 @@ def to_rows(
     return convert(columns, group, range(len(group)), stored)
 
 
+def is_bulk(table: pa.Table) -> bool:
+    """Returns whether `to_rows` parsed all rows in bulk. No integer column then had a number such as 10.0."""
+    return bool(table.schema.metadata == _BULK)
+
+
 def _at_once(
     columns: TopicColumns, rows: RowGroup, places: range, stored: bool
 ) -> tuple[pa.Table, list[tuple[int, str]]]:
@@ -261,13 +273,13 @@ def _at_once(
     arrays = columns_of(columns.types, payloads, columns.units, columns.hidden)
     if arrays is not None:
         times = _times(rows, places, arrays[columns.time] if columns.time else None)
-        return pa.table({**arrays, INDEX: pa.array(places, pa.int64()), TIME: times}), []
+        return pa.table({**arrays, INDEX: pa.array(places, pa.int64()), TIME: times}, metadata=_BULK), []
     if len(places) < 2 * ROWS_MIN or _are_doubtful(columns, payloads):
         return _one_by_one(columns, rows, places, stored)
     middle = places.start + len(places) // 2
     first, dead = _at_once(columns, rows, range(places.start, middle), stored)
     second, others = _at_once(columns, rows, range(middle, places.stop), stored)
-    return pa.concat_tables([first, second]), dead + others
+    return pa.concat_tables([first, second]).replace_schema_metadata(), dead + others
 
 
 def _are_doubtful(columns: TopicColumns, payloads: Sequence[bytes]) -> bool:

@@ -32,8 +32,13 @@ WINDOW_REMEDY = 'every="1 minute" runs the query for each minute'
 def tables_in(query: str) -> list[str]:
     """Returns the table names that a query reads, excluding names that it defines itself. Raises InvalidArgument."""
     names: dict[str, str] = {}
-    _read_tables(_parsed(query)["statements"][0]["node"], frozenset(), names)
+    _read_tables(syntax_tree(query), frozenset(), names)
     return list(names.values())
+
+
+def syntax_tree(query: str) -> _Node:
+    """Returns a query as DuckDB's parser represents it. Raises InvalidArgument."""
+    return dict(_parsed(query)["statements"][0]["node"])
 
 
 def row_by_row(query: str, is_stream: Callable[[str], bool], columns: Collection[str] | None = None) -> str:

@@ -141,8 +141,7 @@ class PipelineInstance:
         for topic in queries.without_columns:
             with self._waiting.on(f"the first rows of {topic} are fetched"):
                 sample = await sample_if_exists(self._client, topic)
-            if sample.rows or sample.registered.types:
-                await asyncio.to_thread(queries.learn, topic, *sample)
+            await asyncio.to_thread(queries.learn, topic, *sample)
 
     async def _open(self, tables: Sequence[str], streams: Sequence[str]) -> bool:
         """Opens the inputs and the targets. Returns False if the run ends before all input topics exist."""

@@ -32,11 +32,11 @@ async def sample_of(client: Client, topic: str) -> TopicSample:
 
 
 async def sample_if_exists(client: Client, topic: str) -> TopicSample:
-    """Like `sample_of`, but returns an empty sample for a topic that does not exist."""
+    """Like `sample_of`, but treats a topic that does not exist as an empty topic."""
     try:
         return await sample_of(client, topic)
     except TopicNotFound:
-        return TopicSample([], NO_SCHEMA)
+        return TopicSample([], await registered_columns(client, topic))
 
 
 async def registered_columns(client: Client, topic: str) -> TopicSchema:

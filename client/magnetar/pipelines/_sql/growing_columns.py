@@ -7,7 +7,7 @@ before it, and not on how the rows were grouped.
 from __future__ import annotations
 
 import re
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import replace
 from typing import NamedTuple
 
@@ -121,23 +121,31 @@ class GrowingColumns:
         return self._verdicts[key]
 
     def _can_plan(self, step: SqlStep, columns: TopicColumns) -> bool:
-        """Returns whether DuckDB accepts a query with these columns. Empty tables stand in for the real ones."""
-        with self._connection.cursor() as cursor:
-            for one in step.inputs:
-                known = columns if one.topic == self._topic else self._columns_of(one.topic)
-                if known is None:
-                    return True
-                empty = to_rows(known, [])[0]
-                table = empty.drop_columns([INDEX, TIME])
-                if step.every_us is not None and one in step.streams and one.name not in step.within_us:
-                    bounds = ("window_start", "window_end")
-                    table = table.drop_columns([name for name in table.column_names if name.lower() in bounds])
-                    table = table.append_column(bounds[0], empty[TIME]).append_column(bounds[1], empty[TIME])
-                cursor.register(one.name, table)
-                if isinstance(one, TableInput) and one in step.histories:
-                    cursor.register(one.history, table)
-            try:
-                names = cursor.sql(step.query).columns
-            except duckdb.Error:
-                return False
-        return len(set(names)) == len(names)
+        """Returns whether DuckDB accepts a query with these columns."""
+        known = {topic: one for topic in step.topics if (one := self._columns_of(topic))} | {self._topic: columns}
+        if not known.keys() >= {*step.topics}:
+            return True
+        planned = planned_columns(self._connection, step, known)
+        return planned is not None and len(dict(planned)) == len(planned)
+
+
+def planned_columns(
+    connection: duckdb.DuckDBPyConnection, step: SqlStep, columns: Mapping[str, TopicColumns]
+) -> list[tuple[str, str]] | None:
+    """Returns the names and types of a query's results if its topics had these columns, or None if it were invalid."""
+    with connection.cursor() as cursor:
+        for one in step.inputs:
+            empty = to_rows(columns[one.topic], [])[0]
+            table = empty.drop_columns([INDEX, TIME])
+            if step.every_us is not None and one in step.streams and one.name not in step.within_us:
+                bounds = ("window_start", "window_end")
+                table = table.drop_columns([name for name in table.column_names if name.lower() in bounds])
+                table = table.append_column(bounds[0], empty[TIME]).append_column(bounds[1], empty[TIME])
+            cursor.register(one.name, table)
+            if isinstance(one, TableInput) and one in step.histories:
+                cursor.register(one.history, table)
+        try:
+            found = cursor.sql(step.query)
+            return list(zip(found.columns, map(str, found.types), strict=True))
+        except duckdb.Error:
+            return None

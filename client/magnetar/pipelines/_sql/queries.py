@@ -255,7 +255,10 @@ class Queries:
             for step in self.windows:
                 if topic in step.step.topics:
                     step.windows.use(self._inputs[topic].name, empty, columns)
+        for step in self.windows:
+            step.forms.use(self._columns)
         for query in self._steps:
+            query.forms.use(self._columns)
             if topic in query.topics and self._columns.keys() >= {*query.topics}:
                 query.use(self._types_in(query.step))
 

@@ -24,6 +24,7 @@ from magnetar.pipelines._model.row_group import RowGroup
 from magnetar.pipelines._model.steps import SqlStep
 from magnetar.pipelines._model.value_types import JSON
 from magnetar.pipelines._sql.query_results import results_of, rows_of, target_type
+from magnetar.pipelines._sql.result_forms import ResultForms
 from magnetar.pipelines._state.result_columns import ResultColumns
 
 _NOT_OF_A_ROW = (duckdb.OperationalError, duckdb.FatalException, duckdb.BinderException)
@@ -47,6 +48,7 @@ class RowQuery:
         self.step = step
         self.streams = [one.topic for one in step.streams]
         self.topics = [one.topic for one in step.inputs]
+        self.forms = ResultForms(step, connection)
         self._text = ""
         self._columns: Mapping[str, str] = {}
         self._connection = connection
@@ -91,7 +93,7 @@ class RowQuery:
 
     def _outputs(self, name: str, table: pa.Table, rows: RowGroup, dead: dict[int, str]) -> Iterator[_Output]:
         try:
-            output = self._output(name, table)
+            output = self._output(name, table, rows)
         except (duckdb.Error, ArithmeticError, TypeError, ValueError) as error:
             if len(table) > 1:  # Bisect to find the failing row.
                 yield from self._outputs(name, table.slice(0, len(table) // 2), rows, dead)
@@ -104,7 +106,7 @@ class RowQuery:
         else:
             yield output
 
-    def _output(self, name: str, table: pa.Table) -> _Output:
+    def _output(self, name: str, table: pa.Table, rows: RowGroup) -> _Output:
         self._connection.register(name, table.drop_columns([TIME]))
         relation = self._connection.sql(self._text)
         found = relation.to_arrow_table()
@@ -113,6 +115,7 @@ class RowQuery:
         indexes = found.column(found.num_columns - 1)
         times = table[TIME].take(pc.index_in(indexes, table[INDEX])).cast(pa.int64()).to_pylist()
         values = rows_of(found.select([at for at, column in enumerate(found.column_names) if column != INDEX]), types)
+        self.forms.restore(self.forms.with_integers(values, types), name, table, rows, indexes)
         return _Output(indexes, values, results_of(self.step, values, times, self._results))
 
 

@@ -23,6 +23,7 @@ from magnetar.pipelines._model.row_group import RowGroup
 from magnetar.pipelines._model.steps import SqlStep
 from magnetar.pipelines._sql.first_windows import Beginnings
 from magnetar.pipelines._sql.query_results import results_of, rows_of
+from magnetar.pipelines._sql.result_forms import ResultForms
 from magnetar.pipelines._sql.watermark import NEVER, NeededRow, StepWatermarks
 from magnetar.pipelines._sql.window_buffer import AFTER, KEY
 from magnetar.pipelines._sql.windows import Windows
@@ -52,6 +53,7 @@ class WindowStep:
         closed_us = max(size.last_end(FIRST_US), NEVER if closed is None else int(closed.value))
         self.marks = StepWatermarks(size, times, closed_us)
         self.windows = Windows(step.name, step.query, self.marks, connection.cursor())
+        self.forms = ResultForms(step, connection)
         self._names = {one.topic: one.name for one in step.streams}
         """The name of each topic in the query."""
         self._names |= {one.topic: one.history for one in step.histories}
@@ -227,7 +229,8 @@ class WindowStep:
         for table in self.step.histories:
             self._keep_versions(table.topic)
         try:
-            return results_of(self.step, rows_of(closed.results, closed.types), closed.starts_us, self._results)
+            rows = self.forms.with_integers(rows_of(closed.results, closed.types), closed.types)
+            return results_of(self.step, rows, closed.starts_us, self._results)
         except (ArithmeticError, TypeError, ValueError) as error:
             raise StepFailed(f"{error}: step=`{self.step.name}`") from None
 

@@ -1,0 +1,33 @@
+"""Finds out from the text of a query which of its result columns may be unchanged fields of the input.
+
+Pure: DuckDB only parses the query and does not run it.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import Any, TypeAlias
+
+from magnetar.pipelines._model.plan import syntax_tree
+
+FieldPath: TypeAlias = tuple[str, ...]
+"""The lowercase parts of a reference such as `orders.buyer.age`. It is empty for a computed value."""
+
+
+def named_columns(query: str) -> dict[str, FieldPath]:
+    """Returns the origin of each column that a select list names, by lowercase name. Other columns come from a `*`."""
+    found: dict[str, FieldPath] = {}
+    for name, expression in _selected(syntax_tree(query)):
+        path = tuple(part.lower() for part in expression.get("column_names", ()))
+        if name := name.lower() or "".join(path[-1:]):
+            found[name] = found.get(path[-1], path) if path else ()
+    return found
+
+
+def _selected(node: Any) -> Iterator[tuple[str, dict[str, Any]]]:
+    """Yields the alias and the expression of each item of a select list, innermost queries first."""
+    for one in node.values() if isinstance(node, dict) else node if isinstance(node, list) else ():
+        yield from _selected(one)
+    if isinstance(node, dict):
+        yield from ((one.get("alias") or "", one) for one in node.get("select_list", ()))
+        yield from ((one["key"], one["value"]) for one in node.get("replace_list", ()))
