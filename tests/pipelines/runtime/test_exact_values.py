@@ -17,7 +17,6 @@ from magnetar.pipelines._model.functions import InputRow
 from magnetar.pipelines._runtime import instance
 from magnetar.pipelines._runtime.runner import PipelineRun
 from magnetar.pipelines._sql.queries import Queries
-from magnetar.pipelines._state.checkpoint import StateRow
 from magnetar.pipelines._state.result_columns import ResultColumns
 from magnetar.pipelines._state.store import PipelineState
 from magnetar.pipelines.testing import run
@@ -81,13 +80,14 @@ def test_a_timestamp_with_a_zone_converts_to_local_time():
 
 
 @pytest.mark.slow
-def test_stored_rows_of_an_earlier_release_join_after_a_column_is_declared_as_text():
+def test_a_new_field_that_would_make_a_join_ambiguous_is_hidden_and_reported():
     pipeline, state, lines = Pipeline("p"), PipelineState(), []
-    state.put("columns", USERS, StateRow(b'{"types": {"id": "BIGINT", "zip": "BIGINT"}, "time": null}'))
-    state.put(f"table/{USERS}", "1", StateRow(b'{"id": 1, "zip": 10115, "city": "Berlin"}', event_time_us=1))
-    pipeline.table("users", key="id", columns={"zip": "VARCHAR"})
+    pipeline.table("users", key="id")
     pipeline.sql("SELECT zip, city FROM rows JOIN users USING (id)", to="out")
     queries = Queries(pipeline, state, ResultColumns(state, {}, lines.append))
+    users = messages({"id": 1, "zip": "10115", "city": "Berlin"})
+    queries.learn(USERS, users)
+    queries.handle(USERS, users)
     queries.learn(ROWS, messages({"id": 1}))
     assert parsed(queries.handle(ROWS, messages({"id": 1, "city": "Ulm"}))) == [{"zip": "10115", "city": "Berlin"}]
     [line] = lines
