@@ -116,8 +116,8 @@ bench-peers: $(VENV)/.dev ## The same benchmarks with NATS, Kafka and Pulsar, wh
 bench-pipelines: $(VENV)/.dev ## How long a row takes until its result is there, beside Quix Streams and Spark, which are downloaded
 	$(BIN)/python tests/performance/peers/latency_of_results.py $(if $(ONLY),--only '$(ONLY)') --data-dir $(or $(DATA_DIR),.)
 
-bench-backlog: $(VENV)/.dev ## How much processor time a pipeline that is behind takes for its rows, and for what
-	$(BIN)/python tests/performance/backlog.py
+bench-backlog: $(VENV)/.dev ## How much processor time a pipeline that is behind takes for its rows; AGAINST=another checkout
+	$(BIN)/python tests/performance/backlog.py $(if $(AGAINST),--against $(AGAINST))
 
 check: $(VENV)/.dev proto-check deploy-check ## Linters, types, import rules, generated files
 	$(BIN)/ruff check .
