@@ -14,7 +14,7 @@ import math
 import os
 import tempfile
 from collections.abc import Iterator
-from datetime import UTC, date, datetime, time
+from datetime import UTC, date, datetime, time, timedelta
 from decimal import Decimal
 from itertools import count
 from pathlib import Path
@@ -169,7 +169,8 @@ class Table(NamedTuple):
             text = f'syntax = "proto3"; import "google/protobuf/timestamp.proto"; {_protobuf(self.type, "Row")}'
             registered = await client.admin.schemas.register(f"{topic}-value", Schema.protobuf(text))
             message = _compiled(text)
-            rows = [prefix_of(registered.id) + b"\0" + message(**row).SerializeToString() for row in self.rows]
+            prefix = prefix_of(registered.id) + b"\0"
+            rows = [prefix + message(**_for_protobuf(row)).SerializeToString() for row in self.rows]
         async with client.producer(topic, schema=schema) as producer:
             await producer.send_many(rows)
 
@@ -256,6 +257,16 @@ def _protobuf(struct: Nested, name: str) -> str:
         label = {"list": f"repeated {type}", "map": f"map<string, {type}>"}.get(kind, f"optional {type}")
         lines.append(f"{label} {field} = {number};")
     return f"message {name} {{ {' '.join(lines)} }}"
+
+
+def _for_protobuf(value: Any) -> Any:
+    """Replaces datetimes by the fields of a Timestamp. The library does not accept a datetime as a value of a map."""
+    if isinstance(value, datetime):
+        seconds = (value - datetime(1970, 1, 1, tzinfo=UTC)) // timedelta(seconds=1)
+        return {"seconds": seconds, "nanos": value.microsecond * 1000}
+    if isinstance(value, dict):
+        return {name: _for_protobuf(one) for name, one in value.items()}
+    return list(map(_for_protobuf, value)) if isinstance(value, list) else value
 
 
 def _compiled(text: str) -> Any:
