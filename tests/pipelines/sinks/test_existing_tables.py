@@ -67,7 +67,14 @@ def write(sink, **columns):
         (float("nan"), pa.decimal128(9, 2), UNFIT),
         (Decimal("19.99"), pa.float64(), 19.99),
         (Decimal("0.12345678901234567891"), pa.float64(), UNFIT),
-        (0.123456789, pa.float32(), UNFIT),
+        (0.1, pa.float32(), UNFIT),
+        (0.10000000149011612, pa.float32(), 0.10000000149011612),
+        (1e39, pa.float32(), UNFIT),
+        (2**24 + 1, pa.float32(), UNFIT),
+        ([0.1], pa.list_(pa.float32()), UNFIT),
+        ("501", pa.int64(), 501),
+        ("00501", pa.int64(), UNFIT),
+        (Decimal("2.500000000"), pa.string(), "2.5"),
         (5, pa.bool_(), UNFIT),
         ("2026-01-02Z", pa.date32(), date(2026, 1, 2)),
         (datetime(2026, 1, 2, 3), pa.date32(), UNFIT),
@@ -182,6 +189,51 @@ def test_postgresql_rounds_and_truncates_nothing(postgres):
     assert table.read() == [
         {"price": 2.55, "prices": [2.5, None], "code": None, "seen": None, "tags": ['a"\\', "NULL"]}
     ]
+
+
+@pytest.mark.parametrize(
+    ("type", "unfit", "fit", "stored"),
+    [
+        ("real", 0.123456789, 0.1, "0.1"),
+        ("money", 2.555, 2.55, "$2.55"),
+        ("money[]", ["$2.555"], ["$2.55"], "{$2.55}"),
+        ("name", "é" * 32, "é", "é"),
+        ('"char"', "ab", "a", "a"),
+        ("interval", "1.000000001s", "1.000001s", "00:00:01.000001"),
+        ("interval(0)", "1.5s", "1.5 hours", "01:30:00"),
+        ("interval day", "1 day 01:00:00", "2 days", "2 days"),
+        ("timetz(0)", "12:00:00.5+01", "12:00:00+01", "12:00:00+01"),
+        ("numeric(9,2)[]", "{2.555}", "{2.5}", "{2.50}"),
+        ("price[]", [2.555], [2.5], "{2.50}"),
+        ("numeric", "00501", Decimal("2.500000000"), "2.5"),
+        ("bit(2)", "101", "10", "10"),
+    ],
+)
+def test_a_narrow_postgresql_column_takes_only_what_it_returns_unchanged(postgres, type, unfit, fit, stored):
+    table = postgres_table(postgres, "id")
+    postgres.execute("CREATE DOMAIN price AS numeric(9,2)", f"CREATE TABLE orders (id int PRIMARY KEY, v {type})")
+    with pytest.raises(RowsRejected, match=r"column v |bit string"):
+        write(table.sink, id=[1], v=[unfit])
+    write(table.sink, id=[1], v=[fit])
+    assert postgres.execute("SELECT v FROM orders").strip() == stored
+
+
+def test_duckdb_rounds_and_truncates_nothing(tmp_path):
+    file = str(tmp_path / "x.duckdb")
+    unfit = {
+        "FLOAT": 0.1,
+        "FLOAT[1]": [0.1],
+        "INTERVAL": "1.000000001s",
+        "STRUCT(a INTERVAL[])": {"a": ["1.000000001s"]},
+        "TIMETZ": "12:00:00.0000001+01",
+        "TIMESTAMP_S": datetime(2026, 1, 2, microsecond=1000),
+        "HUGEINT": 0.5,
+    }
+    with duckdb.connect(file) as connection:
+        connection.execute(f"CREATE TABLE t ({', '.join(f'v{index} {type}' for index, type in enumerate(unfit))})")
+    for index, value in enumerate(unfit.values()):
+        with pytest.raises(RowsRejected, match=f"column v{index} "):
+            write(DuckDB(file, "t"), **{f"v{index}": [value]})
 
 
 def test_postgresql_rejects_a_table_name_that_it_would_truncate(postgres):

@@ -117,6 +117,8 @@ def comparable(type, value, *, is_parsed=False):
         return "NaN" if math.isnan(float(value)) else float(value)
     if type == pa.uuid():
         return UUID(bytes=value) if isinstance(value, bytes) else UUID(str(value))
+    if type == pa.timestamp("us") and isinstance(value, str):
+        value = value.removesuffix("Z")
     parsers = {"binary": bytes.fromhex, "date32": date.fromisoformat, "time64": time.fromisoformat}
     parse = (parsers | {"timestamp": datetime.fromisoformat}).get(str(type).partition("[")[0])
     return parse(value) if parse and isinstance(value, str) else value

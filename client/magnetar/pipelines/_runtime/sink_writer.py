@@ -14,6 +14,7 @@ import random
 import time
 from collections.abc import Awaitable, Callable, Mapping
 from datetime import UTC, datetime
+from typing import TypeVar
 
 import pyarrow as pa
 
@@ -44,6 +45,8 @@ REPORT_S = 60.0
 
 SINK = "dead-letter.sink"
 """The property of a dead letter that names the sink that rejected it. Its payload is the result, not the input row."""
+
+_T = TypeVar("_T")
 
 _PLACEHOLDER = StateRow(b"")
 """Keeps the number of a result that became a dead letter. Unlike a deletion, it has no message key."""
@@ -115,7 +118,7 @@ class SinkWriter:
         return self.pending_bytes > PENDING_BYTES_MAX
 
     async def open(self, when_unavailable: Callable[[], Awaitable[None]]) -> None:
-        """Asks the target for its last result number, from which numbering continues. Waits while it is unavailable.
+        """Reads the target's columns and last result number, from which numbering continues. Waits for the target.
 
         Raises:
             SinkRejected: The target cannot be read, and retrying will not help.
@@ -124,9 +127,13 @@ class SinkWriter:
         newest = last_number(self._state, name)
         known = min(map(int, self._rows), default=newest + 1) - 1
         self.has = self._counted = known
-        has = await self._read_number(when_unavailable)
+        has = await self._read(self.sink.last, when_unavailable)
         if has is None:
             return
+        if read_columns := getattr(self.sink, "columns", None):
+            if (columns := await self._read(read_columns, when_unavailable)) is None:
+                return
+            self._columns.use_table(name, columns)
         if has > newest:  # The pipeline knows this table by another name, such as another path.
             set_last_number(self._state, name, has)
         self._report_gap(has, known)
@@ -212,7 +219,7 @@ class SinkWriter:
                 if self._note_rejected(error, some):
                     break
             except Conflict:
-                found = await self._read_number()
+                found = await self._read(self.sink.last)
                 if found is None:
                     break
                 if found == has:  # The conflict was with another writer of the same table.
@@ -257,7 +264,7 @@ class SinkWriter:
 
     def _table(self, types: dict[str, str], rows: list[bytes]) -> pa.Table:
         try:
-            return to_table(types, rows)
+            return to_table(types, rows, marks=hasattr(self.sink, "columns"))
         except ValueError as error:
             raise SinkRejected(f"{self.sink.name}: {error}") from None
 
@@ -268,13 +275,15 @@ class SinkWriter:
                 f"they were dropped, or it was emptied, restored or replaced"
             )
 
-    async def _read_number(self, when_unavailable: Callable[[], Awaitable[None]] | None = None) -> int | None:
-        """Returns the target's last result number, or None if the pipeline stops while the target is unavailable."""
+    async def _read(
+        self, read: Callable[[str], _T], when_unavailable: Callable[[], Awaitable[None]] | None = None
+    ) -> _T | None:
+        """Calls a method that reads the target. Returns None if the pipeline stops while the target is unavailable."""
         while True:
             try:
-                has = await asyncio.to_thread(self.sink.last, self._writer)
+                found = await asyncio.to_thread(read, self._writer)
                 self.is_unavailable = False
-                return has
+                return found
             except Conflict:
                 await asyncio.sleep(random.uniform(0, RETRY_S))
             except SinkUnavailable as error:

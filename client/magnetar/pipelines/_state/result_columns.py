@@ -1,4 +1,7 @@
-"""The columns and keys of results. The columns of sink tables are inferred from the results and kept in the state.
+"""The columns and keys of results.
+
+A column that a sink's table already has decides which values fit. Other columns are inferred from the results. The
+types of both are kept in the state.
 
 A value that does not fit its column is detected before its result is committed. The failure is then attributed to the
 step's input row, and the step's `errors` setting decides what happens to that row.
@@ -9,6 +12,7 @@ Pure: this module does no I/O.
 from __future__ import annotations
 
 import json
+from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from typing import Any
@@ -19,13 +23,28 @@ from magnetar.client.errors import InvalidArgument
 from magnetar.pipelines._model.converters import to_array
 from magnetar.pipelines._model.deletions import has_key, named_values
 from magnetar.pipelines._model.functions import InputRow, StepResult, step_result
-from magnetar.pipelines._model.json_values import from_json, key_text, shown, to_json
+from magnetar.pipelines._model.json_values import LongNumber, from_json, key_text, shown, to_json
 from magnetar.pipelines._model.result_types import declared_type, has_nul, holding
 from magnetar.pipelines._model.steps import EachStep, SqlStep
-from magnetar.pipelines._model.value_types import BOOLEAN, JSON, NULL, ValueType, arrow_type, is_number, type_name
+from magnetar.pipelines._model.table_columns import is_inferred, is_structured, may_widen, type_for
+from magnetar.pipelines._model.value_types import (
+    BOOLEAN,
+    DOUBLE,
+    JSON,
+    NULL,
+    ValueType,
+    arrow_type,
+    is_number,
+    type_name,
+)
 from magnetar.pipelines._state.checkpoint import StateRow
 from magnetar.pipelines._state.store import RESULT_COLUMNS, RESULT_KEYS, PipelineState
-from magnetar.pipelines.sinks import JSON_TYPE, Sink, can_delete, key_columns
+from magnetar.pipelines.sinks import JSON_TYPE, MISSING, MIXED, Sink, can_delete, key_columns
+from magnetar.pipelines.sinks.column_types import Column
+from magnetar.pipelines.sinks.fitting import misfit
+
+TABLE_COLUMNS = "table-columns"
+"""The state space that lists, for each sink, the columns whose types come from the table instead of from results."""
 
 _SAME, _OTHER = b"same", b"other"
 """Whether all results of a step have had the keys of their input messages."""
@@ -46,6 +65,8 @@ class ResultColumns:
         self._types: dict[str, dict[str, str]] = {
             name: json.loads(row.value) for name, row in state.rows(RESULT_COLUMNS).items()
         }
+        self._tables: dict[str, dict[str, Column]] = {}
+        """For each sink, the columns of its table that were not inferred from results, by their lower-case names."""
         self._fixed: set[str] = set()
         self._reported: set[str] = set()
 
@@ -57,6 +78,30 @@ class ResultColumns:
         """Records that the table exists. If the sink cannot widen columns, their types are fixed from now on."""
         if not self._sinks[target].widens:
             self._fixed.add(target)
+
+    def use_table(self, target: str, columns: Sequence[Column]) -> None:
+        """Checks the following results against the columns that the user or another pipeline created or changed."""
+        row = self._state.rows(TABLE_COLUMNS).get(target)
+        listed = [] if row is None else json.loads(row.value)
+        types, table = dict(self.types(target)), dict[str, Column]()
+        names = {name.lower(): name for name in types}
+        counts = Counter(column.name.lower() for column in columns)
+        for column in columns:
+            lower, type = column.name.lower(), type_for(column)
+            known = arrow_type(types[names[lower]]) if lower in names else NULL
+            if counts[lower] == 1 and (lower in listed or not is_inferred(column, known)):
+                table[lower] = column
+                is_widening = may_widen(column) and is_number(known)  # Pending results may need the wider type.
+                if NULL not in (known, type) and not is_structured(known) and not is_widening:
+                    types[names[lower]] = type_name(type)
+        self._tables[target] = table
+        if sorted(table) != listed:
+            self._state.put(TABLE_COLUMNS, target, StateRow(json.dumps(sorted(table)).encode()))
+        if types:
+            self._keep(target, types)
+
+    def _table_column(self, target: str, name: str) -> Column | None:
+        return self._tables.get(target, {}).get(str(name).lower())
 
     def declare(self, target: str, columns: Mapping[str, ValueType], *, strict: bool = True) -> None:
         """Declares the columns of a query's results. The type of a NULL column is inferred from its first value.
@@ -77,7 +122,10 @@ class ResultColumns:
         for name, type in columns.items():
             known = arrow_type(types[name]) if name in types else NULL
             found = declared_type(known, type, widens=target not in self._fixed)
-            if found is None and strict:
+            if (column := self._table_column(target, name)) and NULL not in (type, type_for(column)):
+                if not is_structured(type) and not (may_widen(column) and is_number(type)):
+                    found = type_for(column) if known == NULL else known
+            elif found is None and strict:
                 raise InvalidArgument(
                     f"column {name} has type {types[name]} in the target, but the query returns {type_name(type)}: "
                     f"cast it, or write to another table (target=`{target}`)"
@@ -99,7 +147,10 @@ class ResultColumns:
                     raise ValueError(f"a result has no value in column {key}, which is the key of {target}")
             for name, value in result.items():
                 type = types.get(name)
-                if value is not None and not _is_plain(type, value):
+                if value is None:
+                    if type is None and (column := self._table_column(target, name)) and column.nullable:
+                        types[name] = type_name(type_for(column))  # Left out, the column would get its default.
+                elif not _is_plain(type, value):
                     types[name] = self._holding(target, name, type, value)
         if len(types) > len(known):
             _check_names(types)
@@ -112,7 +163,10 @@ class ResultColumns:
         if has_nul(value):
             raise ValueError(f"column {name} has text with a NUL character, which databases reject: {shown(value)}")
         known = NULL if type is None else arrow_type(type)
-        found = holding(known, value, widens=target not in self._fixed)
+        if column := self._table_column(target, name):
+            found = _holding_in_table(target, column, known, value)
+        else:
+            found = holding(known, value, widens=target not in self._fixed)
         if found is None:
             has = (
                 "has no type that can hold this value"
@@ -195,19 +249,49 @@ class ResultColumns:
         return step_result(b"", to_json(values), row.event_time_us)
 
 
-def to_table(types: Mapping[str, str], payloads: Sequence[bytes]) -> pa.Table:
-    """Converts results to a table with these columns. Times without a zone are in UTC."""
+def _holding_in_table(target: str, column: Column, known: ValueType, value: object) -> ValueType | None:
+    """Like `holding`, for a column that the table defines. Raises ValueError if the column rejects the value."""
+    known = type_for(column) if known == NULL else known
+    found = holding(known, value, widens=may_widen(column))
+    if known != NULL and found is not None:
+        return found  # The sink checks narrower limits when it writes, against the table as it is then.
+    plain = from_json(to_json(value).decode()) if isinstance(value, dict | list | tuple) else value
+    if problem := misfit(column, bytes(plain) if isinstance(plain, bytearray) else plain):
+        raise ValueError(f"column {column.name} of {target} {problem}")
+    return found if type_for(column) == NULL or is_structured(known) else known
+
+
+def to_table(types: Mapping[str, str], payloads: Sequence[bytes], *, marks: bool = False) -> pa.Table:
+    """Converts results to a table with these columns. Times without a zone are in UTC.
+
+    Args:
+        marks: Whether fields are marked as MIXED and MISSING.
+    """
     rows = [from_json(payload.decode()) for payload in payloads]
     fields, columns = [], []
     for name, type in types.items():
         values = [row.get(name) for row in rows]
         array, failed = to_array(arrow_type(type), values, name)
-        if failed:  # The column was widened after these results were checked. The sink decides whether they fit.
-            array = to_array(JSON, values, name)[0]
-        is_json = array.type == JSON
-        columns.append(array.storage if is_json else array)
-        fields.append(pa.field(name, columns[-1].type, metadata=JSON_TYPE if is_json else None))
+        if is_mixed := bool(failed) or _was_guessed(array.type, values):
+            array = to_array(JSON, values, name)[0]  # The sink decides whether these values fit its column.
+        metadata = dict(JSON_TYPE) if array.type == JSON else {}
+        if marks and is_mixed:
+            metadata[MIXED] = b""
+        if marks and array.null_count and any(missing := bytes(name not in row for row in rows)):
+            metadata[MISSING] = missing
+        columns.append(array.storage if array.type == JSON else array)
+        fields.append(pa.field(name, columns[-1].type, metadata=metadata or None))
     return pa.table(columns, schema=pa.schema(fields))
+
+
+def _was_guessed(type: ValueType, values: Sequence[Any]) -> bool:
+    """Returns whether `to_array` has rounded a number or taken it for a Unix time, as it does for input rows.
+
+    Results have such values if their column got another type after they were checked.
+    """
+    if type == DOUBLE:
+        return any(value.__class__ is LongNumber for value in values)
+    return pa.types.is_timestamp(type) and not all(value is None or value.__class__ is str for value in values)
 
 
 def _is_plain(type: str | None, value: Any) -> bool:

@@ -26,6 +26,12 @@ if TYPE_CHECKING:
 JSON_TYPE = {b"type": b"JSON"}
 """Metadata that marks an Arrow field as containing JSON text."""
 
+MIXED = b"magnetar.mixed"
+"""Metadata key of a JSON field whose values are of several types. Its JSON strings stand for plain text."""
+
+MISSING = b"magnetar.missing"
+"""Metadata key of a field that some results lack. Its value has one byte per row, which is 1 for those results."""
+
 LAKE_PAUSE_S = 60.0
 """Minimum time between writes to a data lake. Each write creates a file, and many small files slow a lake down."""
 
@@ -57,6 +63,9 @@ class RowsRejected(SinkRejected):
 
 class Sink(Protocol):
     """A table or folder that receives the results of a pipeline. All methods block.
+
+    A sink may also have a method `columns(writer)`, which returns a `Column` for each column of its table and raises
+    like `last`. Results are then checked against these columns, and their fields may be marked as MIXED or MISSING.
 
     Attributes:
         name: Identifies the target in the pipeline's state and in errors. It contains no secrets, and no host name so

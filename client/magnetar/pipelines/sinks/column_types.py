@@ -30,6 +30,8 @@ class Column(NamedTuple):
         type: The Arrow type in which the sink passes values to the table.
         convert: Converts a value for a column whose limits `type` does not express.
         declared: The database's name for the type.
+        default: What the column stores if a result lacks it: an SQL expression in a database, or a value in a lake.
+        widens: Whether the sink may widen the column if it is numeric.
     """
 
     name: str
@@ -37,6 +39,8 @@ class Column(NamedTuple):
     nullable: bool = True
     convert: Callable[[Any], Any] | None = None
     declared: str | None = None
+    default: Any = None
+    widens: bool = False
 
 
 def columns_of(schema: pa.Schema) -> list[Column]:

@@ -75,6 +75,14 @@ class Delta:
         except Exception as error:
             raise self._failure(error) from error
 
+    def columns(self, writer: str) -> list[Column]:
+        """Returns the columns of the table, or an empty list if it does not exist. See `Sink`."""
+        try:
+            table = self._table()
+            return [] if table is None else _columns(table)
+        except Exception as error:
+            raise self._failure(error) from error
+
     def write(self, writer: str, after: int, last: int, rows: pa.Table, deleted: Sequence[bool] | None = None) -> None:
         """Stores the rows, the deletions and the result number in one commit. See `Sink.write`."""
         try:

@@ -17,7 +17,7 @@ import pyarrow as pa
 
 from magnetar.pipelines.sinks import RowsRejected, SinkRejected, SinkUnavailable, checked_key
 from magnetar.pipelines.sinks.column_types import Column, needed_columns, wider_columns
-from magnetar.pipelines.sinks.duckdb_types import arrow_type, sql_type
+from magnetar.pipelines.sinks.duckdb_types import column_of, sql_type
 from magnetar.pipelines.sinks.fitting import Changes, changes_of
 from magnetar.pipelines.sinks.messages import conflict, missing_library, one_line
 from magnetar.pipelines.sinks.sql import (
@@ -28,6 +28,7 @@ from magnetar.pipelines.sinks.sql import (
     quoted,
     quoted_list,
     quoted_table,
+    with_defaults,
 )
 
 if TYPE_CHECKING:
@@ -78,6 +79,15 @@ class DuckDB:
         with self._opened() as database:
             return self._numbers(database).last(writer)
 
+    def columns(self, writer: str) -> list[Column]:
+        """Returns the columns of the table, or an empty list if it does not exist. See `Sink`."""
+        if not os.path.exists(self._file):
+            return []
+        with self._opened() as database:
+            numbers = self._numbers(database)
+            widens = numbers.has_writers() and numbers.is_created_by_sink()
+            return [column._replace(widens=widens) for column in self._columns(database, self._types(database))]
+
     def write(self, writer: str, after: int, last: int, rows: pa.Table, deleted: Sequence[bool] | None = None) -> None:
         """Stores the rows, the deletions and the result number in one transaction. See `Sink.write`."""
         with self._opened(create=True) as database:
@@ -92,7 +102,8 @@ class DuckDB:
                 raise conflict(self.name)
             if self._prepare_table(database, types, rows, numbers):
                 types = self._types(database)
-            self._apply(database, types, changes_of(self.name, self.key, rows, deleted, self._columns(database, types)))
+            columns = self._columns(database, types)
+            self._apply(database, columns, changes_of(self.name, self.key, rows, deleted, columns))
 
     def _numbers(self, database: duckdb.DuckDBPyConnection) -> ResultNumbers:
         numbers = ResultNumbers(database.execute, NUMBERS, self._table)
@@ -111,7 +122,9 @@ class DuckDB:
 
     def _columns(self, database: duckdb.DuckDBPyConnection, types: dict[str, DuckDBPyType]) -> list[Column]:
         described = database.execute(f"DESCRIBE {self._table}").fetchall() if types else []
-        return [Column(name, arrow_type(types[name]), null == "YES", None, type) for name, type, null, *_ in described]
+        return [
+            column_of(name, types[name], default, nullable=null == "YES") for name, _, null, _, default, _ in described
+        ]
 
     def _prepare_table(
         self,
@@ -141,16 +154,18 @@ class DuckDB:
             database.execute(f"ALTER TABLE {self._table} {change}")
         return bool(changed)
 
-    def _apply(self, database: duckdb.DuckDBPyConnection, types: dict[str, DuckDBPyType], changes: Changes) -> None:
+    def _apply(self, database: duckdb.DuckDBPyConnection, columns: Sequence[Column], changes: Changes) -> None:
         """Applies the changes and commits. Raises RowsRejected."""
         import duckdb
 
         try:
             if changes.key:
-                keys = _registered(database, "_magnetar_keys", changes.keys, types)
+                keys = _registered(database, "_magnetar_keys", changes.keys, columns)
                 database.execute(delete_keys(self._table, f"({keys})", changes.key))
-            rows = _registered(database, "_magnetar_rows", changes.rows, types)
-            database.execute(f"INSERT INTO {self._table} ({quoted_list(changes.rows.column_names)}) {rows}")
+            staged, selected = with_defaults(changes, columns)
+            rows = _registered(database, "_magnetar_rows", staged, columns)
+            names = quoted_list(changes.rows.column_names)
+            database.execute(f"INSERT INTO {self._table} ({names}) SELECT {selected} FROM ({rows})")
         except (duckdb.DataError, duckdb.IntegrityError, duckdb.InvalidInputException) as error:
             raise RowsRejected(f"{self.name}: {one_line(error)}") from None
         database.execute("COMMIT")
@@ -187,8 +202,9 @@ class DuckDB:
                 os.unlink(aside)
 
 
-def _registered(database: duckdb.DuckDBPyConnection, view: str, rows: pa.Table, types: dict[str, DuckDBPyType]) -> str:
+def _registered(database: duckdb.DuckDBPyConnection, view: str, rows: pa.Table, columns: Sequence[Column]) -> str:
     """Registers rows as a view, and returns the query that selects them with the types of the table's columns."""
     database.register(view, rows)
-    columns = ", ".join(f"CAST({quoted(name)} AS {types[name]}) AS {quoted(name)}" for name in rows.column_names)
-    return f"SELECT {columns} FROM {view}"
+    casts = {column.name: f"CAST({quoted(column.name)} AS {column.declared})" for column in columns}
+    selected = ", ".join(f"{casts.get(name, quoted(name))} AS {quoted(name)}" for name in rows.column_names)
+    return f"SELECT {selected} FROM {view}"

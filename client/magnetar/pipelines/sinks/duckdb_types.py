@@ -6,8 +6,9 @@ from typing import TYPE_CHECKING, Any
 
 import pyarrow as pa
 
-from magnetar.pipelines.sinks.column_types import INTERVAL, TIME, TIMESTAMP, TIMESTAMP_UTC, is_list
+from magnetar.pipelines.sinks.column_types import INTERVAL, TIME, TIMESTAMP, TIMESTAMP_UTC, Column, is_list
 from magnetar.pipelines.sinks.sql import quoted
+from magnetar.pipelines.sinks.values import TIME_TEXT, to_time_text
 
 if TYPE_CHECKING:
     from duckdb.sqltypes import DuckDBPyType
@@ -37,6 +38,17 @@ _TYPES: dict[str, pa.DataType] = {
     "TIMESTAMP WITH TIME ZONE": TIMESTAMP_UTC,
 }
 _NAMES = {str(type): name for name, type in _TYPES.items()} | {str(INTERVAL): "INTERVAL"}
+_TIMES_FROM_TEXT = ("interval", "time with time zone")
+
+
+def column_of(name: str, type: DuckDBPyType, default: str | None, *, nullable: bool) -> Column:
+    """Describes a column. `default` is an SQL expression."""
+    convert = to_time_text if type.id in _TIMES_FROM_TEXT else None
+    return Column(name, arrow_type(type), nullable, convert, str(type), default and f"CAST(({default}) AS {type})")
+
+
+def _field(name: str, type: DuckDBPyType) -> pa.Field:
+    return pa.field(name, arrow_type(type), metadata=TIME_TEXT if type.id in _TIMES_FROM_TEXT else None)
 
 
 def arrow_type(type: DuckDBPyType) -> pa.DataType:
@@ -45,11 +57,11 @@ def arrow_type(type: DuckDBPyType) -> pa.DataType:
     parts = _parts(type)
     match type.id:
         case "list" | "array":
-            return pa.list_(arrow_type(parts["child"]))
+            return pa.list_(_field("item", parts["child"]))
         case "map":
-            return pa.map_(arrow_type(parts["key"]), arrow_type(parts["value"]))
+            return pa.map_(arrow_type(parts["key"]), _field("value", parts["value"]))
         case "struct":
-            return pa.struct([(name, arrow_type(one)) for name, one in parts.items()])
+            return pa.struct([_field(name, one) for name, one in parts.items()])
         case "decimal":
             return pa.decimal128(parts["precision"], parts["scale"])
         case "hugeint" | "uhugeint" | "bignum":

@@ -5,15 +5,16 @@ Pure: this module does no I/O.
 
 from __future__ import annotations
 
-from collections.abc import Hashable, Sequence
+import json
+from collections.abc import Hashable, Mapping, Sequence
 from contextlib import suppress
 from typing import Any, NamedTuple
 
 import pyarrow as pa
 
-from magnetar.pipelines.sinks import RowsRejected, SinkRejected, key_columns
+from magnetar.pipelines.sinks import MISSING, MIXED, RowsRejected, SinkRejected, key_columns
 from magnetar.pipelines.sinks.column_types import Column, matching_names, schema_of, storage_type, type_of
-from magnetar.pipelines.sinks.values import UNFIT, converter, tagger
+from magnetar.pipelines.sinks.values import TIME_TEXT, UNFIT, JsonText, converter, tagger
 
 SHOWN_CHARACTERS_MAX = 60
 """Errors show at most this much of a value."""
@@ -26,11 +27,13 @@ class Changes(NamedTuple):
         key: The table's names for the key columns. Empty if rows are appended.
         rows: The rows to store. With a key, only the last row of each key, unless a deletion follows it.
         deleted: The key columns of the rows to delete.
+        missing: For each column whose default some of the rows need, which rows these are. Their values are NULL.
     """
 
     key: list[str]
     rows: pa.Table
     deleted: pa.Table
+    missing: Mapping[str, pa.Array] = {}
 
     @property
     def keys(self) -> pa.Table:
@@ -66,24 +69,40 @@ def changes_of(
     assert keys or not any(deleted)
     kept = [index for index, is_deletion in enumerate(deleted) if not is_deletion]
     columns = [column for column in columns if complete or column.name in fields]
-    arrays, reasons = {}, dict[int, str]()
+    arrays, missing, reasons = {}, {}, dict[int, str]()
     for column in columns:
         field = fields.get(column.name)
         values = pa.chunked_array([pa.nulls(len(rows))]) if field is None else rows.column(field.name)
         is_key = column.name in keys
         indices = range(len(rows)) if is_key else kept
-        type = values.type if field is None else type_of(field)
-        arrays[column.name], unfit = _fitted(_taken(values, indices), type, column, is_key=is_key)
+        values, source = _taken(values, indices), field or pa.field(column.name, values.type)
+        lacking = [] if is_key or column.default is None else _lacking(field, len(rows), kept)
+        if any(lacking):
+            missing[column.name] = pa.array(lacking, pa.bool_())
+            arrays[column.name], unfit = _fitted_with_gaps(values, source, column, lacking)
+        else:
+            arrays[column.name], unfit = _fitted(values, source, column, is_key=is_key)
         for index, problem in unfit.items():
             reasons.setdefault(indices[index], f"column {column.name} of {target} {problem}")
     if reasons:
         raise RowsRejected(reasons[min(reasons)], reasons)
     if not keys:
-        return Changes([], pa.table(arrays, schema=schema_of(columns)), pa.table({}))
+        return Changes([], pa.table(arrays, schema=schema_of(columns)), pa.table({}), missing)
     key_table = pa.table({name: arrays[name] for name in keys}, schema_of([_named(columns, name) for name in keys]))
     arrays |= {name: _taken(arrays[name], kept) for name in keys}
     newest, deletions = _net_effect(key_values(key_table), deleted)
-    return Changes(keys, _taken(pa.table(arrays, schema=schema_of(columns)), newest), _taken(key_table, deletions))
+    stored = _taken(pa.table(arrays, schema=schema_of(columns)), newest)
+    missing = {name: _taken(flags, newest) for name, flags in missing.items()}
+    return Changes(keys, stored, _taken(key_table, deletions), missing)
+
+
+def misfit(column: Column, value: object) -> str | None:
+    """Returns why a Python value does not fit a column, or None if it fits."""
+    try:
+        converter(column.type, convert=column.convert)(value)
+    except UNFIT:
+        return problem_with(column, value)
+    return None
 
 
 def key_values(keys: pa.Table) -> list[Hashable]:
@@ -127,15 +146,38 @@ def _net_effect(keys: Sequence[Hashable], deleted: Sequence[bool]) -> tuple[list
     return sorted(rows.values()), sorted(deletions.values())
 
 
-def _fitted(values: pa.ChunkedArray, type: pa.DataType, column: Column, *, is_key: bool) -> tuple[Any, dict[int, str]]:
+def _lacking(field: pa.Field | None, count: int, indices: Sequence[int]) -> list[bool]:
+    """Returns whether each result at these indices lacks a field. The list may be empty if none of them does."""
+    flags = b"\1" * count if field is None else (field.metadata or {}).get(MISSING, b"")
+    return [bool(flags[index]) for index in indices] if len(flags) == count else []
+
+
+def _fitted_with_gaps(
+    values: pa.ChunkedArray, field: pa.Field, column: Column, lacking: Sequence[bool]
+) -> tuple[Any, dict[int, str]]:
+    """Like `_fitted`, but even a required column accepts the results that lack it."""
+    array, unfit = _fitted(values, field, column._replace(nullable=True), is_key=False)
+    if not column.nullable:
+        nulls = enumerate(values.is_null().to_pylist())
+        unfit |= {index: problem_with(column, None) for index, is_null in nulls if is_null and not lacking[index]}
+    return array, unfit
+
+
+def _mixed_value(text: str) -> Any:
+    return json.loads(text) if text.startswith('"') else JsonText(text)
+
+
+def _fitted(values: pa.ChunkedArray, field: pa.Field, column: Column, *, is_key: bool) -> tuple[Any, dict[int, str]]:
     """Returns the converted values, and the problem with each value that does not fit, by its index."""
+    type, is_mixed = type_of(field), MIXED in (field.metadata or {})
     nullable = column.nullable and not is_key
     is_float_key = is_key and pa.types.is_floating(column.type)
     is_plain = column.convert is None and (nullable or not values.null_count) and not is_float_key
-    if is_plain and _casts_exactly(type, column.type):
+    if is_plain and not is_mixed and _casts_exactly(type, column.type):
         with suppress(pa.ArrowInvalid):
             return values.cast(column.type), {}
-    tag, convert = tagger(type), converter(column.type, nullable=nullable, convert=column.convert)
+    tag = _mixed_value if is_mixed else tagger(type)
+    convert = converter(column.type, nullable=nullable, convert=column.convert)
     converted, unfit = [], {}
     for index, value in enumerate(_python_values(values)):
         try:
@@ -144,15 +186,22 @@ def _fitted(values: pa.ChunkedArray, type: pa.DataType, column: Column, *, is_ke
                 raise ValueError
             converted.append(found + 0.0 if is_float_key else found)  # Adding 0.0 turns -0.0 into 0.0.
         except UNFIT:
-            unfit[index] = _problem(column, value)
+            unfit[index] = problem_with(column, value)
     return (None if unfit else pa.array(converted, storage_type(column.type)).cast(column.type)), unfit
 
 
 def _casts_exactly(type: pa.DataType, wanted: pa.DataType) -> bool:
     """Returns whether Arrow's own cast, which is much faster, either keeps every value or fails."""
+    if _has_time_text(wanted):
+        return False
     if type == wanted or (type in (pa.string(), pa.json_()) and wanted in (pa.string(), pa.large_string())):
         return True
     return any(kind(type) and kind(wanted) for kind in (pa.types.is_integer, pa.types.is_timestamp))
+
+
+def _has_time_text(type: pa.DataType) -> bool:
+    fields = map(type.field, range(type.num_fields))
+    return any(field.metadata == TIME_TEXT or _has_time_text(field.type) for field in fields)
 
 
 class _Unreadable:
@@ -174,9 +223,12 @@ def _python_values(values: pa.ChunkedArray) -> list[Any]:
     return found
 
 
-def _problem(column: Column, value: object) -> str:
+def problem_with(column: Column, value: object) -> str:
+    """Describes why a column rejects a value. The text follows the name of the column in an error."""
     if value is None:
         return "requires a value, and the result has none"
     text = repr(value)
     shown = text if len(text) <= SHOWN_CHARACTERS_MAX else f"{text[:SHOWN_CHARACTERS_MAX]}..."
-    return f"has type {column.declared or column.type}, and this value does not fit: {shown}"
+    is_rounded = column.type == pa.float32() and isinstance(value, float)
+    remedy = " (use a 64-bit column, or round the value to 32 bits)" if is_rounded else ""
+    return f"has type {column.declared or column.type}, and this value does not fit: {shown}{remedy}"

@@ -10,12 +10,14 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from functools import cache
 from typing import TYPE_CHECKING, Any
+from uuid import UUID
 
 import pyarrow as pa
+import pyarrow.compute as pc
 
 from magnetar.client.errors import InvalidArgument
 from magnetar.pipelines.sinks import LAKE_PAUSE_S, Conflict, SinkRejected, SinkUnavailable, checked_key
-from magnetar.pipelines.sinks.column_types import INTERVAL, columns_of, needed_columns, schema_of
+from magnetar.pipelines.sinks.column_types import INTERVAL, Column, columns_of, needed_columns, schema_of, storage_type
 from magnetar.pipelines.sinks.fitting import Changes, changes_of, key_values
 from magnetar.pipelines.sinks.messages import conflict, missing_library, one_line
 
@@ -69,6 +71,14 @@ class Iceberg:
         except Exception as error:
             raise self._failure(error) from error
 
+    def columns(self, writer: str) -> list[Column]:
+        """Returns the columns of the table, or an empty list if it does not exist. See `Sink`."""
+        try:
+            table = self._loaded()
+            return [] if table is None else _columns(table)
+        except Exception as error:
+            raise self._failure(error) from error
+
     def write(self, writer: str, after: int, last: int, rows: pa.Table, deleted: Sequence[bool] | None = None) -> None:
         """Stores the rows, the deletions and the result number in one commit. See `Sink.write`."""
         try:
@@ -78,9 +88,9 @@ class Iceberg:
                 raise conflict(self.name)
             table.metadata.properties.update(NO_RETRIES)
             _keep_null_collections()
-            existing = columns_of(table.schema().as_arrow())
+            existing = _columns(table)
             columns = needed_columns(existing, rows.schema, _SUBSTITUTES)
-            changes = changes_of(self.name, self.key, rows, deleted, columns, complete=True)
+            changes = _with_defaults(changes_of(self.name, self.key, rows, deleted, columns, complete=True), columns)
             with table.transaction() as transaction, _tidy(table.io):
                 if columns != existing:
                     with transaction.update_schema() as schema:
@@ -138,6 +148,23 @@ class Iceberg:
             ):
                 return SinkRejected(f"{self.name}: {one_line(error)}")
         return SinkUnavailable(f"{self.name}: {one_line(error)}")
+
+
+def _columns(table: Table) -> list[Column]:
+    defaults = {field.name: field.write_default for field in table.schema().fields}
+    return [column._replace(default=defaults[column.name]) for column in columns_of(table.schema().as_arrow())]
+
+
+def _with_defaults(changes: Changes, columns: Sequence[Column]) -> Changes:
+    """Fills in the default of each missing value. In Iceberg, that is the writer's job."""
+    rows = changes.rows
+    for index, column in enumerate(columns):
+        if column.name in changes.missing:
+            type = storage_type(column.type)
+            default = pa.scalar(column.default.bytes if isinstance(column.default, UUID) else column.default, type)
+            filled = pc.if_else(changes.missing[column.name], default, rows.column(index).cast(type))
+            rows = rows.set_column(index, rows.field(index), filled.cast(column.type))
+    return changes._replace(rows=rows, missing={})
 
 
 @cache

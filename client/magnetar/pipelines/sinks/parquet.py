@@ -21,7 +21,7 @@ import pyarrow.parquet as pq
 
 from magnetar.client.errors import InvalidArgument
 from magnetar.pipelines.sinks import JSON_TYPE, LAKE_PAUSE_S, SinkRejected, SinkUnavailable
-from magnetar.pipelines.sinks.column_types import INTERVAL, columns_of, is_json, needed_columns
+from magnetar.pipelines.sinks.column_types import INTERVAL, Column, columns_of, is_json, needed_columns
 from magnetar.pipelines.sinks.fitting import changes_of
 from magnetar.pipelines.sinks.messages import conflict
 
@@ -97,12 +97,14 @@ class Parquet:
         except OSError as error:
             raise self._failure(error) from error
 
-    def _fitted(self, writer: str, rows: pa.Table) -> pa.Table:
-        """Converts rows to the types of the writer's newest file, or of other writers' files for its first write."""
+    def columns(self, writer: str) -> list[Column]:
+        """Returns the columns of the writer's newest file, or of other writers' files before its first write."""
         newest = self._newest_files()
         schemas = [self._schema(newest[writer])] if writer in newest else self._schemas_of_sinks(newest.values())
-        existing = {column.name: column for schema in schemas for column in columns_of(schema)}
-        columns = needed_columns(list(existing.values()), rows.schema, _SUBSTITUTES)
+        return list({column.name: column for schema in schemas for column in columns_of(schema)}.values())
+
+    def _fitted(self, writer: str, rows: pa.Table) -> pa.Table:
+        columns = needed_columns(self.columns(writer), rows.schema, _SUBSTITUTES)
         rows = changes_of(self.name, None, rows, None, columns, complete=True).rows
         fields = [
             pa.field(one.name, pa.string(), metadata=JSON_TYPE) if is_json(one.type) else one for one in rows.schema

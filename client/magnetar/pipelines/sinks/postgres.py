@@ -19,9 +19,9 @@ from magnetar.client._core.names import checked_name
 from magnetar.client.errors import InvalidArgument
 from magnetar.pipelines.sinks import RowsRejected, SinkRejected, SinkUnavailable, checked_key, key_columns
 from magnetar.pipelines.sinks.column_types import Column, matching_names, needed_columns, wider_columns
-from magnetar.pipelines.sinks.fitting import Changes, changes_of
+from magnetar.pipelines.sinks.fitting import Changes, changes_of, problem_with
 from magnetar.pipelines.sinks.messages import conflict, missing_library, one_line
-from magnetar.pipelines.sinks.postgres_types import SUBSTITUTES, column_of, sql_type
+from magnetar.pipelines.sinks.postgres_types import SUBSTITUTES, column_of, sql_type, unlimited_type
 from magnetar.pipelines.sinks.sql import (
     NUMBERS,
     ResultNumbers,
@@ -30,6 +30,7 @@ from magnetar.pipelines.sinks.sql import (
     quoted,
     quoted_list,
     quoted_table,
+    with_defaults,
 )
 
 if TYPE_CHECKING:
@@ -49,15 +50,34 @@ _ROW_ERRORS = ("22", "23", "54000", "P0001")
 """SQLSTATEs that a single row can cause: a bad value, a constraint, an oversized index entry, a trigger's exception."""
 
 _COLUMNS = """
-WITH RECURSIVE columns AS (
-    SELECT attnum, attname, atttypid AS type, atttypmod AS modifier FROM pg_attribute
+WITH RECURSIVE types AS (
+    SELECT attnum, atttypid AS type, atttypmod AS modifier, '' AS brackets, 0 AS depth FROM pg_attribute
     WHERE attrelid = to_regclass($1) AND attnum > 0 AND NOT attisdropped
     UNION ALL
-    SELECT attnum, attname, typbasetype, typtypmod FROM columns JOIN pg_type ON oid = type WHERE typtype = 'd'
+    SELECT attnum, typbasetype, typtypmod, CASE WHEN oid = type THEN brackets ELSE '[]' END, depth + 1
+    FROM types JOIN pg_type ON oid IN (type, (SELECT typelem FROM pg_type WHERE oid = type AND typtype <> 'd'))
+    WHERE typtype = 'd'
 )
-SELECT attname, format_type(type, modifier) FROM columns JOIN pg_type ON oid = type WHERE typtype <> 'd' ORDER BY attnum
+SELECT DISTINCT ON (attnum)
+    attname,
+    CASE WHEN type IN ('money'::regtype, 'money[]'::regtype)
+        THEN replace(format_type(type, -1), 'money', format('money(%s)', scale(0::money::numeric)))
+        ELSE format_type(type, modifier)
+    END || brackets,
+    'CAST((' || CASE WHEN attidentity <> ''
+        THEN format('nextval(%L)', pg_get_serial_sequence($1, attname))
+        ELSE coalesce(pg_get_expr(adbin, adrelid), pg_get_expr(typdefaultbin, 0))
+    END || ') AS ' || format_type(atttypid, -1) || ')'
+FROM types JOIN pg_attribute USING (attnum) JOIN pg_type ON pg_type.oid = atttypid
+    LEFT JOIN pg_attrdef ON (adrelid, adnum) = (attrelid, attnum)
+WHERE attrelid = to_regclass($1) ORDER BY attnum, depth DESC
 """
-"""Lists the names and types of a table's columns. A domain is replaced by its base type."""
+"""Lists the name, type and default of each column of a table.
+
+A domain is replaced by its base type, also in an array. The type money gets the number of its fractional digits.
+"""
+
+_REQUIRED = "SELECT attname FROM pg_attribute WHERE attrelid = to_regclass($1) AND (attnotnull OR attgenerated <> '')"
 
 _NUMBERS_ACCESS = """
 SELECT
@@ -116,6 +136,14 @@ class Postgres:
             numbers, exists = self._numbers(database)
             return numbers.last(writer) if exists else 0
 
+    def columns(self, writer: str) -> list[Column]:
+        """Returns the columns of the table, or an empty list if it does not exist. See `Sink`."""
+        with self._connected() as database:
+            numbers, exists = self._numbers(database)
+            widens = exists and numbers.has_writers() and numbers.is_created_by_sink()
+            required = {name for (name,) in database.execute(_REQUIRED, (self._table,))}
+            return [one._replace(nullable=one.name not in required, widens=widens) for one in self._columns(database)]
+
     def write(self, writer: str, after: int, last: int, rows: pa.Table, deleted: Sequence[bool] | None = None) -> None:
         """Stores the rows, the deletions and the result number in one transaction. See `Sink.write`."""
         with self._connected() as database, database.transaction():
@@ -137,7 +165,7 @@ class Postgres:
                 for statement in self._alterations(database, columns, rows, numbers):
                     database.execute(statement)
                 columns = self._columns(database)
-            self._apply(database, changes_of(self.name, self.key, rows, deleted, columns))
+            self._apply(database, columns, changes_of(self.name, self.key, rows, deleted, columns))
 
     def _numbers(self, database: psycopg.Connection[Any]) -> tuple[ResultNumbers, bool]:
         """Returns the target's result numbers, and whether their table exists.
@@ -162,7 +190,8 @@ class Postgres:
 
         PostgreSQL checks NOT NULL itself, because a trigger may fill in the value.
         """
-        return [column_of(name, type) for name, type in database.execute(_COLUMNS, (self._table,))]
+        found = database.execute(_COLUMNS, (self._table,))
+        return [column_of(name, type)._replace(default=default) for name, type, default in found]
 
     def _alterations(
         self, database: psycopg.Connection[Any], existing: Sequence[Column], rows: pa.Table, numbers: ResultNumbers
@@ -197,41 +226,55 @@ class Postgres:
                     f"use a shorter name (name=`{name}`)"
                 )
 
-    def _apply(self, database: psycopg.Connection[Any], changes: Changes) -> None:
+    def _apply(self, database: psycopg.Connection[Any], columns: Sequence[Column], changes: Changes) -> None:
         """Applies the changes. Raises RowsRejected."""
         import psycopg
 
         try:
             if len(changes.deleted):
-                keys = self._staged(database, "_magnetar_keys", changes.deleted)
+                keys = self._staged(database, "_magnetar_keys", changes.deleted, columns)
                 database.execute(delete_keys(self._table, keys, changes.key))
             if len(changes.rows):
-                self._insert(database, changes.rows, changes.key)
+                self._check_precision(database, columns, changes.rows)
+                self._insert(database, columns, changes)
             database.execute("SET CONSTRAINTS ALL IMMEDIATE")  # Otherwise deferred constraints fail at the commit.
         except psycopg.Error as error:
             if (error.sqlstate or "").startswith(_ROW_ERRORS):
                 raise RowsRejected(f"{self.name}: {one_line(error)}") from None
             raise
 
-    def _insert(self, database: psycopg.Connection[Any], rows: pa.Table, key: Sequence[str]) -> None:
-        # COPY is the fastest way, but it can neither replace rows nor apply row-level security.
-        if not key and database.execute("SELECT row_security_active($1)", (self._table,)).fetchone() == (False,):
+    def _check_precision(self, database: psycopg.Connection[Any], columns: Sequence[Column], rows: pa.Table) -> None:
+        """Raises RowsRejected if PostgreSQL would round a value that it parses from text, such as an interval."""
+        for column in columns:
+            if column.name in rows.column_names and (wide := unlimited_type(column)):
+                query = f"SELECT v FROM unnest($1::text[]) v WHERE v::{wide} <> v::{column.declared} LIMIT 1"
+                if found := database.execute(query, (rows.column(column.name).unique().to_pylist(),)).fetchone():
+                    raise RowsRejected(f"column {column.name} of {self.name} {problem_with(column, found[0])}")
+
+    def _insert(self, database: psycopg.Connection[Any], columns: Sequence[Column], changes: Changes) -> None:
+        rows, key = changes.rows, changes.key
+        # COPY is the fastest way, but it cannot replace rows, use a default for some rows, or apply row-level security.
+        is_plain = not key and not changes.missing
+        if is_plain and database.execute("SELECT row_security_active($1)", (self._table,)).fetchone() == (False,):
             _copy(database, self._table, rows)
             return
-        names, staged = quoted_list(rows.column_names), self._staged(database, "_magnetar_rows", rows)
+        flagged, selected = with_defaults(changes, columns)
+        names, staged = quoted_list(rows.column_names), self._staged(database, "_magnetar_rows", flagged, columns)
         updates = ", ".join(
             f"{quoted(name)} = EXCLUDED.{quoted(name)}" for name in rows.column_names if name not in key
         )
         action = f"UPDATE SET {updates}" if updates else "NOTHING"
         replacing = f"ON CONFLICT ({quoted_list(key)}) DO {action}" if key else ""
         database.execute(
-            f"INSERT INTO {self._table} ({names}) OVERRIDING SYSTEM VALUE SELECT {names} FROM {staged} {replacing}"
+            f"INSERT INTO {self._table} ({names}) OVERRIDING SYSTEM VALUE SELECT {selected} FROM {staged} {replacing}"
         )
 
-    def _staged(self, database: psycopg.Connection[Any], name: str, rows: pa.Table) -> str:
-        """Copies rows to a temporary table with the types of the target table, and returns its name."""
-        columns = quoted_list(rows.column_names)
-        database.execute(f"CREATE TEMP TABLE {name} ON COMMIT DROP AS SELECT {columns} FROM {self._table} LIMIT 0")
+    def _staged(self, database: psycopg.Connection[Any], name: str, rows: pa.Table, columns: Sequence[Column]) -> str:
+        """Copies rows to a temporary table, and returns its name. Columns that the target table lacks are flags."""
+        # COALESCE yields the base type of a domain. The domain itself may reject the NULL that stands for a default.
+        typed = {column.name: f"COALESCE({quoted(column.name)}, NULL)" for column in columns}
+        selected = ", ".join(f"{typed.get(one, 'true')} AS {quoted(one)}" for one in rows.column_names)
+        database.execute(f"CREATE TEMP TABLE {name} ON COMMIT DROP AS SELECT {selected} FROM {self._table} LIMIT 0")
         _copy(database, name, rows)
         return name
 

@@ -38,6 +38,9 @@ _NAMES = {str(type): name for name, type in _TYPES.items()}
 _NAMES |= {"string": "text", "binary": "bytea", str(INTERVAL): "interval"}
 
 _MODIFIERS = re.compile(r"\((\d+)(?:,(-?\d+))?\)")
+_TIME_FROM_TEXT = re.compile(r"interval( .*)?|time with time zone|ts(tz)?(multi)?range")
+_ROUNDS = re.compile(r"(interval|time|timestamp|numeric)[ (].*")
+_BYTES_MAX = {"name": 63, '"char"': 1}
 _ESCAPED_NUL = re.compile(r"(?<!\\)(\\\\)*\\u0000")
 
 
@@ -69,11 +72,48 @@ def column_of(name: str, declared: str, *, nullable: bool = True) -> Column:
         convert = _jsonb if kind == "jsonb" else values.to_json
     elif kind == "bytea":
         type, convert = pa.binary(), _bytea
+    elif kind == "real":
+        convert = _real
+    elif kind == "money":
+        convert = partial(_money, size or 0)
+    elif kind in _BYTES_MAX:
+        convert = partial(_short_text, _BYTES_MAX[kind])
+    elif _TIME_FROM_TEXT.fullmatch(kind):
+        convert = values.to_time_text
     elif type == pa.string():
         convert = partial(_text, size if kind.startswith("character") else None)
     elif size is not None:
         convert = partial(_time, type, size)
     return Column(name, type, nullable, convert, declared)
+
+
+def unlimited_type(column: Column) -> str | None:
+    """Returns a column's type without its limits, if PostgreSQL rounds text to them that no converter has parsed."""
+    declared = column.declared or ""
+    if column.type != pa.string() or not _ROUNDS.fullmatch(declared):
+        return None
+    found = re.sub(r"^interval[a-z ]*", "interval", _MODIFIERS.sub("", declared))
+    return None if found == declared else found
+
+
+def _real(value: Any) -> float | None:
+    return None if (value := values.parsed(value)) is None else values.to_printed_single(value)
+
+
+def _money(scale: int, value: Any) -> str | None:
+    if (value := values.parsed(value)) is None:
+        return None
+    if not isinstance(value, str):
+        return values.to_text(values.to_decimal(DECIMAL_DIGITS_MAX, scale, value))
+    if re.search(rf"\.[0-9]{{{scale}}}0*[1-9][^.,]*$", value):
+        raise ValueError("too many digits")
+    return _text(None, value)
+
+
+def _short_text(bytes_max: int, value: Any) -> str:
+    if len((text := _text(None, value)).encode()) > bytes_max:
+        raise ValueError("the text is too long")
+    return text
 
 
 def _text(length: int | None, value: Any) -> str:
@@ -93,7 +133,8 @@ def _jsonb(value: Any) -> str:
 def _numeric(precision: int | None, scale: int, value: Any) -> str | None:
     if (value := values.parsed(value)) is None:
         return None
-    return str(values.to_number(value) if precision is None else values.to_decimal(precision, scale, value))
+    number = values.to_number(value) if precision is None else values.to_decimal(precision, scale, value)
+    return str(number) if isinstance(value, str) else values.to_text(number)
 
 
 def _time(type: pa.DataType, digits: int, value: Any) -> Any:

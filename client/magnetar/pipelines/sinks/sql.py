@@ -10,7 +10,11 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Sequence
 from typing import Any
 
+import pyarrow as pa
+
 from magnetar.client.errors import InvalidArgument
+from magnetar.pipelines.sinks.column_types import Column
+from magnetar.pipelines.sinks.fitting import Changes
 
 NUMBERS = "_magnetar_results"
 
@@ -42,6 +46,20 @@ def delete_keys(table: str, keys: str, names: Sequence[str]) -> str:
     """Returns the statement that deletes each row of a table whose key is in the table `keys`."""
     matches = " AND ".join(f"stored.{name} = gone.{name}" for name in map(quoted, names))
     return f"DELETE FROM {table} AS stored USING {keys} AS gone WHERE {matches}"
+
+
+def with_defaults(changes: Changes, columns: Sequence[Column]) -> tuple[pa.Table, str]:
+    """Returns the rows to stage, and the expressions that select them with a default for each missing value.
+
+    The staged rows have an additional boolean column for each column whose default is needed.
+    """
+    rows, selected = changes.rows, {name: quoted(name) for name in changes.rows.column_names}
+    for index, column in enumerate(columns):
+        if column.name in changes.missing:
+            flag = f"_magnetar_missing_{index}"
+            rows = rows.append_column(flag, changes.missing[column.name])
+            selected[column.name] = f"CASE WHEN {flag} THEN {column.default} ELSE {quoted(column.name)} END"
+    return rows, ", ".join(selected.values())
 
 
 def find_inexact(table: str, name: str) -> str:

@@ -1,8 +1,8 @@
 """Converts single values to the type of a table's column, exactly or not at all.
 
 A value may change its form, but never its meaning: 3.0 becomes the integer 3, and a date becomes ISO 8601 text. A
-floating-point number stands for the shortest decimal number that identifies it, so 19.99 converts in both directions.
-A timestamp without a time zone is taken as UTC if its column has a zone.
+64-bit float stands for the shortest decimal number that identifies it, so 19.99 converts in both directions. A 32-bit
+float does not, because readers widen it to 19.989999771118164. A timestamp without a time zone is taken as UTC.
 
 Pure: this module does no I/O.
 """
@@ -29,7 +29,13 @@ Converter = Callable[[Any], Any]
 
 UNFIT = (ValueError, TypeError, ArithmeticError, RecursionError)
 
-_NUMBER = re.compile(r"[+-]?(([0-9]+\.?[0-9]*|\.[0-9]+)([eE][+-]?[0-9]{1,4})?|Infinity)|NaN")
+TIME_TEXT = {b"type": b"time"}
+"""Metadata that marks a nested text field whose values are converted with `to_time_text`."""
+
+_NUMBER = re.compile(r"[+-]?(?!0[0-9])(([0-9]+\.?[0-9]*|\.[0-9]+)([eE][+-]?[0-9]{1,4})?|Infinity)|NaN")
+"""Text that stands for a number. Text with leading zeros, such as the postal code 00501, does not."""
+
+_TIME_BELOW_MICROSECONDS = re.compile(r"\.[0-9]{6}0*[1-9]")
 _BELOW_MICROSECONDS = re.compile(r"[.,][0-9]{6}0*[1-9]")
 _BOOLEANS: dict[object, bool] = {"true": True, "false": False, "1": True, "0": False, 1: True, 0: False}
 _FRACTION_DIGITS = {"s": 0, "ms": 3, "us": 6, "ns": 9}
@@ -106,13 +112,16 @@ def _converter(type: pa.DataType) -> Converter:
     if pa.types.is_fixed_size_binary(type):
         return partial(to_bytes, size=type.byte_width)
     if is_list(type):
-        return partial(_list, converter(type.value_type, nullable=type.value_field.nullable))
+        return partial(_list, _field_converter(type.value_field))
     if pa.types.is_map(type):
-        item = converter(type.item_type, nullable=type.item_field.nullable)
-        return partial(_map, converter(type.key_type, nullable=False), item)
+        return partial(_map, converter(type.key_type, nullable=False), _field_converter(type.item_field))
     if pa.types.is_struct(type):
-        return partial(_struct, {field.name: converter(field.type, nullable=field.nullable) for field in type})
+        return partial(_struct, {field.name: _field_converter(field) for field in type})
     return to_json if is_json(type) else to_text if _is_text(type) else _SIMPLE.get(str(type), _unsupported)
+
+
+def _field_converter(field: pa.Field) -> Converter:
+    return converter(field.type, nullable=field.nullable, convert=to_time_text if field.metadata == TIME_TEXT else None)
 
 
 def _is_text(type: pa.DataType) -> bool:
@@ -161,6 +170,14 @@ def _double(value: Any) -> float:
 
 
 def _single(value: Any) -> float:
+    number = _double(value)
+    if _rounded_to_single(number) != number and not math.isnan(number):
+        raise ValueError("too many digits")
+    return number
+
+
+def to_printed_single(value: Any) -> float:
+    """Converts a value to a 32-bit float for a database that returns the float's shortest decimal form."""
     number = _double(value)
     found = _rounded_to_single(number)
     if found == number or math.isnan(number):
@@ -223,6 +240,15 @@ def _in_microseconds(text: str) -> str:
     return text
 
 
+def to_time_text(value: Any) -> str | None:
+    """Converts a value to text that a database parses as an interval or a time. It would round off nanoseconds."""
+    if (value := parsed(value)) is None:
+        return None
+    if "\0" in (text := to_text(value)) or _TIME_BELOW_MICROSECONDS.search(text):
+        raise ValueError("the text has too many digits or contains NUL")
+    return text
+
+
 def _check_fraction(digits: int, value: datetime | time) -> None:
     if value.microsecond % 10 ** max(0, 6 - digits) or getattr(value, "nanosecond", 0):  # pandas has nanoseconds.
         raise ValueError("too many digits")
@@ -252,9 +278,9 @@ def to_text(value: Any) -> str:
         case bool() | int() | float():
             return json.dumps(value)
         case Decimal():
-            return format(value, "f") if value.is_finite() and abs(value.adjusted()) < 100 else str(value)
+            return _decimal_text(value)
         case datetime():
-            return (value.astimezone(UTC) if value.tzinfo else value).isoformat().replace("+00:00", "Z")
+            return (value.astimezone(UTC) if value.tzinfo else value).isoformat().removesuffix("+00:00") + "Z"
         case date() | time():
             return value.isoformat()
         case bytes():
@@ -268,6 +294,14 @@ def to_text(value: Any) -> str:
         case list() | dict():
             return _json(value)
     raise TypeError("the type is not supported")
+
+
+def _decimal_text(value: Decimal) -> str:
+    """Formats a decimal without trailing zeros, which only reflect the type in which it reached the sink."""
+    if not value.is_finite() or abs(value.adjusted()) >= 100:
+        return str(value)
+    text = format(value, "f")
+    return text.rstrip("0").removesuffix(".") if "." in text else text
 
 
 def to_json(value: Any) -> str:

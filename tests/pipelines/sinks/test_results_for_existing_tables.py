@@ -1,0 +1,173 @@
+"""The columns of an existing table decide which results fit, and supply the values that results lack."""
+
+from __future__ import annotations
+
+from datetime import date
+from decimal import Decimal
+from uuid import UUID
+
+import duckdb
+import pyarrow as pa
+import pytest
+
+from magnetar.pipelines._model.functions import StepResult
+from magnetar.pipelines._model.json_values import to_json
+from magnetar.pipelines._model.value_types import BIGINT, VARCHAR
+from magnetar.pipelines._runtime.sink_writer import SinkWriter
+from magnetar.pipelines._state.outbox import add_results
+from magnetar.pipelines._state.result_columns import ResultColumns
+from magnetar.pipelines._state.store import PipelineState
+from testing.tables import FILES, postgres_table, use_catalogue
+
+pytestmark = pytest.mark.slow
+
+DATABASES = ["duckdb", pytest.param("postgres", marks=pytest.mark.system)]
+ALL = [*DATABASES, "delta", "iceberg", "parquet"]
+
+
+class Target:
+    """A table, and the state of a pipeline that writes to it."""
+
+    def __init__(self, table, execute):
+        self.table, self.execute, self.state = table, execute, PipelineState()
+
+    async def run(self, *results, declared=None):
+        """Starts the pipeline, writes these results, and returns the reasons for those that were rejected."""
+        sink, reasons = self.table.sink, []
+        columns = ResultColumns(self.state, {sink.name: sink})
+        writer = SinkWriter(sink, "w", self.state, columns, print, lambda: True, "dead")
+        await writer.open(pytest.fail)
+        if declared:
+            columns.declare(sink.name, declared)
+        for result in results:
+            try:
+                columns.check(sink.name, [result])
+                add_results(self.state, sink.name, [StepResult(to_json(result), None, None)])
+            except ValueError as error:
+                reasons.append(str(error))
+        while writer.start(at_once=True):
+            await writer.task
+            assert not writer.is_unavailable
+            writer.note_arrivals()
+            reasons += [letter.properties["dead-letter.reason"] for letter in writer.take_dead_letters()]
+        return reasons
+
+    def column(self, name):
+        return [row[name] for row in sorted(self.table.read(), key=lambda row: row["id"])]
+
+
+@pytest.fixture
+def key():
+    return None
+
+
+@pytest.fixture
+def target(request, tmp_path, monkeypatch, key):
+    def execute(statement):
+        with duckdb.connect(str(tmp_path / "shop.duckdb")) as connection:
+            connection.execute(statement)
+
+    if request.param == "postgres":
+        server = request.getfixturevalue("postgres")
+        return Target(postgres_table(server, key), server.execute)
+    use_catalogue(tmp_path, monkeypatch)
+    return Target(FILES[request.param](tmp_path, key), execute)
+
+
+def numbered(name, values, first=0):
+    return [{"id": id, name: value} for id, value in enumerate(values, first)]
+
+
+@pytest.mark.parametrize("target", ALL, indirect=True)
+@pytest.mark.parametrize("step", [1, -1])
+async def test_what_fits_depends_on_neither_earlier_results_nor_restarts(target, step):
+    schema = pa.schema({"id": pa.int64(), "note": pa.string(), "price": pa.float64(), "ratio": pa.float32()})
+    target.table.sink.write("other", 0, 1, schema.empty_table())
+    notes, prices = [7, "00501", {"a": 1}, date(2026, 1, 2), Decimal("2.50")], [1, 2.5, Decimal("19.99"), "3", 4]
+    fitting = [{**row, "price": price} for row, price in zip(numbered("note", notes), prices, strict=True)]
+    results = [{"id": 9, "price": "free"}, *fitting, {"id": 9, "ratio": 0.123456789}][::step]
+    reasons = await target.run(*results[:3]) + await target.run(*results[3:])
+    assert sorted(reason.split()[1] for reason in reasons) == ["price", "ratio"]
+    assert target.column("note") == ["7", "00501", '{"a": 1}', "2026-01-02", "2.5"]
+    assert target.column("price") == [1, 2.5, 19.99, 3, 4]
+
+
+@pytest.mark.parametrize("target", DATABASES, indirect=True)
+async def test_a_column_that_the_user_has_changed_takes_other_values(target):
+    assert len(await target.run(*numbered("zip", [10115, "N1"]))) == 1
+    assert len(await target.run({"id": 1, "zip": "N1"})) == 1
+    target.execute("ALTER TABLE orders ALTER zip TYPE text")
+    assert not await target.run({"id": 1, "zip": "N1"}, declared={"zip": VARCHAR})
+    assert not await target.run({"id": 2, "zip": 501}, declared={"zip": BIGINT})
+    assert target.column("zip") == ["10115", "N1", "501"]
+
+
+@pytest.mark.parametrize("target", DATABASES, indirect=True)
+async def test_a_column_that_another_pipeline_created_is_still_widened(target):
+    target.table.sink.write("other", 0, 1, pa.table({"id": [0], "price": [1]}))
+    assert not await target.run(*numbered("price", [2, 2.5], 1))
+    assert target.column("price") == [1, 2, 2.5]
+
+
+@pytest.mark.parametrize("target", ["duckdb"], indirect=True)
+async def test_bytes_and_documents_keep_their_meaning(target):
+    target.execute("CREATE TABLE orders (id int, photo BLOB, parts STRUCT(photo BLOB)[], extra JSON)")
+    first = {"id": 0, "photo": b"\xff", "parts": [{"photo": b"\xff"}], "extra": '{"a": 1}'}
+    assert len(await target.run({"id": 9, "photo": 1}, first, *numbered("extra", [{"a": 1}, "a", 3], 1))) == 1
+    assert target.table.read()[0] == first
+    assert target.column("extra") == ['{"a": 1}', '{"a": 1}', '"a"', "3"]
+
+
+@pytest.mark.parametrize("target", DATABASES, indirect=True)
+@pytest.mark.parametrize("key", [None, "id"])
+async def test_a_missing_field_gets_the_default_and_a_null_does_not(target, key):
+    target.execute(
+        "CREATE SEQUENCE numbers; CREATE TABLE orders "
+        "(id int PRIMARY KEY, state text DEFAULT 'new', number int NOT NULL DEFAULT nextval('numbers'))"
+    )
+    assert not await target.run({"id": 0, "state": None})
+    [reason] = await target.run(
+        {"id": 1}, {"id": 2, "state": "paid", "number": 70}, {"id": 3, "state": None}, {"id": 4, "number": None}
+    )
+    assert "number" in reason
+    assert not await target.run(*([{"id": 5, "state": "replaced"}] if key else []), {"id": 5})
+    assert target.column("state") == [None, "new", "paid", None, "new"]
+    numbers = target.column("number")
+    assert numbers.pop(2) == 70
+    assert numbers == sorted(set(numbers))
+
+
+@pytest.mark.parametrize("target", [*DATABASES, "delta"], indirect=True)
+@pytest.mark.parametrize("key", ["id"])
+async def test_a_null_replaces_a_stored_value_before_the_field_has_had_a_value(target):
+    target.table.sink.write("other", 0, 1, pa.table({"id": [0], "note": ["a"], "photo": [b"a"]}))
+    assert not await target.run(row := {"id": 0, "note": None, "photo": None})
+    assert target.table.read() == [row]
+    assert not await target.run({"id": 0, "note": "b", "photo": b"b"})
+
+
+@pytest.mark.system
+@pytest.mark.parametrize("target", ["postgres"], indirect=True)
+async def test_identity_columns_and_domains_have_defaults_too(target):
+    target.execute(
+        "CREATE DOMAIN unit AS char(3) NOT NULL DEFAULT 'EUR'",
+        'CREATE TABLE orders (id int, "No" int GENERATED BY DEFAULT AS IDENTITY, unit unit)',
+    )
+    assert not await target.run({"id": 0, "No": 70, "unit": "USD"}, {"id": 1})
+    assert (target.column("No"), target.column("unit")) == ([70, 1], ["USD", "EUR"])
+
+
+@pytest.mark.parametrize("target", ["iceberg"], indirect=True)
+@pytest.mark.parametrize("key", ["id"])
+async def test_a_missing_field_gets_the_write_default_of_an_iceberg_column(target):
+    from pyiceberg import types
+    from pyiceberg.catalog import load_catalog
+
+    await target.run({"id": 0})
+    with load_catalog().load_table("shop.orders").update_schema() as schema:
+        schema.add_column("state", types.StringType(), default_value="new")
+        schema.add_column("day", types.DateType(), required=True, default_value=date(2026, 1, 2))
+        schema.add_column("code", types.UUIDType(), default_value=UUID(int=1))
+    assert not await target.run({"id": 1}, {"id": 2, "state": "paid"}, {"id": 3, "state": None})
+    assert target.column("state")[1:] == ["new", "paid", None]
+    assert (target.column("day")[1], str(target.column("code")[1])) == (date(2026, 1, 2), str(UUID(int=1)))
