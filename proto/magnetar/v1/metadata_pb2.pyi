@@ -157,18 +157,28 @@ class Owner(_message.Message):
     def __init__(self, broker_id: _Optional[str] = ..., session: _Optional[int] = ...) -> None: ...
 
 class Segment(_message.Message):
-    __slots__ = ("ledger_id", "first_offset", "first_time_us", "messages", "bytes")
+    __slots__ = ("ledger_id", "first_offset", "first_time_us", "messages", "bytes", "timestamps")
     LEDGER_ID_FIELD_NUMBER: _ClassVar[int]
     FIRST_OFFSET_FIELD_NUMBER: _ClassVar[int]
     FIRST_TIME_US_FIELD_NUMBER: _ClassVar[int]
     MESSAGES_FIELD_NUMBER: _ClassVar[int]
     BYTES_FIELD_NUMBER: _ClassVar[int]
+    TIMESTAMPS_FIELD_NUMBER: _ClassVar[int]
     ledger_id: int
     first_offset: int
     first_time_us: int
     messages: int
     bytes: int
-    def __init__(self, ledger_id: _Optional[int] = ..., first_offset: _Optional[int] = ..., first_time_us: _Optional[int] = ..., messages: _Optional[int] = ..., bytes: _Optional[int] = ...) -> None: ...
+    timestamps: TimestampBounds
+    def __init__(self, ledger_id: _Optional[int] = ..., first_offset: _Optional[int] = ..., first_time_us: _Optional[int] = ..., messages: _Optional[int] = ..., bytes: _Optional[int] = ..., timestamps: _Optional[_Union[TimestampBounds, _Mapping]] = ...) -> None: ...
+
+class TimestampBounds(_message.Message):
+    __slots__ = ("max_ms", "ahead_ms")
+    MAX_MS_FIELD_NUMBER: _ClassVar[int]
+    AHEAD_MS_FIELD_NUMBER: _ClassVar[int]
+    max_ms: int
+    ahead_ms: int
+    def __init__(self, max_ms: _Optional[int] = ..., ahead_ms: _Optional[int] = ...) -> None: ...
 
 class ShardRecord(_message.Message):
     __slots__ = ("shard_id", "topic", "state", "epoch", "owner", "first_slot", "last_slot", "parents", "start_offset", "segments", "first_page", "pages", "next_ledger", "cursor_ledger", "next_cursor", "inline_cursors", "created_us", "floor_time_us", "kept_from", "lost_ends")

@@ -63,6 +63,7 @@ from magnetar.metadata.model.records import (
     StartPosition,
     SubscriptionRecord,
     SubscriptionType,
+    TimestampBounds,
     TopicPurpose,
     TopicRecord,
 )
@@ -111,23 +112,27 @@ def _slots_are_valid(first: int, last: int) -> bool:
 
 
 def _segment_to_message(segment: Segment) -> pb.Segment:
+    bounds = segment.timestamps
     return pb.Segment(
         ledger_id=segment.ledger_id,
         first_offset=segment.first_offset,
         first_time_us=segment.first_time_us,
         messages=segment.messages,
         bytes=segment.bytes,
+        timestamps=None if bounds is None else pb.TimestampBounds(max_ms=bounds.max_ms, ahead_ms=bounds.ahead_ms),
     )
 
 
 def _segment_from_message(message: pb.Segment) -> Segment:
     _check(message.ledger_id > 0, "Segment", "no ledger")
+    bounds = message.timestamps if message.HasField("timestamps") else None
     return Segment(
         ledger_id=message.ledger_id,
         first_offset=message.first_offset,
         first_time_us=message.first_time_us,
         messages=message.messages,
         bytes=message.bytes,
+        timestamps=None if bounds is None else TimestampBounds(bounds.max_ms, bounds.ahead_ms),
     )
 
 

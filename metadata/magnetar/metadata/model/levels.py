@@ -45,6 +45,9 @@ CLOCK_CHECKPOINT = "clock-checkpoint"
 LIMITS = "limits"
 """Brokers enforce the limits of namespaces and principals."""
 
+TIMESTAMP_BOUNDS = "timestamp-bounds"
+"""The record of a segment has bounds for the timestamps of its messages."""
+
 FEATURE_LEVELS = {
     ELASTIC: 2,
     LOSSES: 2,
@@ -55,6 +58,7 @@ FEATURE_LEVELS = {
     VIEW: 6,
     SCHEMA_MODES: 7,
     CLOCK_CHECKPOINT: 7,
+    TIMESTAMP_BOUNDS: 7,
     LIMITS: 7,
 }
 """The minimum feature level of each feature."""

@@ -133,6 +133,19 @@ class Owner:
 
 
 @dataclass(frozen=True, slots=True)
+class TimestampBounds:
+    """Upper bounds for the timestamps that Kafka clients see in a segment.
+
+    Attributes:
+        max_ms: No message has a later timestamp, in milliseconds UTC.
+        ahead_ms: No message has a timestamp that is further ahead of its publish time.
+    """
+
+    max_ms: int = -1
+    ahead_ms: int = 0
+
+
+@dataclass(frozen=True, slots=True)
 class Segment:
     """One ledger in a shard's chain. The message count, size and time are 0 until the segment is closed."""
 
@@ -141,6 +154,7 @@ class Segment:
     first_time_us: int = 0
     messages: int = 0
     bytes: int = 0
+    timestamps: TimestampBounds | None = None
 
     @property
     def end_offset(self) -> int:
