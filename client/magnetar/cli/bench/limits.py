@@ -56,7 +56,7 @@ def probe_disk(folder: Path) -> float:
             begin = time.perf_counter()
             for _ in range(8):
                 os.write(descriptor, block)
-                os.fdatasync(descriptor)
+                getattr(os, "fdatasync", os.fsync)(descriptor)  # macOS has no fdatasync.
             rates.append(8 * DISK_PROBE_BYTES / (time.perf_counter() - begin) / 1e6)
     finally:
         os.close(descriptor)
