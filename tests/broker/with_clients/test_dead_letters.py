@@ -298,14 +298,3 @@ async def test_a_dead_letter_whose_consumer_has_failed_does_not_keep_it_from_clo
         async with asyncio.timeout(5):
             with pytest.raises(ClusterUnavailable):
                 await given_up
-
-
-async def test_a_message_that_is_postponed_too_often_becomes_a_dead_letter_with_a_reason(client: Client) -> None:
-    async with client.producer("jobs") as producer:
-        await producer.send(b"not now")
-    async with client.queue_consumer(
-        "jobs", subscription="q", start=EARLIEST, dead_letter=DeadLetter(after=1)
-    ) as queue:
-        await queue.nack(await queue.receive(PATIENCE_S), delay=60)
-        (letter,) = await dead_letters(client, 1)
-    assert "called nack" in letter.properties["dead-letter.reason"]

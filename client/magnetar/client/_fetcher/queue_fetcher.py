@@ -31,9 +31,6 @@ from magnetar.v1 import broker_pb2
 KEPT_BACK_MAX = 10_000
 """Maximum number of `nack` calls whose messages the client delays itself because the broker cannot."""
 
-NACKED = "the consumer called nack on the last allowed delivery"
-"""The reason of a dead letter if there is no exception to name."""
-
 
 class QueueFetcher(SubscriptionFetcher):
     """Fetches one shard of a queue.
@@ -71,7 +68,7 @@ class QueueFetcher(SubscriptionFetcher):
     def nack(self, batch: MessageBatch, index: int, delay_s: float | None = None, reason: str = "") -> Completion:
         letters = self._consumer.letters
         if letters is not None and batch.redelivery_count(index) + 1 >= letters.after:
-            return letters.give_up_one(self, batch, index, reason or NACKED)[0]
+            return letters.give_up_one(self, batch, index, reason)[0]
         if not self._stores_delays:
             return self.nack_batch(batch.part(index, index + 1), delay_s, reason)
         if delay_s is None:
@@ -88,7 +85,7 @@ class QueueFetcher(SubscriptionFetcher):
         if letters is not None:
             given_up, rest = batch.delivered_before(letters.after - 1)
             if given_up is not None:
-                nacked, _ = letters.give_up(self, given_up, reason or NACKED)
+                nacked, _ = letters.give_up(self, given_up, reason)
                 return nacked if rest is None else Both(nacked, self.nack_batch(rest, delay_s, reason))
         if delay_s and not self._stores_delays:
             raise OrderRefused(
