@@ -3,7 +3,7 @@
 Each subcommand has a module with its own options and its *load*, which is the workload that it measures. All
 subcommands share these modules:
 
-- `verb`: common options, and the steps of a command
+- `subcommand`: common options, and the steps of a command
 - `target`: the cluster being measured
 - `measuring`: warm-up, runs and their cost
 - `limits`, `machine`: disk, gRPC and process measurements

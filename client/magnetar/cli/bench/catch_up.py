@@ -16,10 +16,10 @@ import typer
 
 from magnetar.cli.bench.backlog import Backlog, new_backlog
 from magnetar.cli.bench.load import Load, ReadyLoad, Run, Tally
+from magnetar.cli.bench.subcommand import BacklogOption, TimedSizeOption, subcommand
 from magnetar.cli.bench.tail import Tail, new_tail, ratio
 from magnetar.cli.bench.target import Target
 from magnetar.cli.bench.topics import new_topics
-from magnetar.cli.bench.verb import BacklogOption, TimedSizeOption, verb
 
 if TYPE_CHECKING:
     from magnetar.client import Client
@@ -43,7 +43,7 @@ class CatchUp(Load):
     bytes: int
     tail_rate: float
 
-    verb = "catch-up"
+    subcommand = "catch-up"
 
     @asynccontextmanager
     async def ready(self, client: Client, target: Target) -> AsyncIterator[ReadyLoad]:
@@ -107,7 +107,7 @@ def _forget_pages(folder: Path) -> None:
             os.close(descriptor)
 
 
-@verb
+@subcommand
 def catch_up(
     size: TimedSizeOption = 1024,
     backlog: BacklogOption = BACKLOG_BYTES,

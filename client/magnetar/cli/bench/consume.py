@@ -14,8 +14,8 @@ import typer
 
 from magnetar.cli.bench.backlog import Backlog, Form, FormOption, Left, drain, new_backlog
 from magnetar.cli.bench.load import Load, ReadyLoad, Tally
+from magnetar.cli.bench.subcommand import BacklogOption, SizeOption, subcommand
 from magnetar.cli.bench.target import Target
-from magnetar.cli.bench.verb import BacklogOption, SizeOption, verb
 
 if TYPE_CHECKING:
     from magnetar.client import Client
@@ -34,7 +34,7 @@ class Consume(Load):
     form: Form
     subscriptions: int
 
-    verb = "consume"
+    subcommand = "consume"
 
     @asynccontextmanager
     async def ready(self, client: Client, target: Target) -> AsyncIterator[ReadyLoad]:
@@ -65,7 +65,7 @@ class Consume(Load):
             await drain(consumer, self.form, Left(backlog.messages), individually=False)
 
 
-@verb
+@subcommand
 def consume(
     size: SizeOption = 100,
     backlog: BacklogOption = BACKLOG_BYTES,

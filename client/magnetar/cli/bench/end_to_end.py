@@ -10,10 +10,10 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 
 from magnetar.cli.bench.load import Load, ReadyLoad
+from magnetar.cli.bench.subcommand import RATE_MAX, TimedSizeOption, subcommand
 from magnetar.cli.bench.tail import new_tail
 from magnetar.cli.bench.target import Target
 from magnetar.cli.bench.topics import new_topics
-from magnetar.cli.bench.verb import RATE_MAX, TimedSizeOption, verb
 
 if TYPE_CHECKING:
     from magnetar.client import Client
@@ -26,7 +26,7 @@ class EndToEnd(Load):
     size: int
     rate: float
 
-    verb = "end-to-end"
+    subcommand = "end-to-end"
 
     @property
     def fills_disk(self) -> bool:
@@ -38,7 +38,7 @@ class EndToEnd(Load):
             yield ReadyLoad(topic, tail.run)
 
 
-@verb
+@subcommand
 def end_to_end(
     size: TimedSizeOption = 1024,
     rate: Annotated[float, typer.Option(min=0.1, max=RATE_MAX, help="Messages per second.")] = 1000.0,

@@ -17,10 +17,10 @@ from magnetar.cli.bench.load import Load, ReadyLoad, Tally
 from magnetar.cli.bench.local_cluster import ClusterSize
 from magnetar.cli.bench.payloads import Payloads, generated
 from magnetar.cli.bench.schedule import Schedule, call_when_due, in_flight_at_a_rate
+from magnetar.cli.bench.subcommand import RATE_MAX, SizeOption, subcommand
 from magnetar.cli.bench.tail import ratio
 from magnetar.cli.bench.target import Target
 from magnetar.cli.bench.topics import new_topics
-from magnetar.cli.bench.verb import RATE_MAX, SizeOption, verb
 from magnetar.cli.framework.command import EXIT_USAGE, CommandFailed
 
 if TYPE_CHECKING:
@@ -43,7 +43,7 @@ class Failover(Load):
     rate: float
     fault: Fault
 
-    verb = "failover"
+    subcommand = "failover"
     cluster = "3,2"
 
     def check(self, local: ClusterSize | None, runs: int) -> None:
@@ -124,7 +124,7 @@ class _Publishing:
         tally.add(1, len(self._payload))
 
 
-@verb
+@subcommand
 def failover(
     size: SizeOption = 1024,
     rate: Annotated[float, typer.Option(min=1.0, max=RATE_MAX, help="Messages per second.")] = 1000.0,

@@ -52,7 +52,7 @@ class ReadyLoad:
 class Load(ABC):
     """The load of one subcommand. Its settings are the fields of a dataclass."""
 
-    verb: ClassVar[str]
+    subcommand: ClassVar[str]
     cluster: ClassVar[str] = "3,1"
     """The default for --local: the numbers of bookies and brokers to start."""
 

@@ -157,7 +157,7 @@ def _result(load: Load, settings: dict[str, Any], done: Sequence[Measured], limi
     copies = settings["copies"]
     ratio = round(median.mb_per_s * copies * 2 / limits.disk_mb_per_s, 3) if load.fills_disk else None
     return {
-        "test": load.verb,
+        "test": load.subcommand,
         "settings": settings,
         **median.rates,
         "disk_mb_per_s": round(limits.disk_mb_per_s, 1),

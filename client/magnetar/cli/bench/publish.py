@@ -19,9 +19,9 @@ from magnetar.cli.bench.backlog import fill, group_of
 from magnetar.cli.bench.load import Load, ReadyLoad, Tally
 from magnetar.cli.bench.payloads import Payloads, generated, rows_of
 from magnetar.cli.bench.schedule import IN_FLIGHT_MAX, Schedule, call_when_due, call_when_free, in_flight_at_a_rate
+from magnetar.cli.bench.subcommand import RateOption, SizeOption, subcommand
 from magnetar.cli.bench.target import Target
 from magnetar.cli.bench.topics import TOPICS_MAX, in_groups, new_producers, new_topics
-from magnetar.cli.bench.verb import RateOption, SizeOption, verb
 from magnetar.cli.data.produce import Compression
 from magnetar.cli.framework.command import EXIT_USAGE, CommandFailed
 
@@ -66,7 +66,7 @@ class Publish(Load):
     file: str | None = None
     key_column: str | None = None
 
-    verb = "publish"
+    subcommand = "publish"
 
     @property
     def fills_disk(self) -> bool:
@@ -171,7 +171,7 @@ async def _send_nowait(schedule: Schedule, rotation: _ProducerRotation, payloads
         await asyncio.sleep(0)
 
 
-@verb
+@subcommand
 def publish(
     size: SizeOption = 1024,
     mode: Annotated[Mode, typer.Option(help="many: send_many. nowait: send_nowait. single: await send.")] = Mode.many,

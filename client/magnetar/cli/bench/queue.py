@@ -13,8 +13,8 @@ import typer
 
 from magnetar.cli.bench.backlog import Backlog, Form, FormOption, Left, drain_together, new_backlog
 from magnetar.cli.bench.load import Load, ReadyLoad, Tally
+from magnetar.cli.bench.subcommand import BacklogOption, SizeOption, subcommand
 from magnetar.cli.bench.target import Target
-from magnetar.cli.bench.verb import BacklogOption, SizeOption, verb
 
 if TYPE_CHECKING:
     from magnetar.client import Client
@@ -35,7 +35,7 @@ class Queue(Load):
     consumers: int
     prefetch: int
 
-    verb = "queue"
+    subcommand = "queue"
 
     @asynccontextmanager
     async def ready(self, client: Client, target: Target) -> AsyncIterator[ReadyLoad]:
@@ -67,7 +67,7 @@ class Queue(Load):
             await drain_together([*consumers], self.form, Left(backlog.messages), individually=True)
 
 
-@verb
+@subcommand
 def queue(
     size: SizeOption = 100,
     backlog: BacklogOption = BACKLOG_BYTES,

@@ -219,7 +219,7 @@ def _closed_or(cancelled: asyncio.CancelledError, cancels_before: int) -> BaseEx
 
     gRPC raises CancelledError in both cases.
     """
-    return cancelled if _cancels() > cancels_before else NoResponse("it was disconnected")
+    return cancelled if _cancels() > cancels_before else NoResponse("the endpoint was disconnected")
 
 
 class Connection:
@@ -243,7 +243,7 @@ class Connection:
         except grpc.aio.AioRpcError as error:
             raise no_response_error(error) from error
         except grpc.aio.UsageError as error:
-            raise NoResponse("it was disconnected") from error
+            raise NoResponse("the endpoint was disconnected") from error
         except asyncio.CancelledError as error:
             raise _closed_or(error, cancels) from None
         response = parse(data, method.from_bytes)
@@ -255,7 +255,7 @@ class Connection:
         try:
             call = self._channel.stream_stream(method.path)(metadata=METADATA)
         except grpc.aio.UsageError as error:
-            raise NoResponse("it was disconnected") from error
+            raise NoResponse("the endpoint was disconnected") from error
         self._calls.add(call)
         call.add_done_callback(self._calls.discard)
         stream = EtcdStream(self, method, call)

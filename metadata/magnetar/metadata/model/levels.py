@@ -102,7 +102,7 @@ class Versions:
             return f"broker {old[0]}{more} runs an older version: upgrade it first"
         if self.level < level:
             return (
-                f"the cluster's level is {self.level}, so that you can still go back to the older version: raise it "
-                "first with `magnetar cluster level --raise`"
+                f"the cluster's level is {self.level}, which disables newer features so that a downgrade stays "
+                "possible: raise it first with `magnetar cluster level --raise`"
             )
         return ""

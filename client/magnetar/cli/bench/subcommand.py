@@ -48,7 +48,7 @@ RateOption = Annotated[
 BacklogOption = Annotated[int, typer.Option("--bytes", min=1, help="Bytes of payload to publish first and then read.")]
 
 
-def verb(make: Callable[..., Load]) -> Callable[..., None]:
+def subcommand(make: Callable[..., Load]) -> Callable[..., None]:
     """Builds a command from a function that takes the subcommand's options and returns its load.
 
     The function's docstring becomes the help text.
@@ -104,9 +104,9 @@ def _measure(
         cluster = f"{number_of(size.bookies, 'bookie')} and {number_of(size.brokers, 'broker')}"
         where = server or f"a new cluster of {cluster} in {data_dir}"
         if output is Output.json:
-            emit_json({"test": load.verb, "settings": settings, "server": server, "dry_run": True})
+            emit_json({"test": load.subcommand, "settings": settings, "server": server, "dry_run": True})
         else:
-            note(f"would measure {load.verb} at {where}: " + ", ".join(f"{k}={v}" for k, v in settings.items()))
+            note(f"would measure {load.subcommand} at {where}: " + ", ".join(f"{k}={v}" for k, v in settings.items()))
         return
 
     if platform.system() != "Linux":
