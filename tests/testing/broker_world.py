@@ -289,7 +289,7 @@ async def refusal(call: Awaitable[Any]) -> common_pb2.Error:
     return error
 
 
-def sampled(metric: Any, name: str, **labels: str) -> float:
+def sampled(metric: Any, name: str, /, **labels: str) -> float:
     """The value that Prometheus gets of a metric under this name."""
     [value] = [one.value for one in metric.collect()[0].samples if (one.name, one.labels) == (name, labels)]
     return value

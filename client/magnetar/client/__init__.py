@@ -83,6 +83,7 @@ from magnetar.client._admin.locate import MessageLocation, MessagePlace
 from magnetar.client.message import Message, MessageBatch
 from magnetar.client.message_id import MessageId
 from magnetar.client._admin.peek import PeekedMessage
+from magnetar.client._admin.limits import LimitsDescription
 from magnetar.client._admin.policies import PolicyDescription
 from magnetar.client._fetcher.nacks import Backoff
 from magnetar.client.positions import EARLIEST, LATEST, After, Edge, Position, ShardPosition, Start
@@ -148,6 +149,7 @@ __all__ = [
     "LedgerLoss",
     "LedgerNotFound",
     "LedgerVerification",
+    "LimitsDescription",
     "LostBookie",
     "MagnetarError",
     "Message",

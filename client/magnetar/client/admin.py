@@ -13,6 +13,7 @@ from typing import Unpack
 from magnetar.client._admin.access import AccessControl
 from magnetar.client._admin.causes import Cause, causes
 from magnetar.client._admin.ledger_verification import LedgerVerification, LedgerVerifier
+from magnetar.client._admin.limits import Limits
 from magnetar.client._admin.locate import MessageLocation, message_location
 from magnetar.client._admin.peek import MessageState, PeekedMessage, peeked_messages, state_code
 from magnetar.client._admin.policies import PolicyCalls, PolicyDescription, PolicyValues
@@ -814,6 +815,7 @@ class Admin:
     def __init__(self, brokers: Callable[[], Brokers], lifetime: Lifetime, client: RedriveClient) -> None:
         self.topics = Topics(brokers, lifetime, client)
         self.namespaces = Namespaces(brokers, lifetime)
+        self.limits = Limits(brokers, lifetime)
         self.subscriptions = Subscriptions(brokers, lifetime)
         self.access = AccessControl(brokers, lifetime)
         self.schemas = Schemas(brokers, lifetime)

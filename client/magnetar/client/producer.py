@@ -223,20 +223,32 @@ class Producer(OnlyAsync, Generic[ValueT_contra]):
     async def close(self) -> None:
         """Waits up to the client's timeout for all messages to be confirmed, then closes. A second call does nothing.
 
+        The timeout does not run while a rate limit slows the producer down.
+
         Raises:
             MagnetarError: A message whose receipt was not awaited has failed.
         """
         if not self._lifetime.close():
             return
         try:
-            async with asyncio.timeout(self._timeout_s):
-                await self._drain()
-        except TimeoutError:
-            pass  # `_stop` fails the messages that are still in flight.
+            await self._drain_within_timeout()
         finally:
             await self._stop()
         if (error := self._unseen()) is not None:
             raise error
+
+    async def _drain_within_timeout(self) -> None:
+        """Like `_drain`, but gives up once the timeout has passed without the producer being throttled."""
+        loop = asyncio.get_running_loop()
+        due_s = loop.time() + self._timeout_s
+        while True:
+            try:
+                async with asyncio.timeout_at(due_s):
+                    return await self._drain()
+            except TimeoutError:
+                due_s = max(self._router.throttled_at, self._scheduled.throttled_at) + self._timeout_s
+                if due_s <= loop.time():
+                    return None
 
     async def _stop(self) -> None:
         """Fails all unconfirmed messages. Later calls raise ClientClosed."""

@@ -31,6 +31,7 @@ from magnetar.client import client as aio
 from magnetar.client import consumer as aio_consumer
 from magnetar.client import producer as aio_producer
 from magnetar.client._admin import access as aio_access
+from magnetar.client._admin import limits as aio_limits
 from magnetar.client._admin import rebalance
 from magnetar.client._consumer.stop_signals import STOP_SIGNALS, calling_on
 from magnetar.client._consumer.worker_task import WorkerTask
@@ -75,6 +76,7 @@ __all__ = [
     "Cluster",
     "DeadLetter",
     "Ledgers",
+    "Limits",
     "Message",
     "MessageBatch",
     "MessageId",
@@ -149,6 +151,14 @@ class Namespaces(_Facade[aio_admin.Namespaces]):
     __doc__ = aio_admin.Namespaces.__doc__
 
     policy = _blocking(aio_admin.Namespaces.policy)
+
+
+class Limits(_Facade[aio_limits.Limits]):
+    __doc__ = aio_limits.Limits.__doc__
+
+    namespace = _blocking(aio_limits.Limits.namespace)
+    principal = _blocking(aio_limits.Limits.principal)
+    list = _blocking(aio_limits.Limits.list)
 
 
 class Subscriptions(_Facade[aio_admin.Subscriptions]):
@@ -259,6 +269,7 @@ class Admin:
     def __init__(self, portal: Callable[[], Portal], inner: aio_admin.Admin) -> None:
         self.topics = Topics(portal, inner.topics)
         self.namespaces = Namespaces(portal, inner.namespaces)
+        self.limits = Limits(portal, inner.limits)
         self.subscriptions = Subscriptions(portal, inner.subscriptions)
         self.access = AccessControl(portal, inner.access)
         self.schemas = Schemas(portal, inner.schemas)

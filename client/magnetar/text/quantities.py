@@ -31,6 +31,23 @@ def parse_traffic(text: str) -> int:
     return _parse_rate(text, "would split every shard: use a rate above zero, or set auto to off")
 
 
+def parse_byte_limit(text: str) -> int:
+    """Parses a rate limit into bytes per second, where 0 means no limit. Raises ValueError."""
+    if re.search(r"(b|(?i:bits?))\s*([/pP][sS])?\s*$", text):
+        raise ValueError(f"{text!r} looks like bits per second: give bytes with a capital B, such as 10MB/s")
+    if re.fullmatch(r"\s*0\s*([kKMGT]?i?B)?(/s)?\s*", text):
+        return 0
+    return _parse_rate(text, "is less than one byte per second: use a higher rate, or 0 for no limit")
+
+
+def parse_message_limit(text: str) -> int:
+    """Parses a rate limit into messages per second, where 0 means no limit. Raises ValueError."""
+    match = re.fullmatch(r"\s*(\d{1,18})\s*(/s)?\s*", text, flags=re.ASCII)
+    if match is None:
+        raise ValueError(f"{text!r} is not a message rate: use a whole number per second, such as 5000/s")
+    return int(match[1])
+
+
 def _parse_rate(text: str, why_not_zero: str) -> int:
     amount = re.sub(r"\s*(/|p)s$", "", text.strip(), flags=re.IGNORECASE)
     rate = _parse(amount, f"{text!r} is not a rate: use one such as 50MB/s or 800kB/s")

@@ -35,7 +35,7 @@ REQUEST_CHARACTERS_MAX = 4_000
 _READING = ("List", "Describe", "Explain", "Peek", "Locate", "Read", "Verify", "Plan", "Check", "ClusterHealth")
 _SHOWING = ("Configure", "ClusterLevel", "RecoverLedger")
 """Admin methods that change nothing if the request contains only names. They then show settings or lost data."""
-_NAMES = frozenset({"topic", "namespace", "subject", "ledger_id"})
+_NAMES = frozenset({"topic", "namespace", "principal", "subject", "ledger_id"})
 
 log = structlog.get_logger("magnetar.audit")
 

@@ -39,6 +39,7 @@ from magnetar.broker.server.permissions import ACCESS_SERVICE, ADMIN_SERVICE, BR
 from magnetar.broker.server.similar_names import SimilarNames
 from magnetar.broker.stats.group_reports import GroupReports
 from magnetar.broker.stats.lag_task import LagTask
+from magnetar.broker.stats.rate_shares import RateShares
 from magnetar.broker.stats.reports import BrokerReports
 from magnetar.broker.stats.shard_owners import ShardOwners
 from magnetar.broker.stats.stored_lags import StoredLags
@@ -64,7 +65,7 @@ from magnetar.metadata.model.levels import CLOCK_CHECKPOINT, DELIVERY, ELASTIC, 
 from magnetar.metadata.model.records import BrokerRegistration, Owner
 from magnetar.metadata.store import MetadataStore
 from magnetar.node.audit import AuditLog
-from magnetar.node.authorization import Authenticate, Authorizer
+from magnetar.node.authorization import Authenticate, Authorizer, Caller
 from magnetar.node.rpc import Serve, ServerStream, Service
 from magnetar.node.server import PortCertificate, serve
 from magnetar.node.settings import BrokerSettings
@@ -81,10 +82,12 @@ from magnetar.rpc.version import VERSION
 from magnetar.runtime.clock import wall_clock_us
 from magnetar.schema_registry.registry import SchemaRegistry
 from magnetar.shard.consume import consume
+from magnetar.shard.limits.accounts import Accounts
+from magnetar.shard.limits.fair_share import FairShares
 from magnetar.shard.metrics import BrokerMetrics
 from magnetar.shard.produce import ProduceSession
 from magnetar.shard.producers.budget import ByteBudget
-from magnetar.shard.scheduling.scheduler_task import ScheduleTarget
+from magnetar.shard.scheduling.scheduler_task import PRODUCER_PREFIX, ScheduleTarget
 from magnetar.shard.shard import ServedShard
 from magnetar.v1 import access_pb2, admin_pb2, broker_pb2, common_pb2, schemas_pb2
 
@@ -276,6 +279,8 @@ class Broker:
             self._address_of,
             lambda shard: self.changes.shard_received(shard),
         )
+        self.accounts = Accounts(self.topics.limits, self.metrics.limits)
+        self.fair_shares = FairShares()
         self.topics.on_policy = self.served.revisit
         records = ClusterRecords(store, keyspace)
         stored = StoredLags(
@@ -318,6 +323,7 @@ class Broker:
             self.topics, self._owners, self.placement.reshard_task, self.view, self.peers, rng
         )
         reports = BrokerReports(self.settings.id, self.view, self.peers)
+        self._rate_shares = RateShares(self.accounts, reports)
         self.group_reports = GroupReports(self.topics, self._owners, reports)
         self._admin = admin_parts(
             self,
@@ -388,6 +394,7 @@ class Broker:
             (self.lag_task.run, "measure consumer lag"),
             (self.lag_task.stored.run, "read the lag of closed shards"),
             (StallWatch(self.served, self.metrics.returned.stalled_seconds).run, "notice stalled subscriptions"),
+            (self._rate_shares.run, "share rate limits"),
             (self.changes.sweep_regularly, "sweep"),
             (self.placement.drainer.run, "drain"),
             (self.placement.balance_task.measure, "measure loads"),
@@ -492,6 +499,13 @@ class Broker:
     async def producer_epoch(self, topic: str, name: str) -> int:
         return await self.topics.producers.epoch(topic, name)
 
+    def is_scheduler(self, caller: Caller, producer: str) -> bool:
+        """Returns whether this is a broker's producer of due messages, which were charged when they were scheduled.
+
+        Brokers may be anonymous while access is not enforced, but then any client can remove its limits anyway.
+        """
+        return producer.startswith(PRODUCER_PREFIX) and (caller.principal == "broker" or not self.access.is_enforced)
+
     def handshake(self, hello: common_pb2.Hello) -> common_pb2.HelloReply:
         return handshake(
             hello,
@@ -535,7 +549,7 @@ class Broker:
             "Produce": guard.stream("produce", lambda stream: ProduceSession(stream, self).run()),
             "Consume": guard.stream("consume", self._consume),
         }
-        parts = (*self._admin, self.placement, self.lag_task)
+        parts = (*self._admin, self.placement, self.lag_task, self._rate_shares)
         methods = {name: method for part in parts for name, method in part.methods().items()}
         admin_methods = {name: guard.administration(method) for name, method in methods.items()}
         admin_methods |= self.placement.hand_off_task.methods_of_a_stopping_broker()

@@ -24,12 +24,14 @@ from magnetar.catalog.errors import (
 )
 from magnetar.catalog.internal_topics import TABLE_SUBSCRIPTION, as_internal, is_internal
 from magnetar.catalog.layout import SHARDS_MAX, shard_of
+from magnetar.catalog.limit_records import LimitRecords
 from magnetar.catalog.partitions import CannotPartition, Partitions, used_by_kafka, with_partitions
 from magnetar.catalog.policy import rules_of
 from magnetar.catalog.policy_records import PolicyRecords
 from magnetar.catalog.producer_names import ProducerNames
 from magnetar.catalog.subscription_records import SubscriptionRecords
 from magnetar.catalog.topic_cache import CAS_ATTEMPTS, StoredTopic, TopicCache, usable
+from magnetar.catalog.topic_limits import Admission, TopicLimits
 from magnetar.managed_log.segments.retention import RetentionRules
 from magnetar.metadata import listing
 from magnetar.metadata.cluster.feature_level import feature_blocker
@@ -61,6 +63,7 @@ from magnetar.metadata.store import (
     unchanged,
 )
 from magnetar.metadata.watch_prefix import Follower
+from magnetar.node.authorization import Caller
 from magnetar.node.rpc import invalid_argument, unavailable
 from magnetar.wire.names import check_name, schedule_of
 
@@ -101,6 +104,8 @@ class TopicCatalog:
         self.producers = ProducerNames(store, keyspace, self._cache)
         self.drained = DrainedRecords(store, keyspace)
         self.policies = PolicyRecords(store, keyspace)
+        self.limits = LimitRecords(store, keyspace)
+        self._topic_limits = TopicLimits(store, keyspace, self.limits)
         self.ask_owner: AskOwner = ask_owner or _no_owner
         self.on_topic: list[Callable[[str, TopicRecord | None], None]] = []
         self.on_stored: list[Callable[[str, TopicRecord | None, int], None]] = []
@@ -120,6 +125,7 @@ class TopicCatalog:
             ),
             Follower(store, keyspace.drained_prefix(), self.drained.listed, self.drained.changed),
             Follower(store, keyspace.policies_prefix(), self._policies_listed, self._policies_changed),
+            Follower(store, keyspace.limits_prefix(), self.limits.listed, self.limits.changed),
         )
 
     async def start(self) -> None:
@@ -181,7 +187,12 @@ class TopicCatalog:
         return stored.record.layout_epoch == record.layout_epoch and await self._cache.is_current(stored)
 
     async def get_or_create(
-        self, topic: str, role: Role | None = None, *, may_change: Callable[[], bool] = lambda: True
+        self,
+        topic: str,
+        role: Role | None = None,
+        *,
+        may_change: Callable[[], bool] = lambda: True,
+        caller: Caller | None = None,
     ) -> TopicRecord:
         """Returns the topic's record, creating the topic with one shard if it does not exist.
 
@@ -196,7 +207,7 @@ class TopicCatalog:
         for _ in range(CAS_ATTEMPTS):
             stored = await self._cache.get(topic)
             if stored is None:
-                stored = await self._create_by_use(topic, role)
+                stored = await self._create_by_use(topic, role, caller)
             if stored is not None and stored.record.deleting:
                 raise unavailable(
                     f"the topic is being deleted: try again later (topic=`{topic}`)", retry_after_ms=RETRY_AFTER_MS
@@ -227,17 +238,17 @@ class TopicCatalog:
             if result.succeeded:
                 self._cache.changed(topic, after, result.revision)
 
-    async def _create_by_use(self, topic: str, role: Role | None) -> StoredTopic | None:
+    async def _create_by_use(self, topic: str, role: Role | None, caller: Caller | None) -> StoredTopic | None:
         """Creates a topic on first use.
 
         Returns None if another broker created the topic first, or if the source of a schedule topic changed.
         """
         if role is None:
-            return await self._try_create(topic, 1, by_use=True)
+            return await self._try_create(topic, 1, by_use=True, caller=caller)
         if blocker := await feature_blocker(self._store, self._keyspace, DELIVERY):
             raise operation_refused(f"{blocker} (topic=`{topic}`)")
         if role.purpose is not TopicPurpose.SCHEDULE:
-            return await self._try_create(topic, 1, by_use=True, role=role)
+            return await self._try_create(topic, 1, by_use=True, role=role, caller=caller)
         source = await self._cache.read_usable(role.source)
         # Require that the source topic is unchanged, and therefore not being deleted. Otherwise the new schedule topic
         # could outlive the deletion of its source.
@@ -260,18 +271,22 @@ class TopicCatalog:
                 return stored.record
         raise too_many_changes("topic", topic)
 
-    async def create(self, topic: str, shards: int, partitions: Partitions | None = None) -> TopicRecord:
+    async def create(
+        self, topic: str, shards: int, partitions: Partitions | None = None, *, caller: Caller | None = None
+    ) -> TopicRecord:
         """Creates a topic with the given number of equal shards. With `partitions`, each shard is a Kafka partition.
 
-        Raises RpcError with ALREADY_EXISTS, INVALID_ARGUMENT or, for partitions, REFUSED.
+        Raises RpcError with ALREADY_EXISTS, INVALID_ARGUMENT or REFUSED. Topic limits apply if `caller` is given.
         """
         await self.check_creatable(topic, shards, partitions)
-        created = await self._try_create(topic, shards, partitions=partitions)
+        created = await self._try_create(topic, shards, partitions=partitions, caller=caller)
         if created is None:
             raise already_exists("topic", topic)
         return created.record
 
-    async def check_creatable(self, topic: str, shards: int, partitions: Partitions | None = None) -> None:
+    async def check_creatable(
+        self, topic: str, shards: int, partitions: Partitions | None = None, *, caller: Caller | None = None
+    ) -> None:
         """Raises the errors that `create` would raise, without creating the topic."""
         if not 1 <= shards <= SHARDS_MAX:
             raise invalid_argument(f"a new topic must have 1 to {SHARDS_MAX} shards (shards=`{shards}`)")
@@ -279,6 +294,8 @@ class TopicCatalog:
             raise already_exists("topic", topic)
         if partitions is not None:
             await self.check_kafka_allowed(topic)
+        async with self._topic_limits.admit(topic, caller):
+            pass
 
     async def check_kafka_allowed(self, topic: str) -> None:
         """Checks that the cluster's feature level allows topics with partitions.
@@ -319,8 +336,28 @@ class TopicCatalog:
         role: Role | None = None,
         partitions: Partitions | None = None,
         compares: Sequence[Compare] = (),
+        caller: Caller | None = None,
     ) -> StoredTopic | None:
         """Creates the topic and its shards. Returns None if another broker created the topic first."""
+        for _ in range(CAS_ATTEMPTS):
+            async with self._topic_limits.admit(topic, caller) as admission:
+                created = await self._store_new(topic, shards, by_use, role, partitions, compares, admission)
+            # Under a topic limit, the transaction also fails if another broker has created a different topic.
+            if created is not None or not admission.compares or await self._cache.read(topic) is not None:
+                return created
+        raise too_many_changes("topic", topic)
+
+    async def _store_new(
+        self,
+        topic: str,
+        shards: int,
+        by_use: bool,
+        role: Role | None,
+        partitions: Partitions | None,
+        compares: Sequence[Compare],
+        admission: Admission,
+    ) -> StoredTopic | None:
+        """Stores a new topic and its shards in one transaction. Returns None if a comparison fails."""
         shard_ids = [await self._ids.next_id(COUNTER_SHARD) for _ in range(shards)]
         record, shard_records = layout.new_topic(topic, shard_ids, self._now_us(), by_use=by_use)
         if role is not None:
@@ -329,9 +366,10 @@ class TopicCatalog:
             record = with_partitions(record, partitions)
         if is_internal(topic):
             record = as_internal(record)
+        record = replace(record, created_by=admission.created_by)
         key = self._keyspace.topic(topic)
-        compares = [absent(key), *compares]
-        operations: list[Operation] = [Put(key, encode_topic(record))]
+        compares = [absent(key), *compares, *admission.compares]
+        operations: list[Operation] = [Put(key, encode_topic(record)), *admission.operations]
         for shard_record in shard_records:
             more_compares, more_operations = shard_creation_operations(self._keyspace, shard_record)
             compares.extend(more_compares)
@@ -502,7 +540,7 @@ class TopicCatalog:
                 compares.append(unchanged(self._keyspace.topic(schedule_of(topic)), revision))
                 # The transaction may have taken effect, so the record is read again.
                 with suppress(MetadataUnavailable):
-                    if (await self._store.txn(compares, self._last_deletions(topic))).succeeded:
+                    if (await self._store.txn(compares, self._last_deletions(stored.record))).succeeded:
                         self._cache.forget(topic)
                         return
             refused += 1
@@ -514,8 +552,10 @@ class TopicCatalog:
                 )
         raise too_many_changes("topic", topic)
 
-    def _last_deletions(self, topic: str) -> list[Operation]:
+    def _last_deletions(self, record: TopicRecord) -> list[Operation]:
+        topic = record.topic
         return [
+            *self._topic_limits.deletions(record),
             DeletePrefix(self._keyspace.subscriptions_prefix(topic)),
             DeletePrefix(self._keyspace.producers_prefix(topic)),
             Delete(self._keyspace.topic(topic)),

@@ -31,12 +31,14 @@ import structlog
 from magnetar.catalog.errors import checked_name, not_owner, rpc_error_of, subscription_not_found, topic_name
 from magnetar.managed_log.errors import LogReleased
 from magnetar.metadata.model.codec import start_position_from_message
-from magnetar.metadata.model.levels import DELIVERY, KAFKA
+from magnetar.metadata.model.levels import DELIVERY, KAFKA, LIMITS
 from magnetar.metadata.model.records import SubscriptionType
 from magnetar.node.authorization import Resource, Rule
 from magnetar.node.rpc import GONE, RpcError, ServerStream, invalid_argument, parse, unavailable
 from magnetar.shard.dispatch.dispatcher import Deliver
 from magnetar.shard.dispatch.redelivery import NackedMessages
+from magnetar.shard.limits.accounts import Accounts
+from magnetar.shard.limits.pacer import ConsumerPacer
 from magnetar.shard.metrics import BrokerMetrics
 from magnetar.shard.outbox import Outbox
 from magnetar.shard.reader import ShardReader
@@ -82,6 +84,7 @@ class ConsumeBroker(Protocol):
     """The part of a broker that a stream uses."""
 
     metrics: BrokerMetrics
+    accounts: Accounts
 
     def next_opening(self) -> int: ...
     def handshake(self, hello: common_pb2.Hello) -> common_pb2.HelloReply: ...
@@ -115,6 +118,7 @@ class OpenConsumer:
         "handle",
         "name",
         "opening",
+        "pacer",
         "reader",
         "reads",
         "release_timeout_ms",
@@ -137,6 +141,7 @@ class OpenConsumer:
         self.subscription: Subscription | None = None
         self.shard: ServedShard | None = None
         self.reader: ShardReader | None = None
+        self.pacer: ConsumerPacer | None = None
         self.reads: Resource | None = None
         self.waiting: list[Callable[[], None]] = []
         self._is_outdated = False
@@ -267,6 +272,8 @@ class OpenConsumer:
             self.subscription.detach(self, taken)
         if self.reader is not None:
             self.reader.close()
+        if self.pacer is not None:
+            self._session.release_limits(self.pacer)
         self.drop_deliveries()
 
     def of_subscription(self) -> Subscription:
@@ -285,6 +292,7 @@ class ConsumeSession:
         self._stream = stream
         self._broker = broker
         self.can_release = False
+        self._knows_limits = False
         self.reads_kafka_records = False
         self._client = ""
         # None marks a closed handle. Requests that are still in flight for it are dropped.
@@ -313,6 +321,7 @@ class ConsumeSession:
             return
         if not frame.HasField("hello") or len(frame.ListFields()) != 1:
             raise _violation("the first frame of a stream must contain only a hello")
+        self._knows_limits = LIMITS in frame.hello.features
         self.can_release = DELIVERY in frame.hello.features
         self.reads_kafka_records = KAFKA in frame.hello.features
         self._client = f"{frame.hello.name[:NAME_CHARACTERS_MAX]} {self._stream.peer}".strip()
@@ -497,6 +506,7 @@ class ConsumeSession:
             # The client has closed the consumer, and may also have deleted the subscription. Continuing could recreate
             # a subscription that nobody uses.
             return
+        pacer = self._apply_limits(consumer, topic)  # A rejected consumer must not create a subscription.
         start = start_position_from_message(request.start)
         subscription = await shard.subscription(name, kind, start, create=True, former=request.subscription_id)
         if request.positions > subscription.positions:
@@ -520,6 +530,7 @@ class ConsumeSession:
                 was_active=request.subscription_id != 0 and not request.stands_by,
             )
             consumer.subscription, consumer.shard = subscription, shard
+            subscription.pace(consumer, pacer)
             consumer.opened(attached)
 
     async def _open_reader(self, consumer: OpenConsumer, request: broker_pb2.OpenReader) -> None:
@@ -529,8 +540,21 @@ class ConsumeSession:
         shard = await self._broker.shard(topic, request.shard_id)
         reader = await ShardReader.open(shard, consumer, start_position_from_message(request.start))
         if consumer.state is OpenConsumerState.OPENING:
+            reader.pace(self._apply_limits(consumer, topic))
             consumer.reader, consumer.shard = reader, shard
             consumer.opened(reader.start())
+
+    def _apply_limits(self, consumer: OpenConsumer, topic: str) -> ConsumerPacer:
+        """Counts the connection until the consumer closes, and returns its pacer. Raises RpcError at a limit."""
+        throttle = self._broker.accounts.connect(self._stream.caller, topic, knows_limits=self._knows_limits)
+        consumer.pacer = ConsumerPacer(
+            throttle, lambda: consumer.has_capacity(not consumer.full), splits_batches=self._knows_limits
+        )
+        return consumer.pacer
+
+    def release_limits(self, pacer: ConsumerPacer) -> None:
+        pacer.close()
+        self._broker.accounts.disconnect(pacer.throttle)
 
     def _check_permissions(self) -> None:
         """Closes the consumers that the client is no longer permitted to use, including any that are still opening."""

@@ -174,6 +174,47 @@ def schema_requests(registry: CollectorRegistry) -> Counter:
     return Counter("magnetar_broker_schema_requests", text, ("method", "status"), registry=registry)
 
 
+class LimitMetrics:
+    """The metrics of the namespaces and principals that have limits and use this broker."""
+
+    def __init__(self, registry: CollectorRegistry) -> None:
+        labels = ("scope", "name")
+        self.throttled_seconds = Counter(
+            "magnetar_broker_throttled_seconds",
+            "Time during which a namespace or principal was held to a rate limit",
+            (*labels, "direction"),
+            registry=registry,
+        )
+        self.connections = Gauge(
+            "magnetar_broker_limited_connections",
+            "Connections of a namespace or principal that has limits",
+            labels,
+            registry=registry,
+        )
+        self.refused_connections = Counter(
+            "magnetar_broker_refused_connections",
+            "Attempts to publish or consume that a connection limit rejected",
+            labels,
+            registry=registry,
+        )
+
+    def add(self, scope: str, name: str) -> None:
+        for metric, labels in self._series(scope, name):
+            metric.labels(*labels)
+
+    def remove(self, scope: str, name: str) -> None:
+        for metric, labels in self._series(scope, name):
+            metric.remove(*labels)
+
+    def _series(self, *labels: str) -> list[tuple[Counter | Gauge, tuple[str, ...]]]:
+        return [
+            (self.throttled_seconds, (*labels, "publish")),
+            (self.throttled_seconds, (*labels, "delivery")),
+            (self.connections, labels),
+            (self.refused_connections, labels),
+        ]
+
+
 class BrokerMetrics:
     """Registers the metrics of one broker."""
 
@@ -248,6 +289,7 @@ class BrokerMetrics:
 
     def _add_groups(self, registry: CollectorRegistry) -> None:
         self.cuts = ReshardMetrics(registry)
+        self.limits = LimitMetrics(registry)
         self.lag = LagMetrics(registry)
         self.returned = RedeliveryMetrics(registry)
         self.schedules = ScheduleMetrics(registry)

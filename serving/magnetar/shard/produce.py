@@ -14,6 +14,8 @@ Rules:
 2. A client keeps at most one window of bytes per handle awaiting a response. Exceeding twice the window is a protocol
    violation and closes the stream.
 3. Reading stops while the broker, or a shard that this stream writes to, is at its limit of bytes not yet stored.
+4. Reading also stops while the next batch's tenant has used up its fair share (`limits/fair_share.py`). A rate limit
+   delays responses instead (`limits/held_responses.py`).
 """
 
 from __future__ import annotations
@@ -27,11 +29,15 @@ import structlog
 
 from magnetar.catalog.errors import checked_name, rpc_error_of, topic_name
 from magnetar.catalog.producer_names import named_producer_id
-from magnetar.metadata.model.levels import ELASTIC
-from magnetar.node.authorization import Resource, Rule
+from magnetar.metadata.model.levels import ELASTIC, LIMITS
+from magnetar.node.authorization import Caller, Resource, Rule
 from magnetar.node.rpc import GONE, RpcError, ServerStream, invalid_argument, malformed, parse
 from magnetar.rpc.wakeup import Wakeup
 from magnetar.runtime.tasks import TaskSet
+from magnetar.shard.limits.accounts import DEBT_S_MAX, UNLIMITED, Accounts
+from magnetar.shard.limits.fair_share import FairShares, TenantShare
+from magnetar.shard.limits.held_responses import THROTTLED_WINDOW_BYTES, HeldResponses, StoredResponse
+from magnetar.shard.limits.rates import Charge
 from magnetar.shard.metrics import BrokerMetrics
 from magnetar.shard.producers.budget import ByteBudget
 from magnetar.shard.producers.dedup import NO_SEQUENCE, PRODUCER_ID_BYTES, LastStored, Verdict
@@ -75,10 +81,13 @@ class ProduceBroker(Protocol):
 
     metrics: BrokerMetrics
     budget: ByteBudget
+    accounts: Accounts
+    fair_shares: FairShares
     max_message_bytes: int
 
     def handshake(self, hello: common_pb2.Hello) -> common_pb2.HelloReply: ...
     def next_opening(self) -> int: ...
+    def is_scheduler(self, caller: Caller, producer: str) -> bool: ...
     async def shard(self, topic: str, shard_id: int) -> ServedShard: ...
     async def producer_epoch(self, topic: str, name: str) -> int: ...
 
@@ -107,6 +116,7 @@ class OpenProducer:
         outstanding_bytes: The total size of the received batches that have no response yet.
         resent: The first sequence, last sequence and size of each batch that was received again while in flight, in
             order.
+        held: The responses that a rate limit delays, or None if no rate limit has applied to this handle.
     """
 
     __slots__ = (
@@ -114,6 +124,7 @@ class OpenProducer:
         "failure",
         "failure_sequence",
         "handle",
+        "held",
         "in_flight",
         "opening",
         "outstanding_bytes",
@@ -122,6 +133,8 @@ class OpenProducer:
         "session",
         "shard",
         "state",
+        "tenant",
+        "throttle",
         "window_bytes",
     )
 
@@ -139,6 +152,9 @@ class OpenProducer:
         self.resent: list[tuple[int, int, int]] = []
         self.failure: RpcError | None = None
         self.failure_sequence = NO_SEQUENCE
+        self.tenant = ""
+        self.throttle = UNLIMITED
+        self.held: HeldResponses | None = None
 
     # --- called by the shard ---
 
@@ -149,14 +165,22 @@ class OpenProducer:
     def opened(self, stored: LastStored) -> None:
         if self.state is OpenProducerState.OPENING:
             self.state = OpenProducerState.OPEN
+            if self.throttle.publish:
+                self._hold_responses(THROTTLED_WINDOW_BYTES)
             self.session.report_opened(self, stored)
 
     def stored(self, first_sequence: int, last_sequence: int, first_offset: int, size_bytes: int) -> None:
         if self.state is _CLOSED:
+            messages = last_sequence - first_sequence + 1  # The batch counts although nobody waits for it.
+            Charge(self.throttle.publish, messages, size_bytes, asyncio.get_running_loop().time(), DEBT_S_MAX)
             return
         self.in_flight -= 1
-        self.outstanding_bytes -= size_bytes
-        self.session.report_stored(self.handle, first_sequence, last_sequence, first_offset)
+        if self.held is None and not self.throttle.publish:
+            self.outstanding_bytes -= size_bytes
+            self.session.report_stored(self.handle, first_sequence, last_sequence, first_offset)
+        else:
+            response = StoredResponse(first_sequence, last_sequence, first_offset, size_bytes)
+            self._hold_responses(self.window_bytes).add(response)
         if self.resent:
             self._respond_to_resent(last_sequence)
         if self.failure is not None and self.in_flight == 0:
@@ -164,6 +188,7 @@ class OpenProducer:
 
     def end(self, refused: RpcError) -> None:
         if self.state is not OpenProducerState.CLOSED:
+            self.respond_to_held()
             self.close()
             self.session.report_failed(self, refused)
 
@@ -185,15 +210,45 @@ class OpenProducer:
         self.state = OpenProducerState.CLOSED
         if self.shard is not None:
             self.shard.close_producer(self)
+        if self.held is not None:
+            self.held.take_all()
+            self.held = None
+        self.session.accounts.disconnect(self.throttle)
+
+    def respond_to_duplicate(self, first_sequence: int, last_sequence: int, size_bytes: int) -> None:
+        """Responds to a batch that is already stored, after any responses that a rate limit delays."""
+        assert self.shard is not None
+        first_offset = self.shard.producers.first_offset(self.producer_id, first_sequence, last_sequence)
+        response = StoredResponse(first_sequence, last_sequence, first_offset, size_bytes)
+        if self.held:
+            self.held.add(response, is_duplicate=True)
+        else:
+            self.respond(response)
 
     def _respond_to_resent(self, persisted: int) -> None:
-        assert self.shard is not None
         while self.resent and self.resent[0][1] <= persisted:
-            first, last, size_bytes = self.resent.pop(0)
-            self.outstanding_bytes -= size_bytes
-            self.session.report_stored(
-                self.handle, first, last, self.shard.producers.first_offset(self.producer_id, first, last)
-            )
+            self.respond_to_duplicate(*self.resent.pop(0))
+
+    # --- rate limits ---
+
+    def respond(self, response: StoredResponse) -> None:
+        self.outstanding_bytes -= response.size_bytes
+        self.session.report_stored(self.handle, response.first_sequence, response.last_sequence, response.first_offset)
+
+    def respond_to_held(self) -> None:
+        """Sends the delayed responses now, because the handle is about to close."""
+        for response in self.held.take_all() if self.held else ():
+            self.respond(response)
+
+    def report_window(self, window_bytes: int, *, throttled: bool) -> None:
+        self.session.report_window(
+            broker_pb2.ProducerWindow(handle=self.handle, window_bytes=window_bytes, throttled=throttled)
+        )
+
+    def _hold_responses(self, window_bytes: int) -> HeldResponses:
+        if self.held is None:
+            self.held = HeldResponses(self, window_bytes, knows_limits=self.session.knows_limits)
+        return self.held
 
 
 class ProduceSession:
@@ -204,6 +259,8 @@ class ProduceSession:
 
     def __init__(self, stream: ServerStream, broker: ProduceBroker) -> None:
         self.older_client = ""
+        self.knows_limits = False
+        self.accounts = broker.accounts
         self._stream = stream
         self._broker = broker
         # None marks a handle that an error has closed, but that the client has not closed yet.
@@ -216,6 +273,7 @@ class ProduceSession:
         self._opened: list[broker_pb2.ProducerOpened] = []
         self._stored: list[tuple[int, int, int, int]] = []
         self._errors: list[broker_pb2.ProducerError] = []
+        self._windows: dict[int, broker_pb2.ProducerWindow] = {}
         self._crowded: dict[ServedShard, None] = {}
 
     async def run(self) -> None:
@@ -225,6 +283,7 @@ class ProduceSession:
         if hello.WhichOneof("frame") != "hello":
             raise violation("the first frame of a stream must contain only a hello")
         self.older_client = "" if ELASTIC in hello.hello.features else self._stream.peer
+        self.knows_limits = LIMITS in hello.hello.features
         reply = broker_pb2.ProduceResponse(hello=self._broker.handshake(hello.hello))
         reply.hello.address = self._stream.address_for(reply.hello.address)
         await self._stream.write(reply.SerializeToString())
@@ -254,7 +313,7 @@ class ProduceSession:
                 return
             kind = frame.WhichOneof("frame")
             if kind == "batches":
-                self._accept_batches(frame.batches)
+                await self._accept_batches(frame.batches)
             elif kind == "open":
                 self._open(frame.open)
             elif kind == "close":
@@ -280,22 +339,32 @@ class ProduceSession:
         with suppress(TimeoutError):
             async with asyncio.timeout(DRAIN_S):
                 while any(
-                    producer is not None and (producer.in_flight or producer.resent)
+                    producer is not None and (producer.in_flight or producer.resent or producer.held)
                     for producer in self._producers.values()
                 ):
                     await self._responded.wait()
+        for producer in self._producers.values():
+            if producer is not None:
+                producer.respond_to_held()
 
-    def _accept_batches(self, frame: broker_pb2.ProduceBatches) -> None:
+    async def _accept_batches(self, frame: broker_pb2.ProduceBatches) -> None:
         # Slicing is faster than iterating: in protobuf, ending an iteration costs as much as reading ten values.
         handles, batches = frame.handles[:], frame.batches[:]
         if len(handles) != len(batches):
             raise malformed(
                 f"a frame must have one handle per batch (handles=`{len(handles)}` batches=`{len(batches)}`)"
             )
+        tenant, share = "", None
         for handle, data in zip(handles, batches, strict=True):
-            self._accept_batch(handle, data)
+            producer = self._producers.get(handle)
+            if producer is not None and producer.state is _OPEN and producer.tenant != tenant:
+                tenant = producer.tenant
+                share = self._broker.fair_shares.publishing(tenant)
+            if share is not None and share.is_full:
+                await share.wait()
+            self._accept_batch(handle, data, share)
 
-    def _accept_batch(self, handle: int, data: bytes) -> None:
+    def _accept_batch(self, handle: int, data: bytes, share: TenantShare | None) -> None:
         producer = self._producers.get(handle)
         if producer is None:
             if handle in self._producers:
@@ -324,9 +393,11 @@ class ProduceSession:
                 producer, malformed("batches of Kafka records cannot be published over the native protocol"), header
             )
             return
-        self._handle_batch(producer, header, data)
+        self._handle_batch(producer, header, data, share)
 
-    def _handle_batch(self, producer: OpenProducer, header: BatchHeader, data: bytes) -> None:
+    def _handle_batch(
+        self, producer: OpenProducer, header: BatchHeader, data: bytes, share: TenantShare | None
+    ) -> None:
         shard = producer.shard
         assert shard is not None
         if header.producer_id != producer.producer_id or header.epoch != producer.epoch:
@@ -341,14 +412,14 @@ class ProduceSession:
             producer.in_flight += 1
             producer.outstanding_bytes += len(data)
             shard.push(producer, header, data)
+            if share is not None:
+                share.appended(shard.pending, len(data))
             if shard.pending.exhausted:
                 self._crowded[shard] = None
         elif verdict is Verdict.DUPLICATE:
-            first, last = header.first_sequence, header.last
             self._broker.metrics.duplicate_batches.inc()
-            self.report_stored(
-                producer.handle, first, last, shard.producers.first_offset(header.producer_id, first, last)
-            )
+            producer.outstanding_bytes += len(data)
+            producer.respond_to_duplicate(header.first_sequence, header.last, len(data))
         elif verdict is Verdict.PENDING:
             self._broker.metrics.duplicate_batches.inc()
             producer.outstanding_bytes += len(data)
@@ -397,6 +468,7 @@ class ProduceSession:
                 f"too many producers are being opened on this stream: wait for responses (max=`{HANDLES_MAX}`)"
             )
         self._producers.pop(handle, None)
+        self._windows.pop(handle, None)
         self._errors = [error for error in self._errors if error.handle != handle]
         if len(self._producers) >= HANDLES_MAX and not self._drop_closed_handle():
             raise violation(f"too many open handles on this stream: close some (max=`{HANDLES_MAX}`)")
@@ -434,6 +506,9 @@ class ProduceSession:
             self._stream.check(Rule.PRODUCE, Resource(topic))  # Permissions may have changed during the wait.
             if producer.state is not OpenProducerState.OPENING:
                 return
+            if not self._broker.is_scheduler(self._stream.caller, request.name):
+                producer.throttle = self.accounts.connect(self._stream.caller, topic, knows_limits=self.knows_limits)
+            producer.tenant = topic.partition("/")[0]
             producer.shard = shard
             producer.window_bytes = self._broker.budget.share(WINDOW_BYTES_MIN, WINDOW_BYTES_MAX)
             shard.open_producer(producer)
@@ -503,7 +578,7 @@ class ProduceSession:
                     )
                     for batch in stored.recent
                 ],
-                window_bytes=producer.window_bytes,
+                window_bytes=producer.window_bytes if producer.held is None else producer.held.window_bytes,
                 parents=[
                     broker_pb2.ParentSequence(
                         first_slot=part.first_slot,
@@ -522,6 +597,10 @@ class ProduceSession:
         self._stored.append((handle, first_sequence, last_sequence, first_offset))
         self._wake.notify()
         self._responded.notify()
+
+    def report_window(self, window: broker_pb2.ProducerWindow) -> None:
+        self._windows[window.handle] = window
+        self._wake.notify()
 
     def report_failed(self, producer: OpenProducer, refused: RpcError) -> None:
         self._broker.metrics.refused(refused.reason)
@@ -553,7 +632,7 @@ class ProduceSession:
 
     def _next_frame(self) -> bytes | None:
         """Returns a frame with the waiting responses, up to the per-frame limits, or None if there are none."""
-        if not (self._opened or self._stored or self._errors):
+        if not (self._opened or self._stored or self._errors or self._windows):
             return None
         opened, self._opened = self._opened[:OPENED_PER_FRAME_MAX], self._opened[OPENED_PER_FRAME_MAX:]
         stored, self._stored = self._stored[:RESPONSES_PER_FRAME_MAX], self._stored[RESPONSES_PER_FRAME_MAX:]
@@ -564,6 +643,9 @@ class ProduceSession:
         pieces: Pieces = []
         if opened or errors:
             pieces.append(broker_pb2.ProduceResponse(opened=opened, errors=errors).SerializeToString())
+        if self._windows:
+            pieces.append(broker_pb2.ProduceResponse(windows=self._windows.values()).SerializeToString())
+            self._windows.clear()
         if stored:
             handles, firsts, lasts, offsets = zip(*stored, strict=True)
             columns = broker_pb2.StoredBatches(

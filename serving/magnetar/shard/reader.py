@@ -14,7 +14,7 @@ from magnetar.metadata.model.records import StartPosition
 from magnetar.node.rpc import RpcError, invalid_argument, unavailable
 from magnetar.shard.dispatch.dispatcher import CaughtUp, Deliver, EndReached, Notice
 from magnetar.shard.dispatch.dispatcher_task import DispatchTask
-from magnetar.shard.dispatch.flow import InvalidCredit
+from magnetar.shard.dispatch.flow import InvalidCredit, Pacer
 from magnetar.shard.dispatch.stream import StreamDispatch
 from magnetar.shard.shard import ServedShard
 from magnetar.shard.subscriptions.subscription import Attached, ConsumerPort, offset_of
@@ -100,6 +100,10 @@ class ShardReader:
     def stop(self) -> None:
         """Stops delivering messages."""
         self._core.stop(_ONLY_CONSUMER)
+
+    def pace(self, pacer: Pacer) -> None:
+        """Subjects the deliveries to rate limits."""
+        self._core.pace(_ONLY_CONSUMER, pacer)
 
     def has_capacity(self, capacity: bool) -> None:
         self._core.pause(_ONLY_CONSUMER, not capacity)

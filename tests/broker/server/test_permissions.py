@@ -46,7 +46,7 @@ WHO_MAY: dict[frozenset[str], str] = {
     frozenset({ADMIN, OPERATE, OPERATOR}): "ChangeGrant ListGrants CheckAccess",
     frozenset({VIEW, OPERATE, OPERATOR}): """
         ClusterHealth DescribeTraffic ListBrokers ListBookies ConfigureRepair
-        ListRebalances DescribeRebalance ListRebalanceMoves
+        ListRebalances DescribeRebalance ListRebalanceMoves ConfigureLimits ListLimits
         """,
     frozenset({*CLIENTS, *CERTIFICATES}): "WhoAmI",
     frozenset({OPERATE, OPERATOR}): """
@@ -58,7 +58,7 @@ WHO_MAY: dict[frozenset[str], str] = {
     frozenset({OPERATE, OPERATOR, BROKER}): "MoveShard",
     frozenset({BROKER}): """
         DescribeShard SettleSubscription ReceiveShard TakeShard AskHandOff ReportLoads ReportUnattended
-        ReportOpenLedgers ReportStorage ReportGroups AddEntries ReadLac
+        ReportOpenLedgers ReportStorage ReportGroups ReportDemand AddEntries ReadLac
         """,
     frozenset({BROKER, BOOKIE}): "ReadEntries",
     frozenset({BROKER, BOOKIE, OPERATOR}): """

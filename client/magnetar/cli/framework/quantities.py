@@ -40,5 +40,7 @@ def _rate_or_small_number(text: str) -> int:
 
 parse_rate = _of_option(_rate_or_small_number)
 parse_traffic = _of_option(quantities.parse_traffic)
+parse_byte_limit = _of_option(quantities.parse_byte_limit)
+parse_message_limit = _of_option(quantities.parse_message_limit)
 parse_size = _of_option(quantities.parse_size)
 parse_period = _of_option(quantities.parse_period)

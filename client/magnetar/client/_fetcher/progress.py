@@ -257,9 +257,10 @@ class StreamPosition(SubscriptionProgress):
             self._epoch = cursor_epoch
             void = self._moved(first_offset + _first_selected(chosen))
         start = self.next - first_offset
-        if start >= count:
+        end = _end_of_selected(chosen, count)
+        if start >= end:
             return None, None, void
-        self.next = first_offset + count
+        self.next = first_offset + end
         return _between(start, count, count, chosen) if start > 0 else chosen, None, void
 
     def _moved(self, next_offset: int) -> Void:
@@ -544,7 +545,8 @@ class ReaderPosition:
         """Handles a delivery. The epoch is ignored, because other clients cannot reposition a reader."""
         self.passed(first_offset)
         start = max(0, (self.next or 0) - first_offset)
-        stop = count if self.stop is None else min(count, self.stop - first_offset)
+        end = _end_of_selected(chosen, count)
+        stop = end if self.stop is None else min(end, self.stop - first_offset)
         if start >= stop:
             return _NOTHING
         self.next = first_offset + stop
@@ -574,6 +576,11 @@ def _between(start: int, stop: int, count: int, chosen: bytes) -> bytes | None:
     """Returns the part of a selection with start <= index < stop, or None if that part is empty."""
     found = selection.intersect(chosen, selection.from_ranges(count, [(start, stop)]), count)
     return found if selection.count_of(found, count) else None
+
+
+def _end_of_selected(chosen: bytes, count: int) -> int:
+    """Returns the index after the last selected message. Under a rate limit, the rest of the batch arrives later."""
+    return int.from_bytes(chosen, "little").bit_length() if chosen else count
 
 
 def _first_selected(chosen: bytes) -> int:

@@ -96,6 +96,7 @@ class Router:
         self.pending = 0
         self.max_pending = max_pending
         self.waiting = 0
+        self.throttled_at = float("-inf")
         self.failed: list[Batch] = []
         self._cluster = cluster
         self._lifetime = lifetime

@@ -141,6 +141,11 @@ class ScheduledSends:
             self._numbering.send(sequence)
         return producer
 
+    @property
+    def throttled_at(self) -> float:
+        """The event loop time at which the schedule's producer was last throttled."""
+        return -math.inf if self._producer is None else self._producer._router.throttled_at
+
     def end_linger(self) -> None:
         """Sends lingering batches without waiting for more messages."""
         if (producer := self._producer) is not None:

@@ -34,6 +34,7 @@ class ShardProducerOwner(Protocol):
         counted: Whether a message that the application did not number has been sent.
         keyless_slot: The slot of all keyless messages, or None if each batch has its own.
         waiting: The number of senders that wait for capacity.
+        throttled_at: The event loop time at which a broker last reported that a rate limit delays its responses.
     """
 
     producer_id: bytes
@@ -46,6 +47,7 @@ class ShardProducerOwner(Protocol):
     counted: bool
     keyless_slot: int | None
     waiting: int
+    throttled_at: float
 
     def batches_ended(self, batches: Sequence[Batch]) -> None:
         """Reports that these batches were stored or have failed."""
@@ -197,6 +199,7 @@ class ShardProducer(ShardLink[ProduceStream]):
         if ended:
             self._progressed()
         producer.batches_ended(ended)
+        self._was_admitted = True
         self.was_opened.set()
         self.wake()
 
@@ -228,7 +231,10 @@ class ShardProducer(ShardLink[ProduceStream]):
         elif self.outbox or self.chain.resend_size():
             self.wake()
 
-    def windowed(self, window_bytes: int) -> None:
+    def windowed(self, window_bytes: int, *, throttled: bool) -> None:
+        if throttled:
+            self._producer.throttled_at = self._loop.time()
+            self._progressed()
         self.chain.window = window_bytes
         self.wake()
 

@@ -34,6 +34,7 @@ REFUSED = common_pb2.ERROR_REASON_REFUSED
 UNSUPPORTED = common_pb2.ERROR_REASON_UNSUPPORTED_VERSION
 UNAUTHENTICATED = common_pb2.ERROR_REASON_UNAUTHENTICATED
 QUOTA_EXCEEDED = common_pb2.ERROR_REASON_QUOTA_EXCEEDED
+CONNECTION_LIMIT = common_pb2.ERROR_REASON_CONNECTION_LIMIT
 PROTOCOL_VIOLATION = common_pb2.ERROR_REASON_PROTOCOL_VIOLATION
 
 _PUBLIC: Mapping[int, type[MagnetarError]] = {
@@ -112,6 +113,8 @@ class BrokerError(Exception):
         kind = _PUBLIC.get(self.reason)
         if kind is not None:
             return kind(self.message)
+        if self.reason == CONNECTION_LIMIT:
+            return OrderRefused(self.message)
         if self.reason == QUOTA_EXCEEDED:
             return QuotaExceeded(self.message)
         if self.reason == UNAVAILABLE:

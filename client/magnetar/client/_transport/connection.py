@@ -69,9 +69,10 @@ HANDSHAKE_S_MAX = 5.0
 
 PROTOCOL_VERSION = 2
 CLIENT_NAME = "magnetar-python"
-FEATURES = ("elastic", "delivery", "kafka")
+FEATURES = ("elastic", "delivery", "kafka", "limits")
 """The features that this client supports. elastic: producers follow shard splits and merges. delivery: stream consumers
 release shards. kafka: the client can read messages that Kafka clients published.
+limits: producers wait while they are throttled, and stream consumers and readers accept a batch in parts.
 """
 
 _REQUEST_BATCHES_FIELD = 3
@@ -92,7 +93,7 @@ class ProducerHandle(Protocol):
 
     def opened(self, opened: broker_pb2.ProducerOpened) -> None: ...
     def stored(self, stored: StoredSequences) -> None: ...
-    def windowed(self, window_bytes: int) -> None: ...
+    def windowed(self, window_bytes: int, *, throttled: bool) -> None: ...
     def ended(self, refused: BrokerError, sequence: int) -> None:
         """Called when the handle is closed on both sides. `sequence` is the rejected batch's first sequence, or -1."""
 
@@ -412,7 +413,7 @@ class ProduceStream(BrokerStream[ProducerHandle]):
                 handle.ended(BrokerError.of(error.error), error.sequence)
         for window in response.windows[:]:
             if (handle := handles.get(window.handle)) is not None:
-                handle.windowed(window.window_bytes)
+                handle.windowed(window.window_bytes, throttled=window.throttled)
         if response.HasField("error"):
             raise BrokerError.of(response.error)
 

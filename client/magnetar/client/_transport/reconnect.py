@@ -31,6 +31,7 @@ from typing import Any, Generic
 from magnetar.client._core.lifetime import checked_timeout
 from magnetar.client._transport.bootstrap import Brokers
 from magnetar.client._transport.broker_error import (
+    CONNECTION_LIMIT,
     NOT_OWNER,
     OUT_OF_ORDER,
     WRONG_SHARD,
@@ -54,6 +55,11 @@ CONFIRMATIONS_MAX = 60
 SILENCE_S = 1.0
 """After this long without progress, and then at this interval, the client requests the layout and checks the broker
 that pushes it.
+"""
+
+LIMIT_REFUSALS_MAX = 3
+"""A link that was never open ends after this many refusals by a connection limit. The retries give the broker time to
+notice that another connection has just closed. A link that was open keeps retrying, so that it survives a failover.
 """
 
 BLOCKED_S = 1.0
@@ -99,6 +105,8 @@ class ShardLink(ABC, Generic[StreamT]):
         self._progress_at = 0.0
         self._check_at = 0.0
         self._stopped = False
+        self._was_admitted = False
+        self._limit_refusals = 0
         self._unlisten: Callable[[], None] | None = None
         self._known_owner = owner
         self._owner_changed = asyncio.Event()
@@ -171,6 +179,9 @@ class ShardLink(ABC, Generic[StreamT]):
                 refused = await self._attempt()
                 self._last_error = refused
                 if refused.final and not refused.one_batch:
+                    break
+                self._limit_refusals += refused.reason == CONNECTION_LIMIT
+                if self._limit_refusals >= LIMIT_REFUSALS_MAX and not self._was_admitted:
                     break
                 wait_s = self._delays.next_s(at_least_s=refused.retry_after_s, at_once=self._knows_where(refused))
                 if wait_s:

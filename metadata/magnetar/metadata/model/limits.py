@@ -2,8 +2,6 @@
 
 Limits are stored apart from the other policies, because a namespace's administrator may change those but must not be
 able to raise the namespace's limits.
-
-Pure: this module does no I/O.
 """
 
 from __future__ import annotations

@@ -38,7 +38,7 @@ class PolicyAdmin:
         if request.topic and request.namespace:
             raise invalid_argument("a policy belongs to either a topic or a namespace: specify exactly one of them")
         topic = topic_name(request.topic) if request.topic else ""
-        namespace = topic.rpartition("/")[0] or _namespace(request.namespace)
+        namespace = topic.rpartition("/")[0] or namespace_name(request.namespace)
         record = (await self._topics.read(topic)).record if topic else None
         scopes = await self._scopes(record, namespace)
         default = DEFAULT if record is None else default_of(record)
@@ -87,7 +87,7 @@ class PolicyAdmin:
             await self._policies.change(namespace, change)
 
 
-def _namespace(text: str) -> str:
+def namespace_name(text: str) -> str:
     """`tenant/namespace`, or "". Raises RpcError(INVALID_ARGUMENT)."""
     if not text:
         return ""

@@ -17,6 +17,7 @@ from magnetar.broker.admin.explain import ExplainAdmin
 from magnetar.broker.admin.feature_level import LevelAdmin
 from magnetar.broker.admin.health import HealthAdmin
 from magnetar.broker.admin.ledgers import LedgerAdmin
+from magnetar.broker.admin.limits import LimitAdmin
 from magnetar.broker.admin.locate import LocatingAdmin
 from magnetar.broker.admin.losses import LossAdmin
 from magnetar.broker.admin.messages import MessageAdmin
@@ -112,6 +113,7 @@ def admin_parts(
         ),
         reshards,
         PolicyAdmin(topics, store, keyspace),
+        LimitAdmin(topics.limits, store, keyspace),
         SubscriptionAdmin(topics, owners, groups, lambda: ELASTIC in broker.features),
         ExplainAdmin(topics, owners, groups),
         MessageAdmin(topics, owners, groups),

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Mapping
 from dataclasses import replace
+from functools import partial
 from typing import TypeVar
 
 from magnetar.broker.admin.unused_topics import UnusedTopics
@@ -62,27 +63,29 @@ class TopicAdmin:
             "DeleteTopic": self.delete,
         }
 
-    async def create(self, data: bytes, _context: Context) -> bytes:
+    async def create(self, data: bytes, context: Context) -> bytes:
         request = parse(pb.CreateTopicRequest, data)
         topic = topic_name(request.topic)
         if request.partitions:
-            return await self._create_with_partitions(topic, request)
+            return await self._create_with_partitions(topic, request, context.caller)
         if request.dry_run:
-            await self._or_unused(self._topics.check_creatable, self._unused.check, topic, request.shards)
+            check = partial(self._topics.check_creatable, caller=context.caller)
+            await self._or_unused(check, self._unused.check, topic, request.shards)
             return pb.CreateTopicResponse(topic=_planned(topic, request.shards)).SerializeToString()
-        record = await self._or_unused(self._topics.create, self._unused.divide, topic, request.shards)
+        create = partial(self._topics.create, caller=context.caller)
+        record = await self._or_unused(create, self._unused.divide, topic, request.shards)
         record = replace(record, shards=tuple(one for one in record.shards if one.state is ShardState.OPEN))
         return pb.CreateTopicResponse(topic=await self._description(record)).SerializeToString()
 
-    async def _create_with_partitions(self, topic: str, request: pb.CreateTopicRequest) -> bytes:
+    async def _create_with_partitions(self, topic: str, request: pb.CreateTopicRequest, caller: Caller) -> bytes:
         if request.shards:
             raise invalid_argument("a topic has one shard per partition: set either shards or partitions")
         if request.dry_run:
-            await self._topics.check_creatable(topic, request.partitions, Partitions())
+            await self._topics.check_creatable(topic, request.partitions, Partitions(), caller=caller)
             planned = _planned(topic, request.partitions)
             planned.partitions.extend([0] * request.partitions)
             return pb.CreateTopicResponse(topic=planned).SerializeToString()
-        record = await self._topics.create(topic, request.partitions, Partitions())
+        record = await self._topics.create(topic, request.partitions, Partitions(), caller=caller)
         return pb.CreateTopicResponse(topic=await self._description(record)).SerializeToString()
 
     async def _or_unused(self, create: Creation[T], create_unused: Creation[T], topic: str, shards: int) -> T:

@@ -37,6 +37,8 @@ ADMIN_SERVICE: Mapping[str, Rule] = {
     "SplitShard": Rule.ADMIN,
     "MergeShards": Rule.ADMIN,
     "ConfigurePolicy": Rule.ADMIN,
+    "ConfigureLimits": Rule.VIEW,
+    "ListLimits": Rule.VIEW,
     "ListLedgers": Rule.ADMIN,
     "DescribeLedger": Rule.OPERATE,
     "VerifyLedger": Rule.OPERATE,
@@ -70,6 +72,7 @@ ADMIN_SERVICE: Mapping[str, Rule] = {
     "ReportUnattended": Rule.BROKERS,
     "ReportOpenLedgers": Rule.BROKERS,
     "ReportStorage": Rule.BROKERS,
+    "ReportDemand": Rule.BROKERS,
     "ReportGroups": Rule.BROKERS,
 }
 

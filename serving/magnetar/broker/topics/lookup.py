@@ -85,7 +85,7 @@ class Resolver:
         creates = request.create and context.allows(Rule.PRODUCE, Resource(topic))
         if creates:
             may_change = partial(context.allows, Rule.ADMIN, Resource(topic))
-            record = await self._topics.get_or_create(topic, role, may_change=may_change)
+            record = await self._topics.get_or_create(topic, role, may_change=may_change, caller=context.caller)
         else:
             record = await self._topics.get(topic)
         if creates and role is not None and role.purpose is TopicPurpose.DEAD_LETTERS:

@@ -7,6 +7,7 @@
 3. If a shard moves to another broker, the wait ends, so that clients look for the new owner immediately.
 4. A response contains at least one available batch, however large. Beyond that, `network/response_memory.py` limits its
    size, and clients fetch the rest with further requests.
+5. Under a rate limit, the response contains no records until they are paid for, and tells the client how long to wait.
 
 Fetch sessions, which let clients avoid repeating all partitions in each request, are not supported.
 """
@@ -19,6 +20,7 @@ from math import inf
 from typing import TYPE_CHECKING
 from weakref import WeakKeyDictionary
 
+from magnetar.kafka.network.quotas import ClientQuotas, throttle
 from magnetar.kafka.network.response_memory import UnreadResponses
 from magnetar.kafka.partitions.conversion import ConvertedBatches
 from magnetar.kafka.partitions.lookup import ReadablePartitions
@@ -26,6 +28,7 @@ from magnetar.kafka.partitions.reader import PartitionRead
 from magnetar.kafka.protocol.apis import ApiKey, Handlers, KafkaConnection, KafkaRequest, Response
 from magnetar.kafka.protocol.errors import ErrorCode
 from magnetar.kafka.protocol.slices import in_slices
+from magnetar.shard.limits.pacer import Reservations
 
 if TYPE_CHECKING:
     from magnetar.broker.broker import Broker
@@ -59,12 +62,17 @@ class FetchRequests:
     """The handler for Fetch requests, which follows the module's rules."""
 
     def __init__(
-        self, broker: Broker, partitions: ReadablePartitions, converted: ConvertedBatches, unread: UnreadResponses
+        self,
+        broker: Broker,
+        partitions: ReadablePartitions,
+        converted: ConvertedBatches,
+        unread: UnreadResponses,
     ) -> None:
         self._broker = broker
         self._partitions = partitions
         self._converted = converted
         self._unread = unread
+        self._quotas = ClientQuotas(broker.accounts)
         self._failed_s: WeakKeyDictionary[KafkaConnection, float] = WeakKeyDictionary()
         """The event loop time at which each client last got an error and no messages."""
 
@@ -84,6 +92,11 @@ class FetchRequests:
         ]
         reads = [read for _, partitions in topics for read in partitions]
         capacity_bytes = min(max(body["max_bytes"], 1), self._unread.next_bytes_max)
+        reservations = None
+        if shard := next((read.shard for read in reads if read.shard is not None), None):
+            if (reservations := self._quotas.admit(connection, shard.topic)) is None:
+                return None
+            capacity_bytes = _limit_to_portion(reservations, reads, capacity_bytes)
         errors_from_s = self._failed_s.get(connection, -inf) + ERROR_PAUSE_S
         while True:
             await self._read(reads, capacity_bytes)
@@ -101,12 +114,14 @@ class FetchRequests:
             self._check_permissions(request, topics)
         if has_errors and not size_bytes:
             self._failed_s[connection] = loop.time()
+        wait_s = _pay(reservations, reads) if reservations is not None and size_bytes else 0.0
         self._count(reads)
         return {
+            "throttle_time_ms": throttle(request, wait_s),
             "responses": [
                 {"topic": name, "partitions": [read.build_response() async for read in in_slices(partitions, SLICE)]}
                 for name, partitions in topics
-            ]
+            ],
         }
 
     def _check_permissions(self, request: KafkaRequest, topics: list[tuple[str, list[PartitionRead]]]) -> None:
@@ -161,6 +176,32 @@ class FetchRequests:
                 metrics.delivered_messages.inc(read.messages)
                 metrics.delivered_bytes.inc(read.size_bytes)
                 read.shard.delivered_bytes += read.size_bytes
+
+
+def _limit_to_portion(reservations: Reservations, reads: list[PartitionRead], capacity_bytes: int) -> int:
+    """Limits the reads to the messages that the rate limits allow at once, and returns the bytes that they allow."""
+    if not reservations.throttle.delivery:
+        return capacity_bytes
+    messages_max, size_bytes_max = reservations.portion()
+    with_messages = max(sum(read.has_more for read in reads), 1)
+    for read in reads:
+        read.messages_max = messages_max / with_messages
+    return int(min(capacity_bytes, size_bytes_max))
+
+
+def _pay(reservations: Reservations, reads: list[PartitionRead]) -> float:
+    """Pays for the records and returns 0, or discards them and returns how long the client has to wait."""
+    if not reservations.throttle.delivery:
+        return 0.0
+    now_s = asyncio.get_running_loop().time()
+    messages, size_bytes = sum(read.messages for read in reads), sum(read.size_bytes for read in reads)
+    wait_s = reservations.reserve(messages, size_bytes, now_s)
+    if wait_s:
+        for read in reads:
+            read.discard()
+    else:
+        reservations.spend(messages, size_bytes, now_s)
+    return wait_s
 
 
 async def _changed(reads: list[PartitionRead], until_s: float) -> bool:

@@ -216,7 +216,9 @@ class MetadataHandler:
             if refused.reason != common_pb2.ERROR_REASON_TOPIC_NOT_FOUND or not self._may_create(request, topic):
                 raise
         try:
-            return await self._broker.topics.create(topic, self._broker.settings.kafka_partitions, Partitions())
+            return await self._broker.topics.create(
+                topic, self._broker.settings.kafka_partitions, Partitions(), caller=request.connection.caller
+            )
         except RpcError as refused:
             if refused.reason != common_pb2.ERROR_REASON_ALREADY_EXISTS:
                 raise

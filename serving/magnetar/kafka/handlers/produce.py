@@ -11,18 +11,21 @@
    immediately until the shard recovers.
 5. After a batch has failed, no later batch of that producer and partition is stored before its retry.
    `partitions/sequences.py` ensures this for idempotent producers, and `partitions/retries.py` for all others.
+6. A rate limit never fails a batch. It delays the connection's next request (`network/quotas.py`).
 """
 
 from __future__ import annotations
 
 import asyncio
 import time
+from contextlib import suppress
 from typing import TYPE_CHECKING
 
 import structlog
 
 from magnetar.catalog.errors import rpc_error_of, topic_name, topic_not_found
 from magnetar.catalog.partitions import partition_shards
+from magnetar.kafka.network.quotas import ClientQuotas
 from magnetar.kafka.partitions.configs import RECORDS_OVERHEAD_BYTES
 from magnetar.kafka.partitions.connection_producers import PRODUCERS_MAX, ConnectionProducers, UnnamedProducers
 from magnetar.kafka.partitions.producer import PartitionProducer, ProducedBatch
@@ -31,6 +34,7 @@ from magnetar.kafka.protocol.apis import ApiKey, Handlers, KafkaConnection, Kafk
 from magnetar.kafka.protocol.errors import ErrorCode
 from magnetar.metadata.model.keyspace import COUNTER_KAFKA_PRODUCER
 from magnetar.node.authorization import Rule
+from magnetar.shard.limits.fair_share import TenantShare
 from magnetar.shard.producers.dedup import Verdict
 from magnetar.shard.shard import ServedShard
 from magnetar.v1 import common_pb2
@@ -117,8 +121,10 @@ class ProduceRequests:
     """The handlers for Produce and InitProducerId, which follow the module's rules."""
 
     def __init__(self, broker: Broker) -> None:
+        self._quotas = ClientQuotas(broker.accounts)
         self._broker = broker
         self._namespace = broker.settings.kafka_namespace
+        self._tenant = self._namespace.partition("/")[0]
         self._newest: dict[int, KafkaConnection] = {}
         self._unnamed = UnnamedProducers()
         self._connections: dict[KafkaConnection, ConnectionProducers] = {}
@@ -149,18 +155,31 @@ class ProduceRequests:
         expects_response = request.body["acks"] != 0
         due_s = loop.time() + (_timeout_s(request.body["timeout_ms"]) if expects_response else NO_ACKS_S)
         problems = await self._open_producers(connection, response, due_s)
+        messages = size_bytes = 0
         for producer, batch in response.batches:
             if problem := problems.get(producer):
                 producer.refuse(batch, *problem)
                 continue
-            if len(batch.records) <= self._broker.max_message_bytes + RECORDS_OVERHEAD_BYTES:
+            if producer.opening is not None and self._quotas.admit(connection, producer.opening.shard.topic) is None:
+                return None
+            batch_bytes = len(batch.records)
+            if batch_bytes <= self._broker.max_message_bytes + RECORDS_OVERHEAD_BYTES:
                 await self._validator.validate(batch, connection.host)
             has_capacity = self._has_capacity(producer) or await self._wait_for_capacity(connection, producer, due_s)
+            share = self._broker.fair_shares.publishing(self._tenant) if has_capacity else None
+            if share is not None and share.is_full:
+                await _wait_for_share(connection, share, due_s)
             if not self._take(producer, batch, has_capacity):
                 connection.disconnect("a newer connection uses the same producer id")
                 return None
+            if producer.opening is not None and not batch.has_response:
+                messages, size_bytes = messages + batch.header.count, size_bytes + batch_bytes
+                if share is not None:
+                    share.appended(producer.opening.shard.pending, batch_bytes)
             if producer.must_reconnect:
                 connection.flow.finish("the client has to resend its failed batches in order")
+        if self._quotas.limits_publishing(connection):
+            response.message["throttle_time_ms"] = self._quotas.published(request, messages, size_bytes)
         if not expects_response:
             if problems or response.has_errors:
                 connection.disconnect("a batch was rejected, and with acks=0 there is no response to report it in")
@@ -341,6 +360,13 @@ class ProduceRequests:
                 if producer.opening is not None:
                     producer.opening.timed_out()
                 batch.fail(ErrorCode.NOT_ENOUGH_REPLICAS_AFTER_APPEND, "the batch is not stored yet")
+
+
+async def _wait_for_share(connection: KafkaConnection, share: TenantShare, due_s: float) -> None:
+    """Waits for the tenant's turn, but leaves half of the time until `due_s` for storing the batch."""
+    with connection.flow.paused(), suppress(TimeoutError):
+        async with asyncio.timeout((due_s - asyncio.get_running_loop().time()) / 2):
+            await share.wait()
 
 
 def _timeout_s(timeout_ms: int) -> float:

@@ -110,10 +110,10 @@ class TopicRequests:
         check_batch_size(settings, self._broker.max_message_bytes)
         partitions = Partitions(retention_of(settings), tuple(sorted(settings.items())))
         if request.body["validate_only"]:
-            await self._topics.check_creatable(topic, count, partitions)
+            await self._topics.check_creatable(topic, count, partitions, caller=request.connection.caller)
             record, topic_id = with_partitions(TopicRecord(topic, 0, ()), partitions), NO_ID
         else:
-            record = await self._topics.create(topic, count, partitions)
+            record = await self._topics.create(topic, count, partitions, caller=request.connection.caller)
             topic_id = await self._cluster.topic_id(record)
         shown = [_setting(one) for one in self._shown_topic(record)]
         return {"topic_id": topic_id, "num_partitions": count, "replication_factor": 1, "configs": shown}

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import math
 
 import structlog
 
@@ -34,6 +35,7 @@ class PartitionRead:
         next_offset: The offset at which the next read continues.
         error: The error to return instead of records.
         is_full: Whether more data is available than fits.
+        messages_max: No further batch is added once this many messages have been read.
     """
 
     def __init__(self, number: int, shard: ServedShard | ErrorCode, offset: int, size_bytes_max: int) -> None:
@@ -41,6 +43,7 @@ class PartitionRead:
         self.next_offset = offset
         self.size_bytes = 0
         self.messages = 0
+        self.messages_max = math.inf
         self.error = ErrorCode.NONE
         self.shard: ServedShard | None = None
         if isinstance(shard, ErrorCode):
@@ -112,6 +115,8 @@ class PartitionRead:
             end_offset = batch.end_offset
             if end_offset <= self.next_offset:
                 continue
+            if self.messages >= self.messages_max:
+                return False
             records = None if batch.selection else kafka_records_of(batch.batch)
             if records is not None:
                 pieces = placed(records, batch.first_offset)
@@ -146,6 +151,10 @@ class PartitionRead:
             self.is_full = True
         else:
             self.error = error
+
+    def discard(self) -> None:
+        """Leaves the records out of the response. The client fetches them again."""
+        self._pieces, self.size_bytes, self.messages = [], 0, 0
 
     def build_response(self) -> Message:
         if self.error is not ErrorCode.NONE or self.shard is None:

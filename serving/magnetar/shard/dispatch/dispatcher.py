@@ -38,8 +38,8 @@ from collections.abc import Iterable, Sequence
 from enum import Enum
 from typing import NamedTuple, Protocol
 
-from magnetar.shard.dispatch.flow import Credits
-from magnetar.shard.dispatch.offset_set import OffsetSet, ones
+from magnetar.shard.dispatch.flow import Credits, Pacer, Unpaced
+from magnetar.shard.dispatch.offset_set import OffsetSet, lowest, ones
 
 LOADED_BYTES_MAX = 4 << 20
 """Maximum bytes of batches that a dispatcher keeps between passes. The result of the last read is always kept."""
@@ -84,6 +84,11 @@ class LoadedBatch:
         self.slots: array[int] | None = None
         self.owners = b""
         self.owners_of = -1
+
+    @property
+    def message_bytes(self) -> float:
+        """The average stored size of a message."""
+        return len(self.data) / self.count
 
     def __repr__(self) -> str:
         return f"LoadedBatch({self.first_offset}..{self.end_offset})"
@@ -156,6 +161,7 @@ class WaitReason(Enum):
     NO_CONSUMER = "no-consumer"
     NO_CREDIT = "no-credit"
     BUFFER_FULL = "slow-connection"
+    RATE_LIMIT = "rate-limit"
     CONSUMER_UNACKED = "consumer-limit"
     SUBSCRIPTION_UNACKED = "subscription-limit"
     DRAINING = "keys-in-progress"
@@ -269,6 +275,7 @@ class DispatchConsumer:
         "id",
         "is_lost",
         "last_delivery",
+        "pacer",
         "paused",
         "pending",
         "suspects",
@@ -279,6 +286,7 @@ class DispatchConsumer:
         self.id = consumer
         self.credits = Credits()
         self.paused = False
+        self.pacer: Pacer = Unpaced()
         self.pending = OffsetSet()
         self.caught_up = False
         self.at_end = False
@@ -327,6 +335,10 @@ class Dispatch:
         """Restores the consumer's credit for a delivery that was dropped before it was sent."""
         if consumer in self.consumers:
             self.consumers[consumer].credits.refund(messages, size_bytes)
+
+    def pace(self, consumer: int, pacer: Pacer) -> None:
+        """Subjects the consumer's deliveries to rate limits."""
+        self.consumers[consumer].pacer = pacer
 
     def pause(self, consumer: int, paused: bool) -> None:
         """Records whether the consumer's outgoing buffer is full."""
@@ -472,11 +484,16 @@ class Dispatch:
         seen = max(0, self.position - batch.first_offset)
         return self._unacked(batch) >> seen << seen
 
+    def _paced(self, consumer: DispatchConsumer, batch: LoadedBatch, bits: int) -> int:
+        """Returns the longest prefix of these messages that the consumer's rate limits allow now."""
+        return lowest(bits, consumer.pacer.allow(bits.bit_count(), batch.message_bytes))
+
     def _deliver(
         self, consumer: DispatchConsumer, batch: LoadedBatch, bits: int, redeliveries: tuple[int, ...]
     ) -> Deliver:
         messages = bits.bit_count()
         consumer.credits.spend(messages, len(batch.data))
+        consumer.pacer.spend(messages, batch.message_bytes)
         consumer.caught_up = False
         selection = b"" if messages == batch.count else bits.to_bytes((batch.count + 7) >> 3, "little")
         return Deliver(consumer.id, self.cursor_epoch, batch, selection, messages, redeliveries)

@@ -9,6 +9,8 @@ Pure: this module does no I/O.
 
 from __future__ import annotations
 
+from typing import Protocol
+
 CREDIT_MESSAGES_MAX = (1 << 31) - 1
 CREDIT_BYTES_MAX = (1 << 47) - 1
 """The most unused credit that a handle may have."""
@@ -70,6 +72,32 @@ class Credits:
         """Restores the credit for a delivery that was dropped before it was sent."""
         self.messages += messages
         self.size_bytes += size_bytes
+
+
+class Pacer(Protocol):
+    """Applies delivery rate limits to one consumer. `message_bytes` is the average size of a batch's messages."""
+
+    @property
+    def is_waiting(self) -> bool:
+        """Whether the consumer is waiting for a rate limit. `Dispatch.pause` is called when the wait ends."""
+
+    def allow(self, messages: int, message_bytes: float) -> int:
+        """Returns how many of these messages may be delivered now. If none may, the consumer starts waiting."""
+
+    def spend(self, messages: int, message_bytes: float) -> None:
+        """Records a delivery."""
+
+
+class Unpaced:
+    """The pacer of a consumer to which no rate limit can apply."""
+
+    is_waiting = False
+
+    def allow(self, messages: int, message_bytes: float) -> int:
+        return messages
+
+    def spend(self, messages: int, message_bytes: float) -> None:
+        pass
 
 
 def share(undelivered: int, consumers: int) -> int:

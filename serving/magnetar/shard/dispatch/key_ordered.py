@@ -309,7 +309,7 @@ class KeyOrderedDispatch(QueueDispatch):
                 bits = self._within_suspects(consumer, batch, bits)
                 if not bits:
                     has_suspect.add(consumer.id)
-            bits, excess = self._admit(consumer, batch.first_offset, bits)
+            bits, excess = self._admit(consumer, batch, bits)
             if excess:
                 self._remove_waiting(batch.first_offset, excess)
             self.waiting.remove(batch.first_offset, bits | acked)
@@ -320,12 +320,13 @@ class KeyOrderedDispatch(QueueDispatch):
                 bytes_max -= len(batch.data)
         return bytes_max
 
-    def _admit(self, consumer: DispatchConsumer, start: int, bits: int) -> tuple[int, int]:
+    def _admit(self, consumer: DispatchConsumer, batch: LoadedBatch, bits: int) -> tuple[int, int]:
         """Returns the messages to deliver to the consumer now, and those that were withheld because of its limit."""
-        limit = self.limits.get(consumer.id)
+        start, limit = batch.first_offset, self.limits.get(consumer.id)
+        allowed = consumer.pacer.allow(max(min(self._allowance(consumer), bits.bit_count()), 0), batch.message_bytes)
         if limit is None:
-            return lowest(bits, self._allowance(consumer)), 0
-        chosen, excess = limit.admit(start, bits, self._allowance(consumer))
+            return lowest(bits, allowed), 0
+        chosen, excess = limit.admit(start, bits, allowed)
         self._withhold(start, excess)
         self.busy.update(self.slots[start + index] for index in indices(excess))
         return chosen, excess
@@ -352,7 +353,7 @@ class KeyOrderedDispatch(QueueDispatch):
             mine = free & bits_of(batch.owners.translate(ONLY[self.assignment.index[consumer.id]]))
             if self.cursor.returned.lost:
                 mine = self._within_suspects(consumer, batch, mine)
-            chosen, excess = self._admit(consumer, batch.first_offset, mine)
+            chosen, excess = self._admit(consumer, batch, mine)
             held_back ^= chosen | excess
             if chosen:
                 deliveries.append(self._deliver_pending(consumer, batch, chosen))

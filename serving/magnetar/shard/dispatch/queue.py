@@ -258,6 +258,8 @@ class QueueDispatch(Dispatch):
                 causes.append(Waiting(WaitReason.LOST, consumer.id))
             elif consumer.paused:
                 causes.append(Waiting(WaitReason.BUFFER_FULL, consumer.id))
+            elif consumer.pacer.is_waiting:
+                causes.append(Waiting(WaitReason.RATE_LIMIT, consumer.id))
             elif not consumer.credits.open:
                 causes.append(Waiting(WaitReason.NO_CREDIT, consumer.id))
             elif len(consumer.pending) >= CONSUMER_UNACKED_MAX:
@@ -357,11 +359,13 @@ class QueueDispatch(Dispatch):
 
     def _may_get(self, consumer: DispatchConsumer) -> bool:
         """Returns whether the consumer has an allowance, ignoring the subscription-wide unacknowledged limit."""
-        return not consumer.paused and consumer.credits.open and len(consumer.pending) < CONSUMER_UNACKED_MAX
+        if consumer.paused or consumer.pacer.is_waiting:
+            return False
+        return consumer.credits.open and len(consumer.pending) < CONSUMER_UNACKED_MAX
 
     def _allowance(self, consumer: DispatchConsumer) -> int:
         """Returns how many messages the consumer may receive now."""
-        if consumer.paused or not consumer.credits.open:
+        if consumer.paused or consumer.pacer.is_waiting or not consumer.credits.open:
             return 0
         return min(
             consumer.credits.messages,
@@ -410,6 +414,8 @@ class QueueDispatch(Dispatch):
             while left > 0 and bytes_max > 0 and (allowed := self._allowance(consumer)) > 0:
                 delivery = self._next_delivery(consumer, left, time_slice, allowed, end_offset)
                 if delivery is None:
+                    if consumer.pacer.is_waiting:
+                        break  # Other consumers may belong to other principals.
                     if not self.cursor.returned.lost or self._next_read is not None or self._at_end(end_offset):
                         return
                     break  # Another consumer may be able to take the suspect that this one cannot.
@@ -440,6 +446,8 @@ class QueueDispatch(Dispatch):
                     return None
             bits = lowest(bits, min(allowed, left if bits.bit_count() > time_slice else time_slice))
             if bits:
+                if not (bits := self._paced(consumer, batch, bits)):
+                    return None
                 self.waiting.remove(batch.first_offset, bits)
                 self._drop_finished(batch)
                 return self._deliver_pending(consumer, batch, bits)
@@ -450,6 +458,8 @@ class QueueDispatch(Dispatch):
             if bits and not free:
                 return None
             chosen = lowest(free, min(allowed, left if free.bit_count() > time_slice else time_slice))
+            if chosen and not (chosen := self._paced(consumer, batch, chosen)):
+                return None
             rest = bits ^ chosen
             self._advance(batch.first_offset + first_bit(rest) if rest else batch.end_offset)
             self._drop_finished(batch)

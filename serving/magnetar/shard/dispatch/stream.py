@@ -17,11 +17,11 @@ from magnetar.shard.dispatch.dispatcher import (
     Waiting,
     WaitReason,
 )
-from magnetar.shard.dispatch.offset_set import OffsetSet
+from magnetar.shard.dispatch.offset_set import OffsetSet, first_bit
 
 
 class StreamDispatch(Dispatch):
-    """Delivers whole batches, in order, to one active consumer. The other consumers are on standby.
+    """Delivers batches, in order, to one active consumer. The other consumers are on standby.
 
     The active consumer stays active as long as it is eligible and has not released the shard. After that, `choose`
     picks a successor among the eligible consumers, by default the one that attached first. The successor starts at the
@@ -121,6 +121,8 @@ class StreamDispatch(Dispatch):
             causes.append(Waiting(WaitReason.NOTHING_TO_READ))
         elif active.paused:
             causes.append(Waiting(WaitReason.BUFFER_FULL, active.id))
+        elif active.pacer.is_waiting:
+            causes.append(Waiting(WaitReason.RATE_LIMIT, active.id))
         elif not active.credits.open:
             causes.append(Waiting(WaitReason.NO_CREDIT, active.id))
         elif self.reading is not None:
@@ -162,17 +164,21 @@ class StreamDispatch(Dispatch):
         if self.active is None or self.is_released:
             return
         active = self.consumers[self.active]
-        while bytes_max > 0 and active.credits.open and not active.paused:
+        while bytes_max > 0 and active.credits.open and not active.paused and not active.pacer.is_waiting:
             batch = self._batch_at_position(end_offset)
             if batch is None:
                 return
             bits = self._unseen(batch)
             if active.pending:
                 bits &= ~active.pending.window(batch.first_offset, batch.count)
-            self.position = batch.end_offset
-            self.batches.discard(batch)
-            if bits:
-                effects.append(self._deliver(active, batch, bits, ()))
+            chosen = self._paced(active, batch, bits)
+            if chosen == bits:
+                self.position = batch.end_offset
+                self.batches.discard(batch)
+            else:
+                self.position = batch.first_offset + first_bit(bits ^ chosen)
+            if chosen:
+                effects.append(self._deliver(active, batch, chosen, ()))
                 bytes_max -= len(batch.data)
 
     def _notify_changes(self, effects: list[Effect]) -> None:

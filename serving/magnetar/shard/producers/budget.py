@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import asyncio
+from collections import deque
+from collections.abc import Callable
 
 
 class ByteBudget:
@@ -15,6 +17,8 @@ class ByteBudget:
         self._limit_bytes = limit_bytes
         self._used_bytes = 0
         self._holders = 0
+        self._released_bytes = 0
+        self._callbacks: deque[tuple[int, Callable[[], None]]] | None = None
         self._capacity = asyncio.Event()
         self._capacity.set()
 
@@ -35,6 +39,19 @@ class ByteBudget:
         self._used_bytes -= size_bytes
         if self._used_bytes < self._limit_bytes:
             self._capacity.set()
+        if self._callbacks:
+            self._released_bytes += size_bytes
+            while self._callbacks and self._callbacks[0][0] <= self._released_bytes:
+                self._callbacks.popleft()[1]()
+
+    def when_released(self, callback: Callable[[], None]) -> None:
+        """Calls `callback` once as many bytes have been released as are in use now."""
+        if not self._used_bytes:
+            callback()
+            return
+        if self._callbacks is None:
+            self._callbacks = deque()
+        self._callbacks.append((self._released_bytes + self._used_bytes, callback))
 
     def join(self) -> None:
         """Registers another holder that shares this budget."""

@@ -60,6 +60,8 @@ EVER_US = 1 << 63
 AWAKE_US = 600 * 1_000_000
 """A shard is not idle if a message is due within this time."""
 
+PRODUCER_PREFIX = "magnetar.schedule."
+
 log = structlog.get_logger("magnetar.schedule")
 
 
@@ -105,7 +107,7 @@ class SchedulerTask:
         self._log = shard_log
         self._target = target
         self._now_us = now_us
-        self._producer = f"magnetar.schedule.{shard_log.shard_id}"
+        self._producer = f"{PRODUCER_PREFIX}{shard_log.shard_id}"
         self._core: Scheduler | None = None
         self._refused: dict[int, str] = {}
         self._publishing: Sequence[ScheduledMessage] = ()

@@ -60,6 +60,7 @@ class Explanation:
 _OF_SINGLE_CONSUMERS = {
     WaitReason.NO_CREDIT,
     WaitReason.BUFFER_FULL,
+    WaitReason.RATE_LIMIT,
     WaitReason.CONSUMER_UNACKED,
     WaitReason.SUSPECT,
     WaitReason.LOST,
@@ -113,6 +114,10 @@ _WORDS = {
     WaitReason.NO_CREDIT: (
         "{consumers} received {messages} and did not request more yet",
         "start more consumers, or see what they are working on: " + _PEEK + " --state pending`",
+    ),
+    WaitReason.RATE_LIMIT: (
+        "{consumers} reached the delivery rate limit of the namespace or the principal",
+        "wait, or ask an operator to raise the limit; `magnetar limits list` shows it",
     ),
     WaitReason.BUFFER_FULL: (
         "{consumers} did not read what the broker sent",

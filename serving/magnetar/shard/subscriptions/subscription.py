@@ -35,7 +35,7 @@ from magnetar.metadata.model.records import (
 from magnetar.node.rpc import RpcError, invalid_argument, unavailable
 from magnetar.shard.dispatch.dispatcher import Activated, CaughtUp, Deactivated, Deliver, EndReached, Notice
 from magnetar.shard.dispatch.dispatcher_task import DispatchTask
-from magnetar.shard.dispatch.flow import CONSUMER_UNACKED_MAX, InvalidCredit
+from magnetar.shard.dispatch.flow import CONSUMER_UNACKED_MAX, InvalidCredit, Pacer
 from magnetar.shard.dispatch.queue import QueueDispatch
 from magnetar.shard.dispatch.redelivery import NackedMessages
 from magnetar.shard.dispatch.stream import StreamDispatch
@@ -266,6 +266,11 @@ class Subscription(ABC):
         """Stops delivering to a consumer. Other consumers receive the messages that it would have received."""
         self._core.stop(self._ids[port])
         self._task.wake()
+
+    def pace(self, port: ConsumerPort, pacer: Pacer) -> None:
+        """Subjects the consumer's deliveries to rate limits."""
+        if (consumer := self._ids.get(port)) is not None:
+            self._core.pace(consumer, pacer)
 
     def has_capacity(self, port: ConsumerPort, capacity: bool) -> None:
         """Records that the consumer's outgoing buffer is full or has capacity again."""

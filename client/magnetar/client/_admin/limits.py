@@ -1,0 +1,125 @@
+"""The admin API for the limits of namespaces and principals."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping
+from dataclasses import dataclass
+from typing import TypedDict, Unpack
+
+from magnetar.client._core.names import checked_namespace
+from magnetar.client._transport.admin_calls import AdminCalls
+from magnetar.client.errors import InvalidArgument
+from magnetar.v1 import limits_pb2
+
+LIMIT_MAX = 1 << 60
+
+
+class LimitValues(TypedDict, total=False):
+    """The limits to change. LimitsDescription explains each limit. A value of None changes nothing."""
+
+    publish_bytes: int | None
+    publish_messages: int | None
+    delivery_bytes: int | None
+    delivery_messages: int | None
+    connections: int | None
+    topics: int | None
+
+
+_NAMES = tuple(LimitValues.__annotations__)
+
+
+@dataclass(frozen=True, slots=True)
+class LimitsDescription:
+    """The effective limits of a namespace or a principal. A value of 0 means no limit.
+
+    Attributes:
+        scope: `namespace` or `principal`.
+        name: The namespace or the principal, or `*` for the limits that each of them inherits.
+        publish_bytes: The bytes per second that producers may publish, in the whole cluster.
+        publish_messages: The messages per second that producers may publish, in the whole cluster.
+        delivery_bytes: The bytes per second that consumers and readers may receive, in the whole cluster.
+        delivery_messages: The messages per second that consumers and readers may receive, in the whole cluster.
+        connections: The number of connections that may publish or consume, per broker.
+        topics: The number of topics that the namespace may contain, or that the principal may create.
+        sources: The origin of each limit, by name: the scope, `cluster` if it is inherited from `*`, or `default`.
+    """
+
+    scope: str
+    name: str
+    publish_bytes: int
+    publish_messages: int
+    delivery_bytes: int
+    delivery_messages: int
+    connections: int
+    topics: int
+    sources: Mapping[str, str]
+
+
+class Limits(AdminCalls):
+    """Manages the rate, connection and topic limits of namespaces and principals."""
+
+    async def namespace(
+        self, namespace: str, *, unset: Iterable[str] = (), dry_run: bool = False, **values: Unpack[LimitValues]
+    ) -> LimitsDescription:
+        """Reads or changes the limits that all clients of a namespace share.
+
+        Args:
+            namespace: `tenant/namespace`, or `*` for the limits that each namespace inherits.
+            unset: The names of the limits to remove, so that they are inherited again.
+            dry_run: Returns the result without changing anything.
+            **values: The limits to set, such as `publish_bytes=10_000_000`. 0 means no limit.
+
+        Returns:
+            The effective limits after the change.
+
+        Raises:
+            InvalidArgument: A name or a value is invalid.
+            NotAuthorized: Reading needs the permission `view`, and changing needs `operate`.
+            OrderRefused: The cluster's feature level is too low.
+        """
+        name = namespace if namespace == "*" else checked_namespace(namespace)
+        return await self._configure(limits_pb2.ConfigureLimitsRequest(namespace=name, dry_run=dry_run), values, unset)
+
+    async def principal(
+        self, principal: str, *, unset: Iterable[str] = (), dry_run: bool = False, **values: Unpack[LimitValues]
+    ) -> LimitsDescription:
+        """Reads or changes the limits that all clients of a principal share, in the same way as `namespace`.
+
+        `principal` is `token:NAME`, `user:SUBJECT`, `anonymous`, or `*` for the limits that each principal inherits.
+        """
+        if not isinstance(principal, str) or not principal or not principal.isprintable():
+            raise InvalidArgument(
+                f"a principal must be token:NAME, user:SUBJECT or anonymous (principal=`{principal!r}`)"
+            )
+        request = limits_pb2.ConfigureLimitsRequest(principal=principal, dry_run=dry_run)
+        return await self._configure(request, values, unset)
+
+    async def list(self) -> list[LimitsDescription]:
+        """Returns the effective limits of each namespace and principal that sets a limit of its own."""
+        response = await self._ask("ListLimits", limits_pb2.ListLimitsRequest(), limits_pb2.ListLimitsResponse)
+        return [_description(limits) for limits in response.limits]
+
+    async def _configure(
+        self, request: limits_pb2.ConfigureLimitsRequest, values: LimitValues, unset: Iterable[str]
+    ) -> LimitsDescription:
+        removed = [unset] if isinstance(unset, str) else [*unset]
+        for name in (*values, *removed):
+            if name not in _NAMES:
+                raise InvalidArgument(f"there is no limit {name!r}: use one of {', '.join(_NAMES)}")
+        request.unset.extend(removed)
+        for name, value in values.items():
+            if value is None:
+                continue
+            if not isinstance(value, int) or isinstance(value, bool) or not 0 <= value <= LIMIT_MAX:
+                raise InvalidArgument(f"{name} must be a whole number from 0 (no limit) to 2**60 ({name}=`{value}`)")
+            setattr(request.limits, name, value)
+        return _description((await self._call("ConfigureLimits", request, limits_pb2.ConfigureLimitsResponse)).limits)
+
+
+def _description(message: limits_pb2.EffectiveLimits) -> LimitsDescription:
+    return LimitsDescription(
+        scope=message.scope,
+        name=message.name,
+        sources={name: message.sources[name] for name in _NAMES},
+        **{name: getattr(message.limits, name) for name in _NAMES},
+    )

@@ -1,0 +1,97 @@
+"""Admin handlers for the limits of namespaces and principals."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Mapping
+
+from magnetar.auth.grants import checked_principal
+from magnetar.broker.admin.policies import namespace_name
+from magnetar.catalog.errors import operation_refused
+from magnetar.catalog.limit_records import LimitRecords, effective_limits
+from magnetar.metadata.cluster.feature_level import feature_blocker
+from magnetar.metadata.model.keyspace import Keyspace
+from magnetar.metadata.model.levels import LIMITS
+from magnetar.metadata.model.limits import (
+    EACH,
+    LIMIT_NAMES,
+    NAMESPACE,
+    PRINCIPAL,
+    LimitPolicy,
+    Scope,
+    limits_from_message,
+)
+from magnetar.metadata.store import MetadataStore
+from magnetar.node.authorization import Resource, Rule
+from magnetar.node.rpc import Context, UnaryHandler, invalid_argument, parse
+from magnetar.v1 import limits_pb2 as pb
+from magnetar.wire.names import InvalidName
+
+APPLIED_CHECKS = 100
+APPLIED_CHECK_S = 0.01
+"""How often, and at which interval, a request checks whether this broker's watch has delivered its change."""
+
+
+class LimitAdmin:
+    def __init__(self, records: LimitRecords, store: MetadataStore, keyspace: Keyspace) -> None:
+        self._records = records
+        self._store = store
+        self._keyspace = keyspace
+
+    def methods(self) -> Mapping[str, UnaryHandler]:
+        return {"ConfigureLimits": self.configure, "ListLimits": self.list_limits}
+
+    async def configure(self, data: bytes, context: Context) -> bytes:
+        request = parse(pb.ConfigureLimitsRequest, data)
+        values, unset = limits_from_message(request.limits), set(request.unset)
+        if values or unset:
+            context.check(Rule.OPERATE, Resource())
+        scope = _scope(request)
+        if unknown := unset - set(LIMIT_NAMES):
+            raise invalid_argument(f"there is no limit {min(unknown)[:100]!r}: use one of {', '.join(LIMIT_NAMES)}")
+        if both := unset & values.keys():
+            raise invalid_argument(f"the request both sets and unsets {min(both)}: do only one of these")
+        if values and (blocker := await feature_blocker(self._store, self._keyspace, LIMITS)):
+            raise operation_refused(f"limits cannot be set yet: {blocker}")
+
+        def change(policy: LimitPolicy) -> LimitPolicy:
+            return {name: value for name, value in {**policy, **values}.items() if name not in unset}
+
+        if request.dry_run or not (values or unset):
+            own = change(await self._records.read(scope))
+        else:
+            own = await self._records.change(scope, change)
+            await self._applied(scope, own)
+        policies = {scope.parent: await self._records.read(scope.parent), scope: own}
+        return pb.ConfigureLimitsResponse(limits=_described(policies, scope)).SerializeToString()
+
+    async def list_limits(self, data: bytes, _context: Context) -> bytes:
+        parse(pb.ListLimitsRequest, data)
+        policies = await self._records.all()
+        return pb.ListLimitsResponse(limits=[_described(policies, one) for one in sorted(policies)]).SerializeToString()
+
+    async def _applied(self, scope: Scope, policy: LimitPolicy) -> None:
+        """Waits briefly until this broker enforces the policy, so that it applies to the caller's next request."""
+        for _ in range(APPLIED_CHECKS):
+            if self._records.known.get(scope, {}) == policy:
+                return
+            await asyncio.sleep(APPLIED_CHECK_S)
+
+
+def _scope(request: pb.ConfigureLimitsRequest) -> Scope:
+    if bool(request.namespace) == bool(request.principal):
+        raise invalid_argument("limits belong to either a namespace or a principal: specify exactly one of them")
+    if request.namespace:
+        return Scope(NAMESPACE, EACH if request.namespace == EACH else namespace_name(request.namespace))
+    try:
+        return Scope(PRINCIPAL, EACH if request.principal == EACH else checked_principal(request.principal))
+    except InvalidName as error:
+        raise invalid_argument(str(error)) from None
+
+
+def _described(policies: Mapping[Scope, LimitPolicy], scope: Scope) -> pb.EffectiveLimits:
+    sources = dict.fromkeys(LIMIT_NAMES, "default") | dict.fromkeys(policies.get(scope.parent, {}), "cluster")
+    if scope.name != EACH:
+        sources |= dict.fromkeys(policies[scope], scope.kind)
+    limits = pb.LimitPolicy(**effective_limits(policies, scope))
+    return pb.EffectiveLimits(scope=scope.kind, name=scope.name, limits=limits, sources=sources)

@@ -1,0 +1,75 @@
+"""Applies the limits of namespaces and principals to Kafka connections.
+
+A connection counts from its first Produce or Fetch request that reaches a shard, so admin clients and connections to
+group coordinators are not limited. A throttled client is told the delay in `throttle_time_ms`. Not all clients obey it,
+so the broker also stops reading the connection for that time.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import math
+
+from magnetar.kafka.protocol.apis import ApiKey, KafkaConnection, KafkaRequest
+from magnetar.node.rpc import RpcError
+from magnetar.shard.limits.accounts import DEBT_S_MAX, Accounts
+from magnetar.shard.limits.pacer import Reservations
+from magnetar.shard.limits.rates import Charge
+
+WAITS_FROM_VERSION: dict[int, int] = {ApiKey.PRODUCE: 6, ApiKey.FETCH: 8}
+"""From these versions on, clients expect an immediate response and wait afterwards."""
+THROTTLE_S_MAX = 15.0
+"""The longest delay for one Produce request. It is half of the clients' default request timeout."""
+
+
+class ClientQuotas:
+    """The throttles of a broker's Kafka connections."""
+
+    def __init__(self, accounts: Accounts) -> None:
+        self._accounts = accounts
+        self._admitted: dict[KafkaConnection, Reservations] = {}
+        self._principals: dict[KafkaConnection, str] = {}
+
+    def admit(self, connection: KafkaConnection, topic: str) -> Reservations | None:
+        """Counts the connection and returns its delivery reservations.
+
+        At a connection limit, this closes the connection and returns None. Kafka's protocol has no error for that case.
+        """
+        principal = self._principals.get(connection)
+        if principal != connection.caller.principal:
+            if principal is None:
+                connection.on_end(lambda: self._release(connection))
+            self._release(connection)  # An anonymous client may have authenticated.
+            try:
+                self._admitted[connection] = Reservations(self._accounts.connect(connection.caller, topic))
+            except RpcError as refused:
+                connection.disconnect(refused.message)
+                return None
+            self._principals[connection] = connection.caller.principal
+        return self._admitted[connection]
+
+    def limits_publishing(self, connection: KafkaConnection) -> bool:
+        admitted = self._admitted.get(connection)
+        return admitted is not None and bool(admitted.throttle.publish)
+
+    def published(self, request: KafkaRequest, messages: int, size_bytes: int) -> int:
+        """Charges for a Produce request, throttles its connection, and returns `throttle_time_ms`.
+
+        The delay is at most half of the request's timeout, because the client may already have sent its next request.
+        """
+        now_s = asyncio.get_running_loop().time()
+        charge = Charge(self._admitted[request.connection].throttle.publish, messages, size_bytes, now_s, DEBT_S_MAX)
+        timeout_s = max(request.body["timeout_ms"] / 1000, 2.0)
+        return throttle(request, min(charge.wait_s(now_s), timeout_s / 2, THROTTLE_S_MAX))
+
+    def _release(self, connection: KafkaConnection) -> None:
+        self._principals.pop(connection, None)
+        if (admitted := self._admitted.pop(connection, None)) is not None:
+            admitted.cancel(asyncio.get_running_loop().time())
+            self._accounts.disconnect(admitted.throttle)
+
+
+def throttle(request: KafkaRequest, delay_s: float) -> int:
+    """Stops reading the request's connection for this time, and returns `throttle_time_ms`."""
+    request.connection.flow.throttle(delay_s, delays_responses=request.version < WAITS_FROM_VERSION[request.key])
+    return math.ceil(delay_s * 1000)

@@ -1,0 +1,1 @@
+"""Rate limits, connection limits and fair shares, for all protocols. Start with `accounts.py`."""

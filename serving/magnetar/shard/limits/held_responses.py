@@ -1,0 +1,93 @@
+"""Slows a native producer down by holding the responses to its stored batches until the batches are paid for.
+
+A producer has at most one window of bytes awaiting a response, so late responses make it send less. The broker keeps
+reading the stream, which the client's producers in other namespaces may share.
+
+1. Responses stay in order.
+2. The window shrinks while responses wait, so that little is stored ahead of the rate. It grows while none waits.
+3. While responses wait, the client is told so every NOTICE_S, which restarts its timeout. An older client ignores these
+   notices, and therefore gets a response at least every OLDER_CLIENT_WAIT_S.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import math
+from collections import deque
+from typing import NamedTuple, Protocol
+
+from magnetar.shard.limits.accounts import DEBT_S_MAX, Throttle
+from magnetar.shard.limits.rates import Charge
+
+NOTICE_S = 0.5
+OLDER_CLIENT_WAIT_S = 20.0
+"""Less than the client's default timeout of 30 s."""
+THROTTLED_WINDOW_BYTES = 16 << 10
+
+
+class StoredResponse(NamedTuple):
+    first_sequence: int
+    last_sequence: int
+    first_offset: int
+    size_bytes: int
+
+
+class HeldProducer(Protocol):
+    """The producer whose responses are held. `window_bytes` is its window without a rate limit."""
+
+    throttle: Throttle
+    window_bytes: int
+
+    def respond(self, response: StoredResponse) -> None: ...
+    def report_window(self, window_bytes: int, *, throttled: bool) -> None: ...
+
+
+class HeldResponses:
+    """The waiting responses of one producer. `window_bytes` is the window that the client currently has."""
+
+    def __init__(self, producer: HeldProducer, window_bytes: int, *, knows_limits: bool) -> None:
+        self.window_bytes = window_bytes
+        self._producer = producer
+        self._wait_s_max, self._debt_s_max = (math.inf, math.inf) if knows_limits else (OLDER_CLIENT_WAIT_S, DEBT_S_MAX)
+        self._waiting: deque[tuple[StoredResponse, Charge]] = deque()
+        self._loop = asyncio.get_running_loop()
+        self._timer: asyncio.TimerHandle | None = None
+        self._progress_s = 0.0
+
+    def __len__(self) -> int:
+        return len(self._waiting)
+
+    def add(self, response: StoredResponse, *, is_duplicate: bool = False) -> None:
+        """Charges for the batch unless it is a duplicate, and responds as soon as the rates allow."""
+        now_s = self._loop.time()
+        meters = () if is_duplicate else self._producer.throttle.publish
+        messages = response.last_sequence - response.first_sequence + 1
+        self._waiting.append((response, Charge(meters, messages, response.size_bytes, now_s, self._debt_s_max)))
+        if self._timer is not None:
+            return
+        self._progress_s = now_s
+        self._respond_to_paid()
+        if not self._waiting and self.window_bytes < self._producer.window_bytes:
+            self.window_bytes = min(self.window_bytes + response.size_bytes, self._producer.window_bytes)
+            self._producer.report_window(self.window_bytes, throttled=False)
+
+    def take_all(self) -> list[StoredResponse]:
+        """Removes and returns the waiting responses. Their batches remain charged."""
+        if self._timer is not None:
+            self._timer.cancel()
+        waiting, self._waiting, self._timer = self._waiting, deque(), None
+        return [response for response, _ in waiting]
+
+    def _respond_to_paid(self) -> None:
+        self._timer, now_s = None, self._loop.time()
+        while self._waiting:
+            response, charge = self._waiting[0]
+            wait_s = charge.wait_s(now_s)
+            if wait_s and now_s - self._progress_s < self._wait_s_max:
+                self.window_bytes = max(self.window_bytes // 2, THROTTLED_WINDOW_BYTES)
+                self._producer.report_window(self.window_bytes, throttled=True)
+                self._timer = self._loop.call_later(min(wait_s, NOTICE_S), self._respond_to_paid)
+                return
+            self._waiting.popleft()
+            self._progress_s = now_s
+            self._producer.respond(response)
