@@ -1,8 +1,9 @@
-"""Bugs to plant into the runner of pipelines.
+"""Planted bugs in the pipeline runner. See `planted.py`.
 
-One is missing: a finished shard that does not count until those that continue it have begun. The client names these
-when it says that the shard is finished, so only a merge could show it, between the ends of two parents. Their last rows
-come in one group. `tests/pipelines/sql/test_watermark.py` plants it where shards are read in any order.
+One bug is deliberately missing: windows that stop waiting for a finished shard before its children have started. The
+client reports the children together with the end of the shard, so the bug could show only in a merge, between the ends
+of the two parents. In the simulator, the last rows of both parents arrive in one group, which leaves no such moment.
+`tests/pipelines/sql/test_watermark.py` plants this bug instead, and reads shards in any order.
 """
 
 from __future__ import annotations

@@ -1,8 +1,8 @@
 """Converts rows to columns for SQL, and infers the columns of a topic.
 
-The columns come from the user's declarations, the topic's schema and its first rows. They grow with later rows: a new
-field is added and a type is widened, at any depth. No value is silently rounded or turned into NULL. A row with a value
-that does not fit becomes a dead letter, and only a missing field is NULL.
+The columns come from the user's declarations, the topic's schema and its first rows. Later rows can add fields and
+widen types, including those of nested fields. No value is silently rounded or turned into NULL. A row with a value that
+does not fit becomes a dead letter, and only a missing field is NULL.
 
 Pure: this module does no I/O.
 """
@@ -44,10 +44,13 @@ from magnetar.pipelines._model.value_types import (
 )
 
 ROWS_MIN = 128
-"""If a row does not fit, the group is halved down to parts of this size, which are then read row by row."""
+"""If bulk conversion fails, the rows are halved repeatedly. Parts of this size are converted row by row."""
 
 OWN = "_magnetar_"
-"""Prefix of the names reserved for the pipeline. Rows from other programs may contain `_index`, `_time` or `_key`."""
+"""Prefix of the names reserved for the pipeline.
+
+A plain underscore would not do, because rows from other programs may contain `_index`, `_time` or `_key`.
+"""
 
 INDEX, TIME = f"{OWN}index", f"{OWN}time"
 """Columns that `to_rows` adds."""
@@ -66,7 +69,8 @@ class TopicColumns:
         types: The DuckDB name of each column's type.
         time: The column that holds the event time, or None to use the time of the message.
         units: The microseconds per unit of the Unix times in each timestamp field.
-        large: The fields that have held a number which a type with more fractional digits cannot hold.
+        large: The fields that cannot be widened to a type with more fractional digits, because they have held a number
+            that is too large for such a type.
         fixed: The declared columns, whose types never change.
         hidden: The fields that cannot be columns. Queries do not see them.
         shape: The defaults and aliases of the topic's newest schema.
@@ -102,7 +106,10 @@ class TopicColumns:
         return any(map(pa.types.is_nested, self.inferred.values()))
 
     def declared(self, columns: Mapping[str, str], time: str | None) -> TopicColumns:
-        """Returns the columns with the user's declarations applied. Raises InvalidArgument if `time` is no column."""
+        """Returns the columns with the user's declarations applied.
+
+        Raises InvalidArgument if `time` is not a column.
+        """
         names = {name.lower() for name in columns}  # DuckDB ignores the case of names.
         types = {name: type for name, type in self.types.items() if name in columns or name.lower() not in names}
         types |= columns
@@ -168,7 +175,7 @@ class TopicColumns:
         return replace(found, hidden=self.hidden) if len(found.types) <= COLUMNS_MAX else self
 
     def with_large(self, table: pa.Table) -> TopicColumns:
-        """Returns the columns after they have held the rows of this table."""
+        """Returns the columns with `large` updated for the numbers in this table."""
         names = [name for name, type in self.types.items() if "BIGINT" in type or "DECIMAL" in type]
         found = {path for name in names for chunk in table[name].chunks for path in large_fields(chunk, name)}
         return self if found <= self.large else replace(self, large=self.large | found)
@@ -185,7 +192,10 @@ class TopicColumns:
         return row
 
     def rules(self, name: str, *, stored: bool = False) -> Rules:
-        """Returns the conversion rules of a column. Rows of the state may be older than the column's type."""
+        """Returns the conversion rules of a column.
+
+        The rules are more lenient for `stored` rows, which may have been stored before the column got its type.
+        """
         units = self.units if not stored or self.units else None
         return Rules(units, stored or name in self.fixed, name == self.time, stored)
 
@@ -253,7 +263,7 @@ def to_rows(
     UTC. A row that needs a new column or a wider type does not fit. See `TopicColumns.widened`.
 
     Args:
-        stored: Whether the rows come from the state. Their fields that are no columns are ignored.
+        stored: Whether the rows come from the state. If so, fields without a column are ignored.
     """
     group = RowGroup.of(rows)
     convert = _one_by_one if columns.shape.fields else _at_once
@@ -283,7 +293,10 @@ def _at_once(
 
 
 def _are_doubtful(columns: TopicColumns, payloads: Sequence[bytes]) -> bool:
-    """Returns whether neither end of the payloads can be read in bulk, in which case halving them is wasted work."""
+    """Returns whether bulk parsing fails for both the first and the last payloads.
+
+    Halving them is then unlikely to help.
+    """
     ends = payloads[:8], payloads[-8:]
     return all(columns_of(columns.types, some, columns.units, columns.hidden) is None for some in ends)
 

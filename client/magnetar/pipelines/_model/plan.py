@@ -3,7 +3,7 @@
 Without windows, a query runs on the rows that have just arrived, which may be one row or thousands. Its results must be
 the same in both cases. Constructs that combine several rows of a stream are therefore rejected: aggregates, window
 functions, DISTINCT, ORDER BY, LIMIT, joins of two streams, and joins driven by the rows of a table. These restrictions
-do not apply to tables.
+do not apply to parts of a query that read only tables (topics declared with `Pipeline.table`).
 
 Pure: DuckDB only parses the query and does not run it.
 """

@@ -44,7 +44,11 @@ IDLE_S = 1.0
 """How long a commit is deferred if only positions have changed."""
 
 ACK_S = 1.0
-"""Interval between acknowledgements. The cluster stores each of them, and commits already hold the positions."""
+"""Interval between acknowledgements.
+
+They can be infrequent, because a restart takes its positions from the last commit, and each acknowledgement costs the
+cluster a write.
+"""
 
 TRIM_S = 30.0
 
@@ -55,7 +59,7 @@ DEAD_LETTERS_S = 60.0
 """Minimum interval between reports about dead letters."""
 
 AHEAD_S = 60.0
-"""Rows that are further ahead of this machine's clock are reported."""
+"""A warning is printed if rows are more than this far ahead of this machine's clock."""
 
 T = TypeVar("T")
 
@@ -152,7 +156,8 @@ class PipelineInstance:
             await self._sources.subscribe([topic for topic in streams if topic not in missing], start)
         else:
             await self._sources.open(streams, start)
-        # Opened after the subscriptions, which retain the rows and show the lag while a target is unavailable.
+        # Open the targets after the subscriptions, so that the subscriptions retain the rows and show the lag while a
+        # target is unavailable.
         await self._publishing.open(self._commit)
         self._statistics.starts += 1
         await self._publishing.publish()
@@ -278,7 +283,9 @@ class PipelineInstance:
             await self._store()
         drop_steps(self._pipeline, self._state, drop)
         self._publishing.check_targets(drop)
-        if drop:  # Drop only once. The run restarts after an outage, and results that are pending then are new.
+        # Apply --drop only once. Otherwise a restart after an outage would also delete results that were produced
+        # since.
+        if drop:
             if self._state.has_changed:
                 await self._store()
             self._options.drop = ()
@@ -332,7 +339,7 @@ class PipelineInstance:
         """Closes the windows that are due. All received messages must have been processed."""
         if self._options.stopping or not self._steps.has_windows:
             return
-        # Not the current time: a shard that was at its end may have received rows while slow steps ran.
+        # Do not use the current time, because a shard that was at its end may have received rows while slow steps ran.
         self._steps.received(self._sources.looked_at)
         self._report_clock()
         while not self._options.stopping and await self._in_thread(

@@ -1,6 +1,7 @@
 """Writes the results of a pipeline to one database or data lake.
 
-1. A result is committed with its number before it is written, so a number identifies the same row for all instances.
+1. Each result has a sequence number, and the sink stores the number of its last result. A result is committed to the
+   pipeline's state with its number before it is written, so a number identifies the same row for all instances.
 2. The sink writes only if its stored number is the one that the writer expects, so a replaced instance does no harm.
 3. After an error, it is unknown whether the rows were stored. If they were, the next write raises Conflict.
 4. A result that the target rejects is replaced by a placeholder in the same commit that adds its dead letter. Only then
@@ -36,8 +37,9 @@ PENDING_BYTES_MAX = 256 << 20
 
 RETRY_S = 1.0
 PAUSES_MAX = 32
-"""The backoff after a failure starts at RETRY_S and doubles up to this multiple. Some lakes keep the files of failed
-writes.
+"""The backoff after a failure starts at RETRY_S and doubles up to this multiple.
+
+Frequent retries would waste space, because some data lakes keep the files of failed writes.
 """
 
 REPORT_S = 60.0
@@ -134,7 +136,8 @@ class SinkWriter:
             if (columns := await self._read(read_columns, when_unavailable)) is None:
                 return
             self._columns.use_table(name, columns)
-        if has > newest:  # The pipeline knows this table by another name, such as another path.
+        # The table is ahead of the state, because the pipeline wrote to it under another name, such as another path.
+        if has > newest:
             set_last_number(self._state, name, has)
         self._report_gap(has, known)
         if has:
@@ -163,7 +166,7 @@ class SinkWriter:
                 self.pending_bytes -= row.size_bytes - _PLACEHOLDER.size_bytes
                 self._state.put(RESULTS + self.sink.name, str(number), _PLACEHOLDER)
         self.rejected = {}
-        self._wrote_at -= self.sink.pause_s  # The remaining results have already waited.
+        self._wrote_at -= self.sink.pause_s  # Write the remaining results without another pause.
         return letters
 
     def start(self, *, at_once: bool = False) -> bool:

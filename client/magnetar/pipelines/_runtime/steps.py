@@ -128,8 +128,9 @@ class StepsOfRun:
     def passed(self) -> list[tuple[str, MessageId]]:
         """Returns the messages up to which shards can be acknowledged, once the positions are committed.
 
-        Each message is returned only once. The closing of a window without results is not committed yet, so the next
-        run reopens that window and needs its rows.
+        Each message is returned only once. The rows of a closed window are included only once its closing is committed,
+        which is delayed if the window had no results. Until then, the next run would reopen that window and need its
+        rows.
         """
         found = []
         for (topic, shard), taken in self._taken.items():

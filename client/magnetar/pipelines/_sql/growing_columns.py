@@ -1,4 +1,4 @@
-"""Converts a topic's rows to tables, and lets its columns grow at exactly the row that needs it.
+"""Converts a topic's rows to tables, and adds or widens a column at exactly the first row that needs the change.
 
 A group of rows is divided at each such row. The columns that a row is read with therefore depend only on the rows
 before it, and not on how the rows were grouped.
@@ -24,7 +24,7 @@ from magnetar.pipelines._model.value_types import COLUMNS_MAX, ValueType
 from magnetar.pipelines._state.outbox import is_sink
 
 VERDICTS_MAX = 100
-"""Number of candidate columns for which the outcome of planning the queries is remembered."""
+"""The size of the cache that records whether DuckDB accepts the queries with a given set of columns."""
 
 
 class Part(NamedTuple):
@@ -79,7 +79,8 @@ class GrowingColumns:
                 if (wider := self._widened(columns, some[index])) != columns:
                     if index:
                         yield Part(start, RowGroup(some[:index]), columns, before, unfit[:at])
-                    start, size, columns = start + index, ROWS_MIN, wider  # More growth may follow soon.
+                    # Continue with a small part, because the next rows may change the columns again.
+                    start, size, columns = start + index, ROWS_MIN, wider
                     break
             else:
                 columns = columns.with_large(table)
@@ -95,7 +96,10 @@ class GrowingColumns:
         return columns if to_rows(wider, [row])[1] else wider
 
     def _may_be_json(self, path: str, _: ValueType) -> bool:
-        """Returns whether the queries only pass a field on. An expression would change its meaning with JSON."""
+        """Returns whether a field may become JSON, which requires that the queries only copy it to their results.
+
+        An expression that uses the field would change its meaning.
+        """
         name = re.split(r"[.\[]", path)[0].lower()
         return not self._needs_types and not re.search(rf"(?<!\w){re.escape(name)}(?!\w)", self._text)
 

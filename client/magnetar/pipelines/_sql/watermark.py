@@ -2,7 +2,7 @@
 
 Each shard has a watermark: the newest event time among its rows, with each time capped at the row's publish time. A
 device with a wrong date therefore cannot close a window. The windowed stream is the input that is divided into windows.
-Other streams are visible around those windows.
+The query can join it with *surrounding* streams, whose rows it sees from shortly before to shortly after each window.
 
 1. A window closes when all shards of the step's inputs have reached its limit, which is the window's end plus the
    allowed lateness.
@@ -15,9 +15,9 @@ Other streams are visible around those windows.
    clock. The last window therefore closes too, and a paused import of old data does not jump to the present, even if
    other inputs have current rows. Before the windowed stream's first row, time advances from the first row of the
    surrounding streams, whose rows would otherwise be kept forever.
-5. A sealed shard counts until it has been read to its end and its child shards are known. A child starts with its
-   parent's watermark, or with the lowest watermark if it has several parents. Otherwise, a window could close between
-   parent and child.
+5. The step waits for a sealed shard (one that was split or merged) until it has been read to its end and its child
+   shards are known. A child starts with its parent's watermark, or with the lowest watermark if it has several parents.
+   Otherwise, a window could close after the parent's last row and before the child's first row.
 6. No window closes before this machine's clock has reached its limit. Publish times never decrease, so after a broker's
    clock was briefly ahead, the publish times of its shards stay at a point in the future. Without this rule, the window
    at that point would close, and all rows until then would be late.
@@ -48,7 +48,7 @@ from typing import NamedTuple
 from magnetar.pipelines._model.event_time import AHEAD_US_MAX, SECOND_US, StreamTime, WindowSize
 
 NEVER = -(1 << 62)
-"""Before all times."""
+"""A time that is earlier than every real time."""
 
 WITHOUT_ROWS = NEVER + 1
 """The watermark of a shard that has a parent without rows. It is stored because that parent may be deleted before the
@@ -56,8 +56,10 @@ next run. Another parent's watermark would then decide alone, and rows would be 
 """
 
 IDLE_S_MIN = 10.0
-"""Minimum time before a shard counts as idle. By then, a broker that was replaced without noticing has lost its
-session. Until then, that broker may report an end offset beyond which the new owner has more rows.
+"""Minimum time before a shard counts as idle.
+
+A broker that has lost a shard without noticing may report an outdated end offset, which makes the shard look idle.
+Within this time, such a broker notices that its registration has expired.
 """
 
 

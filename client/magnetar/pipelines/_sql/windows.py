@@ -1,8 +1,8 @@
 """Runs the query of a step once for each window. DuckDB holds the rows of open windows.
 
 The query sees each stream as a view of the same name that contains only the rows of the window. When many windows close
-at once, a single statement computes them all, because a statement per window costs some milliseconds, which is more
-than the window's rows cost.
+at once, a single statement computes them all, because each statement has an overhead of some milliseconds, which is
+usually more than it takes to process a window's rows.
 
 Example:
     marks = StepWatermarks(WindowSize(MINUTE_US, MINUTE_US), {"clicks": StreamTime()}, closed_us)

@@ -97,8 +97,8 @@ class Delta:
     def _number(self, table: DeltaTable, writer: str) -> int:
         """Returns the number of the writer's last result that is in the table.
 
-        A restore keeps transaction identifiers. If the table was restored after the writer's last commit, the number of
-        the restored version applies instead.
+        Restoring an earlier version of a Delta table does not roll back its transaction identifiers. If the table was
+        restored after the writer's last commit, the number of the restored version applies instead.
         """
         number = table.transaction_version(writer) or 0
         restore = _last_restore(table, writer) if number else None

@@ -227,7 +227,8 @@ def _number(table: Table, writer: str) -> int:
     number = int(table.metadata.properties.get(_property(writer), 0))
     ancestors = list(ancestors_of(table.current_snapshot(), table.metadata))
     current = {snapshot.snapshot_id for snapshot in ancestors}
-    oldest_ms = ancestors[-1].timestamp_ms if ancestors else 0  # Older snapshots may be ancestors of an expired one.
+    # The chain of ancestors ends at an expired snapshot, so snapshots older than this may be ancestors too.
+    oldest_ms = ancestors[-1].timestamp_ms if ancestors else 0
     for snapshot in sorted(table.snapshots(), key=lambda one: (one.timestamp_ms, one.sequence_number), reverse=True):
         after, _, last = ((snapshot.summary and snapshot.summary[_property(writer)]) or "").partition("-")
         if last == str(number):
@@ -293,6 +294,7 @@ def _candidates(keys: pa.Table) -> BooleanExpression:
         type = column.type
         if not (pa.types.is_nested(type) or pa.types.is_floating(type) or type == pa.uuid()):
             term, values = Reference(name), set(column.to_pylist())
-            found &= In(term=term, values=values)  # The library ignores this for statistics if there are many values.
+            # With many values, pyiceberg does not use `In` to skip files, so a range is added too.
+            found &= In(term=term, values=values)
             found &= GreaterThanOrEqual(term=term, value=min(values)) & LessThanOrEqual(term=term, value=max(values))
     return found

@@ -212,7 +212,10 @@ class Postgres:
         return [f"ALTER TABLE {self._table} {change}" for change in changes]
 
     def _keeps_values(self, database: psycopg.Connection[Any], column: Column) -> bool:
-        """Returns whether the stored values of a column fit its wider type. The lock keeps other values out."""
+        """Returns whether the stored values of a column fit its wider type.
+
+        The table is locked, so that no other value is written before the type changes.
+        """
         if column.type != pa.float64():
             return True
         database.execute(f"LOCK TABLE {self._table} IN SHARE ROW EXCLUSIVE MODE")

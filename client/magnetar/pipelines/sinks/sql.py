@@ -22,7 +22,7 @@ EXACT_INTEGER_MAX = 1 << 53
 """A double represents every integer up to this size exactly."""
 
 _ORIGIN = ""
-"""The writer name of the row whose number is 1 if the user created the table. No pipeline has this name."""
+"""A reserved writer name. Its row has the number 1 if the user created the target table."""
 
 
 def quoted(name: str) -> str:
