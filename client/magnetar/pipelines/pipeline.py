@@ -243,7 +243,9 @@ class Pipeline:
             )
         if every_us is None:
             for table in histories:
-                raise InvalidArgument(f'{table.history} needs windows, which wait for late rows: every="1 minute"')
+                raise InvalidArgument(
+                    f'{table.history} needs windows, so that the query waits for late rows: add every="1 minute"'
+                )
             names = {one.name.lower() for one in streams}
             row_by_row(query, lambda table: table.lower() in names)
         if name is None:
@@ -276,8 +278,9 @@ class Pipeline:
         for one in inputs:
             if (other := known.setdefault(one.topic, one)) != one:
                 raise InvalidArgument(
-                    f"for queries a topic is one stream or one table: AS gives it more names in a query, and another "
-                    f"pipeline can read it otherwise: topic=`{one.topic}` names=`{other.name}, {one.name}`"
+                    "a pipeline can declare a topic only once, as one stream or one table: use AS for a second name "
+                    f"in a query, or read the topic in another pipeline: topic=`{one.topic}` names=`{other.name}, "
+                    f"{one.name}`"
                 )
 
     def _input(self, name: str) -> StreamInput | TableInput:
@@ -291,7 +294,7 @@ class Pipeline:
             return None
         if table.time is None:
             raise InvalidArgument(
-                f"{table.history} needs the time of its rows: pipeline.table(..., time=...) names their column"
+                f"{table.history} needs the time of its rows: name the time column with pipeline.table(..., time=...)"
             )
         return table
 
@@ -365,7 +368,7 @@ def _windows(
     """Returns the interval between windows and their length, in microseconds. Raises InvalidArgument."""
     if every is None:
         if over is not None or around:
-            raise InvalidArgument('over= and within= need windows: every="1 minute"')
+            raise InvalidArgument('over= and within= need windows: add every="1 minute"')
         return None, None
     every_us = microseconds("every", every)
     over_us = every_us if over is None else microseconds("over", over)
@@ -376,18 +379,23 @@ def _windows(
         or over_us > every_us * WINDOWS_OF_A_ROW_MAX
     ):
         raise InvalidArgument(
-            f"a window is `every` long, at least a second, or `over`: a multiple of it, at most "
+            "`every` must be at least a second, and `over` must be a multiple of `every`, at most "
             f"{WINDOWS_OF_A_ROW_MAX} times as long: every=`{every}` over=`{over}`"
         )
     if unknown := around.keys() - set(streams):
         raise InvalidArgument(f"within= must name streams of the query: stream=`{min(unknown)}` streams=`{streams}`")
     if not streams:
         raise InvalidArgument("the query reads no stream: a table by itself produces no results")
-    cut = [one for one in streams if one not in around]
-    if not cut:
-        raise InvalidArgument("the query reads no stream that can be divided into windows: leave one out of within=")
-    if len(cut) > 1:
-        raise InvalidArgument(f'{cut[1]} is a second stream: within={{"{cut[1]}": "10 minutes"}}')
+    windowed = [one for one in streams if one not in around]
+    if not windowed:
+        raise InvalidArgument(
+            "the query reads no stream that can be divided into windows: leave one stream out of within="
+        )
+    if len(windowed) > 1:
+        raise InvalidArgument(
+            f"{windowed[1]} is a second stream, and only one stream can be divided into windows: say how far "
+            f'around each window its rows are visible, such as within={{"{windowed[1]}": "10 minutes"}}'
+        )
     return every_us, over_us
 
 
@@ -424,7 +432,9 @@ def _step_name(name: str | None, function: Function) -> str:
         raise InvalidArgument(f"each() must decorate a function: type=`{type(function).__name__}`")
     found = name if name is not None else getattr(function, "__name__", "")
     if name is None and not found.isidentifier():
-        raise InvalidArgument("a function without a name needs name=, since its state belongs to that name")
+        raise InvalidArgument(
+            "a function without a name needs name=, because the step's state is stored under its name"
+        )
     return checked_name("step", found)
 
 

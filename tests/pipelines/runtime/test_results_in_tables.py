@@ -243,7 +243,7 @@ async def test_a_table_that_is_dropped_while_the_pipeline_runs_gets_the_next_res
         await asyncio.to_thread(written.wait, PATIENCE_S)
         file.unlink()
         await feed(client, "dropped-in", [{"n": 3}])
-        assert (await lines.get()).startswith(f"duckdb:{file}/x has no results 1 to 1: they were dropped, or it was")
+        assert (await lines.get()).startswith(f"duckdb:{file}/x has no results 1 to 1: they were dropped, or the")
         instance.stop()
         await running
     assert read(file, "FROM x") == [(3,)]

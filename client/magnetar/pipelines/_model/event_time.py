@@ -65,7 +65,7 @@ class StreamTime:
     versions: bool = False
 
     @property
-    def is_cut(self) -> bool:
+    def is_windowed(self) -> bool:
         return self.within_us is None and not self.versions
 
     @property

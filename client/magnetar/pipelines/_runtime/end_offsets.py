@@ -36,7 +36,7 @@ class KnownEnds:
         self.known_at = now_s
         self._missing: dict[TopicShard, MissingEnd] = {}
 
-    def answered(self, asked_at: float, ends: Mapping[TopicShard, int]) -> None:
+    def on_response(self, asked_at: float, ends: Mapping[TopicShard, int]) -> None:
         """Records a response from all owners. `ends` has the end offsets of the shards with unprocessed messages."""
         former, self.known_at = self._missing, asked_at
         self._missing = {

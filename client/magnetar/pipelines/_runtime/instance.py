@@ -107,7 +107,7 @@ class PipelineInstance:
         streams = [topic for topic in self._pipeline.topics if topic not in tables]
         if not await self._open(tables, streams) or (self._pipeline.queries and not await self._learn_columns()):
             return
-        self._sources.look()
+        self._sources.update_shards()
         await self._read_tables(tables)
         ends = None if self._options.wait else await self._sources.ends(self._pipeline.topics)
         if not self._options.stopping:
@@ -118,7 +118,7 @@ class PipelineInstance:
             messages = await self._receive(*streams[:1], timeout_s=0.0 if changes else IDLE_S)
             await self._update_tables(messages)
             await self._work_on(messages)
-            self._sources.look()
+            self._sources.update_shards()
             await self._close_windows()
             if not changes and not messages:
                 await self._commit()
@@ -135,7 +135,7 @@ class PipelineInstance:
         await self._finish()
 
     async def _check_queries(self) -> None:
-        """Checks the queries of a first start, so that a refused pipeline leaves no subscription that retains rows."""
+        """Checks the queries of a first start, so that a rejected pipeline leaves no subscription that retains rows."""
         from magnetar.pipelines._runtime.samples import sample_if_exists
         from magnetar.pipelines._sql.queries import Queries
 
@@ -246,7 +246,8 @@ class PipelineInstance:
             if changes := await self._receive(tables[0], timeout_s=TABLE_S):
                 await self._work_on(changes)
             else:
-                await self._commit()  # The subscription's floor passes a gap only after the rows before it.
+                # The ack floor moves past deleted rows only once the rows before them are acknowledged.
+                await self._commit()
                 ends = await self._sources.still_expected(ends)
 
     async def _receive(self, *topic: str, timeout_s: float) -> list[Message]:

@@ -46,7 +46,7 @@ class OutageMonitor:
         """Expects the cluster to respond within the block. `what` describes the condition being waited for."""
         self.begin(what)
         yield
-        self.answered()
+        self.on_response()
 
     def begin(self, what: str, response_s: float | None = None) -> None:
         """Starts waiting for the cluster, which is expected to respond within `response_s`."""
@@ -58,7 +58,7 @@ class OutageMonitor:
         """Records a partial response. The wait continues."""
         self._responded_at = time.monotonic()
 
-    def answered(self) -> None:
+    def on_response(self) -> None:
         self.what = ""
         if self._is_reported:
             self._is_reported, self._reported_at = False, -REPORT_S

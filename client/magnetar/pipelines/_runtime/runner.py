@@ -104,7 +104,7 @@ class PipelineRun:
                     await self._run_instance()
                     return
             except ProducerFenced:
-                self.waiting.answered()
+                self.waiting.on_response()
                 self.options.report("another instance has taken over; this one is on standby")
             except RetriableError as error:
                 self.waiting.failed(error)
@@ -119,7 +119,7 @@ class PipelineRun:
             finally:
                 self.statistics.behind = None
                 self.waiting.begin("consumers and producers have closed", CLOSE_S)
-        self.waiting.answered()
+        self.waiting.on_response()
 
     async def _is_free(self) -> bool:
         """Waits until no other instance runs. Returns False if this run is stopped first. Raises OrderRefused."""

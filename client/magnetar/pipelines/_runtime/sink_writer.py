@@ -275,7 +275,7 @@ class SinkWriter:
         if has < known:
             self._report(
                 f"{self.sink.name} has no results {has + 1} to {known}: "
-                f"they were dropped, or it was emptied, restored or replaced"
+                "they were dropped, or the table was emptied, restored or replaced"
             )
 
     async def _read(

@@ -86,12 +86,12 @@ class PipelineSources:
         self._steps.layout(self._shards)
         is_reached = self._is_reached()
         if found or is_reached:
-            self._waiting.answered()
+            self._waiting.on_response()
         else:
             self._waiting.begin(f"{', '.join(self._sources)} can be read")
         return found
 
-    def look(self) -> None:
+    def update_shards(self) -> None:
         """Records which shards exist and which were read to the end. All received messages must be processed."""
         self.looked_at = time.monotonic()
         self._shards = {one.topic: self._received(one) for one in self._intakes}
@@ -192,6 +192,6 @@ class PipelineSources:
                 if one.end_offset > place:
                     behind += one.end_offset - place
                     ends[topic, one.shard] = one.end_offset
-        self._ends.answered(asked_at, ends)
+        self._ends.on_response(asked_at, ends)
         self.behind = behind
         return True

@@ -62,12 +62,12 @@ class Beginnings:
     def encode(self) -> str:
         return json.dumps({"ends": self.ends, "phase": self._phase})
 
-    def shows(self, shard: int) -> None:
+    def mark_known(self, shard: int) -> None:
         """Marks a shard's position as known: it has no rows now, or it delivered rows to the step in an earlier run."""
         if self._phase != "whole":
             self._shown.add(shard)
 
-    def looked(self, shards: Mapping[str, Collection[int]]) -> None:
+    def finish_if_known(self, shards: Mapping[str, Collection[int]]) -> None:
         """Completes the start if the positions of all shards are known. `shards` lists all shards by topic."""
         if self._phase == "partly" and all(self._shown.issuperset(shards.get(one, ())) for one in self._read_before):
             self._phase = "whole"

@@ -189,7 +189,7 @@ class StepWatermarks:
                 shards[id].watermark = max(WITHOUT_ROWS, lowest)
 
     def _counting(self, shards: Mapping[int, ShardTime]) -> list[ShardTime]:
-        """Returns the shards that may still deliver rows and whose ancestors will not.
+        """Returns the shards that may still deliver rows and whose ancestors have finished.
 
         A finished shard counts until all its children have started. A child may have a second parent and so start
         later, with the watermark of this shard.
@@ -202,7 +202,7 @@ class StepWatermarks:
 
     # --- rows ---
 
-    def came(self, stream: str, last: Mapping[int, int]) -> None:
+    def mark_received(self, stream: str, last: Mapping[int, int]) -> None:
         """Records that rows were received up to these offsets, by shard.
 
         Rows that are not passed to `rows` fit no window, so no later run needs them.
@@ -248,14 +248,14 @@ class StepWatermarks:
         return bounds
 
     def _see(self, stream: str, first: int, watermark: int) -> None:
-        if self.inputs[stream].is_cut:
+        if self.inputs[stream].is_windowed:
             self._newest = max(self._newest, watermark)
         elif self._around == NEVER and not self.inputs[stream].versions:
             self._around = first
 
     def _bounds(self, time: StreamTime, times: Sequence[int], before: Sequence[int]) -> list[int | None]:
         around, delay, closed = time.around_us, time.delay_us, self.closed_us
-        first, begin = min(times), self._begin_us if time.is_cut else NEVER
+        first, begin = min(times), self._begin_us if time.is_windowed else NEVER
         if time.versions or (
             max(map(sub, before, times)) <= time.late_us
             and first >= begin
@@ -301,7 +301,7 @@ class StepWatermarks:
                 is_idle = shard.is_idle(now_s, time.late_us)
                 if not is_idle:
                     waited.append(max(shard.watermark, shard.follows) - time.delay_us)
-                if time.is_cut:
+                if time.is_windowed:
                     is_silent, idle_since = is_silent and is_idle, max(idle_since, shard.end_since or 0.0)
         if is_silent:
             newest = self._newest

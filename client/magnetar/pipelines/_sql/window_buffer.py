@@ -73,7 +73,7 @@ class OpenRows:
         """Creates a view of the rows of all windows passed to `show`, and a view for the query that omits WINDOW."""
         over, around = self._size.over_us, self.time.around_us
         of_window, limits = "", ""
-        if self.time.is_cut:
+        if self.time.is_windowed:
             names = [name for name in names if name.lower() not in ("window_start", "window_end")]
             of_window = f"make_timestamp({WINDOW} - {over}) AS window_start, make_timestamp({WINDOW}) AS window_end, "
         else:

@@ -90,7 +90,7 @@ class WindowStep:
             needed = NeededRow(0, NEVER) if row is None else NeededRow(*json.loads(row.value))
             self._begun[shard] = needed.offset
             if row is not None:
-                self._begins.shows(shard)
+                self._begins.mark_known(shard)
                 self.marks.resume(stream, shard, needed)
 
     def received(self, topic: str, shard: int, *, at_end: bool, finished: bool, now_s: float) -> None:
@@ -99,7 +99,7 @@ class WindowStep:
             return
         stream = self._names[topic]
         if finished or at_end:
-            self._begins.shows(shard)
+            self._begins.mark_known(shard)
         if finished:
             self.marks.finished(stream, shard)
         elif at_end:
@@ -116,7 +116,7 @@ class WindowStep:
         """Adds rows, given also as a table. Returns the index and reason for each row that no window accepts."""
         if topic not in self._names:
             return []
-        self.marks.came(self._names[topic], dict(zip(rows.shards, rows.offsets, strict=True)))
+        self.marks.mark_received(self._names[topic], dict(zip(rows.shards, rows.offsets, strict=True)))
         begun = [self._begun[shard] for shard in rows.shards]
         if any(map(lt, rows.offsets, begun)):
             table = table.filter(pa.array(map(ge, rows.offsets, begun), pa.bool_()).take(table[INDEX]))
@@ -186,7 +186,7 @@ class WindowStep:
         """Adds new versions of a table's rows. Returns the index and reason for each version that cannot be used."""
         if topic not in self._names:
             return []
-        self.marks.came(self._names[topic], {row.shard: row.offset for row in rows})
+        self.marks.mark_received(self._names[topic], {row.shard: row.offset for row in rows})
         if not len(versions):
             return []
         dead = self._add(topic, versions, RowGroup.of(rows))
@@ -244,7 +244,7 @@ class WindowStep:
 
     def save(self) -> None:
         """Writes to the state what the next run needs to reopen the windows."""
-        self._begins.looked(self._parents)
+        self._begins.finish_if_known(self._parents)
         rows = {CLOSED: str(self.marks.closed_us), BEGINS: self._begins.encode()}
         for topic in self._names:
             rows |= {str(shard): json.dumps(row) for shard, row in self.needed(topic).items() if row.watermark != NEVER}

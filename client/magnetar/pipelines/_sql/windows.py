@@ -73,7 +73,7 @@ class Windows:
             stream: (TableVersions if time.versions else OpenRows)(step, stream, marks, connection)
             for stream, time in marks.inputs.items()
         }
-        [self._cut] = [rows for rows in self._streams.values() if rows.time.is_cut]
+        [self._windowed] = [rows for rows in self._streams.values() if rows.time.is_windowed]
         self._time_columns: dict[str, str | None] = {}
         self._next_end: int | None = None
         """The end of the first open window that has rows, or None if there is none."""
@@ -146,7 +146,7 @@ class Windows:
 
     def _keep(self, stream: OpenRows, rows: pa.Table, first_us: int) -> None:
         stream.add(rows)
-        if stream is self._cut:
+        if stream is self._windowed:
             end = max(self.marks.size.first_end(first_us), self.marks.size.first_end(self.marks.closed_us))
             self._next_end = end if self._next_end is None else min(end, self._next_end)
 
@@ -156,8 +156,8 @@ class Windows:
         if self._next_end is None or reached < self._next_end:
             self._closed(reached)
             return None
-        self._cut.store()
-        open_ends = self._cut.ends(self.marks.closed_us)
+        self._windowed.store()
+        open_ends = self._windowed.ends(self.marks.closed_us)
         weight = max(rows.weight for rows in self._streams.values())
         closing = [end for end in open_ends if end <= reached][: min(WINDOWS_AT_ONCE, max(1, WEIGHT_AT_ONCE // weight))]
         found = self._run(closing) if closing else None

@@ -149,7 +149,8 @@ class ResultColumns:
                 type = types.get(name)
                 if value is None:
                     if type is None and (column := self._table_column(target, name)) and column.nullable:
-                        types[name] = type_name(type_for(column))  # Left out, the column would get its default.
+                        # If the value were omitted, the column would get its default.
+                        types[name] = type_name(type_for(column))
                 elif not _is_plain(type, value):
                     types[name] = self._holding(target, name, type, value)
         if len(types) > len(known):
