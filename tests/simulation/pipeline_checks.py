@@ -1,13 +1,14 @@
-"""What the results of a simulated pipeline must be, computed from all rows of its topic in the plainest way.
+"""Computes the expected results of a simulated pipeline directly from all rows of its topic.
 
-1. A row that is not late is in each of its windows once; one that is late for all of them is a dead letter, once.
-2. A window has one result for each key, and a row by row result is in its table once.
+1. A row that is not late counts once in each of its windows. A row that is late for all its windows becomes a dead
+   letter once.
+2. A window has one result for each key. Each result of a query without windows is in its table once.
 3. All windows have closed some time after the last row.
-4. Which rows are late depends on the log of their shard alone, unless it had no new row for `IDLE_S`.
-5. The state of each key is that of a function which sees the rows in their order, once.
+4. Which rows are late depends only on the log of their shard, unless that shard had no new row for `IDLE_S`.
+5. The state of each key is the same as if the function had seen each row once, in order.
 6. A join sees every table row that was confirmed before the stream row was published.
 
-After a reset, results come once more from the first row on.
+After a reset, the results are produced again, starting from the first row.
 """
 
 from __future__ import annotations

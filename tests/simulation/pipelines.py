@@ -1,6 +1,6 @@
 """Runs seeds of a simulated pipeline: `make sim-pipelines SEEDS=n`, `make sim-pipelines SEED=x`. See README.md.
 
-The runner, its client and the brokers are real. Two machines run the pipeline. An operator lets it begin again, seeks
+The runner, its client and the brokers are real. Two machines run the pipeline. An operator resets the pipeline, seeks
 its subscription, and splits and merges the shards of its stream and of the table that the stream is joined with.
 """
 
