@@ -1,9 +1,9 @@
 """One subscription on one shard that this broker serves: its consumers, its dispatcher and its cursor.
 
 Acknowledgements go first to the log, where they take effect in memory immediately and are durable when the future
-completes, and then to the dispatcher. Messages that consumers nack or release take the same path if they are counted or
-delayed. A seek suspends dispatch until the seek is durable. Acknowledgements and nacks that arrive during that time are
-ignored, because they refer to messages delivered before the seek.
+completes, and then to the dispatcher. Messages that consumers nack or release take the same path if their delivery
+count or a delay has to be stored. A seek suspends dispatch until the seek is durable. Acknowledgements and nacks that
+arrive during that time are ignored, because they refer to messages delivered before the seek.
 
 This module has what both types of subscription share. See `stream_subscription.py` and `queue_subscription.py`.
 """
