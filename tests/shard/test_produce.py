@@ -193,7 +193,7 @@ async def test_damaged_batches_and_batches_of_another_producer_are_malformed(pro
             assert words in error.message
         await client.open(shard, 50)
         await client.publish(batch(2, -1, 3), overlapping, handle=50)
-        assert "overlaps" in (await client.error()).error.message
+        assert "sequence numbers overlap" in (await client.error()).error.message
 
 
 async def test_a_too_large_batch_is_refused_and_a_large_message_is_not(
