@@ -76,7 +76,7 @@ def tuples(strategy: st.SearchStrategy[Any]) -> st.SearchStrategy[tuple[Any, ...
     return st.lists(strategy, max_size=3).map(tuple)
 
 
-SEGMENTS = st.builds(Segment, ID, U64, I64, U64, U64)
+SEGMENTS = st.builds(Segment, ID, U64, I64, U64, U64, st.none() | st.builds(records.TimestampBounds, I64, U64))
 LAST_ENTRIES = st.integers(-1, (1 << 63) - 1)
 CLAIMS = st.builds(CopyClaim, NAME, TEXT, st.binary(min_size=1, max_size=6), I64)
 COPIES = st.builds(CopyTask, ID, TEXT, TEXT, st.sampled_from(CopyReason), TEXT, U64, LAST_ENTRIES, I64, TEXT)
@@ -240,7 +240,7 @@ def test_every_codec_is_in_this_test() -> None:
     names = {name.split("_", 1)[1] for name in vars(codec) if name.startswith(("encode_", "decode_"))}
     assert names == set(CODECS)
     parts = {"Owner", "Segment", "Fragment", "CopyClaim", "CopyMove", "ShardMove", "LayoutShard", "AtOffset", "AtTime"}
-    parts |= {"AtOffsets"}
+    parts |= {"TimestampBounds", "AtOffsets"}
     parts |= {"Reshard", "ReshardedShard", "Scaling", "ScalingPolicy", "RetentionPolicy"}
     parts |= {"CopyOperation", "ShardOperation"}  # of which each Operation is one
     kinds = {name for name, value in vars(records).items() if is_dataclass(value)} - parts
