@@ -92,7 +92,7 @@ SCALARS = [
     Scalar("BLOB", st.binary(max_size=6), {"avro": "bytes", "protobuf": "bytes"}),
     Scalar("DECIMAL(10,2)", _decimals(10, 2), {"avro": _logical("bytes", "decimal", precision=10, scale=2)}),
     Scalar("DECIMAL(38,18)", _decimals(38, 18), {"avro": _logical("bytes", "decimal", precision=38, scale=18)}),
-    Scalar("DECIMAL(38,9)", _decimals(29, 9), {"json": {"anyOf": [{"type": "number"}, {"type": "string"}]}}),
+    Scalar("DECIMAL(38,9)", _decimals(29, 9), {"json": {"anyOf": [{"type": "number"}, _text("decimal")]}}),
     Scalar("DATE", st.dates(), {"json": _text("date"), "avro": _logical("int", "date")}),
     Scalar("TIME", st.times().map(lambda one: one.replace(fold=0)), {"avro": _logical("long", "time-micros")}),
     Scalar("TIMESTAMP", NAIVE, {"avro": _logical("long", "local-timestamp-micros")}),

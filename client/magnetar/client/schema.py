@@ -6,8 +6,9 @@ A payload with a schema starts with a zero byte and the 4-byte schema id, which 
 from __future__ import annotations
 
 import base64
+import inspect
 import json
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass, is_dataclass
 from importlib import import_module
 from types import UnionType
@@ -122,7 +123,7 @@ class Schema:
         source: Any = model
         describe = source.model_json_schema if is_model(model) else adapter_of(model).json_schema
         try:
-            return cls("JSON", json.dumps(describe(), ensure_ascii=False))
+            return cls("JSON", json.dumps(_described(describe), ensure_ascii=False))
         except Exception as error:  # Pydantic's errors have no common base class that can be named without it.
             raise InvalidArgument(f"the model has no JSON schema: {_first_line(error)}") from None
 
@@ -161,6 +162,28 @@ def _checked(text: str) -> str:
     if not isinstance(text, str):
         raise InvalidArgument(f"a schema definition must be a str (type=`{type(text).__name__}`)")
     return text
+
+
+def _described(describe: Callable[..., Any]) -> Any:
+    """Returns the JSON Schema of a Pydantic type.
+
+    Pydantic describes both `Decimal` and `float | str` as "a number or a string", and pipelines read that as a decimal.
+    For a union with text, the string is therefore listed first, which does not change the meaning of the schema.
+    """
+    base: Any = getattr(inspect.signature(describe).parameters.get("schema_generator"), "default", None)
+    if not hasattr(base, "union_schema"):
+        return describe()
+
+    class Generator(base):  # type: ignore[misc]
+        def union_schema(self, schema: Any) -> Any:
+            found = super().union_schema(schema)
+            members = {(one[0] if isinstance(one, tuple) else one)["type"] for one in schema["choices"]}
+            kinds = [one.get("type") for one in found.get("anyOf", ())]
+            if kinds == ["number", "string"] and members - {"decimal", "float"}:
+                found["anyOf"].reverse()
+            return found
+
+    return describe(schema_generator=Generator)
 
 
 def _first_line(error: Exception) -> str:

@@ -76,6 +76,8 @@ def test_values_arrive_unchanged(server, format, data):
     assert comparable([restored(table.type, row, from_message=False) for row in in_table]) == expected
     if format != "plain":
         assert comparable(received) == expected
+        of_query, of_function = ([json.loads(one, parse_float=Decimal) for one in some] for some in results.values())
+        assert of_function == of_query
 
 
 KEYS = st.one_of([one.values for one in SCALARS if one.sql not in ("JSON", "DOUBLE")])

@@ -22,6 +22,7 @@ from uuid import UUID
 
 from magnetar.client._schema.avro_limits import DECIMAL_BYTES_MAX
 from magnetar.client._schema.differences import BadValue, changed, is_same_instant, shown
+from magnetar.client._schema.nanoseconds import finer_digits, parse_timestamp
 
 Write: TypeAlias = Callable[[Any, bytearray], None]
 """Appends an encoded value to the buffer. Raises BadValue."""
@@ -47,11 +48,18 @@ _NATIVE_TYPES: Mapping[str, tuple[type, ...]] = {
 _NOT_ARRAYS = (str, bytes, bytearray, Mapping)
 _CONVERSION_ERRORS = (ValueError, TypeError, ArithmeticError, struct.error)
 
+
+def _parse_time(text: str) -> time:
+    if finer_digits(text):
+        raise ValueError("the time has digits below a microsecond")
+    return time.fromisoformat(text)
+
+
 _FROM_TEXT: Mapping[str, Callable[[Any], Any]] = {
     "decimal": Decimal,
-    "time-millis": time.fromisoformat,
-    "time-micros": time.fromisoformat,
-    **{f"{zone}timestamp-{unit}": datetime.fromisoformat for zone in ("", "local-") for unit in ("millis", "micros")},
+    "time-millis": _parse_time,
+    "time-micros": _parse_time,
+    **{f"{zone}timestamp-{unit}": parse_timestamp for zone in ("", "local-") for unit in ("millis", "micros")},
 }
 """Parsers for the logical types that JSON represents as text."""
 

@@ -34,10 +34,11 @@ def _renamed(part: dict[str, Any]) -> dict[str, Any]:
 
 
 def _limited(read: Any) -> Any:
-    def read_short(data: bytes, *schemas: Any) -> Any:
+    def read_short(data: bytes, writer: Mapping[str, Any], *others: Any) -> Any:
         if len(data) > DECIMAL_BYTES_MAX:
             raise ValueError(f"a decimal number has more than {DECIMAL_BYTES_MAX} bytes")
-        return read(data, *schemas)
+        # fastavro rounds to the declared precision, which some writers exceed. A byte holds fewer than three digits.
+        return read(data, {**writer, "precision": 3 * len(data) + 1}, *others)
 
     return read_short
 

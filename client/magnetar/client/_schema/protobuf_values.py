@@ -14,6 +14,7 @@ from typing import Any, TypeAlias
 from google.protobuf.json_format import MessageToDict
 from google.protobuf.message_factory import GetMessageClass
 
+from magnetar.client._schema.nanoseconds import with_nanoseconds
 from magnetar.client.schema import Schema
 from magnetar.wire.protobuf.compiler import CompilerUnavailable
 from magnetar.wire.protobuf.files import file_of
@@ -30,7 +31,7 @@ WRAPPERS = frozenset(
 """The wrapper message types, which represent optional values."""
 
 _KNOWN: Mapping[str, Convert] = {
-    "google.protobuf.Timestamp": lambda message: message.ToDatetime(tzinfo=UTC),
+    "google.protobuf.Timestamp": lambda message: with_nanoseconds(message.ToDatetime(tzinfo=UTC), message.nanos % 1000),
     **dict.fromkeys(WRAPPERS, lambda message: message.value),
     **dict.fromkeys(
         (f"google.protobuf.{name}" for name in ("Duration", "FieldMask", "Struct", "Value", "ListValue")), MessageToDict

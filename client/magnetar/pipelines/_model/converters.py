@@ -18,7 +18,7 @@ from uuid import UUID as PythonUUID
 import pyarrow as pa
 
 from magnetar.pipelines._model.event_time import SECOND_US, time_of
-from magnetar.pipelines._model.json_values import NOT_FINITE, LongNumber, from_json, json_text
+from magnetar.pipelines._model.json_values import DECIMAL_TEXT, NOT_FINITE, LongNumber, from_json, json_text
 from magnetar.pipelines._model.value_types import (
     BIGINT,
     BLOB,
@@ -59,6 +59,11 @@ class Rules(NamedTuple):
     skips_fields: bool = False
     is_event_time: bool = False
     numbers_as_text: bool = False
+
+    @property
+    def parses_any_decimal(self) -> bool:
+        """Whether a decimal field takes text such as 00501. Like skipping fields, this needs a declared type."""
+        return self.skips_fields
 
 
 EXACT = Rules()
@@ -168,7 +173,7 @@ def _scalar(type: ValueType, path: str, rules: Rules) -> Convert:
         first = 0 if pa.types.is_unsigned_integer(type) else -(1 << type.bit_width - 1)
         return _integer(first, first + (1 << type.bit_width))
     if pa.types.is_decimal(type):
-        return _decimal(type.precision, type.scale)
+        return _decimal(type.precision, type.scale, rules)
     if pa.types.is_timestamp(type):
         return _timestamp(type.unit, path, rules)
     if type == VARCHAR and rules.numbers_as_text:
@@ -187,12 +192,14 @@ def _integer(first: int, end: int) -> Convert:
     return convert
 
 
-def _decimal(precision: int, scale: int) -> Convert:
+def _decimal(precision: int, scale: int, rules: Rules) -> Convert:
     context, step = Context(prec=precision, traps=[Inexact, InvalidOperation]), Decimal(1).scaleb(-scale)
 
     def convert(value: Any) -> Decimal:
         if _class_of(value) not in (int, float, str, LongNumber) or not (number := Decimal(str(value))).is_finite():
             raise TypeError
+        if _class_of(value) is str and not rules.parses_any_decimal and not DECIMAL_TEXT.fullmatch(value):
+            raise _WithRemedy("declare the column as JSON to keep both numbers and text")
         return number.quantize(step, context=context)
 
     return convert

@@ -21,7 +21,7 @@ from magnetar.pipelines._model.deletions import Deletion
 from magnetar.pipelines._model.json_values import DELETIONS, DecimalFromText, key_text, object_of, text_of, to_json
 from magnetar.pipelines._model.state_values import decode_value, encode_value
 from magnetar.pipelines._model.steps import EachStep, SqlStep
-from magnetar.pipelines._model.topic_schema import NO_RULES, Shape, completed, typed
+from magnetar.pipelines._model.topic_schema import NO_RULES, Shape, completed, typed, with_decimals
 
 StateKey: TypeAlias = str | int
 Changes: TypeAlias = dict[str, bytes | None]
@@ -203,8 +203,9 @@ def _failed(reason: str, step: EachStep, row: InputRow) -> StepFailed:
 
 def _decoded(step: EachStep, value: dict[str, Any], shape: Shape) -> dict[str, Any]:
     """Returns a copy of a row that has a schema, because functions may change their row."""
-    found: dict[str, Any] = typed(completed(_copied(value), shape), shape)
-    return found if step.typed else _as_text(found)
+    row = completed(_copied(value), shape)
+    found: dict[str, Any] = typed(row, shape) if step.typed else _as_text(with_decimals(row, shape))
+    return found
 
 
 def _copied(value: Any) -> Any:
@@ -228,7 +229,7 @@ def _as_text(value: Any) -> Any:
         found = DecimalFromText(value)
         found.original_text = str(value)
         return found
-    return getattr(value, "original_text", None) or json.loads(as_json(value))
+    return json.loads(as_json(value))
 
 
 def _results(step: EachStep, row: InputRow, returned: Any, targets: Targets) -> list[StepResult]:

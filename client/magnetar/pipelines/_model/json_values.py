@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import json
 import math
+import re
 from collections.abc import Callable
 from datetime import UTC, date, datetime, time
 from decimal import Decimal
@@ -24,6 +25,9 @@ VALUE_BYTES_MAX = 4 << 20
 DELETIONS = (b"", b"null")
 """The payloads that delete their key. Kafka Connect publishes `null` if its converter writes JSON without schemas."""
 
+DECIMAL_TEXT = re.compile(r"-?(0|[1-9][0-9]*)(\.[0-9]+)?(E[+-][0-9]+)?")
+"""The text that Python writes for a finite Decimal. Other text, such as 00501, is not taken for a decimal."""
+
 NOT_FINITE = {"NaN": math.nan, "Infinity": math.inf, "-Infinity": -math.inf}
 
 
@@ -33,12 +37,6 @@ class LongNumber(Decimal):
 
 class DecimalFromText(Decimal):
     """A decimal that a row holds as text. If a function passes it on unchanged, the result has the same text."""
-
-    original_text: str
-
-
-class DatetimeFromText(datetime):
-    """A timestamp that a row holds as text. If a function passes it on unchanged, the result has the same text."""
 
     original_text: str
 
@@ -133,7 +131,7 @@ def key_text(value: Any) -> str | None:
     """Returns the message key for a value of a key column."""
     if value is None or isinstance(value, str):
         return value
-    if isinstance(value, date | time | UUID | bytes | DecimalFromText) and type(value) is not datetime:
+    if isinstance(value, date | time | UUID | bytes | DecimalFromText) and not isinstance(value, datetime):
         return text_of(value)
     return to_json(value).decode()
 

@@ -63,6 +63,7 @@ _AVRO_LOGICAL: Mapping[str, ValueType] = {
     "int-time-millis": TIME_OF_DAY,
     "long-time-micros": TIME_OF_DAY,
     "string-uuid": UUID,
+    "fixed-duration": VARCHAR,
 }
 _JSON: Mapping[str, ValueType] = {
     "null": NULL,
@@ -120,7 +121,19 @@ def _union(parts: list[_Part]) -> _Part:
     for one in parts:
         type = merged(type, one.type)
         fields |= {name: merged(fields.get(name, NULL), field) for name, field in one.fields.items()}
-    return _Part(type, fields=fields if all(one.fields for one in parts) else {})
+    return _Part(type, _common([one.shape for one in parts]), fields if all(one.fields for one in parts) else {})
+
+
+def _common(shapes: list[Shape]) -> Shape:
+    """Returns what strings stand for, wherever all alternatives that have a field agree about it."""
+    names = dict.fromkeys(name for one in shapes for name in one.fields)
+    items = [one.items for one in shapes if one.items is not None]
+    if items:
+        return Shape(items=_common(items)) if len(items) == len(shapes) else NO_RULES
+    if names and all(one.fields for one in shapes):
+        return Shape({name: _common([one.fields[name] for one in shapes if name in one.fields]) for name in names})
+    texts = {one.text for one in shapes}
+    return Shape(text=texts.pop()) if len(texts) == 1 else NO_RULES
 
 
 class _Types:
@@ -244,6 +257,22 @@ def _full_name(schema: Mapping[str, Any], namespace: str) -> tuple[str, str]:
     return name, name.rpartition(".")[0]
 
 
+def _may_be_decimal(union: Mapping[str, Any], document: Mapping[str, Any]) -> bool:
+    """Returns whether "a number or a string" may be Pydantic's description of a Decimal.
+
+    Pydantic gives titles to its models and their fields. `Schema.of` lists the string first for a real union.
+    """
+    texts = [one for one in union.get("anyOf", ()) if one.get("type") == "string"]
+    if not texts or not texts[0].keys() <= {"type", "pattern"}:
+        return False
+    models = [one for one in (document, *document.get("$defs", {}).values()) if _has_title(one)]
+    return any(_has_title(field) for model in models for field in model.get("properties", {}).values())
+
+
+def _has_title(schema: Any) -> bool:
+    return isinstance(schema, dict) and "title" in schema
+
+
 class _JsonTypes(_Types):
     def of(self, schema: Any) -> _Part:
         return self._type(schema, schema, 0)
@@ -258,8 +287,9 @@ class _JsonTypes(_Types):
         if not isinstance(parts, list):
             return self._own(schema, document, depth)
         found = [self._type(part, document, depth) for part in parts]
-        if [one.type for one in found if one.type != NULL] in ([DOUBLE, VARCHAR], [DOUBLE, OPEN_DECIMAL]):
-            return _Part(OPEN_DECIMAL, Shape(text="decimal"))  # Pydantic describes a Decimal as a number or a string.
+        kinds = [one.type for one in found if one.type != NULL]
+        if kinds == [DOUBLE, OPEN_DECIMAL] or (kinds == [DOUBLE, VARCHAR] and _may_be_decimal(schema, document)):
+            return _Part(OPEN_DECIMAL, Shape(text="decimal"))
         return _union([self._own(schema, document, depth), *found] if "properties" in schema else found)
 
     def _own(self, schema: Mapping[str, Any], document: Any, depth: int) -> _Part:

@@ -15,6 +15,7 @@ from decimal import Decimal
 from typing import Any
 from uuid import UUID
 
+from magnetar.client._schema.nanoseconds import parse_timestamp
 from magnetar.pipelines._model.json_values import limited, shown
 
 TAGGED = b"\x01"
@@ -76,7 +77,7 @@ _READERS: Mapping[str, Callable[[Any], Any]] = {
     "tuple": lambda items: tuple(map(_untagged, items)),
     "set": lambda items: set(map(_untagged, items)),
     "frozenset": lambda items: frozenset(map(_untagged, items)),
-    "datetime": datetime.fromisoformat,
+    "datetime": parse_timestamp,
     "date": date.fromisoformat,
     "time": time.fromisoformat,
     "timedelta": lambda parts: timedelta(*parts),

@@ -5,15 +5,17 @@ Pure: this module does no I/O.
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from contextlib import suppress
 from copy import deepcopy
 from dataclasses import dataclass, field
 from datetime import date, time
+from decimal import Decimal
 from typing import TYPE_CHECKING, Any, NamedTuple
 from uuid import UUID
 
-from magnetar.pipelines._model.json_values import DatetimeFromText, DecimalFromText
+from magnetar.client._schema.nanoseconds import parse_timestamp
+from magnetar.pipelines._model.json_values import DECIMAL_TEXT, DecimalFromText
 
 if TYPE_CHECKING:
     from magnetar.pipelines._model.value_types import ValueType
@@ -73,21 +75,39 @@ def completed(value: Any, shape: Shape) -> Any:
 
 def typed(value: Any, shape: Shape) -> Any:
     """Converts the strings that stand for other types. A string that cannot be converted exactly stays a string."""
+    return _converted(value, shape, _from_text)
+
+
+def with_decimals(value: Any, shape: Shape) -> Any:
+    """Converts only the strings that stand for decimals. Each decimal remembers its text."""
+    return _converted(value, shape, _decimal_with_text)
+
+
+def _converted(value: Any, shape: Shape, convert: Callable[[str, str], Any]) -> Any:
     if isinstance(value, str):
-        return _from_text(value, shape.text) if shape.text else value
+        return convert(value, shape.text) if shape.text else value
     if isinstance(value, dict) and (shape.fields or shape.items):
-        return {key: typed(one, shape.fields.get(key) or shape.items or NO_RULES) for key, one in value.items()}
+        others = shape.items or NO_RULES
+        return {key: _converted(one, shape.fields.get(key, others), convert) for key, one in value.items()}
     if isinstance(value, list) and shape.items is not None:
-        return [typed(one, shape.items) for one in value]
+        return [_converted(one, shape.items, convert) for one in value]
     return value
+
+
+def _decimal_with_text(text: str, kind: str) -> Any:
+    if kind != "decimal" or not isinstance(number := _from_text(text, kind), Decimal):
+        return text
+    found = DecimalFromText(number)
+    found.original_text = text
+    return found
 
 
 def _from_text(text: str, kind: str) -> Any:
     with suppress(ValueError, ArithmeticError):
-        if kind in ("decimal", "date-time"):
-            found = DecimalFromText(text) if kind == "decimal" else DatetimeFromText.fromisoformat(text)
-            found.original_text = text
-            return found
+        if kind == "decimal":
+            return Decimal(text) if DECIMAL_TEXT.fullmatch(text) else text
+        if kind == "date-time":
+            return parse_timestamp(text)
         value = (
             UUID(text) if kind == "uuid" else date.fromisoformat(text) if kind == "date" else time.fromisoformat(text)
         )

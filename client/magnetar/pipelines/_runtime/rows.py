@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import json
 from collections.abc import Sequence
+from contextlib import suppress
 from itertools import repeat
 
-from magnetar.client import EARLIEST, LATEST, Client, Message, Schema
+from magnetar.client import EARLIEST, LATEST, Client, Message, Schema, SchemaMismatch
 from magnetar.client._schema.codecs import value_as_json
-from magnetar.client.schema import schema_id_of
+from magnetar.client.schema import PREFIX_BYTES, schema_id_of
 from magnetar.pipelines._model.functions import InputRow
 from magnetar.pipelines._model.row_group import RowGroup
 from magnetar.pipelines.pipeline import SAMPLE_ROWS
@@ -18,12 +20,21 @@ def row_of(message: Message, *, is_new: bool = True) -> InputRow:
     batch, index = message.batch, message.index
     times = batch.event_time_column
     sent = message.payload if schema_id_of(message.payload) else None
-    payload = message.payload if sent is None else value_as_json(message)
+    payload = message.payload if sent is None else _json_of(message)
     value = message.value if sent is not None and payload != sent else None
     return InputRow(
         payload, message.key, times[index] if times else None, "", message.properties, batch.publish_time_us,
         batch.shard, batch.offsets[index], is_new, sent, batch.topic, value if isinstance(value, dict) else None,
     )  # fmt: skip
+
+
+def _json_of(message: Message) -> bytes:
+    """Returns a message with a schema as JSON. JSON text is kept, because decoding it rounds long numbers."""
+    if message.payload.startswith(b"{", PREFIX_BYTES):
+        with suppress(SchemaMismatch, ValueError, RecursionError):
+            if json.loads((data := message.payload[PREFIX_BYTES:]).decode()) == message.value:
+                return data
+    return value_as_json(message)
 
 
 SAMPLE_BYTES = 32 << 20

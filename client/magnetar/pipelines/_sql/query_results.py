@@ -6,6 +6,7 @@ Pure: this module does no I/O.
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
+from datetime import datetime, timedelta
 from functools import lru_cache
 from typing import Any, TypeAlias
 
@@ -13,6 +14,7 @@ import duckdb
 import pyarrow as pa
 from duckdb.sqltypes import DuckDBPyType
 
+from magnetar.client._schema.nanoseconds import with_nanoseconds
 from magnetar.pipelines._model.functions import StepResult, step_result
 from magnetar.pipelines._model.json_values import from_json, key_text, to_json
 from magnetar.pipelines._model.steps import SqlStep
@@ -99,11 +101,26 @@ def _children(type: DuckDBPyType) -> list[tuple[str, DuckDBPyType]]:
 
 def _column(name: str, column: pa.ChunkedArray, type: str) -> list[Any]:
     try:
-        values: list[Any] = column.to_pylist()
+        values: list[Any] = (column.cast(_with_integer_times(column.type)) if "_NS" in type else column).to_pylist()
         convert = _column_converter(type)
         return values if convert is None else list(map(convert, values))
     except (ArithmeticError, TypeError, ValueError) as error:
         raise ValueError(f"column {name} has a value that a result cannot hold; cast it to VARCHAR ({error})") from None
+
+
+def _with_integer_times(type: ValueType) -> ValueType:
+    """Replaces the types with nanoseconds by integers. Arrow would cut off the nanoseconds, or need pandas."""
+    if pa.types.is_struct(type):
+        return pa.struct([field.with_type(_with_integer_times(field.type)) for field in type])
+    if pa.types.is_map(type):
+        return pa.map_(_with_integer_times(type.key_type), _with_integer_times(type.item_type))
+    if pa.types.is_list(type) or pa.types.is_fixed_size_list(type):
+        return pa.list_(_with_integer_times(type.value_type))
+    return BIGINT if type in (pa.timestamp("ns"), pa.time64("ns")) else type
+
+
+def _timestamp(nanoseconds: int) -> datetime:
+    return with_nanoseconds(datetime(1970, 1, 1) + timedelta(microseconds=nanoseconds // 1000), nanoseconds % 1000)
 
 
 @lru_cache(4096)
@@ -122,6 +139,10 @@ def _value_converter(type: DuckDBPyType) -> _Convert | None:
         return from_json
     if type.id in ("hugeint", "uhugeint"):
         return int
+    if type.id == "timestamp_ns":
+        return _timestamp
+    if type.id == "time_ns":
+        return lambda value: _timestamp(value).isoformat().partition("T")[2]
     if type.id == "interval":
         return lambda value: _duration(*value)
     found = [_converter(one) for _, one in _children(type)]

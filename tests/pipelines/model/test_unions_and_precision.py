@@ -1,0 +1,191 @@
+"""Text in a union stays text, and no digit of a number or a timestamp is lost between a schema and a step."""
+
+from __future__ import annotations
+
+import json
+import pickle
+from datetime import UTC, datetime, timedelta, timezone
+from decimal import Decimal
+from itertools import count
+from typing import Literal
+
+import pytest
+from google.protobuf.duration_pb2 import Duration
+from google.protobuf.timestamp_pb2 import Timestamp
+from pydantic import BaseModel
+
+from magnetar.client import Schema, SchemaMismatch, connect
+from magnetar.client._schema.codecs import WriterSchema, values_of
+from magnetar.client._schema.json_input import json_converter
+from magnetar.client.schema import prefix_of
+from magnetar.pipelines import Pipeline
+from magnetar.pipelines._model.columns import find_columns, to_rows
+from magnetar.pipelines._runtime.samples import sample_of
+from magnetar.pipelines._tools.dry_run import DryRun
+from testing.forked_standalone import standalone
+from testing.schema_values import Codec
+
+NUMBERS = count()
+PRECISE = "1970-01-01T00:00:01.123456789Z"
+
+
+@pytest.fixture(scope="module")
+def server():
+    with standalone() as address:
+        yield address
+
+
+async def published(server, schema, rows):
+    """Publishes values, or data that is already encoded, and returns them as a pipeline reads them."""
+    name = f"rows{next(NUMBERS)}"
+    async with connect(server, timeout=60) as client:
+        if isinstance(rows[0], bytes):
+            registered = await client.admin.schemas.register(f"{name}-value", schema)
+            schema, rows = None, [prefix_of(registered.id) + row for row in rows]
+        async with client.producer(name, schema=schema) as producer:
+            await producer.send_many(rows)
+        return await sample_of(client, name)
+
+
+def results(sample, query="FROM rows", function=lambda row: row, **stream):
+    """Returns the results of a query, of a function with `typed=True`, and of a function without it."""
+    pipeline, topic = Pipeline("p"), "public/default/rows"
+    pipeline.stream("rows", **stream)
+    pipeline.sql(query, to="query")
+    pipeline.each("rows", to="typed", name="typed", typed=True)(function)
+    pipeline.each("rows", to="plain", name="plain")(function)
+    run, found = DryRun(pipeline), {"query": [], "typed": [], "plain": []}
+    run.learn(topic, *sample)
+    run.use_schema(topic, sample.registered)
+    for target, result in run.handle(topic, sample.rows):
+        found[target.rpartition("/")[2]].append(json.loads(result.payload, parse_float=Decimal))
+    return list(found.values())
+
+
+def avro(**fields):
+    listed = [{"name": name, "type": type} for name, type in fields.items()]
+    return Schema.avro(json.dumps({"type": "record", "name": "Row", "fields": listed}))
+
+
+class Place(BaseModel):
+    zip: float | str | None
+    near: list[float | str]
+
+
+EITHER = {"anyOf": [{"type": "number"}, {"type": "string"}]}
+UNIONS = {
+    "model": Place,
+    "json": Schema.json(json.dumps({"properties": {"zip": EITHER, "near": {"type": "array", "items": EITHER}}})),
+    "avro": avro(zip=["double", "string"], near={"type": "array", "items": ["double", "string"]}),
+}
+
+
+@pytest.mark.process
+@pytest.mark.parametrize("format", UNIONS)
+@pytest.mark.parametrize("text", ["00501", "10115"])
+async def test_text_in_a_union_with_numbers_stays_text(server, format, text):
+    rows = [{"zip": value, "near": [value]} for value in (2.5, text)]
+    assert results(await published(server, UNIONS[format], rows)) == [rows] * 3
+
+
+@pytest.mark.process
+async def test_a_union_that_an_older_client_registered_keeps_text_that_no_decimal_has(server):
+    older = Schema.json(json.dumps(Place.model_json_schema()))
+    rows = [{"zip": text, "near": [text]} for text in ("00501", "1e5", "+49", " 7", "1_000")]
+    assert results(await published(server, older, rows)) == [rows] * 3
+    async with connect(server) as client:
+        for schema in (older, Schema.of(Place)):
+            await client.admin.schemas.register("upgraded-value", schema)
+        for schema in (Schema.of(Place), older):
+            await client.admin.schemas.register("downgraded-value", schema)
+
+
+class Paid(BaseModel):
+    kind: Literal["paid"] = "paid"
+    amount: Decimal
+    seen: datetime
+
+
+class Cancelled(BaseModel):
+    kind: Literal["cancelled"] = "cancelled"
+
+
+@pytest.mark.process
+@pytest.mark.parametrize("schema", [Paid, Paid | Cancelled])
+async def test_a_typed_function_writes_decimals_and_timestamps_as_a_query_does(server, schema):
+    sample = await published(server, schema, [Paid(amount="2.50", seen="2025-05-01T12:00:00")])
+    query = "SELECT *, amount * 3 AS total FROM rows"
+    queried, typed, plain = results(sample, query, lambda row: row | {"total": row["amount"] * 3})
+    assert queried == typed == [{"kind": "paid", "amount": 2.5, "seen": "2025-05-01T12:00:00Z", "total": 7.5}]
+    assert plain == [{"kind": "paid", "amount": "2.50", "seen": "2025-05-01T12:00:00", "total": 7.5}]
+
+
+@pytest.mark.process
+async def test_a_long_number_with_a_json_schema_keeps_its_digits_in_a_decimal_column(server):
+    schema = Schema.json('{"properties": {"n": {"type": "number"}}}')
+    sample = await published(server, schema, [b'{"n": 90071992547409.9312}'])
+    assert results(sample, columns={"n": "DECIMAL(20,4)"})[0] == [{"n": Decimal("90071992547409.9312")}]
+
+
+@pytest.mark.process
+async def test_nanoseconds_of_protobuf_arrive_or_make_a_dead_letter_that_names_the_field(server):
+    def first_row(row, state):
+        return state.setdefault("first", row)
+
+    schema = Schema.protobuf(
+        'syntax = "proto3"; import "google/protobuf/timestamp.proto"; import "google/protobuf/duration.proto";'
+        "message Row { google.protobuf.Timestamp seen = 1; google.protobuf.Duration took = 2; }"
+    )
+    seen, took = Timestamp(seconds=1, nanos=123456789).SerializeToString(), Duration(nanos=1).SerializeToString()
+    sample = await published(server, schema, [bytes([0, 0x0A, len(seen), *seen, 0x12, len(took), *took])] * 2)
+    expected = [{"seen": PRECISE, "took": "0.000000001s"}] * 2
+    assert results(sample, function=first_row, columns={"seen": "VARCHAR"}) == [expected] * 3
+    assert results(sample, time="seen")[0][0]["seen"] == "1970-01-01T00:00:01.123456Z"
+    _, [(_, reason), _] = to_rows(find_columns(sample.rows, registered=sample.registered), sample.rows)
+    assert reason.startswith("seen has type TIMESTAMP")
+    assert "declare the column as VARCHAR" in reason
+
+
+@pytest.mark.process
+async def test_nanoseconds_and_durations_of_avro_arrive(server):
+    duration = {"type": "fixed", "name": "Took", "size": 12, "logicalType": "duration"}
+    schema = avro(seen={"type": "long", "logicalType": "timestamp-nanos"}, took=duration)
+    sample = await published(server, schema, [{"seen": 1746100800123456789, "took": timedelta(seconds=90)}])
+    found = results(sample, function=lambda row: row | {"took": str(row["took"])})
+    assert found == [[{"seen": 1746100800123456789, "took": "0:01:30"}]] * 3
+
+
+@pytest.mark.process
+async def test_a_query_keeps_the_nanoseconds_of_its_results(server):
+    sample = await published(server, avro(seen="string"), [{"seen": PRECISE}, {"seen": "1969-12-31T23:59:59.5Z"}])
+    query = "SELECT [seen::TIMESTAMP_NS] AS seen, seen[12:-2]::TIME_NS AS clock FROM rows"
+    assert results(sample, query)[0] == [
+        {"seen": [PRECISE], "clock": "00:00:01.123456789"},
+        {"seen": ["1969-12-31T23:59:59.500000Z"], "clock": "23:59:59.500000"},
+    ]
+
+
+def test_a_consumer_gets_nanoseconds_and_cannot_send_them_to_a_coarser_field():
+    codec = Codec(Timestamp)
+    data = codec.write(Timestamp(seconds=1, nanos=123456789))
+    value = values_of(Schema.any()).decoded(WriterSchema(codec.schema, {}), data)
+    assert value != value.replace(microsecond=123456) == datetime(1970, 1, 1, 0, 0, 1, 123456, UTC)
+    hour = timedelta(hours=1)
+    moved = (pickle.loads(pickle.dumps(value)) + 2 * hour - hour).astimezone(timezone(hour))
+    assert str(moved) == "1970-01-01 02:00:01.123456789+01:00"
+    micros = avro(seen={"type": "long", "logicalType": "timestamp-micros"})
+    for schema, row in ((micros, {"seen": value}), (Paid, {"amount": 1, "seen": value})):
+        with pytest.raises(SchemaMismatch, match=r"seen: .*123456789.* would be read as"):
+            Codec(schema).write(row)
+
+
+@pytest.mark.parametrize(("type", "text"), [("timestamp-micros", PRECISE), ("time-micros", "00:00:01.1234567")])
+def test_json_input_for_avro_is_not_cut_off_at_microseconds(type, text):
+    convert = json_converter(avro(seen={"type": "long", "logicalType": type}), {})
+    with pytest.raises(SchemaMismatch, match="seen: "):
+        convert(json.dumps({"seen": text}).encode())
+
+
+def test_an_avro_decimal_that_exceeds_its_precision_is_not_rounded():
+    codec = Codec(avro(price={"type": "bytes", "logicalType": "decimal", "precision": 3, "scale": 2}))
+    assert codec.read(b"\x04" + (1999).to_bytes(2)) == {"price": Decimal("19.99")}
