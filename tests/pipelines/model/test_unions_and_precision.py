@@ -151,8 +151,7 @@ async def test_nanoseconds_and_durations_of_avro_arrive(server):
     duration = {"type": "fixed", "name": "Took", "size": 12, "logicalType": "duration"}
     schema = avro(seen={"type": "long", "logicalType": "timestamp-nanos"}, took=duration)
     sample = await published(server, schema, [{"seen": 1746100800123456789, "took": timedelta(seconds=90)}])
-    found = results(sample, function=lambda row: row | {"took": str(row["took"])})
-    assert found == [[{"seen": 1746100800123456789, "took": "0:01:30"}]] * 3
+    assert results(sample) == [[{"seen": 1746100800123456789, "took": "0:01:30"}]] * 3
 
 
 @pytest.mark.process

@@ -12,7 +12,7 @@ import json
 import math
 import re
 from collections.abc import Callable
-from datetime import UTC, date, datetime, time
+from datetime import UTC, date, datetime, time, timedelta
 from decimal import Decimal
 from typing import Any
 from uuid import UUID
@@ -120,7 +120,7 @@ def text_of(value: object) -> str:
             return value.isoformat()
         case bytes() | bytearray():
             return value.hex()
-        case UUID():
+        case UUID() | timedelta():
             return str(value)
         case Decimal():
             return _digits(value)

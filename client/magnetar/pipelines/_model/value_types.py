@@ -6,7 +6,7 @@ Pure: this module does no I/O.
 from __future__ import annotations
 
 from collections.abc import Mapping
-from datetime import date, datetime, time
+from datetime import date, datetime, time, timedelta
 from decimal import Decimal
 from functools import lru_cache
 from typing import Any, TypeAlias
@@ -151,7 +151,7 @@ def scalar_type(value: object) -> ValueType:
 
 
 _OF_CLASS = (
-    (str, VARCHAR),
+    (str | timedelta, VARCHAR),
     (Decimal, OPEN_DECIMAL),
     (date, DATE),
     (time, TIME_OF_DAY),
