@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import gc
+import itertools
 import os
 import runpy
 import subprocess
@@ -61,13 +62,14 @@ async def _serve(checkout: Path, rows: int) -> None:
     backlog = SimpleNamespace(**runpy.run_path(str(checkout / BENCHMARK)))
     assert Path(sys.modules["magnetar.pipelines"].__path__[0]).is_relative_to(checkout)
     gc.set_threshold(*backlog.GC_THRESHOLDS)
+    numbers = itertools.count()
     with backlog.standalone() as address, backlog.files(rows, backlog.year()) as connection:
         async with backlog.connect(address, timeout=backlog.TIMEOUT_S) as client:
             for topic in ("weather", "flights"):
                 await backlog.publish(client, topic, *backlog.messages(connection, topic))
             print("ready", flush=True)
             while query := (await asyncio.to_thread(sys.stdin.readline)).strip():
-                pipeline = backlog.pipeline_of(f"backlog-{time.monotonic_ns()}", *backlog.QUERIES[query])
+                pipeline = backlog.pipeline_of(f"backlog-{next(numbers)}", *backlog.QUERIES[query])
                 gc.collect()
                 seconds, count, _ = await backlog.measured(client, pipeline)
                 print(count / seconds, flush=True)

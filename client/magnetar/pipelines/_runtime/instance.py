@@ -30,6 +30,7 @@ from magnetar.pipelines._runtime.removed_steps import (
     report_lost_state,
     report_needless_drops,
 )
+from magnetar.pipelines._runtime.rows import by_batch
 from magnetar.pipelines._runtime.run_state import RunOptions, RunStatistics
 from magnetar.pipelines._runtime.sources import PipelineSources
 from magnetar.pipelines._runtime.steps import DEAD_LETTERS, MISSING_ROWS, StepsOfRun
@@ -239,7 +240,7 @@ class PipelineInstance:
     async def _update_tables(self, messages: Sequence[Message]) -> None:
         """Processes all table rows that were confirmed before these stream messages were received."""
         joins = [step for step in self._pipeline.queries if step.tables]
-        topics = {message.batch.topic for message in messages} if joins else set()
+        topics = {some[0].topic for some in by_batch(messages)} if joins else set()
         tables = sorted({one.topic for step in joins if not topics.isdisjoint(step.topics) for one in step.tables})
         ends = await self._sources.confirmed_ends(tables) if tables else {}
         while not self._options.stopping and (ends := self._sources.unreached(ends)):

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from itertools import repeat
 
@@ -76,6 +76,14 @@ def of_one_batch(messages: Sequence[Message], start: int) -> Sequence[Message]:
     while messages[start + count - 1].batch is not batch or messages[start + count - 1].index != first + count - 1:
         count = (count + 1) // 2
     return messages[start : start + count]
+
+
+def by_batch(messages: Sequence[Message]) -> Iterator[Sequence[Message]]:
+    """Divides messages into runs that each belong to one batch."""
+    at = 0
+    while at < len(messages):
+        yield (some := of_one_batch(messages, at))
+        at += len(some)
 
 
 async def first_rows(client: Client, topic: str) -> list[InputRow]:

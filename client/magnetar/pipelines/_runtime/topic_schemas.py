@@ -7,7 +7,7 @@ from collections.abc import Iterator, Sequence
 from magnetar.client import Client, Message
 from magnetar.client.schema import schema_id_of
 from magnetar.pipelines._model.topic_schema import TopicSchema
-from magnetar.pipelines._runtime.rows import of_one_batch
+from magnetar.pipelines._runtime.rows import by_batch
 
 IDS_MAX = 10_000
 """Number of schema ids that are remembered. A forgotten id only causes another request."""
@@ -34,10 +34,7 @@ class TopicSchemas:
 
 
 def _schema_ids(messages: Sequence[Message]) -> Iterator[tuple[str, int]]:
-    at = 0
-    while at < len(messages):
-        some = of_one_batch(messages, at)
-        at += len(some)
+    for some in by_batch(messages):
         payloads = some[0].batch.payloads[some[0].index : some[0].index + len(some)]
         if min(payloads) < b"\x01":  # A payload with a schema begins with a zero byte.
             yield from ((some[0].topic, id) for id in set(map(schema_id_of, payloads)) if id)
