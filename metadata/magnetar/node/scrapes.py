@@ -15,7 +15,7 @@ from magnetar.node.authorization import bearer_token
 
 TOKEN_BYTES_MAX = 4 << 10
 
-TENANT_LABELS = frozenset({"tenant", "namespace", "topic", "subscription", "group", "subject", "principal"})
+TENANT_LABELS = frozenset({"tenant", "namespace", "topic", "subscription", "group", "subject", "principal", "name"})
 """The labels whose values are chosen by tenants."""
 
 OMITTED = b"# Series that name topics or subscriptions are omitted. Set metrics_token_file to scrape them.\n"

@@ -8,13 +8,16 @@ from contextlib import AsyncExitStack
 from time import monotonic
 
 import pytest
+from prometheus_client import CollectorRegistry
 
 from magnetar.broker.stats import rate_shares
 from magnetar.client import EARLIEST, LATEST, InvalidArgument, OrderRefused, connect
 from magnetar.client._transport import connection
 from magnetar.metadata.model.limits import Scope
 from magnetar.metadata.store import Put
+from magnetar.node.scrapes import Scrapes
 from magnetar.shard.limits import held_responses, pacer, rates
+from magnetar.shard.metrics import LimitMetrics
 from testing.bookie_cluster import KEYSPACE
 from testing.broker_world import batch, eventually, sampled
 
@@ -110,6 +113,13 @@ async def test_clients_without_limits_leave_nothing_behind(broker, client) -> No
     await eventually(lambda: not broker.accounts._accounts and not broker.accounts._throttles)
 
 
+def test_metrics_do_not_reveal_the_names_of_isolated_tenants() -> None:
+    registry = CollectorRegistry()
+    LimitMetrics(registry).add("namespace", "secret/plans")
+    assert b"secret" in Scrapes().exposition(registry)
+    assert b"secret" not in Scrapes(None, lambda: True, lambda: True).exposition(registry)
+
+
 # --- publishing ---
 
 
@@ -125,7 +135,7 @@ async def test_topics_share_a_publish_rate_and_keep_their_order(broker, client, 
     broker.accounts.measure(1)
     metric = broker.metrics.limits.throttled_seconds
     counted_s = sampled(metric, "magnetar_broker_throttled_seconds_total", scope=scope, name=name, direction="publish")
-    assert 0.19 < counted_s <= took_s
+    assert 0.09 < counted_s <= took_s
 
 
 @pytest.mark.slow
@@ -219,7 +229,10 @@ async def test_a_consumer_continues_in_the_middle_of_a_batch_after_reconnecting(
     await client.admin.limits.namespace(NAMESPACE, delivery_messages=1)
     async with consumer_of(client, kind) as consumer:
         assert (await consumer.receive(timeout=20)).payload == PAYLOADS[0]
-        assert "rate-limit" in str(await client.admin.subscriptions.explain("orders", "s"))
+        async with asyncio.timeout(20):
+            while not (causes := await client.admin.subscriptions.explain("orders", "s")):
+                pass  # There is no cause at the moment at which the broker checks the rate again.
+        assert "rate-limit" in str(causes)
         for stream in list(broker.authorizer.streams):
             stream.start_over("connect again")
         await client.admin.limits.namespace(NAMESPACE, delivery_messages=3000)

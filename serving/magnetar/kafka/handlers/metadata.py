@@ -84,7 +84,8 @@ class MetadataHandler:
             ApiKey.LIST_PARTITION_REASSIGNMENTS: self._list_reassignments,
         }
 
-    async def _api_versions(self, _request: KafkaRequest) -> Response:
+    async def _api_versions(self, request: KafkaRequest) -> Response:
+        request.connection.software = request.body.get("client_software_name", "")[:100]
         offered = [
             {"api_key": key, "min_version": MESSAGES[key].lowest, "max_version": MESSAGES[key].highest}
             for key in sorted(self._all)

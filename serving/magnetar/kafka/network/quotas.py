@@ -10,6 +10,7 @@ from __future__ import annotations
 import asyncio
 import math
 
+from magnetar.kafka.network.pipelined_requests import PipelinedRequests, sends_ahead
 from magnetar.kafka.protocol.apis import ApiKey, KafkaConnection, KafkaRequest
 from magnetar.node.rpc import RpcError
 from magnetar.shard.limits.accounts import DEBT_S_MAX, Accounts
@@ -18,8 +19,8 @@ from magnetar.shard.limits.rates import Charge
 
 WAITS_FROM_VERSION: dict[int, int] = {ApiKey.PRODUCE: 6, ApiKey.FETCH: 8}
 """From these versions on, clients expect an immediate response and wait afterwards."""
-THROTTLE_S_MAX = 15.0
-"""The longest delay for one Produce request. It is half of the clients' default request timeout."""
+THROTTLE_S_MAX = 11.0
+"""The longest delay for one Produce request. Five requests in flight then stay within librdkafka's timeout of 60 s."""
 
 
 class ClientQuotas:
@@ -29,6 +30,7 @@ class ClientQuotas:
         self._accounts = accounts
         self._admitted: dict[KafkaConnection, Reservations] = {}
         self._principals: dict[KafkaConnection, str] = {}
+        self._throttled: dict[KafkaConnection, PipelinedRequests] = {}
 
     def admit(self, connection: KafkaConnection, topic: str) -> Reservations | None:
         """Counts the connection and returns its delivery reservations.
@@ -56,13 +58,27 @@ class ClientQuotas:
         """Charges for a Produce request, throttles its connection, and returns `throttle_time_ms`.
 
         The delay is at most half of the request's timeout, because the client may already have sent its next request.
+        A connection's first delay also holds the response back. Otherwise a program that connects for each batch would
+        never wait.
         """
         now_s = asyncio.get_running_loop().time()
         charge = Charge(self._admitted[request.connection].throttle.publish, messages, size_bytes, now_s, DEBT_S_MAX)
         timeout_s = max(request.body["timeout_ms"] / 1000, 2.0)
-        return throttle(request, min(charge.wait_s(now_s), timeout_s / 2, THROTTLE_S_MAX))
+        delay_s = min(charge.wait_s(now_s), timeout_s / 2, THROTTLE_S_MAX)
+        if not delay_s:
+            return 0
+        connection = request.connection
+        if connection not in self._throttled:
+            self._throttled[connection] = PipelinedRequests(now_s)
+            connection.flow.throttle(delay_s, delays_responses=True)
+        resends = request.body["acks"] != 0 and sends_ahead(connection.software)
+        if resends and self._throttled[connection].may_time_out(size_bytes, delay_s, now_s):
+            connection.flow.throttle(delay_s, delays_responses=True)
+            connection.flow.finish("the throttled client has to resend its waiting requests before they time out")
+        return throttle(request, delay_s)
 
     def _release(self, connection: KafkaConnection) -> None:
+        self._throttled.pop(connection, None)
         self._principals.pop(connection, None)
         if (admitted := self._admitted.pop(connection, None)) is not None:
             admitted.cancel(asyncio.get_running_loop().time())

@@ -130,6 +130,7 @@ class KafkaConnection:
         host: The client's host.
         local: The broker address that the client connected to.
         flow: Pauses, throttles or finishes the connection.
+        software: The name of the client library, or "" if the client has not sent it.
         sends_raw_sasl: Whether the next frame is a SASL message without a request header, as after SaslHandshake 0.
         number: A number that increases with each connection that this process accepts.
     """
@@ -148,6 +149,7 @@ class KafkaConnection:
         self.host = peer.rpartition(":")[0]
         self.local = local
         self.flow = flow or Flow()
+        self.software = ""
         self.sends_raw_sasl = False
         self.caller = Caller(peer=peer, port=port, method="Kafka")
         self.ended = False

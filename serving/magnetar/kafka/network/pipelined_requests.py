@@ -1,0 +1,39 @@
+"""Keeps the requests that a throttled librdkafka producer has sent ahead from timing out.
+
+librdkafka ignores `throttle_time_ms` and sends requests until the socket buffers are full. At a low rate they wait
+for longer than its timeout of 60 s. The client would then resend them on a new connection while the broker still reads
+them from the old one, which duplicates and reorders messages. The broker therefore finishes the connection earlier: it
+responds to what it has stored and discards the rest, which the client resends in order and with a new timeout.
+
+Pure: this module does no I/O.
+"""
+
+from __future__ import annotations
+
+BUFFERED_BYTES_MAX = 16 << 20
+"""More than the socket buffers of a client and a broker usually hold together."""
+PERIOD_S_MAX = 22.0
+"""How long reading that many bytes may take. A request waits for at most two periods and one further delay."""
+CAUGHT_UP_S = 1.0
+"""If a connection was not throttled for this long, no old request is left in it."""
+
+
+def sends_ahead(software: str) -> bool:
+    """Returns whether this client library is librdkafka or one of its bindings."""
+    return "rdkafka" in software or software.startswith("confluent-kafka")
+
+
+class PipelinedRequests:
+    """Estimates how long the unread requests of one throttled connection have been waiting."""
+
+    def __init__(self, now_s: float) -> None:
+        self._since_s = self._until_s = now_s
+        self._read_bytes = 0
+
+    def may_time_out(self, size_bytes: int, delay_s: float, now_s: float) -> bool:
+        """Records a delayed request, and returns whether the connection has to be finished after its delay."""
+        self._read_bytes += size_bytes
+        if self._read_bytes >= BUFFERED_BYTES_MAX or now_s - self._until_s > CAUGHT_UP_S:
+            self._since_s, self._read_bytes = now_s, 0
+        self._until_s = now_s + delay_s
+        return self._until_s - self._since_s > PERIOD_S_MAX
