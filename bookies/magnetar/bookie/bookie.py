@@ -37,9 +37,11 @@ from magnetar.bookie.storage.entry_store import (
     StoreUnopenable,
     may_be_of_the_disk,
 )
+from magnetar.bookie.storage.rack import check_rack
 from magnetar.bookie.storage.rocksdb import MEMTABLE_SHARE, RocksEntryStore
 from magnetar.metadata.model.codec import DamagedRecord, encode_bookie, encode_counter
 from magnetar.metadata.model.keyspace import Keyspace
+from magnetar.metadata.model.levels import BOOKIE_FEATURES
 from magnetar.metadata.model.records import BookieRegistration, BookieState
 from magnetar.metadata.store import Change, KeyValue, MetadataError, MetadataStore
 from magnetar.metadata.watch_prefix import Follower
@@ -174,6 +176,7 @@ class Bookie:
         try:
             store = await _open(settings, stack, open_store, lock)
             identity = await establish_identity(store, metadata, keyspace, settings.id)
+            await check_rack(store, metadata, keyspace, settings.id, settings.rack)
             bookie = cls(
                 settings,
                 store,
@@ -256,6 +259,7 @@ class Bookie:
             disk_total_bytes=self._disk.usage.total_bytes,
             ledger_floor=self.identity.incomplete_below,
             version=VERSION,
+            features=BOOKIE_FEATURES,
             http_address=self._http_address,
             internal_address=self._internal_address,
             plain_metadata=self.settings.plain_metadata,

@@ -11,7 +11,14 @@ from random import Random
 
 from prometheus_client import CollectorRegistry
 
-from magnetar.ledger.ensemble import choose_ensemble, could_gain_rack, is_eligible, lacks_space
+from magnetar.ledger.ensemble import (
+    choose_ensemble,
+    could_gain_rack,
+    is_eligible,
+    lacks_space,
+    members_possible,
+    racks_of,
+)
 from magnetar.ledger.errors import (
     EntryMissing,
     EntryUnavailable,
@@ -34,10 +41,19 @@ from magnetar.ledger.reader import ReadLimits, SlowBookies
 from magnetar.ledger.reader_task import Entry, ReaderTask
 from magnetar.ledger.recovery import RecoveryLimits
 from magnetar.ledger.recovery_task import RecoveredLedger, RecoveryTask
+from magnetar.ledger.replication import Replication
 from magnetar.ledger.transport.bookie_rpc import Bookies
 from magnetar.ledger.writer import CommitOutcome, WriterLimits
 from magnetar.ledger.writer_task import CommitChange, LedgerOwnership, WriterTask
-from magnetar.metadata.model.records import Fragment, LedgerPurpose, LedgerRecord, LedgerState
+from magnetar.metadata.model.racks import with_racks
+from magnetar.metadata.model.records import (
+    Fragment,
+    LedgerPurpose,
+    LedgerRecord,
+    LedgerState,
+    PlacementPolicy,
+    Replicas,
+)
 
 __all__ = [
     "CommitChange",
@@ -68,7 +84,7 @@ TOKEN_BYTES = 16
 
 @dataclass(frozen=True, slots=True)
 class LedgerSettings:
-    """How new ledgers are replicated, and how long to wait for bookies."""
+    """The default quorums of new ledgers, how long to wait for bookies, and the rack that reads prefer."""
 
     ensemble_size: int = 3
     write_quorum: int = 3
@@ -76,6 +92,7 @@ class LedgerSettings:
     add_timeout_s: float = 5.0
     hedge_s: float = 0.5
     recovery_give_up_s: float = 10.0
+    rack: str = ""
 
 
 class LedgerClient:
@@ -95,7 +112,8 @@ class LedgerClient:
         self._now_us = now_us
         self._rng = rng
         self._metrics = LedgerMetrics.of(registry or CollectorRegistry())
-        self._quorum = Quorum(self.settings.ensemble_size, self.settings.write_quorum, self.settings.ack_quorum)
+        quorum = Quorum(self.settings.ensemble_size, self.settings.write_quorum, self.settings.ack_quorum)
+        self._default = Replication(Replicas(quorum.ensemble_size, quorum.write_quorum, quorum.ack_quorum))
         self._writer_limits = WriterLimits(add_timeout_s=self.settings.add_timeout_s)
         self._recovery_limits = RecoveryLimits(give_up_s=self.settings.recovery_give_up_s)
         self._read_limits = ReadLimits(hedge_s=self.settings.hedge_s)
@@ -122,18 +140,39 @@ class LedgerClient:
         """Returns whether a new ledger would span more racks than a fragment of this ledger does."""
         return could_gain_rack(ledger, self._bookies.registered())
 
-    def fills_all_replicas(self) -> bool:
-        """Returns whether a new ledger would have a bookie in every replica slot."""
-        lowest = self.lowest_id()
-        eligible = sum(is_eligible(bookie, lowest) for bookie in self._bookies.registered())
-        return eligible >= self.settings.ensemble_size
+    def replication(self, policy: PlacementPolicy | None) -> Replication:
+        """Returns how new ledgers are replicated under a topic's effective policy, or without a policy."""
+        return self._default if policy is None else Replication.of_policy(policy, self._default.replicas)
 
-    def lacks_space(self) -> bool:
+    def fills_all_replicas(self, policy: PlacementPolicy | None = None) -> bool:
+        """Returns whether a new ledger would have a bookie in every replica slot."""
+        wanted = self.replication(policy)
+        return self._members_possible(wanted) >= wanted.replicas.ensemble_size
+
+    def can_plan(self, policy: PlacementPolicy | None) -> bool:
+        """Returns whether enough bookies are eligible to create a ledger, possibly with vacant replica slots."""
+        wanted = self.replication(policy)
+        return self._members_possible(wanted) >= wanted.quorum.members_min
+
+    def _members_possible(self, wanted: Replication) -> int:
+        lowest = self.lowest_id()
+        eligible = (bookie for bookie in self._bookies.registered() if is_eligible(bookie, lowest))
+        return members_possible(eligible, wanted.rack_members_max)
+
+    def lacks_space(self, policy: PlacementPolicy | None = None) -> bool:
         """Returns whether no message ledger can be created until read-only bookies have free space again."""
-        return lacks_space(self._quorum, self._bookies.registered(), self.lowest_id())
+        wanted = self.replication(policy)
+        return lacks_space(wanted.quorum, self._bookies.registered(), self.lowest_id(), wanted.rack_members_max)
 
     def plan(
-        self, ledger_id: int, shard_id: int, purpose: LedgerPurpose, epoch: int, rack: str | None = None
+        self,
+        ledger_id: int,
+        shard_id: int,
+        purpose: LedgerPurpose,
+        epoch: int,
+        rack: str | None = None,
+        *,
+        policy: PlacementPolicy | None = None,
     ) -> LedgerRecord:
         """Returns the record of a new OPEN ledger, without committing it.
 
@@ -142,26 +181,30 @@ class LedgerClient:
         Raises:
             NotEnoughBookies: Too few bookies are eligible to form an ack quorum.
         """
+        wanted, registered = self.replication(policy), self._bookies.registered()
         ensemble = choose_ensemble(
-            self._quorum,
-            self._bookies.registered(),
+            wanted.quorum,
+            registered,
             ledger_id,
             self._rng,
             rack=rack,
             reserve=purpose is LedgerPurpose.CURSOR,
+            rack_members_max=wanted.rack_members_max,
         )
-        return LedgerRecord(
+        record = LedgerRecord(
             ledger_id=ledger_id,
             shard_id=shard_id,
             purpose=purpose,
             state=LedgerState.OPEN,
             epoch=epoch,
             token=self._rng.randbytes(TOKEN_BYTES),
-            write_quorum=self._quorum.write_quorum,
-            ack_quorum=self._quorum.ack_quorum,
+            write_quorum=wanted.replicas.write_quorum,
+            ack_quorum=wanted.replicas.ack_quorum,
             fragments=(Fragment(0, ensemble),),
             created_us=self._now_us(),
+            rack_members_max=wanted.rack_members_max,
         )
+        return with_racks(record, racks_of(registered))
 
     def writer(
         self,
@@ -227,5 +270,11 @@ class LedgerClient:
     def reader(self, record: LedgerRecord, *, lac: Callable[[], int] | None = None) -> ReaderTask:
         """Returns a reader that reads up to the ledger's last entry if it is CLOSED, and otherwise up to `lac()`."""
         return ReaderTask(
-            record, self._bookies, lac=lac, limits=self._read_limits, metrics=self._metrics, slow=self._slow
+            record,
+            self._bookies,
+            lac=lac,
+            limits=self._read_limits,
+            metrics=self._metrics,
+            slow=self._slow,
+            rack=self.settings.rack,
         )

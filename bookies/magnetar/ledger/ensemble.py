@@ -7,12 +7,14 @@ Rules:
 1. A bookie is eligible only if it accepts new entries of the ledger: it is WRITABLE, and it has not lost data since the
    ledger's id was allocated. A ledger that may use the reserved space of read-only bookies is placed on them if there
    are not enough other bookies.
-2. Each member is placed in the rack that has the fewest members so far. A slot is never left vacant because of racks.
-   Bookies without a rack count as one rack.
+2. Each member is placed in the rack that has the fewest members so far. Bookies without a rack count as one rack.
 3. Among equally suitable bookies, the random choice is weighted by free disk space. A weight is capped at
    WEIGHT_RATIO_MAX times the median.
 4. A replacement takes the replica slot of the bookie that it replaces. The other members keep their slots.
 5. Replica slots may stay vacant as long as every write set has enough members for an ack quorum.
+6. With strict placement (see `replication.py`), a bookie is chosen only if it has a rack and that rack stays within the
+   ledger's limit. If no bookie fits, a slot stays vacant or keeps its failed member. A failed member counts until it
+   has been replaced, because it may respond again. Without strict placement, racks never leave a slot vacant.
 
 Pure: the registered bookies and the source of randomness are passed as arguments.
 """
@@ -26,6 +28,7 @@ from typing import Protocol
 
 from magnetar.ledger.errors import NotEnoughBookies
 from magnetar.ledger.quorum import Quorum, filled_mask
+from magnetar.metadata.model.racks import fits_rack
 from magnetar.metadata.model.records import VACANT, BookieRegistration, BookieState, LedgerRecord
 
 WEIGHT_RATIO_MAX = 3
@@ -46,9 +49,11 @@ def is_eligible(bookie: BookieRegistration, ledger_id: int) -> bool:
     return bookie.state is BookieState.WRITABLE and ledger_id >= bookie.ledger_floor
 
 
-def lacks_space(quorum: Quorum, registered: Sequence[BookieRegistration], ledger_id: int) -> bool:
+def lacks_space(
+    quorum: Quorum, registered: Sequence[BookieRegistration], ledger_id: int, rack_members_max: int = 0
+) -> bool:
     """Returns whether no message ledger can be created until read-only bookies have free space again."""
-    eligible = sum(is_eligible(bookie, ledger_id) for bookie in registered)
+    eligible = members_possible((bookie for bookie in registered if is_eligible(bookie, ledger_id)), rack_members_max)
     return eligible < quorum.members_min and any(bookie.state is BookieState.READ_ONLY for bookie in registered)
 
 
@@ -65,11 +70,11 @@ def could_gain_rack(record: LedgerRecord, registered: Collection[BookieRegistrat
 
     Fragments with a vacant slot or an unregistered member are ignored, because their racks are not known.
     """
-    writable = [bookie.rack for bookie in registered if bookie.state is BookieState.WRITABLE]
-    possible = min(len(set(writable)), record.ensemble_size)
-    if possible < 2 or len(writable) < record.ensemble_size:
+    writable = [bookie for bookie in registered if bookie.state is BookieState.WRITABLE]
+    possible = _racks_possible(record, {bookie.rack for bookie in writable})
+    if possible < 2 or members_possible(writable, record.rack_members_max) < record.ensemble_size:
         return False
-    racks = {bookie.bookie_id: bookie.rack for bookie in registered}
+    racks = racks_of(registered)
     used = ({racks.get(name) for name in fragment.bookies} for fragment in record.fragments)
     return any(None not in some and len(some) < possible for some in used)
 
@@ -84,8 +89,18 @@ def lacks_racks(record: LedgerRecord, racks: Mapping[str, str]) -> bool:
     used = [{racks.get(name) for name in fragment.bookies} for fragment in record.fragments]
     if any(None in some for some in used):
         return False
-    most = len(set(racks.values()))
-    return any(len(some) < min(len(f.bookies), most) for some, f in zip(used, record.fragments, strict=True))
+    possible = _racks_possible(record, set(racks.values()))
+    return any(len(some) < possible for some in used)
+
+
+def _racks_possible(record: LedgerRecord, racks: set[str]) -> int:
+    """Returns how many of the racks one fragment of the ledger can span."""
+    return min(record.ensemble_size, len(racks - {""} if record.rack_members_max else racks))
+
+
+def racks_of(registered: Iterable[BookieRegistration]) -> dict[str, str]:
+    """Returns the rack of each bookie by its id."""
+    return {bookie.bookie_id: bookie.rack for bookie in registered}
 
 
 def loses_rack(record: LedgerRecord, source: str, target: str, racks: Mapping[str, str]) -> bool:
@@ -131,6 +146,7 @@ def choose_ensemble(
     *,
     rack: str | None = None,
     reserve: bool = False,
+    rack_members_max: int = 0,
 ) -> tuple[str, ...]:
     """Returns the ensemble for a new ledger. Slots for which there is no eligible bookie are VACANT.
 
@@ -140,17 +156,18 @@ def choose_ensemble(
     Raises:
         NotEnoughBookies: A write set would have too few members for an ack quorum.
     """
-    if reserve and lacks_space(quorum, registered, ledger_id):
+    if reserve and lacks_space(quorum, registered, ledger_id, rack_members_max):
         registered = [
             replace(bookie, state=BookieState.WRITABLE) if bookie.state is BookieState.READ_ONLY else bookie
             for bookie in registered
         ]
     ensemble = [VACANT] * quorum.ensemble_size
-    chosen = _draw(ensemble, range(quorum.ensemble_size), registered, ledger_id, rng, avoid=(), rack=rack)
+    candidates = [bookie for bookie in registered if is_eligible(bookie, ledger_id)]
+    chosen = _draw(ensemble, range(quorum.ensemble_size), candidates, racks_of(registered), rack_members_max, rng, rack)
     for replica, bookie in chosen.items():
         ensemble[replica] = bookie
     if not quorum.can_acknowledge(filled_mask(ensemble)):
-        raise NotEnoughBookies(quorum.members_min, len(chosen))
+        raise NotEnoughBookies(quorum.members_min, len(chosen), rack_members_max)
     return tuple(ensemble)
 
 
@@ -162,42 +179,46 @@ def choose_replacements(
     rng: Randomness,
     *,
     avoid: Collection[str] = (),
+    rack_members_max: int = 0,
+    recorded_racks: Iterable[tuple[str, str]] = (),
 ) -> dict[int, str]:
     """Returns a spare bookie for each of the replicas, or for only some of them if there are too few spares.
 
-    Current members of the ensemble and bookies in `avoid` are never chosen.
+    Current members of the ensemble and bookies in `avoid` are never chosen. For strict placement, pass the
+    `rack_members_max` and `racks` of the ledger's record, which knows the racks of members that are not registered.
     """
-    return _draw(ensemble, replicas, registered, ledger_id, rng, avoid=avoid, rack=None)
+    candidates = [
+        bookie
+        for bookie in registered
+        if is_eligible(bookie, ledger_id) and bookie.bookie_id not in avoid and bookie.bookie_id not in ensemble
+    ]
+    racks = dict(recorded_racks) | racks_of(registered)
+    return _draw(ensemble, replicas, candidates, racks, rack_members_max, rng)
 
 
 def _draw(
     ensemble: Sequence[str],
     replicas: Sequence[int],
-    registered: Sequence[BookieRegistration],
-    ledger_id: int,
+    candidates: Sequence[BookieRegistration],
+    racks: Mapping[str, str],
+    rack_members_max: int,
     rng: Randomness,
-    *,
-    avoid: Collection[str],
-    rack: str | None,
+    first_rack: str | None = None,
 ) -> dict[int, str]:
-    candidates = {
-        bookie.bookie_id: bookie
-        for bookie in sorted(registered, key=lambda bookie: bookie.bookie_id)
-        if is_eligible(bookie, ledger_id) and bookie.bookie_id not in avoid and bookie.bookie_id not in ensemble
-    }
-    racks = {bookie.bookie_id: bookie.rack for bookie in registered}
+    weights = _weights({bookie.bookie_id: bookie for bookie in candidates})
+    left, members = sorted(weights), list(ensemble)
     used = Counter(racks[name] for replica, name in enumerate(ensemble) if name in racks and replica not in replicas)
-    weights = _weights(candidates)
     drawn: dict[int, str] = {}
     for replica in replicas:
-        if not candidates:
-            break
-        preferred = [name for name, bookie in candidates.items() if bookie.rack == rack] if rack and not drawn else []
-        fewest = min(used[bookie.rack] for bookie in candidates.values())
-        emptiest = [name for name, bookie in candidates.items() if used[bookie.rack] == fewest]
-        name = _weighted(preferred or emptiest, weights, rng)
-        used[candidates.pop(name).rack] += 1
-        drawn[replica] = name
+        fitting = [name for name in left if fits_rack(members, replica, name, racks, rack_members_max)]
+        if not fitting:
+            continue
+        preferred = [name for name in fitting if racks[name] == first_rack] if first_rack and not drawn else []
+        fewest = min(used[racks[name]] for name in fitting)
+        name = _weighted(preferred or [name for name in fitting if used[racks[name]] == fewest], weights, rng)
+        left.remove(name)
+        used[racks[name]] += 1
+        drawn[replica] = members[replica] = name
     return drawn
 
 

@@ -44,8 +44,11 @@ class LedgerError(Exception):
 class NotEnoughBookies(LedgerError):
     """Fewer bookies accept new entries than an acknowledgement needs. Nothing was created."""
 
-    def __init__(self, needed: int, available: int) -> None:
-        super().__init__(f"not enough writable bookies: start more bookies (needed=`{needed}` available=`{available}`)")
+    def __init__(self, needed: int, available: int, rack_members_max: int = 0) -> None:
+        remedy = "start more bookies"
+        if rack_members_max:
+            remedy += f" in other racks, because strict placement uses at most {rack_members_max} per named rack"
+        super().__init__(f"not enough writable bookies: {remedy} (needed=`{needed}` available=`{available}`)")
         self.needed = needed
         self.available = available
 

@@ -56,6 +56,9 @@ class LedgerMetrics:
         self.recoveries = counter("recoveries", "Ledger recoveries by outcome", "outcome")
         self.hedges = counter("read_hedges", "Reads sent to another replica because none had responded in time")
         self.failed_reads = counter("failed_reads", "Reads that no replica could serve")
+        self.other_rack_read_bytes = counter(
+            "other_rack_read_bytes", "Bytes that a broker with a rack read from bookies outside that rack"
+        )
         reports = counter("reports", "Events of ensemble members by kind", "kind")
         self._reports = {kind: reports.labels(kind.name.lower()) for kind in ReportKind}
 

@@ -2,6 +2,7 @@
 
 1. All reads of a ledger try its replicas in the same order, so that one bookie's read-ahead serves them. Bookies that
    were recently slow on any ledger come last, so a hung bookie delays one read rather than one read per ledger.
+   Among the other bookies, those in the broker's own rack come first.
 2. The reader queries the next replica when a replica fails, or when none has responded for a while (a hedged read).
 3. The first verified copy completes the read. The task that drives the state machine verifies the copies, and a copy
    that fails verification counts as UNKNOWN.
@@ -14,7 +15,7 @@ Pure: this module does no I/O.
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from dataclasses import dataclass
 from math import inf
 
@@ -63,9 +64,11 @@ class ReplicaOrder:
     replicas.
     """
 
-    __slots__ = ("_demerits", "_rotation", "_slow")
+    __slots__ = ("_demerits", "_rotation", "_slow", "near")
 
     def __init__(self, ledger_id: int, slow: SlowBookies) -> None:
+        self.near: Collection[str] = ()
+        """The bookies in the reader's own rack, which are preferred unless they have failed or were slow."""
         self._rotation = ledger_id
         self._slow = slow
         self._demerits: dict[str, int] = {}
@@ -74,7 +77,10 @@ class ReplicaOrder:
         """Returns the bookies in order of preference, omitting vacant slots."""
         rotation = self._rotation % len(bookies)
         filled = [bookie for bookie in (*bookies[rotation:], *bookies[:rotation]) if bookie != VACANT]
-        return sorted(filled, key=lambda bookie: (self._slow.holds(bookie, now), self._demerits.get(bookie, 0)))
+        return sorted(
+            filled,
+            key=lambda bookie: (self._slow.holds(bookie, now), self._demerits.get(bookie, 0), bookie not in self.near),
+        )
 
     def demote(self, bookie: str) -> None:
         """Moves the bookie behind all other bookies, until they are demoted as well."""

@@ -40,6 +40,7 @@ class ReaderTask:
         limits: ReadLimits,
         metrics: LedgerMetrics,
         slow: SlowBookies,
+        rack: str = "",
     ) -> None:
         if record.state is not LedgerState.CLOSED and lac is None:
             raise ValueError(
@@ -48,6 +49,7 @@ class ReaderTask:
         self._record = record
         self._bookies = bookies
         self._lac = lac
+        self._rack = rack
         self._limits = limits
         self._metrics = metrics
         self._order = ReplicaOrder(record.ledger_id, slow)
@@ -81,9 +83,13 @@ class ReaderTask:
             raise ValueError(
                 f"the entries are not confirmed: ledger=`{self._record.ledger_id}` first=`{first}` last=`{last}`"
             )
+        if self._rack:
+            self._order.near = {one.bookie_id for one in self._bookies.registered() if one.rack == self._rack}
         core = ReaderCore(self._record, first, last, max_bytes, self._order, self._limits)
         outcome = await self._run(core)
         if isinstance(outcome, Found):
+            if self._rack and outcome.bookie not in self._order.near:
+                self._metrics.other_rack_read_bytes.inc(sum(map(len, outcome.entries)))
             return [_entry(entry_id, data) for entry_id, data in enumerate(outcome.entries, first)]
         self._metrics.failed_reads.inc()
         kind = EntryMissing if outcome.proven else EntryUnavailable

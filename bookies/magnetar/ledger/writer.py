@@ -33,7 +33,7 @@ from itertools import pairwise
 from math import inf
 
 from magnetar.ledger.effects import Commit, Confirmed, Lost, Report, ReportKind, RollNeeded, Send, Wake, WriterEffect
-from magnetar.ledger.ensemble import Randomness, choose_replacements
+from magnetar.ledger.ensemble import Randomness, choose_replacements, racks_of
 from magnetar.ledger.errors import LedgerBusy, LostReason, WriterClosed
 from magnetar.ledger.fragments import FRAGMENTS_MAX, Unreplicated, appends_fragment, closed, with_ensemble
 from magnetar.ledger.member import (
@@ -50,6 +50,7 @@ from magnetar.ledger.member import (
 )
 from magnetar.ledger.quorum import Quorum, filled_mask
 from magnetar.ledger.transport.bookie_rpc import AddGroup, AddResult, AddStatus
+from magnetar.metadata.model.racks import with_racks
 from magnetar.metadata.model.records import (
     NO_ENTRY,
     VACANT,
@@ -646,6 +647,7 @@ class WriterCore:
         return choose_replacements(
             [member.bookie for member in self._members],
             replicas, list(self._registered.values()), self.ledger_id, self._rng, avoid=self._avoid,
+            rack_members_max=self.record.rack_members_max, recorded_racks=self.record.racks,
         )  # fmt: skip
 
     def _request_roll(self, reason: str) -> None:
@@ -663,7 +665,7 @@ class WriterCore:
         self._counted = self._all & ~replaced
         for entry in self._pending:
             entry.acks &= self._counted
-        new = with_ensemble(self.record, first_entry, ensemble)
+        new = with_racks(with_ensemble(self.record, first_entry, ensemble), racks_of(self._registered.values()))
         self._change = _Change(new, spares, first_entry)
         self._out.append(Commit(self.record, new))
 

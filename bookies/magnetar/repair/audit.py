@@ -38,6 +38,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
 
 from magnetar.ledger.ensemble import Randomness, choose_replacements
+from magnetar.metadata.model.racks import with_racks
 from magnetar.metadata.model.records import (
     NO_ENTRY,
     VACANT,
@@ -59,6 +60,9 @@ WANTING = frozenset({CopyReason.LOST, CopyReason.UNREPLICATED, CopyReason.SCRUB}
 """The reasons that mean that a ledger has fewer copies than configured."""
 _MADE_HERE = frozenset({CopyReason.LOST, CopyReason.DRAINING})
 NO_TARGET = "no bookie can accept this copy: start another bookie, or free disk space"
+NO_RACK = "no bookie can accept this copy with strict placement: start a bookie in another rack, or free disk space"
+BLOCKED_TASKS_MAX = TASKS_MAX // 2
+"""The number of tasks without a possible target at which the rest of TASKS_MAX is kept for other ledgers."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -144,6 +148,11 @@ def capacity_for(tasks: Iterable[CopyTask]) -> int:
     return max(0, TASKS_MAX - sum(task.reason in _MADE_HERE for task in tasks))
 
 
+def is_blocked(task: CopyTask) -> bool:
+    """Returns whether the task counts towards TASKS_MAX although no bookie can accept its copy."""
+    return task.reason in _MADE_HERE and task.problem in (NO_TARGET, NO_RACK)
+
+
 def needs_decision(cluster: AuditSnapshot, task: CopyTask) -> bool:
     """Returns False if `decide` would leave the task unchanged regardless of the ledger's record."""
     reason = _reason(cluster, task)
@@ -172,7 +181,7 @@ def decide(
     if reason is not CopyReason.REBALANCE:
         # Throttling, pausing or ending a rebalancing must not delay a copy that is needed for another reason.
         task = replace(task, operation="")
-    if not task.completes and _is_usable(cluster, task) and fragments_to_fill(record, task.replica_slot, task.target):
+    if not task.completes and _is_usable(cluster, task) and _to_fill(cluster, record, task.replica_slot, task.target):
         return replace(task, reason=reason)
     if reason is CopyReason.REBALANCE:
         return _completion(cluster, task, record)
@@ -260,14 +269,23 @@ def _assigned(
 ) -> CopyTask:
     if not cluster.settings.enabled:
         return replace(task, target="", problem="")
-    able = [bookie for bookie in _able(cluster) if fragments_to_fill(record, task.replica_slot, bookie.bookie_id)]
+    able = [bookie for bookie in _able(cluster) if _to_fill(cluster, record, task.replica_slot, bookie.bookie_id)]
     best = _best(cluster, task.replica_slot, record, able, others)
     free = [bookie for bookie in best if load[bookie.bookie_id] < TARGET_TASKS_MAX]
     if not free:
-        return replace(task, target="", problem="" if able else NO_TARGET)
+        problem = NO_RACK if record.rack_members_max else NO_TARGET
+        return replace(task, target="", problem="" if able else problem)
     target = _choose(cluster, task.replica_slot, record, free, rng)
     load[target] += 1
     return replace(task, target=target, problem="")
+
+
+def _to_fill(cluster: AuditSnapshot, record: LedgerRecord, replica_slot: str, target: str) -> tuple[int, ...]:
+    """Returns the positions of the fragments in which the target can take the replica slot."""
+    if record.rack_members_max:
+        names = (record.bookies() | {target}) & cluster.bookies.keys()
+        record = with_racks(record, {name: cluster.bookies[name].rack for name in names}, target)
+    return fragments_to_fill(record, replica_slot, target)
 
 
 def _able(cluster: AuditSnapshot) -> list[BookieRegistration]:
@@ -295,7 +313,7 @@ def _best(
     joining = {task.target for task in others}
 
     def rank(bookie: BookieRegistration) -> tuple[bool, int, int]:
-        taken = fragments_to_fill(record, replica_slot, bookie.bookie_id)
+        taken = _to_fill(cluster, record, replica_slot, bookie.bookie_id)
         members = [(set(record.fragments[position].bookies) - leaving) | joining for position in taken]
         racks = [{cluster.bookies[name].rack for name in names if name in cluster.bookies} for names in members]
         shared = sum(bookie.rack in some for some in racks)
@@ -311,7 +329,7 @@ def _choose(
 ) -> str:
     """Returns the candidate that the placement rules choose for the first fragment that all candidates can fill."""
     best = {bookie.bookie_id: bookie for bookie in free}
-    fragment = record.fragments[fragments_to_fill(record, replica_slot, min(best))[0]]
+    fragment = record.fragments[_to_fill(cluster, record, replica_slot, min(best))[0]]
     # Pass all registrations, to provide the racks of the other members, and exclude non-candidates with `avoid`.
     registered = [best.get(bookie_id, bookie) for bookie_id, bookie in cluster.bookies.items()]
     chosen = choose_replacements(

@@ -34,12 +34,13 @@ from typing import Any
 import structlog
 
 from magnetar.ledger.ensemble import lacks_racks
+from magnetar.ledger.quorum import ENSEMBLE_SIZE_MAX
 from magnetar.metadata import listing
 from magnetar.metadata.cluster.cluster_records import ClusterRecords
 from magnetar.metadata.cluster.election import Election
 from magnetar.metadata.model.codec import DamagedRecord, decode_bookie, decode_loss, encode_loss
 from magnetar.metadata.model.keyspace import Keyspace, UnknownKey
-from magnetar.metadata.model.records import VACANT, CopyReason, CopyTask, Loss
+from magnetar.metadata.model.records import NO_ENTRY, VACANT, CopyReason, CopyTask, LedgerRecord, Loss
 from magnetar.metadata.store import (
     Compare,
     Delete,
@@ -65,6 +66,8 @@ GROUP_S = 0.5
 SWEEP_S = 300.0
 INDEX_KEYS_PER_PASS = 4_000
 """The number of index keys per bookie that a pass reads to find ledgers without a task. The next pass resumes there."""
+POSTPONED_PER_PASS = 256
+"""The number of postponed ledgers per bookie after which a pass stops reading. The next pass resumes there."""
 RETRY_S = 1.0
 START_US = 10_000_000
 """How long a bookie must be missing before a warning. A starting bookie briefly has a cookie but no session."""
@@ -109,6 +112,12 @@ class AuditTask:
         self._root: asyncio.Task[None] | None = None
         self._swept_at = 0.0
         self._index_position: dict[str, str] = {}
+        self._ensemble_size_min = ENSEMBLE_SIZE_MAX
+        """The smallest ensemble among the ledgers that the sweeps have seen."""
+        self._blocked = 0
+        """The number of tasks for which no target is possible."""
+        self._postponed = 0
+        """The number of ledgers of the current bookie that this pass has postponed."""
         self._missed: dict[str, tuple[int, str]] = {}
         """For each lost bookie, when this auditor first found it missing and the last message logged about it."""
 
@@ -204,6 +213,7 @@ class AuditTask:
         cluster = replace(cluster, losses=judged)
         tasks = await self._tasks()
         load = audit.load_of(stored.task for stored in tasks.values())
+        self._blocked = 0
         for stored in list(tasks.values()):
             if audit.needs_decision(cluster, stored.task):
                 await self._decide(cluster, stored, tasks, load)
@@ -290,6 +300,12 @@ class AuditTask:
         new_task = audit.decide(
             cluster, task, ledger.record, load, self._rng, _others(tasks, task.ledger_id, task.replica_slot)
         )
+        if new_task is not None and audit.is_blocked(new_task):
+            # A task that lost its target makes room, too. It is created again, unless only it knows of missing entries.
+            if new_task.last_entry == NO_ENTRY and self._must_postpone(ledger.record, new_task):
+                new_task = None
+            else:
+                self._blocked += 1
         if new_task == task:
             return
         if new_task is not None and (new_task.target, new_task.replica_slot) == (task.target, task.replica_slot):
@@ -316,7 +332,9 @@ class AuditTask:
             return
         prefix = self._keyspace.index_prefix(bookie)
         capacity = audit.capacity_for(stored.task for stored in tasks.values())
-        keys_read = 0
+        if capacity <= 0 and self._blocked >= audit.BLOCKED_TASKS_MAX:
+            return  # Keep the position, so that the next pass does not read the postponed ledgers again.
+        keys_read = self._postponed = 0
         async for page in listing.pages(self._store, prefix, after=self._index_position.pop(bookie, "")):
             for item in page.items:
                 ledger_id = self._keyspace.parse_index(item.key)[1]
@@ -326,6 +344,9 @@ class AuditTask:
                     ledger = await self._records.closed_ledger(ledger_id)
                     if ledger is not None and copies.is_named(ledger.record, bookie):
                         capacity -= await self._create(cluster, ledger, bookie, reason, tasks, load)
+                if self._postponed >= POSTPONED_PER_PASS or (self._postponed and capacity <= 0):
+                    self._index_position[bookie] = item.key
+                    return
             keys_read += len(page.items)
             if keys_read >= INDEX_KEYS_PER_PASS:
                 self._index_position[bookie] = page.items[-1].key
@@ -342,12 +363,25 @@ class AuditTask:
     ) -> bool:
         others = _others(tasks, ledger.record.ledger_id, replica_slot)
         task = audit.new_task(cluster, ledger.record, replica_slot, reason, load, self._rng, others)
+        if self._must_postpone(ledger.record, task):
+            self._postponed += 1
+            return False
         txn = copies.create_task(self._keyspace, ledger, task)
         txn.compares += self._because(cluster, replica_slot, reason)
         created = await self._send(txn)
         if created:
             tasks[task.ledger_id, replica_slot] = StoredTask(task, 0)
+            self._blocked += audit.is_blocked(task)
         return created
+
+    def _must_postpone(self, record: LedgerRecord, task: CopyTask) -> bool:
+        """Returns whether the task would only take the place of a copy that can be made.
+
+        A ledger with strict placement or a large ensemble may have no possible target while other ledgers have one. If
+        such ledgers used up TASKS_MAX, the others would not be repaired.
+        """
+        needs_more = record.rack_members_max > 0 or record.ensemble_size > self._ensemble_size_min
+        return needs_more and audit.is_blocked(task) and self._blocked >= audit.BLOCKED_TASKS_MAX
 
     def _because(self, cluster: AuditSnapshot, replica_slot: str, reason: CopyReason) -> list[Compare]:
         """Returns conditions that ensure that the reason for the copy still holds when the transaction is applied."""
@@ -376,6 +410,7 @@ class AuditTask:
         racks = cluster.racks
         lacking_racks = 0
         async for ledger in self._records.closed_ledgers():
+            self._ensemble_size_min = min(self._ensemble_size_min, ledger.record.ensemble_size)
             lacking_racks += lacks_racks(ledger.record, racks)
             capacity -= await self._sweep_ledger(cluster, ledger, tasks, load, capacity)
         self._metrics.lacking_racks.set(lacking_racks)

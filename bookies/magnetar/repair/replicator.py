@@ -29,6 +29,7 @@ from magnetar.ledger.transport.bookie_rpc import BookieRpc, Bookies
 from magnetar.metadata.cluster.cluster_records import ClusterRecords
 from magnetar.metadata.model.codec import DamagedRecord, decode_copy, decode_operation, decode_repair
 from magnetar.metadata.model.keyspace import Keyspace
+from magnetar.metadata.model.racks import with_racks
 from magnetar.metadata.model.records import CopyReason, CopyTask, LedgerRecord, RepairSettings
 from magnetar.metadata.store import Change, KeyValue, MetadataStore, MetadataUnavailable
 from magnetar.metadata.txns import copies
@@ -289,6 +290,7 @@ class Replicator:
             await self._send(copies.give_up(self._keyspace, ledger, task, None))
             return
         if not task.task.completes:
+            ledger = self._with_own_rack(ledger)
             if not copies.fragments_to_fill(ledger.record, task.task.replica_slot, self._bookie_id):
                 await self._send(copies.give_up(self._keyspace, ledger, task, replace(task.task, target="")))
                 return
@@ -300,12 +302,19 @@ class Replicator:
         await self._copying_task(ledger, task.task).run()
         await self._finish(key, ledger, task)
 
+    def _with_own_rack(self, ledger: StoredLedger) -> StoredLedger:
+        """Adds the current racks to a ledger with strict placement, so that the claim checks and stores them."""
+        racks = ensemble.racks_of(self._bookies.registered())
+        if ledger.record.rack_members_max and self._bookie_id not in racks:
+            raise CopyStalled(f"the copy is waiting for {self._bookie_id} to register its rack")
+        return replace(ledger, record=with_racks(ledger.record, racks, self._bookie_id))
+
     def _loses_rack(self, record: LedgerRecord, task: CopyTask) -> bool:
         """Returns whether the move would make the ledger span fewer racks.
 
         Raises CopyStalled if this cannot be determined, because the rack of a bookie without a session is unknown.
         """
-        racks = {bookie.bookie_id: bookie.rack for bookie in self._bookies.registered()}
+        racks = ensemble.racks_of(self._bookies.registered())
         if task.target not in racks or (away := ensemble.unknown_racks(record, task.replica_slot, task.target, racks)):
             names = ", ".join(sorted(away)) if task.target in racks else task.target
             raise CopyStalled(

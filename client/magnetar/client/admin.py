@@ -805,7 +805,11 @@ class Cluster(PolicyCalls):
 
 def _level(response: admin_pb2.ClusterLevelResponse) -> ClusterLevel:
     return ClusterLevel(
-        response.level, response.possible_level, tuple(response.features), tuple(response.outdated_brokers)
+        response.level,
+        response.possible_level,
+        tuple(response.features),
+        tuple(response.outdated_brokers),
+        tuple(response.outdated_bookies),
     )
 
 

@@ -341,6 +341,7 @@ class BrokerSettings(Joining):
     ensemble_size: int = Field(default=3, ge=1, le=16)
     write_quorum: int = Field(default=3, ge=1, le=16)
     ack_quorum: int = Field(default=2, ge=1, le=16)
+    rack: Annotated[str, Field(description="The rack or zone whose bookies the broker prefers for reads.")] = ""
     segment_bytes: Size = Field(default=64 * MIB, ge=64 * KIB, le=2 * GIB)
     segment_s: float = Field(default=3600.0, gt=0)
     cache_bytes: Size = Field(default=64 * MIB, ge=1 * MIB)

@@ -172,23 +172,25 @@ class DeleteTopicResponse(_message.Message):
     def __init__(self, shards: _Optional[int] = ..., messages: _Optional[int] = ..., bytes: _Optional[int] = ...) -> None: ...
 
 class ConfigurePolicyRequest(_message.Message):
-    __slots__ = ("topic", "namespace", "scaling", "unset", "dry_run", "keeping")
+    __slots__ = ("topic", "namespace", "scaling", "unset", "dry_run", "keeping", "placement")
     TOPIC_FIELD_NUMBER: _ClassVar[int]
     NAMESPACE_FIELD_NUMBER: _ClassVar[int]
     SCALING_FIELD_NUMBER: _ClassVar[int]
     UNSET_FIELD_NUMBER: _ClassVar[int]
     DRY_RUN_FIELD_NUMBER: _ClassVar[int]
     KEEPING_FIELD_NUMBER: _ClassVar[int]
+    PLACEMENT_FIELD_NUMBER: _ClassVar[int]
     topic: str
     namespace: str
     scaling: _metadata_pb2.ScalingPolicy
     unset: _containers.RepeatedScalarFieldContainer[str]
     dry_run: bool
     keeping: _metadata_pb2.KeepingPolicy
-    def __init__(self, topic: _Optional[str] = ..., namespace: _Optional[str] = ..., scaling: _Optional[_Union[_metadata_pb2.ScalingPolicy, _Mapping]] = ..., unset: _Optional[_Iterable[str]] = ..., dry_run: bool = ..., keeping: _Optional[_Union[_metadata_pb2.KeepingPolicy, _Mapping]] = ...) -> None: ...
+    placement: _metadata_pb2.PlacementPolicy
+    def __init__(self, topic: _Optional[str] = ..., namespace: _Optional[str] = ..., scaling: _Optional[_Union[_metadata_pb2.ScalingPolicy, _Mapping]] = ..., unset: _Optional[_Iterable[str]] = ..., dry_run: bool = ..., keeping: _Optional[_Union[_metadata_pb2.KeepingPolicy, _Mapping]] = ..., placement: _Optional[_Union[_metadata_pb2.PlacementPolicy, _Mapping]] = ...) -> None: ...
 
 class ConfigurePolicyResponse(_message.Message):
-    __slots__ = ("scaling", "sources", "keeping")
+    __slots__ = ("scaling", "sources", "keeping", "placement")
     class SourcesEntry(_message.Message):
         __slots__ = ("key", "value")
         KEY_FIELD_NUMBER: _ClassVar[int]
@@ -199,10 +201,12 @@ class ConfigurePolicyResponse(_message.Message):
     SCALING_FIELD_NUMBER: _ClassVar[int]
     SOURCES_FIELD_NUMBER: _ClassVar[int]
     KEEPING_FIELD_NUMBER: _ClassVar[int]
+    PLACEMENT_FIELD_NUMBER: _ClassVar[int]
     scaling: _metadata_pb2.ScalingPolicy
     sources: _containers.ScalarMap[str, str]
     keeping: _metadata_pb2.KeepingPolicy
-    def __init__(self, scaling: _Optional[_Union[_metadata_pb2.ScalingPolicy, _Mapping]] = ..., sources: _Optional[_Mapping[str, str]] = ..., keeping: _Optional[_Union[_metadata_pb2.KeepingPolicy, _Mapping]] = ...) -> None: ...
+    placement: _metadata_pb2.PlacementPolicy
+    def __init__(self, scaling: _Optional[_Union[_metadata_pb2.ScalingPolicy, _Mapping]] = ..., sources: _Optional[_Mapping[str, str]] = ..., keeping: _Optional[_Union[_metadata_pb2.KeepingPolicy, _Mapping]] = ..., placement: _Optional[_Union[_metadata_pb2.PlacementPolicy, _Mapping]] = ...) -> None: ...
 
 class CreateSubscriptionRequest(_message.Message):
     __slots__ = ("topic", "subscription", "type", "start", "mark")
@@ -718,16 +722,18 @@ class ClusterLevelRequest(_message.Message):
     def __init__(self, raise_it: bool = ..., dry_run: bool = ...) -> None: ...
 
 class ClusterLevelResponse(_message.Message):
-    __slots__ = ("level", "possible_level", "features", "outdated_brokers")
+    __slots__ = ("level", "possible_level", "features", "outdated_brokers", "outdated_bookies")
     LEVEL_FIELD_NUMBER: _ClassVar[int]
     POSSIBLE_LEVEL_FIELD_NUMBER: _ClassVar[int]
     FEATURES_FIELD_NUMBER: _ClassVar[int]
     OUTDATED_BROKERS_FIELD_NUMBER: _ClassVar[int]
+    OUTDATED_BOOKIES_FIELD_NUMBER: _ClassVar[int]
     level: int
     possible_level: int
     features: _containers.RepeatedScalarFieldContainer[str]
     outdated_brokers: _containers.RepeatedScalarFieldContainer[str]
-    def __init__(self, level: _Optional[int] = ..., possible_level: _Optional[int] = ..., features: _Optional[_Iterable[str]] = ..., outdated_brokers: _Optional[_Iterable[str]] = ...) -> None: ...
+    outdated_bookies: _containers.RepeatedScalarFieldContainer[str]
+    def __init__(self, level: _Optional[int] = ..., possible_level: _Optional[int] = ..., features: _Optional[_Iterable[str]] = ..., outdated_brokers: _Optional[_Iterable[str]] = ..., outdated_bookies: _Optional[_Iterable[str]] = ...) -> None: ...
 
 class ListBrokersRequest(_message.Message):
     __slots__ = ()

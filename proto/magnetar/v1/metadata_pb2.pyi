@@ -84,6 +84,12 @@ class QuotaAction(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
     QUOTA_ACTION_WAIT: _ClassVar[QuotaAction]
     QUOTA_ACTION_DROP_OLDEST: _ClassVar[QuotaAction]
 
+class RackMode(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
+    __slots__ = ()
+    RACK_MODE_UNSPECIFIED: _ClassVar[RackMode]
+    RACK_MODE_PREFER: _ClassVar[RackMode]
+    RACK_MODE_STRICT: _ClassVar[RackMode]
+
 class TopicPurpose(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
     __slots__ = ()
     TOPIC_PURPOSE_UNSPECIFIED: _ClassVar[TopicPurpose]
@@ -140,6 +146,9 @@ AUTO_SCALING_BY_USE: AutoScaling
 QUOTA_ACTION_UNSPECIFIED: QuotaAction
 QUOTA_ACTION_WAIT: QuotaAction
 QUOTA_ACTION_DROP_OLDEST: QuotaAction
+RACK_MODE_UNSPECIFIED: RackMode
+RACK_MODE_PREFER: RackMode
+RACK_MODE_STRICT: RackMode
 TOPIC_PURPOSE_UNSPECIFIED: TopicPurpose
 TOPIC_PURPOSE_DEAD_LETTERS: TopicPurpose
 TOPIC_PURPOSE_SCHEDULE: TopicPurpose
@@ -239,7 +248,14 @@ class Fragment(_message.Message):
     def __init__(self, first_entry: _Optional[int] = ..., bookies: _Optional[_Iterable[str]] = ...) -> None: ...
 
 class LedgerRecord(_message.Message):
-    __slots__ = ("ledger_id", "shard_id", "purpose", "state", "epoch", "token", "write_quorum", "ack_quorum", "fragments", "last_entry", "length", "created_us", "copy", "possible_bookies")
+    __slots__ = ("ledger_id", "shard_id", "purpose", "state", "epoch", "token", "write_quorum", "ack_quorum", "fragments", "last_entry", "length", "created_us", "copy", "possible_bookies", "rack_members_max", "racks")
+    class RacksEntry(_message.Message):
+        __slots__ = ("key", "value")
+        KEY_FIELD_NUMBER: _ClassVar[int]
+        VALUE_FIELD_NUMBER: _ClassVar[int]
+        key: str
+        value: str
+        def __init__(self, key: _Optional[str] = ..., value: _Optional[str] = ...) -> None: ...
     LEDGER_ID_FIELD_NUMBER: _ClassVar[int]
     SHARD_ID_FIELD_NUMBER: _ClassVar[int]
     PURPOSE_FIELD_NUMBER: _ClassVar[int]
@@ -254,6 +270,8 @@ class LedgerRecord(_message.Message):
     CREATED_US_FIELD_NUMBER: _ClassVar[int]
     COPY_FIELD_NUMBER: _ClassVar[int]
     POSSIBLE_BOOKIES_FIELD_NUMBER: _ClassVar[int]
+    RACK_MEMBERS_MAX_FIELD_NUMBER: _ClassVar[int]
+    RACKS_FIELD_NUMBER: _ClassVar[int]
     ledger_id: int
     shard_id: int
     purpose: LedgerPurpose
@@ -268,7 +286,9 @@ class LedgerRecord(_message.Message):
     created_us: int
     copy: CopyClaim
     possible_bookies: _containers.RepeatedScalarFieldContainer[str]
-    def __init__(self, ledger_id: _Optional[int] = ..., shard_id: _Optional[int] = ..., purpose: _Optional[_Union[LedgerPurpose, str]] = ..., state: _Optional[_Union[LedgerState, str]] = ..., epoch: _Optional[int] = ..., token: _Optional[bytes] = ..., write_quorum: _Optional[int] = ..., ack_quorum: _Optional[int] = ..., fragments: _Optional[_Iterable[_Union[Fragment, _Mapping]]] = ..., last_entry: _Optional[int] = ..., length: _Optional[int] = ..., created_us: _Optional[int] = ..., copy: _Optional[_Union[CopyClaim, _Mapping]] = ..., possible_bookies: _Optional[_Iterable[str]] = ...) -> None: ...
+    rack_members_max: int
+    racks: _containers.ScalarMap[str, str]
+    def __init__(self, ledger_id: _Optional[int] = ..., shard_id: _Optional[int] = ..., purpose: _Optional[_Union[LedgerPurpose, str]] = ..., state: _Optional[_Union[LedgerState, str]] = ..., epoch: _Optional[int] = ..., token: _Optional[bytes] = ..., write_quorum: _Optional[int] = ..., ack_quorum: _Optional[int] = ..., fragments: _Optional[_Iterable[_Union[Fragment, _Mapping]]] = ..., last_entry: _Optional[int] = ..., length: _Optional[int] = ..., created_us: _Optional[int] = ..., copy: _Optional[_Union[CopyClaim, _Mapping]] = ..., possible_bookies: _Optional[_Iterable[str]] = ..., rack_members_max: _Optional[int] = ..., racks: _Optional[_Mapping[str, str]] = ...) -> None: ...
 
 class CopyClaim(_message.Message):
     __slots__ = ("target", "replaces", "mark", "since_us")
@@ -482,16 +502,36 @@ class KeepingPolicy(_message.Message):
     expire_subscriptions_us: int
     def __init__(self, retention_us: _Optional[int] = ..., retention_bytes: _Optional[int] = ..., ttl_us: _Optional[int] = ..., quota_bytes: _Optional[int] = ..., quota_action: _Optional[_Union[QuotaAction, str]] = ..., expire_subscriptions_us: _Optional[int] = ...) -> None: ...
 
+class Replicas(_message.Message):
+    __slots__ = ("ensemble_size", "write_quorum", "ack_quorum")
+    ENSEMBLE_SIZE_FIELD_NUMBER: _ClassVar[int]
+    WRITE_QUORUM_FIELD_NUMBER: _ClassVar[int]
+    ACK_QUORUM_FIELD_NUMBER: _ClassVar[int]
+    ensemble_size: int
+    write_quorum: int
+    ack_quorum: int
+    def __init__(self, ensemble_size: _Optional[int] = ..., write_quorum: _Optional[int] = ..., ack_quorum: _Optional[int] = ...) -> None: ...
+
+class PlacementPolicy(_message.Message):
+    __slots__ = ("replicas", "racks")
+    REPLICAS_FIELD_NUMBER: _ClassVar[int]
+    RACKS_FIELD_NUMBER: _ClassVar[int]
+    replicas: Replicas
+    racks: RackMode
+    def __init__(self, replicas: _Optional[_Union[Replicas, _Mapping]] = ..., racks: _Optional[_Union[RackMode, str]] = ...) -> None: ...
+
 class Policy(_message.Message):
-    __slots__ = ("scaling", "keeping")
+    __slots__ = ("scaling", "keeping", "placement")
     SCALING_FIELD_NUMBER: _ClassVar[int]
     KEEPING_FIELD_NUMBER: _ClassVar[int]
+    PLACEMENT_FIELD_NUMBER: _ClassVar[int]
     scaling: ScalingPolicy
     keeping: KeepingPolicy
-    def __init__(self, scaling: _Optional[_Union[ScalingPolicy, _Mapping]] = ..., keeping: _Optional[_Union[KeepingPolicy, _Mapping]] = ...) -> None: ...
+    placement: PlacementPolicy
+    def __init__(self, scaling: _Optional[_Union[ScalingPolicy, _Mapping]] = ..., keeping: _Optional[_Union[KeepingPolicy, _Mapping]] = ..., placement: _Optional[_Union[PlacementPolicy, _Mapping]] = ...) -> None: ...
 
 class TopicRecord(_message.Message):
-    __slots__ = ("topic", "layout_epoch", "shards", "created_us", "deleting", "scaling", "cuts", "by_use", "policy", "keeping", "purpose", "source", "partitions", "kafka_settings", "exact_retention", "created_by")
+    __slots__ = ("topic", "layout_epoch", "shards", "created_us", "deleting", "scaling", "cuts", "by_use", "policy", "keeping", "purpose", "source", "partitions", "kafka_settings", "exact_retention", "placement", "created_by")
     class KafkaSettingsEntry(_message.Message):
         __slots__ = ("key", "value")
         KEY_FIELD_NUMBER: _ClassVar[int]
@@ -514,6 +554,7 @@ class TopicRecord(_message.Message):
     PARTITIONS_FIELD_NUMBER: _ClassVar[int]
     KAFKA_SETTINGS_FIELD_NUMBER: _ClassVar[int]
     EXACT_RETENTION_FIELD_NUMBER: _ClassVar[int]
+    PLACEMENT_FIELD_NUMBER: _ClassVar[int]
     CREATED_BY_FIELD_NUMBER: _ClassVar[int]
     topic: str
     layout_epoch: int
@@ -530,8 +571,9 @@ class TopicRecord(_message.Message):
     partitions: int
     kafka_settings: _containers.ScalarMap[str, str]
     exact_retention: bool
+    placement: PlacementPolicy
     created_by: str
-    def __init__(self, topic: _Optional[str] = ..., layout_epoch: _Optional[int] = ..., shards: _Optional[_Iterable[_Union[LayoutShard, _Mapping]]] = ..., created_us: _Optional[int] = ..., deleting: bool = ..., scaling: _Optional[_Union[Scaling, _Mapping]] = ..., cuts: _Optional[_Iterable[_Union[Cut, _Mapping]]] = ..., by_use: bool = ..., policy: _Optional[_Union[ScalingPolicy, _Mapping]] = ..., keeping: _Optional[_Union[KeepingPolicy, _Mapping]] = ..., purpose: _Optional[_Union[TopicPurpose, str]] = ..., source: _Optional[str] = ..., partitions: _Optional[int] = ..., kafka_settings: _Optional[_Mapping[str, str]] = ..., exact_retention: bool = ..., created_by: _Optional[str] = ...) -> None: ...
+    def __init__(self, topic: _Optional[str] = ..., layout_epoch: _Optional[int] = ..., shards: _Optional[_Iterable[_Union[LayoutShard, _Mapping]]] = ..., created_us: _Optional[int] = ..., deleting: bool = ..., scaling: _Optional[_Union[Scaling, _Mapping]] = ..., cuts: _Optional[_Iterable[_Union[Cut, _Mapping]]] = ..., by_use: bool = ..., policy: _Optional[_Union[ScalingPolicy, _Mapping]] = ..., keeping: _Optional[_Union[KeepingPolicy, _Mapping]] = ..., purpose: _Optional[_Union[TopicPurpose, str]] = ..., source: _Optional[str] = ..., partitions: _Optional[int] = ..., kafka_settings: _Optional[_Mapping[str, str]] = ..., exact_retention: bool = ..., placement: _Optional[_Union[PlacementPolicy, _Mapping]] = ..., created_by: _Optional[str] = ...) -> None: ...
 
 class SubscriptionRecord(_message.Message):
     __slots__ = ("topic", "name", "subscription_id", "type", "start", "created_us", "layout_epoch", "begun_us", "seeks", "seek_marks", "used_us")
@@ -601,7 +643,7 @@ class ProducerRecord(_message.Message):
     def __init__(self, producer_id: _Optional[bytes] = ..., epoch: _Optional[int] = ...) -> None: ...
 
 class BookieRegistration(_message.Message):
-    __slots__ = ("bookie_id", "address", "rack", "state", "disk_free_bytes", "disk_total_bytes", "ledger_floor", "version", "http_address", "internal_address", "plain_metadata", "notices", "gaps_known", "unknown_copies", "unknown_bytes", "keep_deleted_s", "disk_full_in_s")
+    __slots__ = ("bookie_id", "address", "rack", "state", "disk_free_bytes", "disk_total_bytes", "ledger_floor", "version", "http_address", "internal_address", "plain_metadata", "notices", "gaps_known", "unknown_copies", "unknown_bytes", "keep_deleted_s", "disk_full_in_s", "features")
     BOOKIE_ID_FIELD_NUMBER: _ClassVar[int]
     ADDRESS_FIELD_NUMBER: _ClassVar[int]
     RACK_FIELD_NUMBER: _ClassVar[int]
@@ -619,6 +661,7 @@ class BookieRegistration(_message.Message):
     UNKNOWN_BYTES_FIELD_NUMBER: _ClassVar[int]
     KEEP_DELETED_S_FIELD_NUMBER: _ClassVar[int]
     DISK_FULL_IN_S_FIELD_NUMBER: _ClassVar[int]
+    FEATURES_FIELD_NUMBER: _ClassVar[int]
     bookie_id: str
     address: str
     rack: str
@@ -636,7 +679,8 @@ class BookieRegistration(_message.Message):
     unknown_bytes: int
     keep_deleted_s: int
     disk_full_in_s: int
-    def __init__(self, bookie_id: _Optional[str] = ..., address: _Optional[str] = ..., rack: _Optional[str] = ..., state: _Optional[_Union[BookieState, str]] = ..., disk_free_bytes: _Optional[int] = ..., disk_total_bytes: _Optional[int] = ..., ledger_floor: _Optional[int] = ..., version: _Optional[str] = ..., http_address: _Optional[str] = ..., internal_address: _Optional[str] = ..., plain_metadata: bool = ..., notices: _Optional[_Iterable[str]] = ..., gaps_known: bool = ..., unknown_copies: _Optional[int] = ..., unknown_bytes: _Optional[int] = ..., keep_deleted_s: _Optional[int] = ..., disk_full_in_s: _Optional[int] = ...) -> None: ...
+    features: _containers.RepeatedScalarFieldContainer[str]
+    def __init__(self, bookie_id: _Optional[str] = ..., address: _Optional[str] = ..., rack: _Optional[str] = ..., state: _Optional[_Union[BookieState, str]] = ..., disk_free_bytes: _Optional[int] = ..., disk_total_bytes: _Optional[int] = ..., ledger_floor: _Optional[int] = ..., version: _Optional[str] = ..., http_address: _Optional[str] = ..., internal_address: _Optional[str] = ..., plain_metadata: bool = ..., notices: _Optional[_Iterable[str]] = ..., gaps_known: bool = ..., unknown_copies: _Optional[int] = ..., unknown_bytes: _Optional[int] = ..., keep_deleted_s: _Optional[int] = ..., disk_full_in_s: _Optional[int] = ..., features: _Optional[_Iterable[str]] = ...) -> None: ...
 
 class Restored(_message.Message):
     __slots__ = ("copied_us", "restored_us", "ledgers_below")

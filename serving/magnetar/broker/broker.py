@@ -608,6 +608,7 @@ def _ledger_settings(settings: BrokerSettings) -> LedgerSettings:
         ensemble_size=settings.ensemble_size,
         write_quorum=settings.write_quorum,
         ack_quorum=settings.ack_quorum,
+        rack=settings.rack,
     )
 
 

@@ -18,8 +18,10 @@ from magnetar.catalog.layout import OPEN_SHARDS_MAX
 from magnetar.managed_log.segments.retention import DEFAULT_RULES, RetentionRules
 from magnetar.metadata.model.records import (
     AutoScaling,
+    PlacementPolicy,
     Policy,
     QuotaAction,
+    RackMode,
     RetentionPolicy,
     ScalingPolicy,
     TopicPurpose,
@@ -36,6 +38,7 @@ DEFAULT = Policy(
         quota_action=QuotaAction.WAIT,
         expire_subscriptions_us=0,
     ),
+    placement=PlacementPolicy(racks=RackMode.PREFER),
 )
 """The default policy. The split threshold of 16 MB/s is about a third of one broker's write throughput."""
 
@@ -75,7 +78,7 @@ def resolved(policies: Mapping[str, Policy], default: Policy = DEFAULT) -> tuple
         policies: The policies by scope, narrowest first.
     """
     scopes = {**policies, "default": default}
-    sources = {name: next(s for s, policy in scopes.items() if _has(policy, name)) for name in FIELDS}
+    sources = {name: next((s for s, policy in scopes.items() if _has(policy, name)), "default") for name in FIELDS}
     return _with(_UNSET, {name: _value(scopes[source], name) for name, source in sources.items()}), sources
 
 

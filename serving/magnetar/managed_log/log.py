@@ -18,6 +18,7 @@ from dataclasses import replace
 from types import MappingProxyType
 
 from magnetar.ledger.client import LedgerOwnership
+from magnetar.ledger.replication import Replication
 from magnetar.ledger.writer_task import WriterTask
 from magnetar.managed_log.appender import AppendedEntry, Appender, PendingBatch
 from magnetar.managed_log.closing import CLOSED
@@ -48,6 +49,7 @@ from magnetar.metadata.model.records import (
     LedgerRecord,
     LedgerState,
     Owner,
+    PlacementPolicy,
     Segment,
     ShardRecord,
     SubscriptionType,
@@ -102,14 +104,18 @@ class ManagedLog:
 
     @classmethod
     async def open(
-        cls, metadata: ShardMetadata, parts: LogParts, on_released: Callable[[Released], None]
+        cls,
+        metadata: ShardMetadata,
+        parts: LogParts,
+        on_released: Callable[[Released], None],
+        placement: PlacementPolicy | None = None,
     ) -> ManagedLog:
         """Takes over the log of a shard that `metadata` has claimed, and recovers its open ledgers.
 
         `on_released` is called once when the shard is lost, even if the loss is detected during this call. Raises
         LogReleased, LogUndecided (retriable), ReadFailed (retriable) or LogDamaged.
         """
-        shard = OwnedShard(metadata, parts, on_released)
+        shard = OwnedShard(metadata, parts, on_released, placement)
         opened = cls(shard, parts.cache, await take_over(shard))
         await opened._return_to_end()
         return opened
@@ -143,12 +149,13 @@ class ManagedLog:
         inherited: Inheritance | None,
         parts: LogParts,
         on_released: Callable[[Released], None],
+        placement: PlacementPolicy | None = None,
     ) -> ManagedLog:
         """Opens the log of a shard that the previous owner has handed off to `metadata`. No recovery is needed.
 
         Raises the same errors as `open`.
         """
-        shard = OwnedShard(metadata, parts, on_released)
+        shard = OwnedShard(metadata, parts, on_released, placement)
         taken = await inherit(shard, inherited)
         opened = cls(shard, parts.cache, taken)
         if shard.ledgers:
@@ -502,6 +509,7 @@ class ManagedLog:
         self._appender.tick()
         self._end_incomplete()
         self._end_lacking_racks()
+        self._end_outdated()
         return await self._trimmer.trim()
 
     async def delete_below(self, offset: int) -> None:
@@ -524,6 +532,10 @@ class ManagedLog:
     @keeping.setter
     def keeping(self, rules: RetentionRules) -> None:
         self._trimmer.rules, self._trimmer.knows_rules = rules, True
+
+    def set_placement(self, placement: PlacementPolicy) -> None:
+        """Sets the policy for new ledgers. `trim` ends the open ledgers that were created under another policy."""
+        self._shard.placement = placement
 
     def look_again_us(self) -> int:
         """Returns the time at which the log, once closed, should be reopened for a retention check."""
@@ -568,7 +580,7 @@ class ManagedLog:
             is_vacant = any(VACANT in part.bookies for part in ledger.fragments)
             return (is_vacant and ledger.created_us < begun_before_us) or client.has_lost_copies(ledger)
 
-        if any(map(is_due, self._shard.ledgers.values())) and client.fills_all_replicas():
+        if any(map(is_due, self._shard.ledgers.values())) and client.fills_all_replicas(self._shard.placement):
             self._end_ledgers(is_due)
 
     def _end_lacking_racks(self) -> None:
@@ -581,10 +593,21 @@ class ManagedLog:
         since = self._lacks_rack_since = {
             ledger_id: self._lacks_rack_since.get(ledger_id, now)
             for ledger_id, ledger in shard.ledgers.items()
-            if shard.client.could_gain_rack(ledger)
+            if shard.client.could_gain_rack(ledger) and shard.client.fills_all_replicas(shard.placement)
         }
         if due := {ledger_id for ledger_id, began in since.items() if now - began >= shard.settings.lacking_rack_s}:
             self._end_ledgers(lambda ledger: ledger.ledger_id in due)
+
+    def _end_outdated(self) -> None:
+        """Ends the open ledgers that do not match the placement policy, once a ledger that does can be created."""
+        shard = self._shard
+        wanted = shard.client.replication(shard.placement)
+
+        def is_outdated(ledger: LedgerRecord) -> bool:
+            return Replication.of_ledger(ledger) != wanted
+
+        if any(map(is_outdated, shard.ledgers.values())) and shard.client.can_plan(shard.placement):
+            self._end_ledgers(is_outdated)
 
     def _end_ledgers(self, must_end: Callable[[LedgerRecord], bool]) -> None:
         record, ledgers = self._shard.record, self._shard.ledgers

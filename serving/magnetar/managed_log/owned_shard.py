@@ -29,7 +29,14 @@ from magnetar.managed_log.settings import LogSettings
 from magnetar.metadata.cluster.ids import IdBlocks
 from magnetar.metadata.cluster.shards import OwnershipLost, SessionEnded, ShardChange, ShardMetadata
 from magnetar.metadata.model.keyspace import COUNTER_LEDGER
-from magnetar.metadata.model.records import LedgerPurpose, LedgerRecord, LedgerState, Owner, ShardRecord
+from magnetar.metadata.model.records import (
+    LedgerPurpose,
+    LedgerRecord,
+    LedgerState,
+    Owner,
+    PlacementPolicy,
+    ShardRecord,
+)
 from magnetar.metadata.store import MetadataUnavailable
 from magnetar.metadata.txns.shards import ShardTxn
 from magnetar.runtime.tasks import is_cancelled
@@ -70,7 +77,15 @@ class Retry:
 class OwnedShard:
     """Gives the components of a log shared access to the shard's metadata, ledger writers and tasks."""
 
-    def __init__(self, metadata: ShardMetadata, parts: LogParts, on_released: Callable[[Released], None]) -> None:
+    def __init__(
+        self,
+        metadata: ShardMetadata,
+        parts: LogParts,
+        on_released: Callable[[Released], None],
+        placement: PlacementPolicy | None = None,
+    ) -> None:
+        self.placement = placement
+        """The policy for new ledgers. With None, the broker's settings apply."""
         self.metadata = metadata
         self.shard_id = metadata.record.shard_id
         self.client = parts.ledgers
@@ -267,7 +282,7 @@ class OwnedShard:
         while is_needed():
             self.check_served()
             try:
-                planned = self.client.plan(ledger_id, self.shard_id, purpose, self.record.epoch)
+                planned = self.client.plan(ledger_id, self.shard_id, purpose, self.record.epoch, policy=self.placement)
             except NotEnoughBookies as error:
                 self._missing_bookies = str(error)
                 log.warning(

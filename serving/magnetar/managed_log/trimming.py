@@ -94,7 +94,8 @@ class Trimmer:
             self._busy = False
 
     def _end_open_segment(self) -> None:
-        if self._appender.open_bytes >= self._shard.settings.trim_open_bytes or self._shard.client.lacks_space():
+        shard = self._shard
+        if self._appender.open_bytes >= shard.settings.trim_open_bytes or shard.client.lacks_space(shard.placement):
             self.end_acknowledged()
 
     def end_acknowledged(self) -> bool:

@@ -18,6 +18,7 @@ import structlog
 
 from magnetar.catalog.errors import RETRY_AFTER_MS, rpc_error_of
 from magnetar.catalog.layout import shard_of
+from magnetar.catalog.policy import policy_of
 from magnetar.catalog.topics import TopicCatalog
 from magnetar.ledger.client import LedgerError, LedgerOwnership
 from magnetar.ledger.errors import NotEnoughBookies
@@ -35,7 +36,7 @@ from magnetar.metadata.cluster.shards import (
     StaleChange,
 )
 from magnetar.metadata.model.keyspace import COUNTER_LEDGER
-from magnetar.metadata.model.records import LedgerPurpose, LedgerRecord, Owner, TopicRecord
+from magnetar.metadata.model.records import LedgerPurpose, LedgerRecord, Owner, PlacementPolicy, TopicRecord
 from magnetar.metadata.store import MetadataError
 from magnetar.node.rpc import RpcError, unavailable
 from magnetar.placement.ownership import Ownership
@@ -209,14 +210,17 @@ class ServedShards(ShardTable):
         if arrived is not None:
             self._on_received(shard)
 
-    async def plan_ledger(self, shard_id: int, epoch: int) -> LedgerRecord | None:
+    async def plan_ledger(self, topic: TopicRecord, shard_id: int, epoch: int) -> LedgerRecord | None:
         """Plans a data ledger for a shard without committing anything. Returns None if there are too few bookies."""
         parts = self._parts
         ledger_id = await parts.ids.next_id(COUNTER_LEDGER, at_least=parts.ledgers.lowest_id())
         try:
-            return parts.ledgers.plan(ledger_id, shard_id, LedgerPurpose.DATA, epoch)
+            return parts.ledgers.plan(ledger_id, shard_id, LedgerPurpose.DATA, epoch, policy=self._placement(topic))
         except NotEnoughBookies:
             return None
+
+    def _placement(self, topic: TopicRecord) -> PlacementPolicy:
+        return policy_of(topic, self._topics.policies.known).placement
 
     async def _open_claimed(
         self, metadata: ShardMetadata, arrived: Arrival | None = None, *, is_unused: bool = False
@@ -233,7 +237,7 @@ class ServedShards(ShardTable):
                 await delete_shard(metadata)
             raise
         try:
-            shard = await self._open(metadata, arrived, is_unused=is_unused)
+            shard = await self._open(metadata, topic, arrived, is_unused=is_unused)
         except (LogError, LedgerError, DamagedProducerTable) as error:
             raise unavailable(
                 f"the shard cannot be opened: try again (cause=`{error}`)", retry_after_ms=RETRY_AFTER_MS
@@ -241,7 +245,9 @@ class ServedShards(ShardTable):
         self.on_served(shard, topic)
         return shard
 
-    async def _open(self, metadata: ShardMetadata, arrived: Arrival | None, *, is_unused: bool) -> ServedShard:
+    async def _open(
+        self, metadata: ShardMetadata, topic: TopicRecord, arrived: Arrival | None, *, is_unused: bool
+    ) -> ServedShard:
         shard: ServedShard | None = None
         losses: list[Released] = []
 
@@ -250,7 +256,7 @@ class ServedShards(ShardTable):
             if shard is not None:
                 self._released(shard, why)
 
-        shard_log = await self._open_log(metadata, arrived, released)
+        shard_log = await self._open_log(metadata, arrived, released, self._placement(topic))
         try:
             producers = await rebuild_producers(shard_log)
             shard = ServedShard(
@@ -291,11 +297,15 @@ class ServedShards(ShardTable):
         return shard
 
     async def _open_log(
-        self, metadata: ShardMetadata, arrived: Arrival | None, released: Callable[[Released], None]
+        self,
+        metadata: ShardMetadata,
+        arrived: Arrival | None,
+        released: Callable[[Released], None],
+        placement: PlacementPolicy,
     ) -> ManagedLog:
         if arrived is None:
-            return await ManagedLog.open(metadata, self._parts, released)
-        return await ManagedLog.open_handed_off(metadata, arrived.inheritance, self._parts, released)
+            return await ManagedLog.open(metadata, self._parts, released, placement)
+        return await ManagedLog.open_handed_off(metadata, arrived.inheritance, self._parts, released, placement)
 
     async def _close_unserved(self, shard_log: ManagedLog) -> None:
         """Closes a log whose shard could not be opened. If that fails, its next owner recovers it."""

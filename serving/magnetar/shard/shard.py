@@ -151,7 +151,9 @@ class ServedShard(SubscribedShard):
         await super().follow_policy()
         topic = self._topics.known_layout(self.topic)
         if topic is not None:
-            self.slot_sample.split_above = policy_of(topic, self._topics.policies.known).scaling.split_above
+            policy = policy_of(topic, self._topics.policies.known)
+            self.slot_sample.split_above = policy.scaling.split_above
+            self.log.set_placement(policy.placement)
 
     # --- producers ---
 

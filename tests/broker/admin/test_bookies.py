@@ -30,6 +30,7 @@ from magnetar.metadata.model.records import (
     LedgerRecord,
     LedgerState,
     Loss,
+    Replicas,
 )
 from magnetar.metadata.store import Delete, MetadataStore, MetadataUnavailable, Operation, Put
 from magnetar.node.rpc import RpcError
@@ -49,7 +50,7 @@ async def no_open_ledgers() -> dict[str, int]:
 class World:
     def __init__(self, store: Any) -> None:
         self.store = store
-        self.admin = BookieAdmin(store, KEYS, 3, 3, lambda: 7, no_open_ledgers)
+        self.admin = BookieAdmin(store, KEYS, Replicas(3, 3, 2), lambda: 7, no_open_ledgers)
 
     async def add(self, *names: str, state: BookieState = BookieState.WRITABLE, rack: str = "") -> None:
         for name in names:
@@ -189,7 +190,7 @@ async def test_a_bookie_without_a_session_is_listed_as_lost() -> None:
         ]
         await store.txn([], changes)
         response = admin_pb2.ListBookiesResponse.FromString(
-            await BookieAdmin(store, KEYS, 3, 3, lambda: 7, no_open_ledgers).list_bookies(b"", None)
+            await BookieAdmin(store, KEYS, Replicas(3, 3, 2), lambda: 7, no_open_ledgers).list_bookies(b"", None)
         )
     lost, read_only = response.bookies
     assert (lost.bookie_id, lost.state, lost.ledgers) == ("b0", metadata_pb2.BOOKIE_STATE_UNSPECIFIED, 2)

@@ -49,11 +49,12 @@ def texts(found: list[Finding]) -> list[str]:
     return [one.text for one in found]
 
 
-def test_closed_ledgers_in_fewer_racks_than_possible_are_a_notice_and_no_problem() -> None:
+def test_ledgers_in_fewer_racks_than_possible_are_a_notice_and_no_problem() -> None:
     assert findings().problems(3) == []
     assert texts(findings().notices()) == [
         "2 closed ledgers in fewer racks than possible: "
-        "`magnetar rebalance plan` shows the moves that restore the spread"
+        "`magnetar rebalance plan` shows the moves that restore the spread",
+        "1 open ledger in fewer racks than possible: wait a minute for the brokers to continue in new ledgers",
     ]
 
 

@@ -130,6 +130,8 @@ def ledgers(draw: st.DrawFn) -> LedgerRecord:
         created_us=draw(I64),
         copy=draw(st.none() | CLAIMS),
         possible_bookies=draw(tuples(TEXT)),
+        rack_members_max=draw(U32),
+        racks=tuple(sorted(draw(st.dictionaries(NAME, NAME, max_size=3)).items())),
     )
 
 
@@ -148,7 +150,12 @@ KEEPING_POLICIES = st.builds(
     *(st.none() | I64, st.none() | U64, st.none() | I64, st.none() | U64),
     *(st.none() | st.sampled_from(QuotaAction), st.none() | I64),
 )
-POLICIES = st.builds(Policy, SCALING_POLICIES, KEEPING_POLICIES)
+PLACEMENT_POLICIES = st.builds(
+    records.PlacementPolicy,
+    st.none() | st.builds(records.Replicas, U32, U32, U32),
+    st.none() | st.sampled_from(records.RackMode),
+)
+POLICIES = st.builds(Policy, SCALING_POLICIES, KEEPING_POLICIES, PLACEMENT_POLICIES)
 
 MOVES = st.builds(CopyMove, ID, TEXT, TEXT, U64, st.sampled_from(MoveState), TEXT) | st.builds(
     ShardMove, ID, TEXT, TEXT, st.sampled_from(MoveState), TEXT
@@ -217,6 +224,7 @@ CODECS: dict[str, st.SearchStrategy[Any]] = {
         TEXT,
         TEXT,
         gaps_known=st.booleans(),
+        features=tuples(TEXT),
     ),
     "broker": st.builds(BrokerRegistration, NAME, TEXT, TEXT, TEXT, st.booleans(), tuples(TEXT)),
     "cookie": st.builds(Cookie, NAME, NAME, NAME, NAME),
@@ -241,7 +249,7 @@ def test_every_codec_is_in_this_test() -> None:
     assert names == set(CODECS)
     parts = {"Owner", "Segment", "Fragment", "CopyClaim", "CopyMove", "ShardMove", "LayoutShard", "AtOffset", "AtTime"}
     parts |= {"TimestampBounds", "AtOffsets"}
-    parts |= {"Reshard", "ReshardedShard", "Scaling", "ScalingPolicy", "RetentionPolicy"}
+    parts |= {"Reshard", "ReshardedShard", "Scaling", "ScalingPolicy", "RetentionPolicy", "PlacementPolicy", "Replicas"}
     parts |= {"CopyOperation", "ShardOperation"}  # of which each Operation is one
     kinds = {name for name, value in vars(records).items() if is_dataclass(value)} - parts
     assert len(kinds) == len(set(CODECS) - {"page", "moves", "counter", "text"})

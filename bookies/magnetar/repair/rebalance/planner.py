@@ -20,7 +20,7 @@ Every plan follows these rules:
 1. A move transfers one member's copy to another bookie, and changes nothing else. The number of copies stays the same,
    and no bookie ever holds two copies of an entry. The target neither stores the ledger nor is receiving it, unless the
    move adds a rack to a fragment. In that case, the source keeps the fragments that the target already stores.
-2. No fragment of the ledger ends up in fewer racks than before.
+2. No fragment of the ledger ends up in fewer racks than before, or above the rack limit of strict placement.
 3. The target is writable for the ledger, is not draining, and keeps FREE_SHARE_MIN of its disk free.
 4. The first moves spread ledgers over more racks, regardless of their effect on the loads. A fragment can span as many
    racks as it has members, or as the counted bookies have, whichever is smaller. If it spans fewer, one of two members
@@ -53,6 +53,7 @@ from dataclasses import dataclass, field, replace
 from enum import Enum
 
 from magnetar.ledger.ensemble import gains_rack, is_eligible, lacks_racks, loses_rack
+from magnetar.metadata.model.racks import with_racks
 from magnetar.metadata.model.records import (
     VACANT,
     BookieRegistration,
@@ -62,7 +63,7 @@ from magnetar.metadata.model.records import (
     LedgerRecord,
     LedgerState,
 )
-from magnetar.metadata.txns.copies import moved
+from magnetar.metadata.txns.copies import fragments_to_fill, moved
 from magnetar.node.wording import by_reason, number_of
 
 TOLERANCE = 0.02
@@ -290,7 +291,8 @@ class _Balance:
         held = record.bytes_held()
         reasons: list[str] = []
         for source, target in self._rack_gains(record):
-            size_bytes = held.get(source, 0) - moved(record, source, target).bytes_held().get(source, 0)
+            after = moved(with_racks(record, self.racks, target), source, target)
+            size_bytes = held.get(source, 0) - after.bytes_held().get(source, 0)
             if size_bytes > self._left:
                 reason = "it exceeds what is left of --max-bytes"
             elif size_bytes > self.capacity[target]:
@@ -422,6 +424,10 @@ def objection(snapshot: LedgerSnapshot, record: LedgerRecord, source: str, targe
         return f"{source} has no copy of it"
     if loses_rack(record, source, target, racks):
         return f"without {source} it would be in fewer racks"
+    if record.rack_members_max:
+        allowed = fragments_to_fill(with_racks(record, racks, target), source, target)
+        if allowed != fragments_to_fill(replace(record, rack_members_max=0), source, target):
+            return f"strict placement does not allow a copy of it on {target}"
     return ""
 
 

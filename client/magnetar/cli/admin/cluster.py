@@ -210,7 +210,7 @@ def traffic(
 @app.command()
 def level(
     raise_it: Annotated[
-        bool, typer.Option("--raise", help="Enable the features that all brokers support. This prevents a downgrade.")
+        bool, typer.Option("--raise", help="Enable the features that all servers support. This prevents a downgrade.")
     ] = False,
     dry_run: DryRunOption = False,
     output: OutputOption = Output.table,
@@ -235,6 +235,7 @@ def level(
             ("possible level", found.possible),
             ("features", ", ".join(found.features) or "those of the first level"),
             *(("outdated broker", broker) for broker in found.outdated),
+            *(("outdated bookie", bookie) for bookie in found.outdated_bookies),
         ]
     )
     if found.possible > found.level:

@@ -50,6 +50,11 @@ class Auto(StrEnum):
     by_use = "by-use"
 
 
+class Racks(StrEnum):
+    prefer = "prefer"
+    strict = "strict"
+
+
 class AtQuota(StrEnum):
     wait = "wait"
     drop_oldest = "drop-oldest"
@@ -105,6 +110,10 @@ VALUES = {
         AtQuota, {"help": "Whether a full quota blocks producers or drops the oldest messages of the backlog."}
     ),
     "expire_subscriptions": _period("Delete a subscription that has had no consumer for this long.", "never"),
+    "replicas": Value(
+        str, {"metavar": "E/W/A", "help": "Ensemble size, write quorum and ack quorum of new segments, such as 3/3/2."}
+    ),
+    "racks": Value(Racks, {"help": "strict: confirm a message only when two racks have stored it."}),
 }
 """The policy values by their field names in PolicyDescription, which are also the names of the options."""
 

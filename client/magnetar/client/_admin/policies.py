@@ -7,6 +7,7 @@ PolicyValues.
 from __future__ import annotations
 
 import math
+import re
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, field, fields
 from datetime import timedelta
@@ -26,6 +27,7 @@ QUOTA_ACTIONS = {
     "wait": metadata_pb2.QUOTA_ACTION_WAIT,
     "drop-oldest": metadata_pb2.QUOTA_ACTION_DROP_OLDEST,
 }
+RACK_MODES = {"prefer": metadata_pb2.RACK_MODE_PREFER, "strict": metadata_pb2.RACK_MODE_STRICT}
 NUMBER_MAX = 1 << 31
 RATE_MAX = 1 << 60
 SIZE_MAX = 1 << 60
@@ -46,6 +48,8 @@ class PolicyValues(TypedDict, total=False):
     quota_bytes: int | None
     quota_action: str | None
     expire_subscriptions: float | timedelta | None
+    replicas: str | None
+    racks: str | None
 
 
 @dataclass(frozen=True, slots=True)
@@ -54,8 +58,8 @@ class _Sent:
 
     part: str
     wire_name: str
-    encode: Callable[[str, Any], int]
-    decode: Callable[[int], Any]
+    encode: Callable[[str, Any], int | metadata_pb2.Replicas]
+    decode: Callable[[Any], Any]
 
 
 def _choice(part: str, wire_name: str, choices: Mapping[str, int]) -> dict[str, _Sent]:
@@ -79,6 +83,21 @@ def _number(part: str, wire_name: str, least: int, end: int) -> dict[str, _Sent]
         return value
 
     return {"sent": _Sent(part, wire_name, encode, int)}
+
+
+def _replicas(part: str, wire_name: str) -> dict[str, _Sent]:
+    def encode(name: str, value: object) -> metadata_pb2.Replicas:
+        if not isinstance(value, str) or not re.fullmatch(r"[0-9]{1,4}(/[0-9]{1,4}){2}", value):
+            raise InvalidArgument(
+                f"{name} must be the ensemble size, write quorum and ack quorum, such as 3/3/2 ({name}=`{value}`)"
+            )
+        ensemble_size, write_quorum, ack_quorum = map(int, value.split("/"))
+        return metadata_pb2.Replicas(ensemble_size=ensemble_size, write_quorum=write_quorum, ack_quorum=ack_quorum)
+
+    def decode(found: metadata_pb2.Replicas) -> str:
+        return f"{found.ensemble_size}/{found.write_quorum}/{found.ack_quorum}" if found.ensemble_size else ""
+
+    return {"sent": _Sent(part, wire_name, encode, decode)}
 
 
 def _time(part: str, wire_name: str) -> dict[str, _Sent]:
@@ -113,6 +132,10 @@ class PolicyDescription:
         quota_action: What happens at the quota: `wait` blocks producers, and `drop-oldest` drops the subscription's
             oldest messages.
         expire_subscriptions: How long a subscription may have no consumer before it is deleted; 0 means forever.
+        replicas: The ensemble size, write quorum and ack quorum of new segments, such as `3/3/2`. The default comes
+            from the broker's settings. Empty if the broker is too old to report it.
+        racks: `prefer` spreads the replicas over the available racks. `strict` confirms a message only when two racks
+            have stored it.
     """
 
     auto: str = field(metadata=_choice("scaling", "auto", AUTO_SCALING))
@@ -126,6 +149,8 @@ class PolicyDescription:
     quota_bytes: int = field(default=0, metadata=_number("keeping", "quota_bytes", 0, SIZE_MAX))
     quota_action: str = field(default="wait", metadata=_choice("keeping", "quota_action", QUOTA_ACTIONS))
     expire_subscriptions: timedelta = field(default=timedelta(0), metadata=_time("keeping", "expire_subscriptions_us"))
+    replicas: str = field(default="", metadata=_replicas("placement", "replicas"))
+    racks: str = field(default="prefer", metadata=_choice("placement", "racks", RACK_MODES))
 
 
 _SENT: Mapping[str, _Sent] = {one.name: one.metadata["sent"] for one in fields(PolicyDescription) if one.metadata}
@@ -150,12 +175,15 @@ class PolicyCalls(AdminCalls):
                 raise InvalidArgument(f"a policy has no setting {name}: use one of {', '.join(_SENT)}")
             if value is not None:
                 sent = _SENT[name]
-                setattr(getattr(request, sent.part), sent.wire_name, sent.encode(name, value))
+                part = getattr(request, sent.part)
+                part.MergeFrom(type(part)(**{sent.wire_name: sent.encode(name, value)}))
         response = await self._call("ConfigurePolicy", request, admin_pb2.ConfigurePolicyResponse)
         if request.HasField("keeping") and not response.HasField("keeping"):
             raise OrderRefused(
                 "the broker runs an older version, which does not support retention policies: upgrade it"
             )
+        if request.HasField("placement") and not response.HasField("placement"):
+            raise OrderRefused("the broker runs an older version, which cannot set replicas or racks: upgrade it")
         return _description(response)
 
 

@@ -433,15 +433,17 @@ class ClusterLevel:
 
     Attributes:
         level: The current level. It is never lowered, and brokers that do not support it must not run.
-        possible: The highest level that all brokers support.
+        possible: The highest level that all brokers and bookies support.
         features: The enabled features: `elastic` (shards split and merge) and `delivery` (messages can be delayed).
         outdated: The ids of the brokers that keep `possible` below the newest level.
+        outdated_bookies: The ids of the bookies that do not support the newest level.
     """
 
     level: int
     possible: int
     features: tuple[str, ...]
     outdated: tuple[str, ...]
+    outdated_bookies: tuple[str, ...] = ()
 
 
 def health_finding(found: admin_pb2.HealthFinding) -> HealthFinding:

@@ -109,6 +109,11 @@ spec:
           args: [broker]
           env:
             {{- include "magnetar.podName" . | nindent 12 }}
+            {{- if not (hasKey .Values.brokers.settings "rack") }}
+            # Kubernetes 1.35 and newer set this label; before, the rack is empty.
+            - name: MAGNETAR_BROKER__RACK
+              valueFrom: {fieldRef: {fieldPath: "metadata.labels['topology.kubernetes.io/zone']"}}
+            {{- end }}
             {{- $settings := dict "id" "$(POD_NAME)" "cluster" .Values.cluster "metadata" (include "magnetar.metadata" .) }}
             {{- $_ := set $settings "http_listen" "0.0.0.0:7651" }}
             {{- $_ := set $settings "stop_s" "110" }}

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from magnetar.metadata import listing
-from magnetar.metadata.model.codec import decode_broker, decode_counter, encode_counter
+from magnetar.metadata.model.codec import decode_bookie, decode_broker, decode_counter, encode_counter
 from magnetar.metadata.model.keyspace import Keyspace
 from magnetar.metadata.model.levels import FIRST_LEVEL, NEWEST_LEVEL, Versions
 from magnetar.metadata.store import MetadataError, MetadataStore, Put, unchanged
@@ -35,12 +35,16 @@ async def check_level(store: MetadataStore, keyspace: Keyspace) -> None:
 
 
 async def read_versions(store: MetadataStore, keyspace: Keyspace) -> Versions:
-    """Returns the feature level and the features that each registered broker supports. Raises MetadataUnavailable."""
+    """Returns the feature level and the features that each registered server supports. Raises MetadataUnavailable."""
     brokers = {
         keyspace.parse_broker(item.key): decode_broker(item.value).features
         async for item in listing.items(store, keyspace.brokers_prefix())
     }
-    return Versions(await read_level(store, keyspace), brokers)
+    bookies = {
+        keyspace.parse_bookie(item.key): decode_bookie(item.value).features
+        async for item in listing.items(store, keyspace.bookies_prefix())
+    }
+    return Versions(await read_level(store, keyspace), brokers, bookies)
 
 
 async def feature_blocker(store: MetadataStore, keyspace: Keyspace, feature: str) -> str:

@@ -566,7 +566,8 @@ class ShardMetadata:
                 wanted = decode_ledger(operation.value)
                 if found is None:
                     return False
-                if replace(decode_ledger(found.value), fragments=wanted.fragments, copy=wanted.copy) != wanted:
+                stored = decode_ledger(found.value)
+                if replace(stored, fragments=wanted.fragments, copy=wanted.copy, racks=wanted.racks) != wanted:
                     return False
         return True
 

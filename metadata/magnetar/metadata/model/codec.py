@@ -44,10 +44,13 @@ from magnetar.metadata.model.records import (
     Operation,
     OperationState,
     Owner,
+    PlacementPolicy,
     Policy,
     ProducerRecord,
     QuotaAction,
+    RackMode,
     RepairSettings,
+    Replicas,
     Reshard,
     ReshardedShard,
     ReshardKind,
@@ -222,6 +225,8 @@ def encode_ledger(record: LedgerRecord) -> bytes:
         created_us=record.created_us,
         copy=None if record.copy is None else _claim_to_message(record.copy),
         possible_bookies=record.possible_bookies,
+        rack_members_max=record.rack_members_max,
+        racks=dict(record.racks),
     ).SerializeToString(deterministic=True)
 
 
@@ -242,6 +247,8 @@ def decode_ledger(data: bytes) -> LedgerRecord:
         created_us=message.created_us,
         copy=_claim_from_message(message.copy) if message.HasField("copy") else None,
         possible_bookies=tuple(message.possible_bookies),
+        rack_members_max=message.rack_members_max,
+        racks=tuple(sorted(message.racks.items())),
     )
     _check_ledger(record)
     return record
@@ -471,6 +478,7 @@ def encode_topic(record: TopicRecord) -> bytes:
         by_use=record.by_use,
         policy=None if record.policy.scaling == ScalingPolicy() else scaling_policy_to_message(record.policy.scaling),
         keeping=_stored_retention(record.policy),
+        placement=_stored_placement(record.policy),
         purpose=cast("pb.TopicPurpose", 0 if record.purpose is None else record.purpose.value),
         source=record.source,
         partitions=record.partitions,
@@ -492,7 +500,11 @@ def decode_topic(data: bytes) -> TopicRecord:
         scaling=_scaling_from_message(message.scaling),
         cuts=tuple(_reshard_from_message(cut) for cut in message.cuts),
         by_use=message.by_use,
-        policy=Policy(scaling_policy_from_message(message.policy), retention_policy_from_message(message.keeping)),
+        policy=Policy(
+            scaling_policy_from_message(message.policy),
+            retention_policy_from_message(message.keeping),
+            placement_policy_from_message(message.placement),
+        ),
         purpose=_enum(TopicPurpose, message.purpose) if message.purpose else None,
         source=message.source,
         partitions=message.partitions,
@@ -568,14 +580,43 @@ def _stored_retention(policy: Policy) -> pb.KeepingPolicy | None:
     return None if policy.keeping == RetentionPolicy() else retention_policy_to_message(policy.keeping)
 
 
+def placement_policy_to_message(policy: PlacementPolicy) -> pb.PlacementPolicy:
+    message = pb.PlacementPolicy(racks=cast("pb.RackMode", 0 if policy.racks is None else policy.racks.value))
+    if policy.replicas is not None:
+        message.replicas.ensemble_size = policy.replicas.ensemble_size
+        message.replicas.write_quorum = policy.replicas.write_quorum
+        message.replicas.ack_quorum = policy.replicas.ack_quorum
+    return message
+
+
+def placement_policy_from_message(message: pb.PlacementPolicy) -> PlacementPolicy:
+    given = message.replicas
+    return PlacementPolicy(
+        Replicas(given.ensemble_size, given.write_quorum, given.ack_quorum) if message.HasField("replicas") else None,
+        _enum(RackMode, message.racks) if message.racks else None,
+    )
+
+
+def _stored_placement(policy: Policy) -> pb.PlacementPolicy | None:
+    return None if policy.placement == PlacementPolicy() else placement_policy_to_message(policy.placement)
+
+
 def encode_policy(policy: Policy) -> bytes:
-    message = pb.Policy(scaling=scaling_policy_to_message(policy.scaling), keeping=_stored_retention(policy))
+    message = pb.Policy(
+        scaling=scaling_policy_to_message(policy.scaling),
+        keeping=_stored_retention(policy),
+        placement=_stored_placement(policy),
+    )
     return message.SerializeToString(deterministic=True)
 
 
 def decode_policy(data: bytes) -> Policy:
     message = parse_record(pb.Policy, data)
-    return Policy(scaling_policy_from_message(message.scaling), retention_policy_from_message(message.keeping))
+    return Policy(
+        scaling_policy_from_message(message.scaling),
+        retention_policy_from_message(message.keeping),
+        placement_policy_from_message(message.placement),
+    )
 
 
 def _reshard_to_message(cut: Reshard) -> pb.Cut:
@@ -703,6 +744,7 @@ def encode_bookie(registration: BookieRegistration) -> bytes:
         unknown_bytes=registration.unknown_bytes,
         keep_deleted_s=registration.keep_deleted_s,
         disk_full_in_s=registration.disk_full_in_s,
+        features=registration.features,
     ).SerializeToString(deterministic=True)
 
 
@@ -727,6 +769,7 @@ def decode_bookie(data: bytes) -> BookieRegistration:
         unknown_bytes=message.unknown_bytes,
         keep_deleted_s=message.keep_deleted_s,
         disk_full_in_s=message.disk_full_in_s,
+        features=tuple(message.features),
     )
 
 

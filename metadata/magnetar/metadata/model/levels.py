@@ -1,9 +1,9 @@
 """The cluster's feature level, which determines the formats and semantics that servers of any version may use.
 
-1. Each broker lists the features that it supports in its registration.
-2. A feature is used once all registered brokers support it and the cluster has reached the feature's level. Until a new
+1. Each broker and each bookie lists the features that it supports in its registration.
+2. A feature is used once all registered servers support it and the cluster has reached the feature's level. Until a new
    feature is first used, older versions can read everything that is stored, so a downgrade is safe.
-3. An operator raises the level, up to what all brokers support. The level never decreases. A cluster without a stored
+3. An operator raises the level, up to what all servers support. The level never decreases. A cluster without a stored
    level is at the first level. A new cluster starts at the level of the version that creates it.
 
 Pure: this module does no I/O.
@@ -12,7 +12,7 @@ Pure: this module does no I/O.
 from __future__ import annotations
 
 from collections.abc import Collection, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 
 FIRST_LEVEL = 1
 ELASTIC = "elastic"
@@ -48,6 +48,9 @@ LIMITS = "limits"
 TIMESTAMP_BOUNDS = "timestamp-bounds"
 """The record of a segment has bounds for the timestamps of its messages."""
 
+PLACEMENT = "placement"
+"""Policies set the quorums of ledgers, and ledger records can limit the number of members in a rack."""
+
 FEATURE_LEVELS = {
     ELASTIC: 2,
     LOSSES: 2,
@@ -58,37 +61,47 @@ FEATURE_LEVELS = {
     VIEW: 6,
     SCHEMA_MODES: 7,
     CLOCK_CHECKPOINT: 7,
+    PLACEMENT: 7,
     TIMESTAMP_BOUNDS: 7,
     LIMITS: 7,
 }
 """The minimum feature level of each feature."""
 
 FEATURES = tuple(FEATURE_LEVELS)
+BOOKIE_FEATURES = (PLACEMENT,)
+"""The features that bookies must support, too. Repair rewrites ledger records, and would drop unknown fields."""
 NEWEST_LEVEL = max(FEATURE_LEVELS.values())
 """The newest level that this version knows."""
 
 
-def level_known(features: Collection[str]) -> int:
+def level_known(features: Collection[str], needed: Collection[str] = FEATURES) -> int:
     """Returns the highest feature level, up to NEWEST_LEVEL, that a server with these features supports."""
-    unknown = [level for feature, level in FEATURE_LEVELS.items() if feature not in features]
+    unknown = [FEATURE_LEVELS[feature] for feature in needed if feature not in features]
     return min(unknown, default=NEWEST_LEVEL + 1) - 1
 
 
 @dataclass(frozen=True, slots=True)
 class Versions:
-    """The cluster's level, and the features that each registered broker knows."""
+    """The cluster's level, and the features that each registered broker and bookie knows."""
 
     level: int
     brokers: Mapping[str, Collection[str]]
+    bookies: Mapping[str, Collection[str]] = field(default_factory=dict)
 
     @property
     def possible_level(self) -> int:
         """The highest level to which the cluster can be raised."""
-        return max(self.level, min(map(level_known, self.brokers.values()), default=NEWEST_LEVEL))
+        levels = [level_known(features) for features in self.brokers.values()]
+        levels += [level_known(features, BOOKIE_FEATURES) for features in self.bookies.values()]
+        return max(self.level, min(levels, default=NEWEST_LEVEL))
 
     def too_old(self, level: int) -> list[str]:
         """Returns the brokers that do not support this level, or all brokers if this process does not know it."""
         return sorted(broker for broker, features in self.brokers.items() if level_known(features) < level)
+
+    def old_bookies(self, level: int) -> list[str]:
+        """Like `too_old`, but for bookies."""
+        return sorted(name for name, features in self.bookies.items() if level_known(features, BOOKIE_FEATURES) < level)
 
     def enabled(self) -> list[str]:
         """Returns the features that the cluster's level allows."""
@@ -97,9 +110,10 @@ class Versions:
     def obstacle(self, feature: str) -> str:
         """Returns why the feature cannot be used and how to fix that, or "" if it can be used."""
         level = FEATURE_LEVELS[feature]
-        if old := self.too_old(level):
-            more = f" (and {len(old) - 1} more)" if len(old) > 1 else ""
-            return f"broker {old[0]}{more} runs an older version: upgrade it first"
+        for role, old in (("broker", self.too_old(level)), ("bookie", self.old_bookies(level))):
+            if old:
+                more = f" (and {len(old) - 1} more)" if len(old) > 1 else ""
+                return f"{role} {old[0]}{more} runs an older version: upgrade it first"
         if self.level < level:
             return (
                 f"the cluster's level is {self.level}, which disables newer features so that a downgrade stays "

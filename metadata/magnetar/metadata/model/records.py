@@ -81,6 +81,13 @@ class QuotaAction(Enum):
     """The subscription loses its oldest messages."""
 
 
+class RackMode(Enum):
+    """Whether racks are a preference or a requirement when replicas are placed."""
+
+    PREFER = 1
+    STRICT = 2
+
+
 class BookieState(Enum):
     WRITABLE = 1
     READ_ONLY = 2
@@ -235,6 +242,9 @@ class LedgerRecord:
         copy: The claim of a copy in progress. Only a CLOSED ledger can have a claim.
         possible_bookies: Non-empty if a restore stored this record. The ledger's writer may have replaced bookies after
             the backup, so any of these bookies may store entries that were confirmed to producers.
+        rack_members_max: If not 0, the ledger has strict placement: a fragment may have at most this many members in
+            one rack. See `racks.py`.
+        racks: With strict placement, the (bookie, rack) pairs of the ledger's bookies, sorted by bookie.
     """
 
     ledger_id: int
@@ -251,6 +261,8 @@ class LedgerRecord:
     created_us: int = 0
     copy: CopyClaim | None = None
     possible_bookies: tuple[str, ...] = ()
+    rack_members_max: int = 0
+    racks: tuple[tuple[str, str], ...] = ()
 
     @property
     def ensemble_size(self) -> int:
@@ -380,12 +392,37 @@ class RetentionPolicy:
     expire_subscriptions_us: int | None = None
 
 
+@dataclass(frozen=True, slots=True, order=True)
+class Replicas:
+    """The number of bookies that store a ledger, that store each entry, and that must confirm each entry."""
+
+    ensemble_size: int
+    write_quorum: int
+    ack_quorum: int
+
+    def __str__(self) -> str:
+        return f"{self.ensemble_size}/{self.write_quorum}/{self.ack_quorum}"
+
+
+@dataclass(frozen=True, slots=True)
+class PlacementPolicy:
+    """Controls how new ledgers are replicated.
+
+    Fields that are None are inherited from the policy of the enclosing scope. If no scope sets `replicas`, the broker's
+    settings apply.
+    """
+
+    replicas: Replicas | None = None
+    racks: RackMode | None = None
+
+
 @dataclass(frozen=True, slots=True)
 class Policy:
     """The policy of a topic, a namespace, or the cluster."""
 
     scaling: ScalingPolicy = ScalingPolicy()
     keeping: RetentionPolicy = RetentionPolicy()
+    placement: PlacementPolicy = PlacementPolicy()
 
 
 @dataclass(frozen=True, slots=True)
@@ -535,6 +572,7 @@ class BookieRegistration:
     unknown_bytes: int = 0
     keep_deleted_s: int = 0
     disk_full_in_s: int = 0
+    features: tuple[str, ...] = ()
 
     def has_unknown_gaps(self, ledger_id: int) -> bool:
         """Returns whether the bookie may lack entries of this ledger for which there is no copy task."""

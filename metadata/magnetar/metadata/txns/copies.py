@@ -34,6 +34,7 @@ from dataclasses import dataclass, replace
 
 from magnetar.metadata.model.codec import encode_copy, encode_ledger
 from magnetar.metadata.model.keyspace import Keyspace
+from magnetar.metadata.model.racks import fits_rack, with_racks
 from magnetar.metadata.model.records import CopyClaim, CopyTask, Fragment, LedgerRecord
 from magnetar.metadata.store import Compare, Delete, Operation, Put, unchanged
 
@@ -64,11 +65,19 @@ class CopyTxn:
 
 
 def fragments_to_fill(record: LedgerRecord, replica_slot: str, target: str) -> tuple[int, ...]:
-    """Returns the positions of the fragments that contain the replica slot and do not yet include the target."""
+    """Returns the positions of the fragments that contain the replica slot and do not yet include the target.
+
+    With strict placement, this excludes the fragments in which the target would exceed the rack limit. The record must
+    then hold the target's rack (see `with_racks`). A claim stores that rack, so the result stays the same until the
+    copy is finished.
+    """
+    racks = dict(record.racks)
     return tuple(
         position
         for position, fragment in enumerate(record.fragments)
-        if replica_slot in fragment.bookies and target not in fragment.bookies
+        if replica_slot in fragment.bookies
+        and target not in fragment.bookies
+        and fits_rack(fragment.bookies, fragment.bookies.index(replica_slot), target, racks, record.rack_members_max)
     )
 
 
@@ -82,7 +91,7 @@ def moved(record: LedgerRecord, replica_slot: str, target: str) -> LedgerRecord:
         bookies = list(fragments[position].bookies)
         bookies[bookies.index(replica_slot)] = target
         fragments[position] = Fragment(fragments[position].first_entry, tuple(bookies))
-    return replace(record, fragments=tuple(fragments), copy=None)
+    return with_racks(replace(record, fragments=tuple(fragments), copy=None), {})
 
 
 def is_named(record: LedgerRecord, replica_slot: str) -> bool:

@@ -8,15 +8,17 @@ depend on any broker staying alive.
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Awaitable, Callable, Collection, Mapping
+from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
 from dataclasses import replace
 
 from magnetar.catalog.errors import RETRY_AFTER_MS, operation_refused
+from magnetar.catalog.placement import CLUSTER, replications_in_use
+from magnetar.ledger.replication import Replication
 from magnetar.metadata.cluster.cluster_records import ClusterRecords
 from magnetar.metadata.deletion import deleting
 from magnetar.metadata.model.codec import decode_bookie, decode_cookie, encode_cookie, encode_drain
 from magnetar.metadata.model.keyspace import Keyspace
-from magnetar.metadata.model.records import REPAIRED, BookieRegistration, BookieState, Drain
+from magnetar.metadata.model.records import REPAIRED, BookieRegistration, BookieState, Drain, Replicas
 from magnetar.metadata.store import Compare, Delete, MetadataStore, Operation, Put, absent, exists, unchanged
 from magnetar.node.rpc import Context, UnaryHandler, invalid_argument, parse, unavailable
 from magnetar.v1 import admin_pb2, repair_pb2
@@ -26,8 +28,7 @@ class BookieAdmin:
     """Handles admin requests for bookies.
 
     Args:
-        write_quorum: The number of bookies that must remain available for new ledgers.
-        ensemble_size: The maximum number of racks that a ledger is spread over.
+        replicas: The quorums that apply if no policy sets any.
         open_bytes: Returns the bytes that each bookie stores in open ledgers.
     """
 
@@ -35,16 +36,14 @@ class BookieAdmin:
         self,
         store: MetadataStore,
         keyspace: Keyspace,
-        write_quorum: int,
-        ensemble_size: int,
+        replicas: Replicas,
         now_us: Callable[[], int],
         open_bytes: Callable[[], Awaitable[Mapping[str, int]]],
     ) -> None:
         self._store = store
         self._keyspace = keyspace
         self._records = ClusterRecords(store, keyspace)
-        self._write_quorum = write_quorum
-        self._ensemble_size = ensemble_size
+        self._replicas = replicas
         self._now_us = now_us
         self._open_bytes = open_bytes
 
@@ -97,18 +96,19 @@ class BookieAdmin:
         changed = await self._store.get(key) is None
         registered = await self._registered()
         staying = await self._staying(registered, bookie)
-        if changed and len(staying) < self._write_quorum:
-            raise operation_refused(
-                f"too few bookies would be left for new ledgers: start another one first (bookie=`{bookie}` "
-                f"left=`{len(staying)}` needed=`{self._write_quorum}`)"
-            )
+        scopes = (await replications_in_use(self._store, self._keyspace, self._replicas)).scopes
+        needed: set[str] = set()
+        if changed:
+            for wanted, scope in scopes.items():
+                needed.update(_needed_for(wanted, scope, [registered[name] for name in staying], bookie))
         ledgers = await self._count_ledgers(bookie)
         if changed and not request.dry_run:
             compares = [absent(key), exists(self._keyspace.cookie(bookie))]
-            for other in staying[: self._write_quorum]:
+            for other in sorted(needed):
                 compares += [absent(self._keyspace.bookie_drain(other)), exists(self._keyspace.bookie(other))]
             await self._change(compares, [Put(key, encode_drain(Drain(bookie, self._now_us())))])
-        warning = self._rack_warning(registered, bookie, staying) if ledgers else ""
+        ensemble_size = max(wanted.replicas.ensemble_size for wanted in scopes)
+        warning = self._rack_warning(registered, bookie, staying, ensemble_size) if ledgers else ""
         return repair_pb2.DrainBookieResponse(changed=changed, ledgers=ledgers, warning=warning).SerializeToString()
 
     async def undrain(self, data: bytes, _context: Context) -> bytes:
@@ -193,10 +193,12 @@ class BookieAdmin:
         excluded = {*await self._drained(), bookie}
         return sorted(n for n, one in registered.items() if one.state is BookieState.WRITABLE and n not in excluded)
 
-    def _rack_warning(self, registered: Mapping[str, BookieRegistration], bookie: str, staying: Collection[str]) -> str:
+    def _rack_warning(
+        self, registered: Mapping[str, BookieRegistration], bookie: str, staying: Collection[str], ensemble_size: int
+    ) -> str:
         """A warning if draining the bookie leaves its ledgers in fewer racks, else empty."""
         racks = {registered[name].rack for name in staying}
-        if bookie not in registered or registered[bookie].rack in racks or len(racks) >= self._ensemble_size:
+        if bookie not in registered or registered[bookie].rack in racks or len(racks) >= ensemble_size:
             return ""
         rack = registered[bookie].rack
         return (
@@ -216,6 +218,25 @@ class BookieAdmin:
             raise unavailable(
                 "the request conflicted with another change to the cluster: try again", retry_after_ms=RETRY_AFTER_MS
             )
+
+
+def _needed_for(wanted: Replication, scope: str, staying: Sequence[BookieRegistration], drained: str) -> list[str]:
+    """Returns enough of the staying bookies for new ledgers with this replication. Raises RpcError if there are not."""
+    usable = []
+    sizes: Counter[str] = Counter()
+    for bookie in staying:
+        sizes[bookie.rack] += 1
+        if not wanted.rack_members_max or (bookie.rack and sizes[bookie.rack] <= wanted.rack_members_max):
+            usable.append(bookie.bookie_id)
+    needed = max(wanted.replicas.write_quorum, 0 if scope == CLUSTER else wanted.quorum.members_min)
+    if len(usable) < needed:
+        whose = "" if scope == CLUSTER else f" of {scope}"
+        limit = f", which may use at most {wanted.rack_members_max} per rack" if wanted.rack_members_max else ""
+        raise operation_refused(
+            f"too few bookies would be left for new ledgers{whose}{limit}: start another one first "
+            f"(bookie=`{drained}` left=`{len(usable)}` needed=`{needed}`)"
+        )
+    return usable[:needed]
 
 
 def _bookie(bookie_id: str, found: BookieRegistration | None, ledgers: int, held: int) -> admin_pb2.BookieDescription:

@@ -33,15 +33,21 @@ class LevelAdmin:
             context.check(Rule.OPERATE, Resource())
         versions = await read_versions(self._store, self._keyspace)
         possible, outdated = versions.possible_level, versions.too_old(NEWEST_LEVEL)
+        old_bookies = versions.old_bookies(NEWEST_LEVEL)
         if request.raise_it:
-            if possible == versions.level and outdated:
+            if possible == versions.level and (outdated or old_bookies):
+                role = "brokers" if outdated else "bookies"
                 raise operation_refused(
-                    "the feature level cannot be raised yet: upgrade these brokers first "
-                    f"(brokers=`{', '.join(outdated)}`)"
+                    f"the feature level cannot be raised yet: upgrade these {role} first "
+                    f"({role}=`{', '.join(outdated or old_bookies)}`)"
                 )
             if not request.dry_run:
                 await raise_level(self._store, self._keyspace, possible)
             versions = replace(versions, level=possible)
         return pb.ClusterLevelResponse(
-            level=versions.level, possible_level=possible, features=versions.enabled(), outdated_brokers=outdated
+            level=versions.level,
+            possible_level=possible,
+            features=versions.enabled(),
+            outdated_brokers=outdated,
+            outdated_bookies=old_bookies,
         ).SerializeToString()

@@ -11,12 +11,13 @@ from magnetar.broker.health.plaintext import plain_links, plain_metadata_ports, 
 from magnetar.broker.health.storage_reports import StorageReports
 from magnetar.broker.stats.reports import BrokerReports
 from magnetar.catalog.companion_topics import SCHEDULE_SUBSCRIPTION
+from magnetar.catalog.placement import replications_in_use
 from magnetar.ledger.transport.bookie_rpc import Bookies
 from magnetar.metadata.cluster.cluster_records import ClusterRecords
 from magnetar.metadata.cluster.feature_level import read_versions
 from magnetar.metadata.model.codec import decode_broker, decode_restored
 from magnetar.metadata.model.keyspace import Keyspace
-from magnetar.metadata.model.records import BrokerRegistration, Owner, ShardRecord
+from magnetar.metadata.model.records import BrokerRegistration, Owner, Replicas, ShardRecord
 from magnetar.metadata.store import MetadataStore
 from magnetar.node.rpc import Context, RpcError, UnaryHandler, parse
 from magnetar.node.wording import number_of
@@ -30,7 +31,7 @@ class HealthAdmin:
     """Handles the ClusterHealth request.
 
     Args:
-        ensemble_size: The number of writable bookies that a new ledger needs.
+        replicas: The quorums that apply if no policy sets any.
         unattended: Returns this broker's own report of subscriptions without a consumer.
         is_enforced: Returns whether access control is enforced.
     """
@@ -41,7 +42,7 @@ class HealthAdmin:
         keyspace: Keyspace,
         records: ClusterRecords,
         bookies: Bookies,
-        ensemble_size: int,
+        replicas: Replicas,
         reports: BrokerReports,
         unattended: Callable[[], Awaitable[pb.ReportUnattendedResponse]],
         storage: StorageReports,
@@ -52,7 +53,7 @@ class HealthAdmin:
         self._keyspace = keyspace
         self._records = records
         self._bookies = bookies
-        self._ensemble_size = ensemble_size
+        self._replicas = replicas
         self._reports = reports
         self._unattended = unattended
         self._storage = storage
@@ -69,7 +70,8 @@ class HealthAdmin:
             if findings.lost_bookies.keys().isdisjoint(bookie.bookie_id for bookie in self._bookies.registered()):
                 break  # Repeat only if a bookie that was counted as lost has started meanwhile.
         await asyncio.gather(self._add_unattended(findings), self._storage.add_to(findings))
-        problems, notices = findings.problems(self._ensemble_size), findings.notices()
+        ensemble_size = findings.replications.of_cluster.replicas.ensemble_size
+        problems, notices = findings.problems(ensemble_size), findings.notices()
         return pb.ClusterHealthResponse(
             healthy=not problems,
             brokers=len(findings.sessions),
@@ -83,10 +85,13 @@ class HealthAdmin:
 
     async def _read(self) -> Findings:
         """Returns the findings that follow from the records."""
+        in_use = await replications_in_use(self._store, self._keyspace, self._replicas)
         brokers = await self._brokers()
         bookies = {bookie.bookie_id: bookie for bookie in self._bookies.registered()}
         versions = await read_versions(self._store, self._keyspace)
-        findings = Findings(bookies, brokers.keys(), (await self._records.repair()).enabled, versions)
+        findings = Findings(
+            bookies, brokers.keys(), (await self._records.repair()).enabled, versions, replications=in_use
+        )
         # A cluster without TLS is not reported, but a partly encrypted cluster is.
         if any(one.internal_address for one in brokers.values()) or any(b.internal_address for b in bookies.values()):
             findings.plain_links = plain_links(brokers.values(), bookies.values())

@@ -3,32 +3,43 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
+from dataclasses import replace
 
 from magnetar.catalog.errors import checked_name, operation_refused, topic_name
+from magnetar.catalog.placement import check_placement
 from magnetar.catalog.policy import DEFAULT, InvalidPolicy, changed, check, default_of, resolved
 from magnetar.catalog.topics import TopicCatalog
+from magnetar.ledger.ensemble import members_possible
+from magnetar.ledger.replication import Replication
+from magnetar.ledger.transport.bookie_rpc import Bookies
 from magnetar.metadata.cluster.feature_level import feature_blocker
 from magnetar.metadata.model.codec import (
     DamagedRecord,
+    placement_policy_from_message,
+    placement_policy_to_message,
     retention_policy_from_message,
     retention_policy_to_message,
     scaling_policy_from_message,
     scaling_policy_to_message,
 )
 from magnetar.metadata.model.keyspace import Keyspace
-from magnetar.metadata.model.levels import DELIVERY
-from magnetar.metadata.model.records import AutoScaling, Policy, TopicRecord
+from magnetar.metadata.model.levels import DELIVERY, PLACEMENT
+from magnetar.metadata.model.records import AutoScaling, BookieState, PlacementPolicy, Policy, Replicas, TopicRecord
 from magnetar.metadata.store import MetadataStore
 from magnetar.node.rpc import Context, UnaryHandler, invalid_argument, parse
 from magnetar.v1 import admin_pb2 as pb
 
 
 class PolicyAdmin:
-    def __init__(self, topics: TopicCatalog, store: MetadataStore, keyspace: Keyspace) -> None:
+    def __init__(
+        self, topics: TopicCatalog, store: MetadataStore, keyspace: Keyspace, bookies: Bookies, replicas: Replicas
+    ) -> None:
         self._topics = topics
         self._policies = topics.policies
         self._store = store
         self._keyspace = keyspace
+        self._bookies = bookies
+        self._replicas = replicas
 
     def methods(self) -> Mapping[str, UnaryHandler]:
         return {"ConfigurePolicy": self.configure}
@@ -45,12 +56,17 @@ class PolicyAdmin:
         scope = next(iter(scopes))
         try:
             values = Policy(
-                scaling_policy_from_message(request.scaling), retention_policy_from_message(request.keeping)
+                scaling_policy_from_message(request.scaling),
+                retention_policy_from_message(request.keeping),
+                placement_policy_from_message(request.placement),
             )
             before, scopes[scope] = scopes[scope], changed(scopes[scope], values, request.unset)
             applied, sources = resolved(scopes, default)
             if scopes[scope] != before:
-                check(applied, resolved({**scopes, scope: before}, default)[0])
+                applied_before, _ = resolved({**scopes, scope: before}, default)
+                check(applied, applied_before)
+                if before.placement != scopes[scope].placement:
+                    await self._check_placement(applied.placement, applied_before.placement)
                 if record is not None and record.partitions and values.scaling.auto is AutoScaling.ON:
                     raise operation_refused(f"the topic has partitions, which never split or merge (topic=`{topic}`)")
                 if before.keeping != scopes[scope].keeping:
@@ -59,9 +75,11 @@ class PolicyAdmin:
                     await self._change(topic, namespace, values, request.unset)
         except (DamagedRecord, InvalidPolicy) as error:
             raise invalid_argument(str(error)) from None
+        replicas = Replication.of_policy(applied.placement, self._replicas).replicas
         return pb.ConfigurePolicyResponse(
             scaling=scaling_policy_to_message(applied.scaling),
             keeping=retention_policy_to_message(applied.keeping),
+            placement=placement_policy_to_message(replace(applied.placement, replicas=replicas)),
             sources=sources,
         ).SerializeToString()
 
@@ -69,6 +87,25 @@ class PolicyAdmin:
         """Checks the feature level. Older brokers would drop the retention fields and then delete messages early."""
         if blocker := await feature_blocker(self._store, self._keyspace, DELIVERY):
             raise operation_refused(f"retention policies cannot be set yet: {blocker}")
+
+    async def _check_placement(self, applied: PlacementPolicy, before: PlacementPolicy) -> None:
+        """Refuses a placement that older servers would ignore, or for which the cluster has too few bookies.
+
+        A change that leaves no more replica slots vacant than before is allowed, so that an operator can relax the
+        policy during an outage.
+        """
+        check_placement(applied, self._replicas)
+        if blocker := await feature_blocker(self._store, self._keyspace, PLACEMENT):
+            raise operation_refused(f"replicas and racks cannot be set yet: {blocker}")
+        writable = [bookie for bookie in self._bookies.registered() if bookie.state is BookieState.WRITABLE]
+        old, new = (Replication.of_policy(policy, self._replicas) for policy in (before, applied))
+        vacant_before = max(0, old.replicas.ensemble_size - members_possible(writable, old.rack_members_max))
+        possible = members_possible(writable, new.rack_members_max)
+        if possible < max(new.replicas.ensemble_size - vacant_before, new.quorum.members_min):
+            raise operation_refused(
+                f"this policy needs {new.needs()}, but there are only {possible}: start more bookies, or choose "
+                f"other replicas (replicas=`{new.replicas}`)"
+            )
 
     async def _scopes(self, record: TopicRecord | None, namespace: str) -> dict[str, Policy]:
         """Returns the policy of each applicable scope, starting with the narrowest, which the request names."""

@@ -46,6 +46,7 @@ from magnetar.metadata.cluster.cluster_records import ClusterRecords
 from magnetar.metadata.model.access_records import AccessMode
 from magnetar.metadata.model.keyspace import Keyspace
 from magnetar.metadata.model.levels import ELASTIC
+from magnetar.metadata.model.records import Replicas
 from magnetar.metadata.store import MetadataStore
 from magnetar.node.settings import BrokerSettings
 from magnetar.placement.balancing.operations import ShardOperations
@@ -96,6 +97,7 @@ def admin_parts(
     def notices() -> list[str]:
         return [*broker.placement.autoscale_task.notices, *broker.policy_notices.notices()]
 
+    replicas = Replicas(settings.ensemble_size, settings.write_quorum, settings.ack_quorum)
     groups = broker.group_reports
     storage = StorageReports(lambda: broker.served, bookies, store, reports, notices, broker.clock)
     return (
@@ -112,7 +114,7 @@ def admin_parts(
             broker.access.seen_namespace,
         ),
         reshards,
-        PolicyAdmin(topics, store, keyspace),
+        PolicyAdmin(topics, store, keyspace, bookies, replicas),
         LimitAdmin(topics.limits, store, keyspace),
         SubscriptionAdmin(topics, owners, groups, lambda: ELASTIC in broker.features),
         ExplainAdmin(topics, owners, groups),
@@ -121,7 +123,7 @@ def admin_parts(
         LedgerAdmin(topics, records, bookies),
         LossAdmin(store, keyspace, bookies, owners, broker.idle_shards),
         BrokerAdmin(store, keyspace),
-        BookieAdmin(store, keyspace, settings.write_quorum, settings.ensemble_size, now_us, open_ledgers.bytes_held),
+        BookieAdmin(store, keyspace, replicas, now_us, open_ledgers.bytes_held),
         RepairAdmin(store, keyspace),
         LevelAdmin(store, keyspace),
         TrafficAdmin(reports, broker.placement.balance_task.load_report, broker.lag_task.unattended),
@@ -131,7 +133,7 @@ def admin_parts(
             keyspace,
             records,
             bookies,
-            settings.ensemble_size,
+            replicas,
             reports,
             broker.lag_task.unattended,
             storage,

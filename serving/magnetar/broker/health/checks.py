@@ -17,7 +17,9 @@ from dataclasses import dataclass, field
 from datetime import UTC, datetime
 from typing import NamedTuple
 
+from magnetar.broker.health.racks import RackFindings
 from magnetar.broker.stats.blocked_recovery import awaited_bookies, waiting_for
+from magnetar.catalog.placement import ReplicationsInUse
 from magnetar.ledger.ensemble import lacks_racks
 from magnetar.ledger.quorum import is_recoverable
 from magnetar.metadata.model.levels import NEWEST_LEVEL, Versions
@@ -143,9 +145,12 @@ class Findings:
     """Set if the metadata was restored from a backup, in which case bookies keep ledgers that it does not list."""
     metadata_error: str = ""
     """Why the metadata store accepts no changes; empty if it does."""
+    replications: ReplicationsInUse = field(default_factory=ReplicationsInUse)
     _racks: dict[str, str] = field(init=False)
+    _rack_findings: RackFindings = field(init=False)
 
     def __post_init__(self) -> None:
+        self._rack_findings = RackFindings(self.bookies.values(), self.replications)
         self._racks = {b.bookie_id: b.rack for b in self.bookies.values() if b.state is not BookieState.DRAINING}
 
     def ledger(self, record: LedgerRecord) -> None:
@@ -172,6 +177,7 @@ class Findings:
         if record.state is not LedgerState.CLOSED and not missing and is_undecided:
             self.undecided.setdefault(record.shard_id, set()).add(record.ledger_id)
         self.lacking_racks += record.state is LedgerState.CLOSED and lacks_racks(record, self._racks)
+        self._rack_findings.ledger(record)
 
     def copy(self, task: CopyTask) -> None:
         if task.problem.startswith(NO_SOURCE):
@@ -205,10 +211,12 @@ class Findings:
 
     def problems(self, ensemble_size: int) -> list[Finding]:
         """Each problem with its remedy; empty if the cluster is healthy."""
+        level = self.versions.level
         explained = {*self.halted, *self.undecided}
         return [
             *([_metadata_unwritable(self.metadata_error)] if self.metadata_error else []),
             *self._bookie_problems(ensemble_size),
+            *_limited(_about("cluster", self._rack_findings.problems()), "scope"),
             *_limited(sorted(self.wrong_clocks), "broker"),
             *_limited([_cut_off(*names, why) for names, why in sorted(self.cut_off.items())], "bookie"),
             *([Finding(REPAIR_IS_OFF)] if self.under_replicated and not self.repairs else []),
@@ -227,7 +235,8 @@ class Findings:
                 )
                 for owner, shards in sorted(self.orphans.items(), key=lambda item: item[0].broker_id)
             ),
-            *_limited([_too_old(b, self.versions.level) for b in self.versions.too_old(self.versions.level)], "broker"),
+            *_limited([_too_old("broker", name, level) for name in self.versions.too_old(level)], "broker"),
+            *_limited([_too_old("bookie", name, level) for name in self.versions.old_bookies(level)], "bookie"),
         ]
 
     def notices(self) -> list[Finding]:
@@ -249,6 +258,7 @@ class Findings:
                     "`magnetar rebalance plan` shows the moves that restore the spread"
                 )
             )
+        notices += _limited(_about("cluster", self._rack_findings.notices()), "topic")
         held = [(topic, name, size) for (topic, name), size in self.held_bytes.most_common() if size]
         large = [(topic, name, size) for topic, name, size in held if name != REDRIVE and size >= HELD_BYTES_MIN]
         notices += _limited([_unattended(*one) for one in large], "subscription")
@@ -377,11 +387,9 @@ def _filling(bookie: str, left_s: int) -> Finding:
     )
 
 
-def _too_old(broker: str, level: int) -> Finding:
+def _too_old(role: str, name: str, level: int) -> Finding:
     return Finding(
-        f"broker {broker} runs a version that does not support feature level {level}: stop it, and upgrade it",
-        "broker",
-        broker,
+        f"{role} {name} runs a version that does not support feature level {level}: stop it, and upgrade it", role, name
     )
 
 

@@ -350,7 +350,7 @@ class ReshardTask:
         newest = parents[-1].shard_id
         for _ in plan.ranges:
             shard_id = await self._ids.next_id(COUNTER_SHARD, at_least=newest + 1)
-            children.append(_Child(shard_id, await self._served.plan_ledger(shard_id, FIRST_EPOCH)))
+            children.append(_Child(shard_id, await self._served.plan_ledger(stored.record, shard_id, FIRST_EPOCH)))
         # A shard may have been lost or gained producers meanwhile. Nothing is awaited from here until the pause.
         _check_usable(order, parents)
         return _Prepared(order, stored, plan, parents, subscriptions, children, max_shards)

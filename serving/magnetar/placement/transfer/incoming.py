@@ -96,12 +96,12 @@ class ExpectedShards:
     async def expect(self, request: pb.ReceiveShardRequest) -> pb.ReceiveShardResponse:
         """Starts expecting the shard, which counts as opening from now on. Raises RpcError."""
         topic = topic_of_shard(request.topic)
-        await self._topics.get(topic)
+        record = await self._topics.get(topic)
         source = Owner(request.source.broker_id, request.source.session)
         if (ready := self._responded(request.shard_id, source, request.epoch + 1)) is not None:
             return ready
         await self._served.wait_while_busy(request.shard_id)
-        ledger = await self._served.plan_ledger(request.shard_id, request.epoch + 1)
+        ledger = await self._served.plan_ledger(record, request.shard_id, request.epoch + 1)
         # The broker may have begun to stop during the waits above. Check that now, and await nothing afterwards.
         session = self._ownership.require_session()
         self._check_expectable(request.shard_id)

@@ -1,0 +1,63 @@
+"""Turns a topic's placement policy into the quorums and the rack limit of its new ledgers.
+
+With strict placement, a rack has at most Qa - 1 members of a fragment, where Qa is the ack quorum. This has two
+consequences, and neither requires writers or recoveries to count responses by rack:
+
+- Any Qa members span at least two racks, so a confirmed entry survives the loss of a rack.
+- At least F - Qa + 1 of a fragment's F members survive that loss, which is as many as a recovery has to fence.
+
+Pure: this module does no I/O.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from functools import lru_cache
+
+from magnetar.ledger.quorum import Quorum
+from magnetar.metadata.model.records import LedgerRecord, PlacementPolicy, RackMode, Replicas
+from magnetar.node.wording import number_of
+
+STRICT_ACK_QUORUM_MIN = 2
+
+
+@dataclass(frozen=True, slots=True, order=True)
+class Replication:
+    """How a ledger is replicated. `rack_members_max` is 0 unless its placement is strict."""
+
+    replicas: Replicas
+    rack_members_max: int = 0
+
+    @classmethod
+    def of_policy(cls, policy: PlacementPolicy, default: Replicas) -> Replication:
+        """Returns the replication for an effective policy. `default` applies if the policy sets no replicas.
+
+        A topic can inherit strict placement and quorums that do not allow it from different scopes. Strict placement
+        then takes precedence: the quorums are raised to two, and entries are not striped.
+        """
+        replicas = policy.replicas or default
+        if policy.racks is not RackMode.STRICT:
+            return cls(replicas)
+        ack_quorum = max(replicas.ack_quorum, STRICT_ACK_QUORUM_MIN)
+        write_quorum = max(replicas.write_quorum, ack_quorum)
+        return cls(Replicas(write_quorum, write_quorum, ack_quorum), ack_quorum - 1)
+
+    @classmethod
+    def of_ledger(cls, record: LedgerRecord) -> Replication:
+        return cls(Replicas(record.ensemble_size, record.write_quorum, record.ack_quorum), record.rack_members_max)
+
+    @property
+    def quorum(self) -> Quorum:
+        return _quorum(self.replicas)
+
+    def needs(self) -> str:
+        """Describes the bookies that a fully replicated ledger needs."""
+        bookies = number_of(self.replicas.ensemble_size, "writable bookie")
+        if not self.rack_members_max:
+            return bookies
+        return f"{bookies} in named racks, counting at most {self.rack_members_max} per rack"
+
+
+@lru_cache(maxsize=64)
+def _quorum(replicas: Replicas) -> Quorum:
+    return Quorum(replicas.ensemble_size, replicas.write_quorum, replicas.ack_quorum)

@@ -1,0 +1,80 @@
+"""The health findings about racks and placement policies.
+
+Pure: this module does no I/O.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Collection
+
+from magnetar.catalog.placement import CLUSTER, ReplicationsInUse
+from magnetar.ledger.ensemble import could_gain_rack, members_possible, racks_of
+from magnetar.metadata.model.racks import has_quorum_in_one_rack
+from magnetar.metadata.model.records import BookieRegistration, BookieState, LedgerRecord, LedgerState
+from magnetar.node.wording import number_of
+
+
+class RackFindings:
+    """Compares the bookies and the ledgers, which are passed in one by one, with the placement policies."""
+
+    def __init__(self, bookies: Collection[BookieRegistration], in_use: ReplicationsInUse) -> None:
+        self._bookies = bookies
+        self._racks = racks_of(bookies)
+        self._writable = [bookie for bookie in bookies if bookie.state is BookieState.WRITABLE]
+        self._in_use = in_use
+        self._open_lacking_racks = 0
+        self._unprotected: Counter[str] = Counter()
+
+    def ledger(self, record: LedgerRecord) -> None:
+        self._open_lacking_racks += record.state is LedgerState.OPEN and could_gain_rack(record, self._bookies)
+        topic = self._in_use.strict_shards.get(record.shard_id)
+        if topic is not None and has_quorum_in_one_rack(record, self._racks):
+            self._unprotected[topic] += 1
+
+    def problems(self) -> list[str]:
+        """Describes the policies for which there are too few bookies. `Findings` covers the cluster's ensemble size."""
+        found = []
+        for wanted, scope in self._in_use.scopes.items():
+            possible = members_possible(self._writable, wanted.rack_members_max)
+            missing = wanted.replicas.ensemble_size - possible
+            if missing > 0 and (wanted.rack_members_max or scope != CLUSTER):
+                found.append(
+                    f"new ledgers of {scope} need {wanted.needs()}, but there are only {possible}: start {missing} "
+                    "more, or change the policy"
+                )
+        return found
+
+    def notices(self) -> list[str]:
+        found = self._quorums_in_one_rack()
+        if self._open_lacking_racks:
+            found.append(
+                f"{number_of(self._open_lacking_racks, 'open ledger')} in fewer racks than possible: wait a minute "
+                "for the brokers to continue in new ledgers"
+            )
+        return found + [
+            f"topic {topic} has strict placement, but one rack may hold an ack quorum of "
+            f"{number_of(ledgers, 'older ledger')}: give every bookie a rack and see `magnetar rebalance plan`, or "
+            "wait until retention deletes these ledgers"
+            for topic, ledgers in self._unprotected.most_common()
+        ]
+
+    def _quorums_in_one_rack(self) -> list[str]:
+        """Describes the policies under which new ledgers must have an ack quorum in one rack.
+
+        Nothing is reported for a single rack or an ack quorum of 1, where no protection can be expected.
+        """
+        sizes = Counter(bookie.rack for bookie in self._writable)
+        found = []
+        for wanted, scope in self._in_use.scopes.items():
+            replicas = wanted.replicas
+            if wanted.rack_members_max or len(sizes) < 2 or replicas.ack_quorum < 2:
+                continue
+            spread = sum(min(size, replicas.ack_quorum - 1) for size in sizes.values())
+            if spread < min(replicas.ensemble_size, sizes.total()):
+                found.append(
+                    f"one rack alone can confirm messages of {scope}, so the loss of that rack can lose them: add "
+                    "bookies in another rack or raise the ack quorum, and set the policy --racks strict "
+                    f"(replicas=`{replicas}` racks=`{len(sizes)}`)"
+                )
+        return found

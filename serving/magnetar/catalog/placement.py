@@ -1,0 +1,72 @@
+"""Validates placement policies, and finds the kinds of replication that a cluster's policies ask for."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import dataclass, field
+
+from magnetar.catalog.policy import InvalidPolicy, policy_of, resolved
+from magnetar.catalog.policy_records import PolicyRecords
+from magnetar.ledger.replication import Replication
+from magnetar.metadata import listing
+from magnetar.metadata.model.codec import decode_topic
+from magnetar.metadata.model.keyspace import Keyspace
+from magnetar.metadata.model.records import PlacementPolicy, Policy, Replicas
+from magnetar.metadata.store import MetadataStore
+
+ENSEMBLE_SIZE_MAX = 16
+"""The same limit as for the broker setting `ensemble_size`."""
+
+CLUSTER = "the cluster"
+
+
+@dataclass(frozen=True, slots=True)
+class ReplicationsInUse:
+    """The replication that the policies of a cluster ask for.
+
+    Attributes:
+        scopes: Each distinct replication with the widest scope that uses it, such as "namespace public/default".
+        strict_shards: The topic of each shard whose policy asks for strict placement.
+    """
+
+    scopes: Mapping[Replication, str] = field(default_factory=dict)
+    strict_shards: Mapping[int, str] = field(default_factory=dict)
+
+    @property
+    def of_cluster(self) -> Replication:
+        """The replication of the topics that inherit the cluster's policy."""
+        return next(replication for replication, scope in self.scopes.items() if scope == CLUSTER)
+
+
+def check_placement(applied: PlacementPolicy, default: Replicas) -> None:
+    """Validates an effective placement policy. Raises InvalidPolicy."""
+    replicas = applied.replicas or default
+    if not ENSEMBLE_SIZE_MAX >= replicas.ensemble_size >= replicas.write_quorum >= replicas.ack_quorum >= 1:
+        raise InvalidPolicy(
+            f"replicas must satisfy {ENSEMBLE_SIZE_MAX} >= ensemble size >= write quorum >= ack quorum >= 1: use "
+            f"numbers such as 3/3/2 (replicas=`{replicas}`)"
+        )
+    if Replication.of_policy(applied, default).replicas != replicas:
+        raise InvalidPolicy(
+            "strict placement needs an ack quorum of at least 2 and a write quorum that equals the ensemble size: set "
+            f"replicas such as 3/3/2, or set racks to prefer (replicas=`{replicas}`)"
+        )
+
+
+async def replications_in_use(store: MetadataStore, keyspace: Keyspace, default: Replicas) -> ReplicationsInUse:
+    """Reads all policies and topics. Raises MetadataUnavailable."""
+    policies = await PolicyRecords(store, keyspace).all()
+    cluster = policies.get("", Policy())
+    scopes = {Replication.of_policy(cluster.placement, default): CLUSTER}
+    for namespace, policy in policies.items():
+        applied, _ = resolved({"namespace": policy, "cluster": cluster})
+        scopes.setdefault(Replication.of_policy(applied.placement, default), f"namespace {namespace}")
+    strict_shards = {}
+    async for item in listing.items(store, keyspace.topics_prefix()):
+        record = decode_topic(item.value)
+        if not record.deleting:
+            replication = Replication.of_policy(policy_of(record, policies).placement, default)
+            scopes.setdefault(replication, f"topic {record.topic}")
+            if replication.rack_members_max:
+                strict_shards.update({shard.shard_id: record.topic for shard in record.shards})
+    return ReplicationsInUse(scopes, strict_shards)
