@@ -14,6 +14,7 @@ In the metadata store:
    session has ended, or if it gives the shard up itself.
 6. Ledger copies and rebalance operations follow the rules in `copies.py`.
 7. Shards that are split or merged follow the rules in `lineages.py`.
+8. The rules in `racks.py` hold for strict placement.
 """
 
 from __future__ import annotations
@@ -25,6 +26,7 @@ from typing import Any, NoReturn
 from simulation.copies import Copies
 from simulation.disk import SimulatedDisk
 from simulation.lineages import Lineages
+from simulation.racks import StrictRacks
 
 from magnetar.ledger.transport.bookie_rpc import (
     AddGroup,
@@ -69,6 +71,7 @@ class Boundaries:
         """Hears who recorded how far a subscription is in a sealed shard."""
         self.copies = Copies(fail, keyspace)
         self.lineages = Lineages(fail)
+        self.strict: StrictRacks | None = None
         self._expected: set[tuple[int, Owner, str]] = set()
         """Shards that an owner was to pass on, and to whom: that one may claim them, should the owner be silent."""
 
@@ -89,6 +92,8 @@ class Boundaries:
             lac = peek(item.entries[-1]).lac
             if lac > self._confirmed.get(item.ledger_id, -1):
                 self._confirmed[item.ledger_id] = lac
+            if self.strict is not None:
+                self.strict.confirmed(item.ledger_id, lac)
 
     def answered(self, bookie: str, item: Any, result: Any, had: frozenset[int]) -> None:
         """A bookie answers. `had`: entries of the ledger that it had stored when it got the call."""
@@ -107,6 +112,8 @@ class Boundaries:
         missing = [entry_id for entry_id in ids if entry_id not in stored]
         if missing:
             self._fail(f"durability: {bookie} acknowledged before it was durable: {group.ledger_id}:{missing}")
+        if self.strict is not None:
+            self.strict.acknowledged(bookie, group.ledger_id, ids)
         before = self._fenced.get((bookie, group.ledger_id))
         if before is not None and not group.recovery and not before.issuperset(ids):
             self._fail(f"fence: {bookie} stored an ordinary add after it was fenced: {group.ledger_id}:{ids}")
@@ -182,6 +189,8 @@ class Boundaries:
     def _put_ledger(self, record: LedgerRecord) -> None:
         before = self._ledgers.get(record.ledger_id)
         self._ledgers[record.ledger_id] = record
+        if self.strict is not None:
+            self.strict.written(record)
         if before is not None and record.epoch < before.epoch:
             self._fail(f"epoch: a ledger's epoch fell: {before} {record}")
         if before is not None and before.state is LedgerState.CLOSED:

@@ -19,6 +19,7 @@ from magnetar.bookie.garbage_collector import Collector
 from magnetar.bookie.group_commit import GroupCommit
 from magnetar.bookie.handlers import BookieHandlers
 from magnetar.bookie.storage.entry_store import Damaged, GroupWrites
+from magnetar.ledger import writer
 from magnetar.ledger.errors import LedgerLost
 from magnetar.ledger.recovery import AskEntries, AskLac
 from magnetar.ledger.recovery_task import RecoveryTask
@@ -258,6 +259,16 @@ def name_opened_at_a_replaced_owner() -> None:
     ServedShard.check_owned = planted  # type: ignore[method-assign]
 
 
+def replacement_that_ignores_the_cap() -> None:
+    """A writer replaces a failed member of a strict ledger with a bookie of any rack."""
+    choose = writer.choose_replacements
+
+    def planted(*arguments: Any, **options: Any) -> dict[int, str]:
+        return choose(*arguments, **{**options, "rack_members_max": 0})
+
+    writer.choose_replacements = planted
+
+
 PLANTS: dict[str, Callable[[], None]] = {
     "recovery reads without fencing": recovery_without_fencing,
     "fencing read answered on arrival": fence_answered_on_arrival,
@@ -282,4 +293,5 @@ PLANTS: dict[str, Callable[[], None]] = {
     **planted_letters.PLANTS,
     **planted_patterns.PLANTS,
     **planted_schedules.PLANTS,
+    "replacement ignores the cap": replacement_that_ignores_the_cap,
 }

@@ -65,6 +65,11 @@ RACKED_SEEDS = 0.4
 RACKS = ("r1", "r2", "r3", "r4", "r4")
 SHORT_SEGMENT_S = 1.0
 """In these: so that there are ledgers to move."""
+STRICT_SEEDS = float(os.environ.get("STRICT") or 0.2)
+"""Share of the seeds without those racks in which all topics have strict placement."""
+STRICT_RACKS = ("r1", "r1", "r2", "r3")
+"""The only spare bookie is in the wrong rack for two of the members."""
+STRICT_RACKS_TO_DRAIN = ("r1", "r1", "r2", "r2", "r3", "r3")
 ALL_PLANTS = "all"
 TOLD_EVERY = 500
 FAULTS_S = 40.0
@@ -110,6 +115,9 @@ class Simulation:
             shape = replace(shape, segment_s=SHORT_SEGMENT_S)
         if (self.repairs or rebalances) and random.Random(f"racks {seed}").random() < RACKED_SEEDS:
             shape = replace(shape, bookies=len(RACKS), racks=RACKS)
+        elif random.Random(f"strict {seed}").random() < STRICT_SEEDS:
+            racks = STRICT_RACKS_TO_DRAIN if rebalances else STRICT_RACKS
+            shape = replace(shape, bookies=len(racks), racks=racks, is_strict=True)
         self.world = World(seed, shape, self._unexpected)
         self.world.watch_boundaries(self._fail)
         self.oracle = Oracle(self.world.loop.time, self._fail, self.world.boundaries.lineages)
@@ -411,7 +419,8 @@ def report(outcome: Outcome, arguments: argparse.Namespace) -> None:
     if outcome.violation:
         plant = f" PLANT={arguments.plant!r}" if arguments.plant else ""
         cuts = "" if arguments.cuts == CUT_SEEDS else f" CUTS={arguments.cuts:g}"
-        print(f"again: {arguments.recipe} SEED={outcome.seed}{cuts}{plant}")
+        strict = f" STRICT={STRICT_SEEDS:g}" if os.environ.get("STRICT") else ""
+        print(f"again: {arguments.recipe} SEED={outcome.seed}{cuts}{strict}{plant}")
 
 
 if __name__ == "__main__":

@@ -24,19 +24,21 @@ from simulation.metadata import MetadataServer, SimulatedMetadata
 from simulation.moments import Moments
 from simulation.network import Network
 from simulation.openings import Openings
+from simulation.racks import StrictRacks
 from simulation.rpc import Listeners, SimulatedChannel, SimulatedRpc, server_at
 from simulation.transcript import Transcript
 
 from magnetar.bookie.bookie import Bookie
 from magnetar.bookie.storage.cookies import BookieStartError
 from magnetar.broker.broker import Broker
+from magnetar.catalog.policy_records import PolicyRecords
 from magnetar.client.client import Client
 from magnetar.ledger.transport.bookie_directory import BookieDirectory
 from magnetar.managed_log.cursors.cursor import Cursor
 from magnetar.managed_log.settings import LogSettings
 from magnetar.metadata.cluster.instance import join_cluster
 from magnetar.metadata.model.keyspace import Keyspace
-from magnetar.metadata.model.records import BookieRegistration, Drained
+from magnetar.metadata.model.records import BookieRegistration, Drained, PlacementPolicy, Policy, RackMode
 from magnetar.metadata.store import MetadataError
 from magnetar.node.registration import IdInUse
 from magnetar.node.settings import BookieSettings, BrokerSettings
@@ -52,6 +54,7 @@ STOP_S = 30.0
 SCHEDULE_TIMEOUT_S = 10.0
 CLIENT_TIMEOUT_S = 60.0
 SHARE_AFTER_S = 2.0
+LACKING_RACK_S = 5.0
 DAY_US = 24 * 3_600 * 1_000_000
 
 NOT_YET = (MetadataError, BookieStartError, IdInUse)
@@ -62,6 +65,7 @@ NOT_YET = (MetadataError, BookieStartError, IdInUse)
 class Shape:
     bookies: int = 4
     racks: tuple[str, ...] = ()
+    is_strict: bool = False
     brokers: int = 2
     write_quorum: int = 3
     ack_quorum: int = 2
@@ -134,6 +138,8 @@ class World:
         self.boundaries.on_claim = self._claimed
         self.boundaries.on_drained = lambda *recorded: self._recorded_drained(fail, *recorded)
         self.boundaries.copies.racks = self.racks
+        if self.shape.is_strict:
+            self.boundaries.strict = StrictRacks(fail, self.racks)
         self.listeners.called = self.boundaries.called
         self.listeners.openings = Openings(fail, self.boundaries)
         self.reachable.boundaries = self.metadata.boundaries = self.boundaries
@@ -156,6 +162,9 @@ class World:
 
     async def start(self) -> None:
         """Returns when all servers run."""
+        if self.shape.is_strict:
+            strict = Policy(placement=PlacementPolicy(racks=RackMode.STRICT))
+            await PolicyRecords(self.metadata.store, self.keyspace).change("", lambda _: strict)
         for host in self.hosts.values():
             self.start_host(host.name)
         while any(host.running is None for host in self.hosts.values()):  # noqa: ASYNC110  # waiting costs nothing
@@ -394,6 +403,7 @@ class World:
             ensemble_size=shape.write_quorum,
             write_quorum=shape.write_quorum,
             ack_quorum=shape.ack_quorum,
+            rack=shape.racks[-1] if shape.is_strict else "",
             lease_s=shape.lease_s,
             rest_after_s=shape.rest_after_s,
             trim_interval_s=shape.trim_interval_s,
@@ -418,6 +428,7 @@ class World:
                 segment_s=shape.segment_s,
                 cursor_ledger_bytes=shape.cursor_ledger_bytes,
                 cursor_ledger_snapshots=0,
+                lacking_rack_s=LACKING_RACK_S,
             ),
             schedule_target=lambda *_: ScheduleClient(self.client(process, SCHEDULE_TIMEOUT_S)),
         )
