@@ -349,10 +349,12 @@ class SeekSubscriptionRequest(_message.Message):
     def __init__(self, topic: _Optional[str] = ..., subscription: _Optional[str] = ..., position: _Optional[_Union[_metadata_pb2.StartPosition, _Mapping]] = ..., shard_id: _Optional[int] = ..., dry_run: bool = ..., passed_on: bool = ..., mark: _Optional[bytes] = ...) -> None: ...
 
 class SeekSubscriptionResponse(_message.Message):
-    __slots__ = ("shards",)
+    __slots__ = ("shards", "without_children")
     SHARDS_FIELD_NUMBER: _ClassVar[int]
+    WITHOUT_CHILDREN_FIELD_NUMBER: _ClassVar[int]
     shards: _containers.RepeatedCompositeFieldContainer[CursorDescription]
-    def __init__(self, shards: _Optional[_Iterable[_Union[CursorDescription, _Mapping]]] = ...) -> None: ...
+    without_children: bool
+    def __init__(self, shards: _Optional[_Iterable[_Union[CursorDescription, _Mapping]]] = ..., without_children: bool = ...) -> None: ...
 
 class ExplainSubscriptionRequest(_message.Message):
     __slots__ = ("topic", "subscription", "open_only")

@@ -798,3 +798,25 @@ async def test_a_topic_is_not_described_without_its_new_shards_while_reads_are_s
     monkeypatch.setattr(broker.topics._cache, "changed", lambda *change: None)
     broker.topics._cache.missed_changes()
     assert "being split or merged" in (await refusal(calls.describe_topic())).message
+
+
+async def test_the_dry_run_of_a_seek_does_not_miss_new_shards_while_reads_are_stale(
+    cluster: Cluster, broker: Broker, calls: Calls, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async with connect_client(broker.address, timeout=PATIENCE_S) as client:
+        await client.admin.topics.create(TOPIC)
+        await client.admin.subscriptions.create(TOPIC, "s")
+        async with client.producer(TOPIC) as producer:
+            await producer.send(b"keeps the parent")
+        cluster.store.fall_behind(KEYSPACE.topic(TOPIC))
+        past = dict(cluster.store.past)
+        cluster.store.heal()
+        await client.admin.topics.split(TOPIC)
+    cluster.store.past.update(past)
+    monkeypatch.setattr(broker.topics._cache, "changed", lambda *change: None)
+    broker.topics._cache.missed_changes()
+    request = pb.SeekSubscriptionRequest(topic=TOPIC, subscription="s", position={"offset": 0}, dry_run=True)
+    refused = await refusal(calls.admin("SeekSubscription", request, pb.SeekSubscriptionResponse))
+    assert "being split or merged" in refused.message
+    cluster.store.heal()
+    assert len((await calls.admin("SeekSubscription", request, pb.SeekSubscriptionResponse)).shards) == 3

@@ -10,6 +10,7 @@ import pytest
 
 from magnetar.broker.broker import Broker
 from magnetar.broker.changes import ChangeFanOut
+from magnetar.client.positions import start_position
 from magnetar.ledger.client import LedgerOwnership
 from magnetar.managed_log.errors import LogUndecided
 from magnetar.managed_log.log import ManagedLog
@@ -515,7 +516,7 @@ async def test_a_reader_at_a_broker_that_was_replaced_during_its_session_gets_no
         assert (await reader.error()).error.reason in (UNAVAILABLE, NOT_OWNER)
 
 
-@pytest.mark.parametrize("what", ["locate", "id", "count", "ranges"])
+@pytest.mark.parametrize("what", ["locate", "seek", "id", "count", "ranges"])
 async def test_a_replaced_broker_does_not_deny_a_message_that_its_successor_has(
     pair: Pair, connect: Connect, monkeypatch: pytest.MonkeyPatch, what: str
 ) -> None:
@@ -527,6 +528,10 @@ async def test_a_replaced_broker_does_not_deny_a_message_that_its_successor_has(
         if what == "locate":
             request = admin_pb2.LocateMessageRequest(offset=1, **asked)
             call = connect(a).admin("LocateMessage", request, admin_pb2.LocateMessageResponse)
+        elif what == "seek":
+            latest = start_position("latest")
+            request = admin_pb2.SeekSubscriptionRequest(subscription="audit", position=latest, dry_run=True, **asked)
+            call = connect(a).admin("SeekSubscription", request, admin_pb2.SeekSubscriptionResponse)
         else:
             ranges = [{"shard_id": shard, "first_offset": 1, "end_offset": 2}]
             asked |= {"id": {"offset": 1}, "count": {"count": 2}, "ranges": {"ranges": ranges}}[what]

@@ -15,7 +15,7 @@ from magnetar.catalog.layout import shard_of
 from magnetar.catalog.topics import TopicCatalog
 from magnetar.metadata.model.codec import start_position_from_message
 from magnetar.metadata.model.records import AtOffset, ShardState, StartPosition, SubscriptionRecord, SubscriptionType
-from magnetar.node.rpc import Context, RpcError, UnaryHandler, invalid_argument, parse
+from magnetar.node.rpc import Context, RpcError, UnaryHandler, invalid_argument, parse, unavailable
 from magnetar.runtime.bounded import bounded_map
 from magnetar.shard.shard import ServedShard
 from magnetar.v1 import admin_pb2 as pb
@@ -25,6 +25,9 @@ MARK_BYTES = 16
 """Length of the mark (a unique request ID) that the broker generates if an older client sends none."""
 
 MARK_BYTES_MAX = 64
+
+LAYOUTS_MAX = 3
+"""Number of layouts with which the dry run of a seek is tried while shards are split or merged."""
 
 
 class SubscriptionAdmin:
@@ -114,12 +117,12 @@ class SubscriptionAdmin:
             raise invalid_argument("a seek needs a position: earliest, latest, an offset or a time")
         position, mark = start_position_from_message(request.position), _checked_mark(request.mark)
         await self._topics.subscriptions.check_free(topic)
-        record = await self._record(topic, name)
         if request.dry_run and request.passed_on:
             shard = await self._owners.find_here(topic, request.shard_id)
-            return (await _seek(shard, record, position, request)).SerializeToString()
+            return (await self._preview_here(name, position, shard)).SerializeToString()
         if request.dry_run and not request.shard_id:
-            return (await self._preview_seek(topic, record, position, request)).SerializeToString()
+            return (await self._preview_seek(topic, position, request)).SerializeToString()
+        record = await self._record(topic, name)
         layout = await self._topics.get(topic)
         if request.shard_id and shard_of(layout, request.shard_id) is None:
             raise invalid_argument(
@@ -150,22 +153,38 @@ class SubscriptionAdmin:
         return response.SerializeToString()
 
     async def _preview_seek(
-        self, topic: str, record: SubscriptionRecord, position: StartPosition, request: pb.SeekSubscriptionRequest
+        self, topic: str, position: StartPosition, request: pb.SeekSubscriptionRequest
     ) -> pb.SeekSubscriptionResponse:
         """Returns where a seek would move the cursors of all shards.
 
         The latest position follows every message that was confirmed before the request, and the joins of pipelines rely
-        on that. The layout is therefore read from the store: the cache may lack the children of a recent split.
+        on that. The cached layout may lack the children of a recent split, so either the owners of its open shards or
+        the metadata store must confirm it.
         """
-        layout = (await self._topics.read(topic)).record
-        here = partial(_seek, record=record, position=position, request=request)
-        found = await bounded_map(
-            lambda shard: self._owners.ask_owner(
-                shard.shard_id, "SeekSubscription", copy(request), here, pb.SeekSubscriptionResponse
-            ),
-            layout.shards,
-        )
-        return pb.SeekSubscriptionResponse(shards=[cursor for one in found for cursor in one.shards])
+
+        async def ask(shard_id: int) -> pb.SeekSubscriptionResponse:
+            here = partial(self._preview_here, request.subscription, position)
+            response = pb.SeekSubscriptionResponse
+            return await self._owners.ask_owner(shard_id, "SeekSubscription", copy(request), here, response)
+
+        for _ in range(LAYOUTS_MAX):
+            layout = await self._topics.get(topic)
+            found = await bounded_map(ask, [shard.shard_id for shard in layout.shards])
+            pairs = zip(layout.shards, found, strict=True)
+            is_complete = all(shard.state is ShardState.SEALED or one.without_children for shard, one in pairs)
+            if is_complete or await self._topics.is_current(layout):  # The check also refreshes the cache.
+                return pb.SeekSubscriptionResponse(shards=[cursor for one in found for cursor in one.shards])
+        raise unavailable(f"the topic's shards are being split or merged: try again (topic=`{topic}`)")
+
+    async def _preview_here(
+        self, name: str, position: StartPosition, shard: ServedShard
+    ) -> pb.SeekSubscriptionResponse:
+        if shard.log.cursors.get(name) is None:
+            await self._record(shard.topic, name)
+        await shard.may_open_producers()  # A split may be committed before this broker learns of it.
+        floor = await shard.position(position)
+        shard.check_served()
+        return pb.SeekSubscriptionResponse(shards=[cursor_at(shard, floor)], without_children=not shard.is_sealed)
 
     async def _seek_whole(
         self, topic: str, name: str, position: StartPosition, mark: bytes
