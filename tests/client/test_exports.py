@@ -24,6 +24,7 @@ PAIRS = ["Client", "Producer", "StreamConsumer", "QueueConsumer", "Reader"]
 ADMIN = [
     "topics",
     "namespaces",
+    "limits",
     "subscriptions",
     "access",
     "ledgers",

@@ -22,7 +22,7 @@ OF_ALL_BENCHMARKS = {"--local", "--data-dir", "--seconds", "--warm-up", "--runs"
 BENCH = {"publish", "latency", "consume", "catch-up", "end-to-end", "queue", "failover"}
 MUTATING = {
     "create", "delete", "seek", "skip", "produce", "consume", *BENCH,
-    "drain", "undrain", "decommission", "repair", "level", "recover",
+    "drain", "undrain", "decommission", "repair", "level", "recover", "namespace", "principal",
     "apply", "throttle", "pause", "resume", "cancel", "rollback", "split", "merge", "policy", "redrive",
     "grant", "revoke", "mode", "run", "reset", "backup", "restore", "forget-disk",
     "register", "compatibility", "import",
@@ -63,7 +63,7 @@ def test_the_verbs_are_the_documented_ones() -> None:
         "cluster backup", "cluster restore", "cluster check-rollout",
         "topics policy", "topics redrive", "namespaces policy", "cluster policy",
         "subscriptions list", "subscriptions describe", "subscriptions seek", "subscriptions delete",
-        "subscriptions create", "namespaces list",
+        "subscriptions create", "namespaces list", "limits list", "limits namespace", "limits principal",
         "subscriptions peek", "subscriptions locate", "subscriptions skip", "certs init", "certs issue", "certs show",
         "access grant", "access revoke", "access list", "access check", "access mode", "access whoami",
         "access token create", "access token list", "access token revoke",
