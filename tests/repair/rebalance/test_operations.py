@@ -370,3 +370,13 @@ def test_an_operation_that_no_process_works_on_has_a_problem() -> None:
     assert neglected(replace(operation, updated_us=late_us), late_us) == ""
     for waiting in (replace(operation, state=OperationState.PAUSED), replace(operation, ended_us=1)):
         assert neglected(waiting, late_us) == ""
+
+
+def test_a_move_into_another_rack_is_done_when_the_source_keeps_only_fragments_that_the_target_has() -> None:
+    world = World.of(1)
+    world.bookies = {name: BookieRegistration(name, name, rack) for name, rack in zip("abcd", "xxyz", strict=True)}
+    world.ledgers[1] = replace(ledger(1), fragments=(Fragment(0, tuple("adc")), Fragment(5, tuple("abc"))))
+    world.step()
+    world.copy(1)
+    world.step()
+    assert world.states() == "D"
