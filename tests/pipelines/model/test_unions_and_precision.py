@@ -85,7 +85,9 @@ UNIONS = {
 @pytest.mark.parametrize("text", ["00501", "10115"])
 async def test_text_in_a_union_with_numbers_stays_text(server, format, text):
     rows = [{"zip": value, "near": [value]} for value in (2.5, text)]
-    assert results(await published(server, UNIONS[format], rows)) == [rows] * 3
+    sample = await published(server, UNIONS[format], rows)
+    assert results(sample) == [rows] * 3
+    assert results(sample, "SELECT zip ->> '$' AS zip FROM rows")[0] == [{"zip": "2.5"}, {"zip": text}]
 
 
 @pytest.mark.process
@@ -140,6 +142,8 @@ async def test_nanoseconds_of_protobuf_arrive_or_make_a_dead_letter_that_names_t
     sample = await published(server, schema, [bytes([0, 0x0A, len(seen), *seen, 0x12, len(took), *took])] * 2)
     expected = [{"seen": PRECISE, "took": "0.000000001s"}] * 2
     assert results(sample, function=first_row, columns={"seen": "VARCHAR"}) == [expected] * 3
+    cast = results(sample, "SELECT seen::TIMESTAMPTZ AS seen FROM rows", columns={"seen": "VARCHAR"})
+    assert cast[0][0] == {"seen": "1970-01-01T00:00:01.123456Z"}
     assert results(sample, time="seen")[0][0]["seen"] == "1970-01-01T00:00:01.123456Z"
     _, [(_, reason), _] = to_rows(find_columns(sample.rows, registered=sample.registered), sample.rows)
     assert reason.startswith("seen has type TIMESTAMP")

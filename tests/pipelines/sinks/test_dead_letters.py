@@ -65,3 +65,21 @@ async def test_rejected_results_stop_the_run_until_the_step_allows_dead_letters(
     assert [n for n, _ in letters] == [1000, 50, 60]
     assert letters[0][1]["dead-letter.reason"].startswith(f"column n of {letters[0][1]['dead-letter.sink']} has type")
     assert "CHECK constraint" in letters[1][1]["dead-letter.reason"]
+
+
+async def test_a_result_of_a_window_that_does_not_fit_the_table_is_a_dead_letter(server, tmp_path, monkeypatch):
+    monkeypatch.setattr(instance, "IDLE_S", 0.05)
+    file, pipeline = str(tmp_path / "x.duckdb"), Pipeline("means")
+    with duckdb.connect(file) as database:
+        database.execute("CREATE TABLE x (mean DECIMAL(9, 1))")
+    pipeline.stream("prices", time="seen")
+    pipeline.sql("SELECT avg(price) AS mean FROM prices", every="1 hour", to=DuckDB(file, "x"))
+    rows = [{"seen": f"2025-01-01T0{hour}:00:00Z", "price": price} for hour, price in ((0, 2.25), (1, 2.5), (9, 1.0))]
+    async with connect(server) as client, asyncio.timeout(PATIENCE_S):
+        async with client.producer("prices") as producer:
+            await producer.send_many([json.dumps(row).encode() for row in rows])
+        await PipelineRun(client, pipeline, wait=False).run()
+        async with client.reader("prices.means.dead", start=EARLIEST, stop=LATEST) as reader:
+            assert [json.loads(one.payload)["mean"] async for one in reader] == [2.25]
+    with duckdb.connect(file) as database:
+        assert database.sql("SELECT max(mean) FROM x").fetchall() == [(2.5,)]

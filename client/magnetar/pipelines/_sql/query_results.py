@@ -62,7 +62,7 @@ def results_of(
     keys = [key_text(row[step.key]) for row in rows] if step.key else [None] * len(rows)
     found = [step_result(to_json(row), key, time) for row, key, time in zip(rows, keys, times_us, strict=True)]
     if rows:
-        columns.check(step.target, rows)
+        columns.check(step.target, rows, defers=bool(step.every_us))
     return found
 
 

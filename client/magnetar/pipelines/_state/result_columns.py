@@ -35,6 +35,7 @@ from magnetar.pipelines._model.value_types import (
     ValueType,
     arrow_type,
     is_number,
+    scalar_type,
     type_name,
 )
 from magnetar.pipelines._state.checkpoint import StateRow
@@ -134,8 +135,13 @@ class ResultColumns:
                 types[name] = type_name(found)
         self._keep(target, types)
 
-    def check(self, target: str, results: Sequence[Mapping[str, Any]]) -> None:
-        """Adds and widens columns for these results. If a result does not fit, raises ValueError and changes none."""
+    def check(self, target: str, results: Sequence[Mapping[str, Any]], *, defers: bool = False) -> None:
+        """Adds and widens columns for these results. If a result does not fit, raises ValueError and changes none.
+
+        Args:
+            defers: Whether to pass on a value that the sink will reject. The result of a window has no input row that
+                could become a dead letter, whereas the sink writer makes a dead letter of the result itself.
+        """
         sink = self._sinks.get(target)
         if sink is None:
             return
@@ -152,12 +158,23 @@ class ResultColumns:
                         # If the value were omitted, the column would get its default.
                         types[name] = type_name(type_for(column))
                 elif not _is_plain(type, value):
-                    types[name] = self._holding(target, name, type, value)
+                    try:
+                        types[name] = self._holding(target, name, type, value)
+                    except ValueError:
+                        if not (defers and self._sink_checks(target, name, type, value)):
+                            raise
         if len(types) > len(known):
             _check_names(types)
         if not types:
             raise ValueError(f"a result for {target} needs at least one column with a value")
         self._keep(target, types)
+
+    def _sink_checks(self, target: str, name: str, type: str | None, value: object) -> bool:
+        """Returns whether the sink can judge a value that does not fit the type of its column."""
+        if type is None or target not in self._tables or is_structured(arrow_type(type)):
+            return False
+        are_numbers = is_number(arrow_type(type)) and is_number(scalar_type(value))
+        return self._table_column(target, name) is not None or (are_numbers and target in self._fixed)
 
     def _holding(self, target: str, name: str, type: str | None, value: object) -> str:
         """Returns the type that the column needs to also hold this value. Raises ValueError if there is none."""
