@@ -90,7 +90,11 @@ class KafkaServer:
             )
 
         self._port = KafkaPort(
-            settings.kafka_listen, new_connection, self._context, settings.kafka_connections_per_host
+            settings.kafka_listen,
+            new_connection,
+            self._context,
+            settings.kafka_connections_per_host,
+            settings.kafka_require_tls,
         )
         broker.lag_task.kafka_notices = self._port.notices
         self.address = settings.kafka_advertised_address or f"{settings.kafka_host}:{self.port}"

@@ -71,6 +71,11 @@ class Listeners:
                 "clients can still connect in plain text: when all of them use TLS, remove the broker's setting "
                 f"`listen` (listen=`{settings.listen}`)"
             )
+        if mode is AccessMode.ENFORCE and settings.kafka_listen and not settings.kafka_require_tls:
+            found.append(
+                "the Kafka port accepts plain text: when all Kafka clients use TLS, set kafka_require_tls=true "
+                f"(kafka_listen=`{settings.kafka_listen}`)"
+            )
         if mode is AccessMode.ENFORCE and settings.isolate_tenants is False:
             found.append(
                 "tenants can read each other's schemas by id, and their topic names in /metrics unless "

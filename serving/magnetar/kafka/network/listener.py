@@ -53,6 +53,7 @@ class KafkaPort:
     Args:
         context: Returns the TLS context for each new connection. None disables TLS.
         per_host_max: The maximum number of connections from one host, or 0 for no limit.
+        requires_tls: Whether plaintext connections are closed.
     """
 
     def __init__(
@@ -61,8 +62,12 @@ class KafkaPort:
         new_connection: Callable[[PortKind], ConnectionProtocol],
         context: Callable[[], ssl.SSLContext] | None,
         per_host_max: int = 0,
+        requires_tls: bool = False,
     ) -> None:
         """Binds the port. Connections are refused until `serve` is called. Raises ListenError."""
+        if requires_tls and context is None:
+            raise ListenError("kafka_require_tls needs a certificate: set tls_dir")
+        self._requires_tls = requires_tls
         files_max, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
         total_max = CONNECTIONS_MAX if files_max == resource.RLIM_INFINITY else min(CONNECTIONS_MAX, files_max // 2)
         self._limits = ConnectionLimits(total_max, per_host_max)
@@ -134,11 +139,14 @@ class KafkaPort:
                 client.setsockopt(level, option, value)
             async with asyncio.timeout(FIRST_BYTE_S):
                 first = await _first_byte(client)
-            if first != TLS_RECORD:
+            if first != TLS_RECORD and not self._requires_tls:
                 return await self._attach(client, PortKind.PLAIN, None)
-            if self._context is not None:
+            if self._context is None:
+                log.warning("a Kafka client requested TLS, but this broker has no certificate: set tls_dir")
+            elif first == TLS_RECORD:
                 return await self._attach(client, PortKind.CLIENTS, self._context())
-            log.warning("a Kafka client requested TLS, but this broker has no certificate: set tls_dir")
+            elif first:
+                log.warning("rejected a Kafka client that does not use TLS", client=client.getpeername()[0])
             client.close()
         except (OSError, TimeoutError) as error:
             log.info("a Kafka client did not finish connecting", problem=str(error) or "the client sent nothing")
