@@ -70,6 +70,17 @@ def largest_timestamp_delta(data: bytes, count: int) -> int:
         return int(done.value)
 
 
+def timestamp_deltas(data: bytes, count: int) -> list[int]:
+    """Returns the timestamp delta of each record. The records must have been validated."""
+    deltas, at = [], 0
+    for _ in range(count):
+        size, at = _length(data, at)
+        delta, _ = _varint(data, at + 1, _LONG_BITS)
+        deltas.append(delta >> 1 ^ -(delta & 1))
+        at += size
+    return deltas
+
+
 def _scan_slice(data: bytes, at: int, first: int, count: int, largest: int) -> tuple[int, int, int, int, int]:
     """Checks up to SLICE records, and stops early at the record whose headers would exceed SLICE in total.
 

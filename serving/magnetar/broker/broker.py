@@ -61,7 +61,7 @@ from magnetar.metadata.cluster.ids import IdBlocks
 from magnetar.metadata.cluster.shards import ShardNotFound
 from magnetar.metadata.model.access_records import AccessMode
 from magnetar.metadata.model.keyspace import Keyspace
-from magnetar.metadata.model.levels import CLOCK_CHECKPOINT, DELIVERY, ELASTIC, FEATURES
+from magnetar.metadata.model.levels import CLOCK_CHECKPOINT, DELIVERY, ELASTIC, FEATURES, TIMESTAMP_BOUNDS
 from magnetar.metadata.model.records import BrokerRegistration, Owner
 from magnetar.metadata.store import MetadataStore
 from magnetar.node.audit import AuditLog
@@ -238,6 +238,7 @@ class Broker:
             self.clock.now_us,
             lambda: DELIVERY in self.features,
             self.clock.is_trusted,
+            lambda: TIMESTAMP_BOUNDS in self.features,
         )
         self._make_shard_components(store, keyspace, parts, now_us, rng)
         self._make_placement_and_admin(store, keyspace, bookies, now_us, rng)

@@ -49,6 +49,7 @@ from magnetar.managed_log.segments.chain import (
     roll_step,
     segment_bytes_for,
 )
+from magnetar.managed_log.segments.timestamps import TimestampTracker
 from magnetar.metadata.cluster.shards import ShardChange
 from magnetar.metadata.model.records import NO_ENTRY, LedgerPurpose, LedgerRecord, Segment, ShardRecord, ShardState
 from magnetar.wire.entry import BATCH_OVERHEAD, HEADER_SIZE, encode_entry
@@ -127,6 +128,7 @@ class Appender:
 
     Attributes:
         end_offset: The offset after the last confirmed message.
+        decodes_native: Whether native batches are decoded to learn their timestamps.
         _next_offset: The offset after the last message that was passed to a ledger writer.
         _last_time_us: The publish time of the last entry passed to a ledger writer. No later entry gets an earlier
             time.
@@ -152,6 +154,8 @@ class Appender:
         self._in_flight: deque[AppendedEntry] = deque()
         self._writer: WriterTask | None = None
         self._first_time_us = 0
+        self._timestamps = TimestampTracker()
+        self.decodes_native = False
         self._opened_us = 0
         self._roll_rules = self._rules_for(0)
         self._end_asked = False
@@ -181,7 +185,9 @@ class Appender:
         """Describes the open segment as if it ended at its last confirmed entry."""
         in_flight_bytes = sum(HEADER_SIZE + sum(batch.size for batch in entry.batches) for entry in self._in_flight)
         messages = self.end_offset - segment.first_offset
-        return replace(segment, messages=messages, bytes=self.open_bytes - in_flight_bytes)
+        return replace(
+            segment, messages=messages, bytes=self.open_bytes - in_flight_bytes, timestamps=self._timestamps.bounds
+        )
 
     @property
     def is_idle(self) -> bool:
@@ -324,6 +330,9 @@ class Appender:
         first_offset = self._next_offset
         publish_time_us = self._last_time_us = max(self._shard.now_us(), self._last_time_us)
         self._first_time_us = self._first_time_us or publish_time_us
+        if self._timestamps.is_complete:
+            for batch in batches:
+                self._timestamps.add(batch.data, publish_time_us // 1000, self.decodes_native)
         payload = encode_entry(first_offset, publish_time_us, [(b.data, b.selection, b.count) for b in batches])
         entry = AppendedEntry(self._writer.next_entry, first_offset, publish_time_us, batches)
         self._in_flight.append(entry)
@@ -453,6 +462,7 @@ class Appender:
 
         writer = self._writer = self._shard.writer(ledger, on_confirmed, on_lost, lambda _: self._schedule_pump())
         self._chain.open_first_time_us = self._first_time_us = 0
+        self._timestamps = TimestampTracker()
         self._opened_us = self._shard.now_us()
         retained = self._chain.bytes_above(self._chain.start_offset, 0, self.end_offset)
         self._roll_rules = self._rules_for(retained)
@@ -556,7 +566,8 @@ class Appender:
     def _segment_end(self, size_bytes: int) -> SegmentEnd:
         """Returns the end of the outgoing ledger, based on the entries that are confirmed so far."""
         assert self._writer is not None
-        return SegmentEnd(self._writer.ledger_id, self.end_offset, size_bytes, self._first_time_us)
+        timestamps = self._timestamps.bounds if self._shard.stores_timestamps() else None
+        return SegmentEnd(self._writer.ledger_id, self.end_offset, size_bytes, self._first_time_us, timestamps)
 
     async def _closed(self, left: WriterTask, slow_members_s: float = SLOW_MEMBERS_S) -> LedgerRecord:
         """Closes a fully confirmed ledger and returns its CLOSED record. Waits briefly for slow bookies."""

@@ -265,6 +265,10 @@ class ManagedLog:
         """Queues the batch for the next entry; `on_appended` is called when it is durable. Raises LogReleased."""
         self._appender.append(batch)
 
+    def track_native_timestamps(self) -> None:
+        """Makes the timestamp bounds of segments cover native batches too, which costs decoding each of them."""
+        self._appender.decodes_native = True
+
     def segment_started(self, ledger: LedgerRecord, last_entry: Callable[[], int]) -> None:
         self._reads.opened(Segment(ledger.ledger_id, self.end_offset), ledger, last_entry)
 

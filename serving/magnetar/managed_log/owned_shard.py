@@ -60,6 +60,7 @@ class LogParts:
     now_us: Callable[[], int]
     stores_returned: Callable[[], bool] = lambda: True
     trusts_clock: Callable[[], bool] = lambda: True
+    stores_timestamps: Callable[[], bool] = lambda: True
 
 
 class Retry:
@@ -92,6 +93,7 @@ class OwnedShard:
         self.settings = parts.settings
         self.now_us = parts.now_us
         self.trusts_clock = parts.trusts_clock
+        self.stores_timestamps = parts.stores_timestamps
         self.stores_returned = parts.stores_returned
         self.released: Released | None = None
         self.closed_cursor: LedgerRecord | None = None

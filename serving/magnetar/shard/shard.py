@@ -149,10 +149,15 @@ class ServedShard(SubscribedShard):
 
     async def follow_policy(self) -> None:
         await super().follow_policy()
+        self._follow_layout()
+
+    def _follow_layout(self) -> None:
         topic = self._topics.known_layout(self.topic)
         if topic is not None:
             policy = policy_of(topic, self._topics.policies.known)
             self.slot_sample.split_above = policy.scaling.split_above
+            if topic.partitions:
+                self.log.track_native_timestamps()
             self.log.set_placement(policy.placement)
 
     # --- producers ---
@@ -168,6 +173,7 @@ class ServedShard(SubscribedShard):
         self.check_served()
         if self.is_sealed:
             raise shard_sealed(self.shard_id)
+        self._follow_layout()
         if (rules := self._topics.known_retention(self.topic)) is not None:
             self.log.keeping = rules  # A new quota, or the quota of a shard that has just arrived, applies at once.
         if (over_quota := self.quota.admit()) is not None:

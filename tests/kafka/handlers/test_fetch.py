@@ -18,6 +18,7 @@ from magnetar.kafka.partitions.conversion import BATCH_BYTES
 from magnetar.kafka.protocol.apis import ApiKey
 from magnetar.kafka.protocol.errors import ErrorCode
 from magnetar.managed_log.log import ManagedLog
+from magnetar.managed_log.segments.timestamps import TimestampTracker
 from magnetar.metadata.model.records import AutoScaling, Policy, ScalingPolicy
 from magnetar.node.rpc import unavailable
 from magnetar.wire.kafka_encoding import SLICE
@@ -365,6 +366,13 @@ async def test_a_time_is_found_although_a_producer_s_clock_is_ahead(reader, shar
     assert found == [(0, 1, now_ms + 600), (0, 2, now_ms + 30_000), (0, 4, now_ms + 1_800_000), (0, -1, -1)]
 
 
+@pytest.fixture
+def without_bounds(monkeypatch):
+    """Makes the broker write segments as an older release did."""
+    monkeypatch.setattr(TimestampTracker, "bounds", None)
+
+
+@pytest.mark.usefixtures("without_bounds")
 @pytest.mark.parametrize("max_timestamp", [-1, 2_000, 99_000])
 @pytest.mark.parametrize("codec", [0, 3])
 async def test_a_time_is_found_in_batches_that_were_stored_with_a_wrong_maximum(reader, max_timestamp, codec):
@@ -412,7 +420,9 @@ async def test_a_search_does_not_read_again_what_an_earlier_search_has_ruled_out
     assert reads == [6, 7, 8]
 
 
+@pytest.mark.usefixtures("without_bounds")
 async def test_a_search_of_older_messages_that_runs_out_of_time_is_continued_by_the_next(reader, reads, monkeypatch):
+    monkeypatch.setattr(list_offsets, "UNBOUNDED_BYTES_MAX", 0)
     monkeypatch.setattr(list_offsets, "EARLIER_S", 0.0)
     monkeypatch.setattr(time_search, "EARLIER_BYTES_MIN", 1)
     for timestamp in (1, 2, 1 << 50):

@@ -6,6 +6,7 @@ For a timestamp, the result is the first message with that timestamp or a later 
 from __future__ import annotations
 
 import asyncio
+from typing import NamedTuple
 from weakref import WeakKeyDictionary
 
 from magnetar.kafka.partitions.lookup import ReadablePartitions
@@ -27,10 +28,20 @@ SEARCH_S = 10.0
 
 Clients retry the partitions that timed out, and each search then resumes where it stopped.
 """
+UNBOUNDED_BYTES_MAX = 256 << 20
+"""How much earlier data without timestamp bounds is searched completely. The partitions of a request share this."""
 EARLIER_S = 4.0
-"""How long a request searches the messages that were published before the requested time."""
+"""How long a request searches such data in a partition that has more of it."""
 SEARCHES_AT_ONCE = 16
 """The number of concurrent searches per request. Each search holds the data that it has read in memory."""
+
+
+class _Budget(NamedTuple):
+    """The limits that the searches of one request share."""
+
+    slots: asyncio.Semaphore
+    began_s: float
+    partitions: int
 
 
 class OffsetRequests:
@@ -44,24 +55,23 @@ class OffsetRequests:
         return {ApiKey.LIST_OFFSETS: self._list_offsets}
 
     async def _list_offsets(self, request: KafkaRequest) -> Response:
-        slots, began_s = asyncio.Semaphore(SEARCHES_AT_ONCE), asyncio.get_running_loop().time()
         topics = request.body["topics"]
-        return {"topics": await bounded_map(lambda topic: self._of_topic(request, topic, slots, began_s), topics)}
+        partitions = sum(len(topic["partitions"]) for topic in topics)
+        budget = _Budget(asyncio.Semaphore(SEARCHES_AT_ONCE), asyncio.get_running_loop().time(), partitions)
+        return {"topics": await bounded_map(lambda topic: self._of_topic(request, topic, budget), topics)}
 
-    async def _of_topic(
-        self, request: KafkaRequest, topic: Message, slots: asyncio.Semaphore, began_s: float
-    ) -> Message:
+    async def _of_topic(self, request: KafkaRequest, topic: Message, budget: _Budget) -> Message:
         asked = topic["partitions"]
         numbers = [one["partition_index"] for one in asked]
-        shards = await self._partitions.open(request, topic["name"], numbers, uses=False, due_s=began_s + SEARCH_S)
+        shards = await self._partitions.open(
+            request, topic["name"], numbers, uses=False, due_s=budget.began_s + SEARCH_S
+        )
         partitions = await bounded_map(
-            lambda one: self._of_partition(one, shards[one["partition_index"]], slots, began_s), asked
+            lambda one: self._of_partition(one, shards[one["partition_index"]], budget), asked
         )
         return {"name": topic["name"], "partitions": partitions}
 
-    async def _of_partition(
-        self, asked: Message, shard: ServedShard | ErrorCode, slots: asyncio.Semaphore, began_s: float
-    ) -> Message:
+    async def _of_partition(self, asked: Message, shard: ServedShard | ErrorCode, budget: _Budget) -> Message:
         number = asked["partition_index"]
         # An unsupported special value, such as MAX_TIMESTAMP. Without an error, the client would conclude that no
         # message exists.
@@ -70,17 +80,18 @@ class OffsetRequests:
         if isinstance(shard, ErrorCode):
             return {"partition_index": number, "error_code": shard}
         try:
-            async with asyncio.timeout_at(began_s + SEARCH_S), slots:
-                found = await self._find(shard, asked["timestamp"], began_s)
+            async with asyncio.timeout_at(budget.began_s + SEARCH_S), budget.slots:
+                found = await self._find(shard, asked["timestamp"], budget)
         except (LogError, RpcError, TimeoutError):
             return {"partition_index": number, "error_code": ErrorCode.NOT_LEADER_OR_FOLLOWER}
         return {"partition_index": number, "offset": found.offset, "timestamp": found.timestamp}
 
-    async def _find(self, shard: ServedShard, timestamp: int, began_s: float) -> FoundOffset:
+    async def _find(self, shard: ServedShard, timestamp: int, budget: _Budget) -> FoundOffset:
         """Returns the offset for a timestamp, LATEST or EARLIEST. Raises LogError or RpcError."""
         if timestamp == LATEST:
             return FoundOffset(await shard.position(Anchor.LATEST))
         if timestamp == EARLIEST:
             return FoundOffset(shard.log.kept_from)
         index = self._indexes.setdefault(shard, TimeIndex())
-        return await TimeSearch(shard, index, timestamp).find(began_s + EARLIER_S)
+        search = TimeSearch(shard, index, timestamp)
+        return await search.find(UNBOUNDED_BYTES_MAX // budget.partitions, budget.began_s + EARLIER_S)

@@ -1,13 +1,17 @@
 """Finds the first message of a shard that has a given timestamp or a later one.
 
-Producers choose timestamps freely, and the log is indexed only by publish time. The search therefore reads messages,
-and keeps what it learns in a `TimeIndex`, so that a retry or a later search does not read them again.
+Producers choose timestamps freely, and the log is in publish order. The search therefore visits the segments from the
+oldest on, and uses their timestamp bounds (`managed_log/segments/timestamps.py`):
 
-1. The search reads the messages that were published at or after the time, until one matches.
-2. It then reads the messages that were published earlier, which can match if a producer's clock was ahead. It begins
-   with the newest, because most clocks differ only slightly.
-3. Step 2 rarely finds anything, and would take hours in a very large shard. It therefore ends at a deadline, once it
-   has read EARLIER_BYTES_MIN. The next search continues from there.
+1. A segment whose largest timestamp is too small is skipped.
+2. In any other segment with bounds, the search starts at the first message that was published late enough to match.
+3. A segment without bounds is read. Its messages that were published before the time are searched last, newest first,
+   because they match only if their producer's clock was ahead.
+
+The search keeps what it learns in a `TimeIndex`, so that a retry or a later search does not read those messages again.
+
+Step 3 could take hours in a large shard that an older release wrote. If there is too much data without bounds, the
+search of the earlier messages therefore ends at a deadline, and the next search continues from there.
 """
 
 from __future__ import annotations
@@ -22,16 +26,17 @@ import structlog
 
 from magnetar.kafka.partitions.time_index import TimeIndex, TimeSpan
 from magnetar.managed_log.segments.cache import StoredEntry
+from magnetar.metadata.model.records import Segment
 from magnetar.shard.shard import ServedShard
 from magnetar.wire.batch import BODY_BYTES_MAX, BatchBody, MalformedBatch, kafka_records_of, parse_header
 from magnetar.wire.entry import EntryBatch
 from magnetar.wire.kafka_compression import decompress_records
 from magnetar.wire.kafka_records import NO_TIMESTAMP, RECORDS_HEADER_SIZE, MalformedRecords, parse_records_header
-from magnetar.wire.kafka_validation import largest_timestamp_delta
+from magnetar.wire.kafka_validation import largest_timestamp_delta, timestamp_deltas
 
 EARLIER_BYTES_MIN = 4 << 20
 AHEAD_MS = (1_000, 60_000, 3_600_000, 1 << 63)
-"""How far before the wanted time each pass over earlier messages begins. The last pass covers the whole shard."""
+"""How long before the requested time each pass of step 3 begins. The last pass begins at the start of the shard."""
 
 log = structlog.get_logger("magnetar.kafka")
 
@@ -53,17 +58,43 @@ class TimeSearch:
         self._read_bytes = 0
         self._is_cut_short = False
 
-    async def find(self, earlier_due_s: float) -> FoundOffset:
+    async def find(self, unbounded_bytes_max: int, earlier_due_s: float) -> FoundOffset:
         """Returns the first match. Raises LogError or RpcError.
 
-        `earlier_due_s` is the deadline for searching the messages that were published before the wanted time.
+        Args:
+            unbounded_bytes_max: The size up to which earlier segments without bounds are searched completely.
+            earlier_due_s: The deadline for searching those segments if they are larger.
         """
-        end = await self._published_at(self._timestamp)
-        found = await self._first(end, self._shard.log.end_offset, inf)
-        self._read_bytes = 0
+        shard_log, found = self._shard.log, None
+        published, end = await self._published_at(self._timestamp), shard_log.end_offset
+        offset = shard_log.kept_from
+        unbounded: list[Segment] = []
+        while found is None and offset < end:
+            segment = await shard_log.segment_at(offset)
+            if (bounds := segment.timestamps) is None:
+                if offset < published:
+                    unbounded.append(segment)
+                found = await self._first(segment, published, end)
+            elif bounds.max_ms >= self._timestamp:
+                found = await self._first(segment, await self._published_at(self._timestamp - bounds.ahead_ms), end)
+            offset = segment.end_offset
+        due_s = earlier_due_s if sum(segment.bytes for segment in unbounded) > unbounded_bytes_max else inf
+        if unbounded:
+            found = await self._first_earlier(unbounded, published, due_s) or found
+        if found is None:
+            await self._shard.check_end()  # Another broker may have taken over, and know newer messages.
+        return found or FoundOffset()
+
+    async def _first_earlier(self, segments: Sequence[Segment], end: int, due_s: float) -> FoundOffset | None:
+        """Returns the first match below `end` in these segments that is found before the deadline."""
+        found, self._read_bytes = None, 0
         for ahead_ms in AHEAD_MS:
             begin = await self._published_at(self._timestamp - ahead_ms)
-            found, end = await self._first(begin, end, earlier_due_s) or found, begin
+            for segment in segments:
+                if match := await self._first(segment, begin, end, due_s):
+                    found = match
+                    break
+            end = begin
             if self._is_cut_short:
                 log.info(
                     "a search by time skipped older messages, which match only if their producer's clock was ahead",
@@ -71,17 +102,16 @@ class TimeSearch:
                     shard=self._shard.shard_id,
                 )
                 break
-        if found is None:
-            await self._shard.check_end()  # Another broker may have taken over, and know newer messages.
-        return found or FoundOffset()
+        return found
 
     async def _published_at(self, timestamp: int) -> int:
         shard_log = self._shard.log
         return max(await shard_log.offset_at(timestamp * 1000) if timestamp > 0 else 0, shard_log.kept_from)
 
-    async def _first(self, offset: int, end: int, due_s: float) -> FoundOffset | None:
-        """Returns the first match from `offset` up to `end`, or None if there is none or the deadline has passed."""
-        while (offset := self._index.skip(offset, self._timestamp)) < end:
+    async def _first(self, segment: Segment, offset: int, end: int, due_s: float = inf) -> FoundOffset | None:
+        """Returns the segment's first match from `offset` up to `end`, or None if none is found by the deadline."""
+        offset, end = max(offset, segment.first_offset), min(end, segment.end_offset)
+        while offset < end and (offset := self._index.skip(offset, self._timestamp)) < end:
             if self._read_bytes >= EARLIER_BYTES_MIN and asyncio.get_running_loop().time() >= due_s:
                 self._is_cut_short = True
                 return None
@@ -128,6 +158,8 @@ def _timestamps(batch: EntryBatch, publish_time_ms: int, wanted: int) -> list[in
                 data = decompress_records(header.codec, records[RECORDS_HEADER_SIZE:], BODY_BYTES_MAX)
                 if (largest := header.first_timestamp + largest_timestamp_delta(data, header.count)) < wanted:
                     return [largest] * batch.count
+                # Event times cannot be used here, because they omit timestamps that are not valid dates.
+                return [header.first_timestamp + delta for delta in timestamp_deltas(data, header.count)]
         times = BatchBody(batch.batch, parse_header(batch.batch, check=False), selection=batch.selection).event_times
     except MalformedBatch:
         return [fallback] * batch.count  # The consumer that fetches the batch will get the error.

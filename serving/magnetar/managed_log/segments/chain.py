@@ -22,7 +22,7 @@ from dataclasses import dataclass, replace
 from enum import Enum
 from typing import NamedTuple
 
-from magnetar.metadata.model.records import Segment, ShardRecord
+from magnetar.metadata.model.records import Segment, ShardRecord, TimestampBounds
 
 SEGMENTS_PER_PAGE = 256
 TRIM_SEGMENTS_MAX = 16
@@ -212,6 +212,7 @@ class SegmentEnd:
     end_offset: int
     size_bytes: int
     first_time_us: int
+    timestamps: TimestampBounds | None = None
 
     def close(self, record: ShardRecord) -> ShardRecord:
         """Returns the record with the segment closed, or unlinked if the segment has no messages."""
@@ -220,7 +221,9 @@ class SegmentEnd:
         messages = self.end_offset - last.first_offset
         if messages == 0:
             return replace(record, segments=record.segments[:-1])
-        closed = replace(last, messages=messages, bytes=self.size_bytes, first_time_us=self.first_time_us)
+        closed = replace(
+            last, messages=messages, bytes=self.size_bytes, first_time_us=self.first_time_us, timestamps=self.timestamps
+        )
         return replace(record, segments=(*record.segments[:-1], closed))
 
     def move_on(self, record: ShardRecord) -> tuple[ShardRecord, Pages]:

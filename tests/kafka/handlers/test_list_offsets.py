@@ -1,0 +1,94 @@
+"""A lookup by time finds the first message with that timestamp or a later one, and reads little for it."""
+
+from __future__ import annotations
+
+import random
+from datetime import UTC, datetime, timedelta
+
+import pytest
+
+from magnetar.catalog.partitions import Partitions
+from magnetar.client import connect
+from magnetar.kafka.handlers import list_offsets
+from magnetar.kafka.partitions import time_search
+from magnetar.managed_log.segments import chain
+from magnetar.metadata.model.codec import encode_counter
+from magnetar.metadata.store import Put
+from testing.broker_world import KEYSPACE, PATIENCE_S, TOPIC, eventually
+from testing.kafka_log import partition_at
+from testing.kafka_reader import KafkaReader
+from testing.record_batches import KafkaRecord, altered, record_batch
+
+EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
+
+
+async def publish(broker, rng: random.Random, times: list[int]) -> None:
+    """Publishes messages with these timestamps, through either protocol."""
+    if rng.random() < 0.6:
+        records = record_batch([KafkaRecord(b"x", timestamp=time) for time in times], codec=rng.choice([0, 1]))
+        await KafkaReader(broker).publish(altered(records, max_timestamp=-1))
+        return
+    async with connect(broker.address, timeout=PATIENCE_S) as client, client.producer(TOPIC) as producer:
+        for time in times:
+            await producer.send(b"x", event_time=EPOCH + timedelta(milliseconds=time))
+
+
+async def end_segment(shard) -> None:
+    shard.log._appender.end_segment()
+    await eventually(lambda: shard.log.record.segments[-1].messages)
+
+
+@pytest.mark.parametrize("ending", ["stop", pytest.param("crash", marks=pytest.mark.slow)])
+async def test_lookups_agree_with_a_scan_of_all_timestamps(cluster, broker, monkeypatch, ending):
+    monkeypatch.setattr(chain, "SEGMENTS_PER_PAGE", 3)
+    monkeypatch.setattr(list_offsets, "EARLIER_S", 0.0)
+    monkeypatch.setattr(time_search, "EARLIER_BYTES_MIN", 0)
+    rng, times = random.Random(ending), []
+    await broker.topics.create(TOPIC, 1, Partitions())
+    for number in range(24):
+        shard = await partition_at(broker)
+        added = [cluster.now_us() // 1000 + rng.randint(-9, 9) * 2**number for _ in range(3)]
+        await publish(broker, rng, added)
+        times += added
+        if number % 3 == 1:
+            await end_segment(shard)
+        elif number == 18:
+            if ending == "crash":
+                await cluster.kill(broker)
+                await cluster.end_session(broker)
+            else:
+                cluster.brokers.remove(broker)
+                await broker.stop()
+            broker = await cluster.start_broker()
+    assert shard.log.record.pages
+    reads, read = [], shard.log.read
+    monkeypatch.setattr(shard.log, "read", lambda offset: reads.append(offset) or read(offset, max_bytes=1))
+    for start in (0, 20):
+        await shard.log.delete_below(start)
+        for wanted in [time + later for time in times for later in (0, 1)]:
+            reads.clear()
+            matches = [(offset, time) for offset, time in enumerate(times) if offset >= start and time >= wanted]
+            # A new reader has not learned anything from earlier searches.
+            assert await KafkaReader(broker).offset_at(wanted) == (0, *min(matches, default=(-1, -1)))
+            if ending == "stop" and not start:
+                assert len({await shard.log.segment_at(offset) for offset in reads}) == bool(matches)
+
+
+@pytest.mark.parametrize("level", [6, 7])
+async def test_bounds_are_stored_only_at_their_feature_level(cluster, level):
+    await cluster.store.txn([], [Put(KEYSPACE.level(), encode_counter(level))])
+    broker = await cluster.start_broker()
+    await broker.topics.create(TOPIC, 1, Partitions())
+    shard, reader = await partition_at(broker), KafkaReader(broker)
+    await reader.publish(record_batch([KafkaRecord(b"x", timestamp=1 << 62)]))
+    await end_segment(shard)
+    assert (shard.log.record.segments[0].timestamps is not None) == (level == 7)
+    assert await reader.offset_at(1 << 61) == (0, 0, 1 << 62)
+
+
+async def test_missing_timestamps_and_timestamps_in_nanoseconds_are_compared_as_they_are(broker):
+    await broker.topics.create(TOPIC, 1, Partitions())
+    await partition_at(broker)
+    reader = KafkaReader(broker)
+    await reader.publish(record_batch([KafkaRecord(b"x", timestamp=time) for time in (-1, 5, 10**18)]))
+    assert [await reader.offset_at(time) for time in (1, 6)] == [(0, 1, 5), (0, 2, 10**18)]
