@@ -15,7 +15,7 @@ from enum import Enum
 from typing import Any, Protocol, TypeAlias
 
 from magnetar.metadata.model.access_records import Action
-from magnetar.wire.names import NAME_LENGTH_MAX, InvalidName, TopicName
+from magnetar.wire.names import NAME_LENGTH_MAX, SCHEDULE_SUFFIX, InvalidName, TopicName
 
 ANONYMOUS = "anonymous"
 SERVER_ROLES = frozenset({"broker", "bookie", "metadata"})
@@ -63,6 +63,7 @@ class Rule(Enum):
     DESCRIBE = "the same, or view or operate, which show all topics"
     PRODUCE = "produce, on the topic"
     CONSUME = "consume, on the topic and for the subscription that the request names"
+    SKIP = "the same; or produce, if the request cancels one message that the caller has scheduled"
     ADMIN = "admin, on the topic or namespace; operate, if the request names none"
     SCHEMAS = "admin, on the topic that a subject names"
     VIEW = "view; operate, if the request changes something"
@@ -83,6 +84,7 @@ SUFFICIENT: Mapping[Rule, frozenset[Action]] = {
     Rule.DESCRIBE: _OF_TOPICS | {Action.VIEW, Action.OPERATE},
     Rule.PRODUCE: frozenset({Action.PRODUCE, Action.ADMIN}),
     Rule.CONSUME: frozenset({Action.CONSUME, Action.ADMIN}),
+    Rule.SKIP: _OF_TOPICS,
     Rule.ADMIN: frozenset({Action.ADMIN}),
     Rule.SCHEMAS: frozenset({Action.ADMIN}),
     Rule.VIEW: frozenset({Action.VIEW, Action.OPERATE}),
@@ -95,11 +97,11 @@ SUFFICIENT: Mapping[Rule, frozenset[Action]] = {
 """
 
 BETWEEN_SERVERS = frozenset({Rule.BROKERS, Rule.SERVERS, Rule.INSPECT, Rule.STORE})
-OF_RESOURCES = frozenset({Rule.TOPIC, Rule.DESCRIBE, Rule.PRODUCE, Rule.CONSUME, Rule.ADMIN, Rule.MOVE})
+OF_RESOURCES = frozenset({Rule.TOPIC, Rule.DESCRIBE, Rule.PRODUCE, Rule.CONSUME, Rule.SKIP, Rule.ADMIN, Rule.MOVE})
 """The rules for which the decision also depends on the request."""
 
 OF_ADMINISTRATORS = frozenset(
-    {Rule.DESCRIBE, Rule.CONSUME, Rule.ADMIN, Rule.SCHEMAS, Rule.VIEW, Rule.GRANTS, Rule.OPERATE, Rule.MOVE}
+    {Rule.DESCRIBE, Rule.CONSUME, Rule.SKIP, Rule.ADMIN, Rule.SCHEMAS, Rule.VIEW, Rule.GRANTS, Rule.OPERATE, Rule.MOVE}
 )
 
 _ALL = frozenset(Rule)
@@ -230,6 +232,10 @@ def requirement(rule: Rule, request: Any) -> tuple[Rule, Resource]:
     namespace = getattr(request, "namespace", "")
     if rule is Rule.ADMIN and not topic and not namespace:
         rule = Rule.OPERATE
+    if rule is Rule.SKIP and not (
+        topic.endswith(SCHEDULE_SUFFIX) and request.HasField("offset") and not request.ranges
+    ):
+        rule = Rule.CONSUME
     resource = topic or (f"{namespace}/*" if namespace else "")
     return rule, Resource(_readable(resource), _readable(getattr(request, "subscription", "")))
 

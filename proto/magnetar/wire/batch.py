@@ -76,6 +76,7 @@ __all__ = [
     "NO_SEQUENCE",
     "ORIGIN",
     "PRODUCER_ID_SIZE",
+    "SCHEDULED_BY",
     "SCHEMA_ID",
     "SEQUENCES",
     "TRANSACTION",
@@ -95,6 +96,7 @@ __all__ = [
     "restamp",
     "slots",
     "to_arrow",
+    "with_extension",
     "wrap_kafka_records",
 ]
 
@@ -119,6 +121,8 @@ FOR_SUBSCRIPTION = 12
 
 Readers, which have no subscription, see the messages too.
 """
+SCHEDULED_BY = 13
+"""Extension that a broker adds to scheduled messages. It holds a digest of the principal that sent them."""
 MUST_UNDERSTAND = 0x8000
 KAFKA_RECORDS = 9 | MUST_UNDERSTAND
 """Extension that marks the body as a Kafka record batch. Only brokers create such batches."""
@@ -329,6 +333,14 @@ def extensions(data: bytes | memoryview, header: BatchHeader) -> list[tuple[int,
         found.append((kind, bytes(data[position : position + size])))
         position += size
     return found
+
+
+def with_extension(data: bytes, kind: int, value: bytes) -> bytes:
+    """Returns a copy of a validated native batch with one more extension, which follows its other extensions."""
+    added, view = _EXTENSION.pack(kind, len(value)) + value, memoryview(data)
+    *fields, body_offset = _FIELDS.unpack_from(data, _CHECKED_FROM)
+    changed = _FIELDS.pack(*fields, body_offset + len(added))
+    return _seal((changed, view[HEADER_SIZE:body_offset], added, view[body_offset:]))
 
 
 def only_subscription(data: bytes | memoryview, count: int) -> str:

@@ -21,6 +21,7 @@ Rules:
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Container
 from contextlib import suppress
 from enum import Enum
 from typing import Protocol
@@ -29,7 +30,7 @@ import structlog
 
 from magnetar.catalog.errors import checked_name, rpc_error_of, topic_name
 from magnetar.catalog.producer_names import named_producer_id
-from magnetar.metadata.model.levels import ELASTIC, LIMITS
+from magnetar.metadata.model.levels import ELASTIC, LIMITS, SCHEDULE_SENDERS
 from magnetar.node.authorization import Caller, Resource, Rule
 from magnetar.node.rpc import GONE, RpcError, ServerStream, invalid_argument, malformed, parse
 from magnetar.rpc.wakeup import Wakeup
@@ -41,6 +42,7 @@ from magnetar.shard.limits.rates import Charge
 from magnetar.shard.metrics import BrokerMetrics
 from magnetar.shard.producers.budget import ByteBudget
 from magnetar.shard.producers.dedup import NO_SEQUENCE, PRODUCER_ID_BYTES, LastStored, Verdict
+from magnetar.shard.scheduling.senders import with_sender
 from magnetar.shard.shard import ServedShard, fenced, superseded
 from magnetar.v1 import broker_pb2, common_pb2
 from magnetar.wire.batch import BODY_BYTES_MAX, BatchHeader, MalformedBatch, kafka_records_of, parse_header
@@ -85,6 +87,8 @@ class ProduceBroker(Protocol):
     fair_shares: FairShares
     max_message_bytes: int
 
+    @property
+    def features(self) -> Container[str]: ...
     def handshake(self, hello: common_pb2.Hello) -> common_pb2.HelloReply: ...
     def next_opening(self) -> int: ...
     def is_scheduler(self, caller: Caller, producer: str) -> bool: ...
@@ -409,6 +413,8 @@ class ProduceSession:
             if refused is not None:
                 self._refuse(producer, refused, header)
                 return
+            if shard.schedule is not None and SCHEDULE_SENDERS in self._broker.features:
+                data = with_sender(data, self._stream.caller.principal)
             producer.in_flight += 1
             producer.outstanding_bytes += len(data)
             shard.push(producer, header, data)

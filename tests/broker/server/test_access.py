@@ -35,6 +35,7 @@ from magnetar.v1 import admin_pb2, common_pb2, rebalance_pb2, repair_pb2
 from testing.bookie_cluster import KEYSPACE
 from testing.broker_world import Calls, Cluster
 from testing.certificate_files import write_certificate
+from testing.consume_world import QUEUE
 from testing.faulty_store import Fault, deliver, lose_reply
 
 HOUR_US = 3_600_000_000
@@ -714,3 +715,41 @@ async def test_what_is_revoked_is_reported_so_although_the_store_does_not_answer
     await operator.ask("RevokeToken", token_id=token.token_id)
     assert await operator.grant("token:ann", "a/b/c", pb.ACTION_PRODUCE, revoke=True) == []
     assert await cluster.store.get(KEYSPACE.token(token.token_id)) is None
+
+
+async def test_a_producer_may_cancel_its_own_scheduled_message_and_skip_nothing_else(
+    operator: Person, broker: Broker, ca: Path
+) -> None:
+    await operator.create("a/b/c")
+    await operator.ask("CreateSubscription", topic="a/b/c", subscription="schedule", type=QUEUE)
+    # This broker has no port for servers, so it publishes due messages anonymously.
+    await operator.grant("anonymous", "a/b/c", pb.ACTION_PRODUCE)
+    sent, tokens = {}, {}
+    for name in ("ann", "bob"):
+        await operator.grant(f"token:{name}", "a/b/c", pb.ACTION_PRODUCE)
+        tokens[name] = (await operator.token(name)).secret
+        async with connect(broker.tls_address, ca=ca, token=tokens[name]) as client, client.producer("a/b/c") as one:
+            sent[name] = await one.send(b"later", key=name, deliver_after=3600)
+            await one.send(name.encode(), key=name, deliver_after=0.05)
+            ordinary = await one.send(b"now")
+    later = {"topic": "a/b/c.later", "subscription": "schedule"}
+    own = {**later, "shard_id": sent["ann"].shard, "offset": sent["ann"].offset}
+    everything = [admin_pb2.OffsetRange(shard_id=sent["bob"].shard, end_offset=9)]
+    for request in (
+        {**own, "offset": sent["bob"].offset},
+        {**own, "ranges": everything},
+        {**own, "passed_on": True},
+        {**later, "ranges": everything},
+        {**later, "count": 1},
+        {**later, "before_us": 1 << 60},
+        {**later, "topic": "a/b/c", "shard_id": ordinary.shard, "offset": ordinary.offset},
+    ):
+        assert (
+            await refused(operator.with_token(tokens["ann"]).ask("SkipMessages", **request))
+        ).reason == NOT_AUTHORIZED
+    async with connect(broker.tls_address, ca=ca, token=tokens["ann"]) as client:
+        assert [await client.admin.subscriptions.skip(**later, id=str(sent["ann"])) for _ in range(2)] == [1, 0]
+        await operator.grant("token:ann", "a/b/c", pb.ACTION_CONSUME)
+        assert await client.admin.subscriptions.skip(**later, id=sent["bob"]) == 1
+        async with client.reader("a/b/c", start=EARLIEST) as reader:
+            assert sorted([(await reader.receive(20)).payload for _ in range(4)]) == [b"ann", b"bob", b"now", b"now"]

@@ -51,6 +51,9 @@ TIMESTAMP_BOUNDS = "timestamp-bounds"
 PLACEMENT = "placement"
 """Policies set the quorums of ledgers, and ledger records can limit the number of members in a rack."""
 
+SCHEDULE_SENDERS = "schedule-senders"
+"""Scheduled messages are stored with their sender, who may cancel them."""
+
 FEATURE_LEVELS = {
     ELASTIC: 2,
     LOSSES: 2,
@@ -61,6 +64,7 @@ FEATURE_LEVELS = {
     VIEW: 6,
     SCHEMA_MODES: 7,
     CLOCK_CHECKPOINT: 7,
+    SCHEDULE_SENDERS: 7,
     PLACEMENT: 7,
     TIMESTAMP_BOUNDS: 7,
     LIMITS: 7,

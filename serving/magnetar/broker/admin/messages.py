@@ -10,12 +10,15 @@ from collections.abc import Iterable, Iterator, Mapping
 
 from magnetar.broker.stats.group_reports import GroupReports
 from magnetar.broker.stats.shard_owners import ShardOwners
+from magnetar.catalog.companion_topics import SCHEDULE_SUBSCRIPTION
 from magnetar.catalog.errors import RETRY_AFTER_MS, checked_name, topic_name
 from magnetar.catalog.topics import TopicCatalog
 from magnetar.metadata.model.records import SubscriptionRecord, SubscriptionType
+from magnetar.node.authorization import Resource, Rule
 from magnetar.node.rpc import Context, UnaryHandler, invalid_argument, parse, unavailable
 from magnetar.runtime.bounded import bounded_map
 from magnetar.shard.scheduling.scheduled_batch import due_time_in
+from magnetar.shard.scheduling.senders import was_sent_by
 from magnetar.shard.shard import ServedShard
 from magnetar.shard.subscriptions.unacknowledged import DeliveryState, Located, divide_by_backlog, end_of, located
 from magnetar.v1 import admin_pb2 as pb
@@ -90,7 +93,7 @@ class MessageAdmin:
 
     # --- skip ---
 
-    async def skip(self, data: bytes, _context: Context) -> bytes:
+    async def skip(self, data: bytes, context: Context) -> bytes:
         request = parse(pb.SkipMessagesRequest, data)
         topic, name = topic_name(request.topic), checked_name("subscription", request.subscription)
         if request.passed_on:
@@ -98,10 +101,24 @@ class MessageAdmin:
             return (await _skip(shard, name, request)).SerializeToString()
         await self._record(topic, name)
         parts = await self._parts(topic, name, request)
+        if not context.allows(Rule.CONSUME, Resource(topic, name)):
+            batch = await self._waiting_batch(topic, name, request)
+            if not batch:
+                return pb.SkipMessagesResponse().SerializeToString()
+            if name != SCHEDULE_SUBSCRIPTION or not was_sent_by(batch, context.caller.principal):
+                context.check(Rule.CONSUME, Resource(topic, name))
         responses = await bounded_map(self._skip_in, parts)
         response = pb.SkipMessagesResponse(messages=sum(skipped.messages for skipped in responses))
         response.ranges.extend(found for skipped in responses for found in skipped.ranges)
         return response.SerializeToString()
+
+    async def _waiting_batch(self, topic: str, name: str, request: pb.SkipMessagesRequest) -> bytes:
+        """Returns the batch of the message that the request names, or b"" if that message is not waiting."""
+        wanted = pb.PeekSubscriptionRequest(shard_id=request.shard_id, first_offset=request.offset)
+        for found in (await self._peek_shard(topic, name, request.shard_id, wanted, 1)).batches:
+            if found.first_offset + found.messages[0].index == request.offset:
+                return found.batch
+        return b""
 
     async def _skip_in(self, part: pb.SkipMessagesRequest) -> pb.SkipMessagesResponse:
         """Skips messages in one shard.

@@ -27,8 +27,8 @@ class EnabledFeatures:
         self._on_raised = on_raised
         self._level = FIRST_LEVEL
 
-    def __contains__(self, feature: str) -> bool:
-        return FEATURE_LEVELS[feature] <= self._level
+    def __contains__(self, feature: object) -> bool:
+        return isinstance(feature, str) and FEATURE_LEVELS[feature] <= self._level
 
     async def read(self) -> None:
         """Reads the feature level, and calls `on_raised` if it has increased. Raises MetadataUnavailable."""

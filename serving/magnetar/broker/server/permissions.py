@@ -30,7 +30,7 @@ ADMIN_SERVICE: Mapping[str, Rule] = {
     "PeekSubscription": Rule.CONSUME,
     "LocateMessage": Rule.CONSUME,
     "SeekSubscription": Rule.CONSUME,
-    "SkipMessages": Rule.CONSUME,
+    "SkipMessages": Rule.SKIP,
     "DeleteSubscription": Rule.CONSUME,
     "CreateTopic": Rule.ADMIN,
     "DeleteTopic": Rule.ADMIN,
