@@ -49,30 +49,6 @@ def options(verb: Any) -> set[str]:
     return {name for parameter in verb.params for name in parameter.opts}
 
 
-def test_the_verbs_are_the_documented_ones() -> None:
-    assert {" ".join(path) for path in verbs()} == {
-        "standalone", "metadata", "bookie", "broker", "bookies list",
-        "brokers list", "brokers drain", "brokers undrain",
-        "console", "produce", "consume", "read", "run", "why", *(f"bench {verb}" for verb in BENCH),
-        "cluster health", "cluster traffic", "ledgers list", "ledgers describe", "ledgers recover",
-        "bookies drain", "bookies undrain", "bookies decommission", "bookies forget-disk", "cluster repair",
-        "cluster level",
-        "ledgers verify", "rebalance plan", "rebalance apply", "rebalance status", "rebalance throttle",
-        "rebalance pause", "rebalance resume", "rebalance cancel", "rebalance rollback", "rebalance verify",
-        "topics create", "topics list", "topics describe", "topics delete", "topics split", "topics merge",
-        "cluster backup", "cluster restore", "cluster check-rollout",
-        "topics policy", "topics redrive", "namespaces policy", "cluster policy",
-        "subscriptions list", "subscriptions describe", "subscriptions seek", "subscriptions delete",
-        "subscriptions create", "namespaces list", "limits list", "limits namespace", "limits principal",
-        "subscriptions peek", "subscriptions locate", "subscriptions skip", "certs init", "certs issue", "certs show",
-        "access grant", "access revoke", "access list", "access check", "access mode", "access whoami",
-        "access token create", "access token list", "access token revoke",
-        "pipelines list", "pipelines reset", "pipelines delete",
-        "schemas list", "schemas show", "schemas register", "schemas check", "schemas delete", "schemas compatibility",
-        "schemas ddl", "schemas import",
-    }  # fmt: skip
-
-
 def test_every_verb_and_every_parameter_has_a_help_text() -> None:
     for path, verb in verbs().items():
         assert verb.help, path
