@@ -4,6 +4,8 @@ VENV := .venv
 BIN := $(VENV)/bin
 PROTO_VENV := .venv-proto
 OTHER_VENV := .venv-other
+LOWEST_VENV := .venv-lowest
+NEWEST_PYTHON := 3.14
 # The tests start hundreds of processes: without stored bytecode each would compile all modules.
 unexport PYTHONDONTWRITEBYTECODE
 # More workers than two cores can run at once, because many tests wait for processes and timeouts.
@@ -12,7 +14,7 @@ PROTO_FILES := $(wildcard proto/magnetar/v1/*.proto proto/magnetar/etcd/*.proto)
 
 .DEFAULT_GOAL := help
 .PHONY: help docs demo screenshots test test-integration test-system test-all test-fast test-delayed test-other-python cluster-test kafka-clients kubernetes packaging lake-engines full-size sim sim-pipelines soak takeover tls-cost hand-off cuts repair rebalance bench bench-check bench-released bench-peers bench-pipelines bench-backlog allocations
-.PHONY: fuzz check tiers-check helm proto proto-check kafka-tables deploy-check clean
+.PHONY: test-lowest fuzz check tiers-check helm proto proto-check kafka-tables deploy-check clean
 
 help: ## List the recipes
 	@grep -hE '^[a-z-]+:.*##' $(MAKEFILE_LIST) | awk -F':.*## ' '{printf "  make %-17s %s\n", $$1, $$2}'
@@ -43,8 +45,13 @@ test-fast: test
 test-delayed: $(VENV)/.dev helm ## The tests with random delays, which find those that rely on an order of events: SEED=x; ONLY= selects tests
 	$(BIN)/python -m pytest -n 10 --dist worksteal -p testing.delays --delays $(or $(SEED),$(shell date +%s)) $(ONLY)
 
-test-other-python: $(VENV)/.dev $(OTHER_VENV)/.ready ## The client's tests on the newest other Python of this machine
-	$(OTHER_VENV)/bin/python -m pytest -n 2 tests/client --ignore tests/client/schema/test_typing.py  # It needs mypy.
+test-other-python: $(OTHER_VENV)/.ready ## The client's unit tests and three simulated clusters on the newest supported Python; ONLY= selects tests
+	$(OTHER_VENV)/bin/python -m pytest -n 2 --tier unit $(or $(ONLY),tests/client)
+	$(OTHER_VENV)/bin/python tests/simulation/run.py --seeds 3 --first 1
+
+test-lowest: $(LOWEST_VENV)/.ready ## The tests that depend most on libraries, with the lowest declared version of each; ONLY= selects tests
+	$(LOWEST_VENV)/bin/python -m pytest -n 2 -m 'not slow and not system' $(or $(ONLY),$(addprefix tests/, \
+		wire client/schema client/test_testing.py schema_registry http_api pipelines/model pipelines/sql pipelines/sinks))
 
 cluster-test: $(VENV)/.dev ## Real processes under load that are killed, paused, cut off and filled; ONLY= selects tests
 	$(BIN)/python -m pytest -s --durations 20 $(or $(ONLY),tests/cluster)
@@ -151,7 +158,7 @@ kafka-tables: $(VENV)/.dev ## Generate the tables of Kafka's messages from its j
 		status=$$?; rm -rf $$folder; exit $$status
 
 clean: ## Remove environments and caches
-	rm -rf $(VENV) $(PROTO_VENV) $(OTHER_VENV) .mypy_cache .ruff_cache .pytest_cache .hypothesis
+	rm -rf $(VENV) $(PROTO_VENV) $(OTHER_VENV) $(LOWEST_VENV) .mypy_cache .ruff_cache .pytest_cache .hypothesis
 
 $(VENV)/bin/python:
 	@$(PYTHON) -c 'import sys; sys.exit(sys.version_info < (3, 11))' 2>/dev/null \
@@ -195,8 +202,18 @@ $(VENV)/debian/.ready: pyproject.toml $(VENV)/debian/etc/pip.conf
 		--dest $(VENV)/debian/srv/wheels '.[server]' hatchling
 	@touch $@
 
-$(OTHER_VENV)/.ready: pyproject.toml | $(VENV)/bin/python
-	python=$$(tests/other_python.sh $(BIN)/python) && "$$python" -m venv $(OTHER_VENV)
+# The second installation adds current versions of the test tools, and keeps the versions that the first one chose.
+$(LOWEST_VENV)/.ready: $(VENV)/.dev
+	$(BIN)/uv venv --quiet --clear --python $(BIN)/python $(LOWEST_VENV)
+	$(BIN)/uv pip install --quiet --python $(LOWEST_VENV) --resolution lowest-direct -e '.[server,schemas,delta,iceberg,postgres,dlt]'
+	$(BIN)/uv pip install --quiet --python $(LOWEST_VENV) -e '.[test]' 'pyiceberg[sql-sqlite]'
+	@touch $@
+
+$(OTHER_VENV)/bin/python:
+	python$(NEWEST_PYTHON) -m venv $(OTHER_VENV) 2>/dev/null \
+		|| micromamba create --quiet --yes --prefix $(CURDIR)/$(OTHER_VENV) --channel conda-forge python=$(NEWEST_PYTHON) pip
+
+$(OTHER_VENV)/.ready: pyproject.toml | $(OTHER_VENV)/bin/python
 	$(OTHER_VENV)/bin/python -m pip install --quiet --disable-pip-version-check -e '.[server,schemas,test]'
 	@touch $@
 
