@@ -29,7 +29,7 @@ from magnetar.metadata.store import Put
 from magnetar.metadata.txns.copies import moved
 from magnetar.node.rpc import RpcError
 from magnetar.v1 import admin_pb2 as pb
-from testing.bookie_cluster import Connection
+from testing.bookie_cluster import Connection, Unreachable
 from testing.log_world import Cluster, OpenLog, come_back, payloads_of, until
 
 QUEUE = SubscriptionType.QUEUE
@@ -205,7 +205,7 @@ async def test_nothing_is_deleted_before_missing_cursors_are_there_again(cluster
     assert successor.log.start_offset == 0
 
 
-async def test_messages_behind_the_lost_end_of_a_segment_are_kept(cluster: Cluster) -> None:
+async def test_messages_behind_the_lost_end_of_a_segment_are_kept(cluster: Cluster, monkeypatch: Any) -> None:
     """The next ledger confirms messages before the records have the end of the one before."""
     owner = await cluster.open(settings=replace(FAST, segment_bytes=200))
     while not owner.log.record.next_ledger:
@@ -215,6 +215,14 @@ async def test_messages_behind_the_lost_end_of_a_segment_are_kept(cluster: Clust
     cluster.cut.add(SURVIVOR)
     await owner.append(b"0" * 200)
     await until(lambda: owner.log._appender.writer.ledger_id == linked)
+    add = Connection.add
+
+    def add_without_catching_up(self: Connection, group: AddGroup) -> Any:
+        """The old ledger's writer may still retry the entry that the survivor has missed."""
+        is_missed = self.bookie_id == SURVIVOR and group.ledger_id != linked
+        return Unreachable(SURVIVOR).add(group) if is_missed else add(self, group)
+
+    monkeypatch.setattr(Connection, "add", add_without_catching_up)
     cluster.cut.clear()
     behind = await owner.append(b"behind")
     await until(lambda: cluster.entries[SURVIVOR].durable_entries(linked))
@@ -222,6 +230,7 @@ async def test_messages_behind_the_lost_end_of_a_segment_are_kept(cluster: Clust
     cluster.store.silent = False
     await lose_disks(cluster)
     await cluster.vanish("broker0")
+    monkeypatch.undo()
     await accept(cluster)
     successor = await cluster.open("broker2", FAST)
     assert await successor.read_all() == [*(b"%030d" % number for number in range(kept)), b"behind"]
