@@ -34,7 +34,7 @@ from magnetar.kafka.network.node_ids import node_number
 from magnetar.kafka.network.request_memory import RequestMemory
 from magnetar.kafka.partitions.conversion import ConvertedBatches
 from magnetar.kafka.partitions.lookup import ReadablePartitions
-from magnetar.kafka.protocol.apis import Handlers
+from magnetar.kafka.protocol.apis import ApiKey, Handlers
 from magnetar.metadata.cluster.cluster_records import ClusterRecords
 from magnetar.metadata.cluster.feature_level import feature_blocker
 from magnetar.metadata.model.keyspace import Keyspace
@@ -109,12 +109,13 @@ class KafkaServer:
         """Collects the handlers of all components. The server advertises exactly these APIs to clients."""
         handlers: Handlers = {}
         cluster = MetadataHandler(broker, self._store, self._keyspace, node, handlers)
+        produce = ProduceRequests(broker)
         readable = ReadablePartitions(broker)
         coordinator = self._coordinator = Coordinator(broker)
         for part in (
             cluster.handlers(),
             SaslHandler(broker.access).handlers(),
-            ProduceRequests(broker).handlers(),
+            produce.handlers(),
             FetchRequests(broker, readable, ConvertedBatches(), self._memory.unread_responses).handlers(),
             OffsetRequests(readable).handlers(),
             GroupHandler(coordinator, cluster).handlers(),
@@ -125,6 +126,7 @@ class KafkaServer:
             RecordDeletions(broker, readable).handlers(),
         ):
             handlers |= part
+        handlers[ApiKey.API_VERSIONS] = produce.quotas.delaying_reconnects(handlers[ApiKey.API_VERSIONS])
         self._group_lag = GroupLag(broker, coordinator)
         return handlers
 

@@ -121,7 +121,7 @@ class ProduceRequests:
     """The handlers for Produce and InitProducerId, which follow the module's rules."""
 
     def __init__(self, broker: Broker) -> None:
-        self._quotas = ClientQuotas(broker.accounts)
+        self.quotas = ClientQuotas(broker.accounts)
         self._broker = broker
         self._namespace = broker.settings.kafka_namespace
         self._tenant = self._namespace.partition("/")[0]
@@ -160,7 +160,7 @@ class ProduceRequests:
             if problem := problems.get(producer):
                 producer.refuse(batch, *problem)
                 continue
-            if producer.opening is not None and self._quotas.admit(connection, producer.opening.shard.topic) is None:
+            if producer.opening is not None and self.quotas.admit(connection, producer.opening.shard.topic) is None:
                 return None
             batch_bytes = len(batch.records)
             if batch_bytes <= self._broker.max_message_bytes + RECORDS_OVERHEAD_BYTES:
@@ -178,8 +178,8 @@ class ProduceRequests:
                     share.appended(producer.opening.shard.pending, batch_bytes)
             if producer.must_reconnect:
                 connection.flow.finish("the client has to resend its failed batches in order")
-        if self._quotas.limits_publishing(connection):
-            response.message["throttle_time_ms"] = self._quotas.published(request, messages, size_bytes)
+        if self.quotas.limits_publishing(connection):
+            response.message["throttle_time_ms"] = self.quotas.published(request, messages, size_bytes)
         if not expects_response:
             if problems or response.has_errors:
                 connection.disconnect("a batch was rejected, and with acks=0 there is no response to report it in")

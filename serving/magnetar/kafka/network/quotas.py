@@ -11,7 +11,7 @@ import asyncio
 import math
 
 from magnetar.kafka.network.pipelined_requests import PipelinedRequests, sends_ahead
-from magnetar.kafka.protocol.apis import ApiKey, KafkaConnection, KafkaRequest
+from magnetar.kafka.protocol.apis import ApiKey, Handler, KafkaConnection, KafkaRequest, Response
 from magnetar.node.rpc import RpcError
 from magnetar.shard.limits.accounts import DEBT_S_MAX, Accounts
 from magnetar.shard.limits.pacer import Reservations
@@ -21,6 +21,9 @@ WAITS_FROM_VERSION: dict[int, int] = {ApiKey.PRODUCE: 6, ApiKey.FETCH: 8}
 """From these versions on, clients expect an immediate response and wait afterwards."""
 THROTTLE_S_MAX = 11.0
 """The longest delay for one Produce request. Five requests in flight then stay within librdkafka's timeout of 60 s."""
+RECONNECT_S = 2.0
+"""How long after a finished connection's last delay its client is expected to reconnect."""
+HANDSHAKE_DELAY_S = 0.25
 
 
 class ClientQuotas:
@@ -31,6 +34,8 @@ class ClientQuotas:
         self._admitted: dict[KafkaConnection, Reservations] = {}
         self._principals: dict[KafkaConnection, str] = {}
         self._throttled: dict[KafkaConnection, PipelinedRequests] = {}
+        self._reconnecting: dict[str, float] = {}
+        """The time until which a client is expected to reconnect, by its host."""
 
     def admit(self, connection: KafkaConnection, topic: str) -> Reservations | None:
         """Counts the connection and returns its delivery reservations.
@@ -74,8 +79,28 @@ class ClientQuotas:
         resends = request.body["acks"] != 0 and sends_ahead(connection.software)
         if resends and self._throttled[connection].may_time_out(size_bytes, delay_s, now_s):
             connection.flow.throttle(delay_s, delays_responses=True)
+            self._expect_reconnect(connection.host, now_s + delay_s + RECONNECT_S)
             connection.flow.finish("the throttled client has to resend its waiting requests before they time out")
         return throttle(request, delay_s)
+
+    def delaying_reconnects(self, api_versions: Handler) -> Handler:
+        """Wraps the ApiVersions handler so that a client whose connection was finished gets a late response.
+
+        librdkafka reconnects immediately, and abandons that connection milliseconds later if it decides to bootstrap
+        again. A batch that it had already sent there would be stored twice.
+        """
+
+        async def handle(request: KafkaRequest) -> Response | asyncio.Future[Response]:
+            if asyncio.get_running_loop().time() < self._reconnecting.get(request.connection.host, -math.inf):
+                await asyncio.sleep(HANDSHAKE_DELAY_S)
+            return await api_versions(request)
+
+        return handle
+
+    def _expect_reconnect(self, host: str, until_s: float) -> None:
+        now_s = asyncio.get_running_loop().time()
+        self._reconnecting = {other: end_s for other, end_s in self._reconnecting.items() if end_s > now_s}
+        self._reconnecting[host] = max(until_s, self._reconnecting.get(host, until_s))
 
     def _release(self, connection: KafkaConnection) -> None:
         self._throttled.pop(connection, None)
