@@ -16,7 +16,6 @@ from functools import lru_cache
 
 from magnetar.ledger.quorum import Quorum
 from magnetar.metadata.model.records import LedgerRecord, PlacementPolicy, RackMode, Replicas
-from magnetar.node.wording import number_of
 
 STRICT_ACK_QUORUM_MIN = 2
 
@@ -49,13 +48,6 @@ class Replication:
     @property
     def quorum(self) -> Quorum:
         return _quorum(self.replicas)
-
-    def needs(self) -> str:
-        """Describes the bookies that a fully replicated ledger needs."""
-        bookies = number_of(self.replicas.ensemble_size, "writable bookie")
-        if not self.rack_members_max:
-            return bookies
-        return f"{bookies} in named racks, counting at most {self.rack_members_max} per rack"
 
 
 @lru_cache(maxsize=64)

@@ -13,6 +13,7 @@ from magnetar.metadata.model.codec import decode_topic
 from magnetar.metadata.model.keyspace import Keyspace
 from magnetar.metadata.model.records import PlacementPolicy, Policy, Replicas
 from magnetar.metadata.store import MetadataStore
+from magnetar.node.wording import number_of
 
 ENSEMBLE_SIZE_MAX = 16
 """The same limit as for the broker setting `ensemble_size`."""
@@ -36,6 +37,14 @@ class ReplicationsInUse:
     def of_cluster(self) -> Replication:
         """The replication of the topics that inherit the cluster's policy."""
         return next(replication for replication, scope in self.scopes.items() if scope == CLUSTER)
+
+
+def bookies_needed(wanted: Replication) -> str:
+    """Describes the bookies that a fully replicated ledger needs."""
+    bookies = number_of(wanted.replicas.ensemble_size, "writable bookie")
+    if not wanted.rack_members_max:
+        return bookies
+    return f"{bookies} in named racks, counting at most {wanted.rack_members_max} per rack"
 
 
 def check_placement(applied: PlacementPolicy, default: Replicas) -> None:

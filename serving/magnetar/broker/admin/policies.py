@@ -6,7 +6,7 @@ from collections.abc import Iterable, Mapping
 from dataclasses import replace
 
 from magnetar.catalog.errors import checked_name, operation_refused, topic_name
-from magnetar.catalog.placement import check_placement
+from magnetar.catalog.placement import bookies_needed, check_placement
 from magnetar.catalog.policy import DEFAULT, InvalidPolicy, changed, check, default_of, resolved
 from magnetar.catalog.topics import TopicCatalog
 from magnetar.ledger.ensemble import members_possible
@@ -103,8 +103,8 @@ class PolicyAdmin:
         possible = members_possible(writable, new.rack_members_max)
         if possible < max(new.replicas.ensemble_size - vacant_before, new.quorum.members_min):
             raise operation_refused(
-                f"this policy needs {new.needs()}, but there are only {possible}: start more bookies, or choose "
-                f"other replicas (replicas=`{new.replicas}`)"
+                f"this policy needs {bookies_needed(new)}, but there are only {possible}: start more bookies, or "
+                f"choose other replicas (replicas=`{new.replicas}`)"
             )
 
     async def _scopes(self, record: TopicRecord | None, namespace: str) -> dict[str, Policy]:

@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Collection
 
-from magnetar.catalog.placement import CLUSTER, ReplicationsInUse
+from magnetar.catalog.placement import CLUSTER, ReplicationsInUse, bookies_needed
 from magnetar.ledger.ensemble import could_gain_rack, members_possible, racks_of
 from magnetar.metadata.model.racks import has_quorum_in_one_rack
 from magnetar.metadata.model.records import BookieRegistration, BookieState, LedgerRecord, LedgerState
@@ -40,8 +40,8 @@ class RackFindings:
             missing = wanted.replicas.ensemble_size - possible
             if missing > 0 and (wanted.rack_members_max or scope != CLUSTER):
                 found.append(
-                    f"new ledgers of {scope} need {wanted.needs()}, but there are only {possible}: start {missing} "
-                    "more, or change the policy"
+                    f"new ledgers of {scope} need {bookies_needed(wanted)}, but there are only {possible}: start "
+                    f"{missing} more, or change the policy"
                 )
         return found
 
