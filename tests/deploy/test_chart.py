@@ -291,3 +291,10 @@ def test_numbers_in_a_values_file_reach_the_server_unchanged(tmp_path):
     text = run("template", "magnetar", str(CHART), "--values", str(values))
     for key, value in (("MAX_MESSAGE_BYTES", 1048576), ("LEASE_S", 2.5), ("BALANCE", "false"), ("SEGMENT_S", 10**7)):
         assert re.search(rf'MAGNETAR_BROKER__{key}\s+value: "{value}"', text)
+
+
+@pytest.mark.parametrize("role", ["bookie", "broker"])
+def test_the_rack_of_a_server_is_the_zone_of_its_pod(role: str) -> None:
+    container = next(container for component, _, container in workloads(next(iter(VARIANTS))) if component == role)
+    [rack] = [one for one in container["env"] if one["name"] == f"MAGNETAR_{role.upper()}__RACK"]
+    assert "topology.kubernetes.io/zone" in rack["valueFrom"]["fieldRef"]["fieldPath"]

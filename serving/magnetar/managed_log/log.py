@@ -35,7 +35,7 @@ from magnetar.managed_log.errors import (
     ReadFailed,
     Released,
 )
-from magnetar.managed_log.owned_shard import LogParts, OwnedShard
+from magnetar.managed_log.owned_shard import LogParts, OwnedShard, PlacementSource
 from magnetar.managed_log.recovery import Inheritance, TakenOver, end_ledgers, inherit, take_over
 from magnetar.managed_log.replay import ReplayLimit
 from magnetar.managed_log.segment_reads import SegmentReads
@@ -49,7 +49,6 @@ from magnetar.metadata.model.records import (
     LedgerRecord,
     LedgerState,
     Owner,
-    PlacementPolicy,
     Segment,
     ShardRecord,
     SubscriptionType,
@@ -108,7 +107,7 @@ class ManagedLog:
         metadata: ShardMetadata,
         parts: LogParts,
         on_released: Callable[[Released], None],
-        placement: PlacementPolicy | None = None,
+        placement: PlacementSource | None = None,
     ) -> ManagedLog:
         """Takes over the log of a shard that `metadata` has claimed, and recovers its open ledgers.
 
@@ -149,7 +148,7 @@ class ManagedLog:
         inherited: Inheritance | None,
         parts: LogParts,
         on_released: Callable[[Released], None],
-        placement: PlacementPolicy | None = None,
+        placement: PlacementSource | None = None,
     ) -> ManagedLog:
         """Opens the log of a shard that the previous owner has handed off to `metadata`. No recovery is needed.
 
@@ -536,10 +535,6 @@ class ManagedLog:
     @keeping.setter
     def keeping(self, rules: RetentionRules) -> None:
         self._trimmer.rules, self._trimmer.knows_rules = rules, True
-
-    def set_placement(self, placement: PlacementPolicy) -> None:
-        """Sets the policy for new ledgers. `trim` ends the open ledgers that were created under another policy."""
-        self._shard.placement = placement
 
     def look_again_us(self) -> int:
         """Returns the time at which the log, once closed, should be reopened for a retention check."""

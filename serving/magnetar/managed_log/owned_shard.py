@@ -45,6 +45,8 @@ log = structlog.get_logger(__name__)
 
 T = TypeVar("T")
 
+PlacementSource = Callable[[], PlacementPolicy]
+"""Returns the current placement policy of the shard's topic."""
 Build = Callable[[ShardRecord], ShardChange | None]
 Link = Callable[[LedgerRecord, ShardRecord], ShardChange | None]
 
@@ -83,10 +85,9 @@ class OwnedShard:
         metadata: ShardMetadata,
         parts: LogParts,
         on_released: Callable[[Released], None],
-        placement: PlacementPolicy | None = None,
+        placement: PlacementSource | None = None,
     ) -> None:
-        self.placement = placement
-        """The policy for new ledgers. With None, the broker's settings apply."""
+        self._placement = placement
         self.metadata = metadata
         self.shard_id = metadata.record.shard_id
         self.client = parts.ledgers
@@ -120,6 +121,11 @@ class OwnedShard:
     def ledgers(self) -> Mapping[int, LedgerRecord]:
         """The ledgers that are not CLOSED."""
         return self.metadata.ledgers
+
+    @property
+    def placement(self) -> PlacementPolicy | None:
+        """The policy for new ledgers. With None, the broker's settings apply."""
+        return None if self._placement is None else self._placement()
 
     @property
     def is_busy(self) -> bool:

@@ -25,7 +25,7 @@ from magnetar.ledger.errors import NotEnoughBookies
 from magnetar.managed_log.deletion import delete_shard
 from magnetar.managed_log.errors import LogError, LogReleased, Released
 from magnetar.managed_log.log import ManagedLog
-from magnetar.managed_log.owned_shard import LogParts
+from magnetar.managed_log.owned_shard import LogParts, PlacementSource
 from magnetar.managed_log.recovery import Inheritance
 from magnetar.metadata.cluster.shards import (
     OutcomeUnknown,
@@ -256,7 +256,12 @@ class ServedShards(ShardTable):
             if shard is not None:
                 self._released(shard, why)
 
-        shard_log = await self._open_log(metadata, arrived, released, self._placement(topic))
+        def placement() -> PlacementPolicy:
+            nonlocal topic
+            topic = self._topics.known_layout(topic.topic) or topic  # The cache is emptied after a gap in the watch.
+            return self._placement(topic)
+
+        shard_log = await self._open_log(metadata, arrived, released, placement)
         try:
             producers = await rebuild_producers(shard_log)
             shard = ServedShard(
@@ -301,7 +306,7 @@ class ServedShards(ShardTable):
         metadata: ShardMetadata,
         arrived: Arrival | None,
         released: Callable[[Released], None],
-        placement: PlacementPolicy,
+        placement: PlacementSource,
     ) -> ManagedLog:
         if arrived is None:
             return await ManagedLog.open(metadata, self._parts, released, placement)

@@ -154,11 +154,9 @@ class ServedShard(SubscribedShard):
     def _follow_layout(self) -> None:
         topic = self._topics.known_layout(self.topic)
         if topic is not None:
-            policy = policy_of(topic, self._topics.policies.known)
-            self.slot_sample.split_above = policy.scaling.split_above
+            self.slot_sample.split_above = policy_of(topic, self._topics.policies.known).scaling.split_above
             if topic.partitions:
                 self.log.track_native_timestamps()
-            self.log.set_placement(policy.placement)
 
     # --- producers ---
 

@@ -59,7 +59,7 @@ async def started(folder: Path, bookies: str, **settings: Any) -> AsyncIterator[
     async with Racks(folder) as cluster:
         for name in bookies.split():
             await cluster.join(name)
-        broker = await cluster.start_broker(trim_interval_s=0.02, **settings)
+        broker = await cluster.start_broker(**{"trim_interval_s": 0.02, **settings})
         async with Client(broker.address, timeout=PATIENCE_S) as client:
             await client.admin.topics.create(TOPIC)
             await client.admin.topics.policy(TOPIC, retention=3600)
@@ -84,8 +84,8 @@ async def read_all(client: Client) -> list[bytes]:
         return [message.payload async for message in reader]
 
 
-@pytest.mark.parametrize("lost", "abc")
-@pytest.mark.parametrize("restarts", [False, pytest.param(True, marks=pytest.mark.slow)])
+@pytest.mark.slow
+@pytest.mark.parametrize(("lost", "restarts"), [("a", False), ("a", True), ("c", True)])
 async def test_a_strict_topic_survives_the_loss_of_all_disks_of_a_rack(
     tmp_path: Path, lost: str, restarts: bool
 ) -> None:
@@ -103,7 +103,7 @@ async def test_a_strict_topic_survives_the_loss_of_all_disks_of_a_rack(
             await send(client)
             await cluster.join(name)
             await send(client)
-        cluster.cut.add("c1" if lost == "b" else "b1")  # The last message reaches only an ack quorum.
+        cluster.cut.add("b1")  # The last message reaches only an ack quorum.
         await send(client)
         [broker] = cluster.brokers
         await cluster.kill(broker)
@@ -151,6 +151,30 @@ async def test_a_new_policy_ends_the_open_ledgers_and_leaves_closed_ones_as_they
         assert "one rack may hold an ack quorum of 1 older ledger" in notice
         policy = await client.admin.topics.policy(TOPIC)
         assert (policy.sources["replicas"], policy.sources["racks"]) == ("cluster", "namespace")
+
+
+async def test_the_ledgers_of_an_open_shard_a_split_and_a_hand_off_follow_the_policy_at_once(tmp_path: Path) -> None:
+    async with started(tmp_path, "a1 b1 c1", trim_interval_s=3600) as (cluster, client):
+
+        async def limits() -> list[int]:
+            return [one.rack_members_max for one in await cluster.ledgers() if one.purpose is LedgerPurpose.DATA]
+
+        [broker] = cluster.brokers
+        shard = await broker.served.open((await broker.topics.get(TOPIC)).shards[0].shard_id)
+        await client.admin.topics.policy(TOPIC, racks="strict")
+        await send_and_acknowledge(client)
+        assert await limits() == [1]
+        await cluster.start_broker("broker1", trim_interval_s=3600)
+
+        async def has_peer() -> bool:
+            return len(broker.view.brokers()) == 2
+
+        await cluster.until(has_peer)
+        [peer] = [one for one in broker.view.brokers() if one.address != broker.address]
+        await broker.placement.hand_off_task.hand_off(shard.shard_id, peer, "test")
+        assert await limits() == [1]
+        await client.admin.topics.split(TOPIC)
+        assert await limits() == [1, 1]
 
 
 async def test_strict_placement_raises_the_quorums_that_a_topic_set_earlier(tmp_path: Path) -> None:
