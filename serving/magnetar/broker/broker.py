@@ -316,7 +316,7 @@ class Broker:
             peers=self.peers,
             metrics=self.metrics,
             may_reshard=lambda: ELASTIC in self.features,
-            reshard=lambda request: reshards.cut(request),
+            reshard=lambda request: reshards.execute(request),
             now_us=now_us,
             rng=rng,
         )

@@ -119,7 +119,7 @@ class ShardReader:
 
     async def _end_with_the_shard(self) -> None:
         await self._shard.released.wait()
-        self._fail(self._shard.refusal())
+        self._fail(self._shard.not_owner_error())
 
     def _trimmed(self, trimmed: OffsetTrimmed) -> None:
         self._fail(_offset_trimmed(trimmed))

@@ -327,7 +327,7 @@ class ServedShard(SubscribedShard):
     def check_served(self) -> None:
         """Raises RpcError(NOT_OWNER) once the shard is released."""
         if self._closing or self.released.is_set():
-            raise self.refusal()
+            raise self.not_owner_error()
 
     async def check_owned(self) -> None:
         """Verifies in the metadata store that no other broker claimed the shard before this call.
@@ -342,7 +342,7 @@ class ServedShard(SubscribedShard):
             await self.log.check_owned()
         self.check_served()
 
-    def refusal(self) -> RpcError:
+    def not_owner_error(self) -> RpcError:
         """Returns the error for requests to a released shard."""
         return not_owner(self.shard_id, self.owner, self.release_reason)
 
@@ -361,7 +361,7 @@ class ServedShard(SubscribedShard):
         """
         self._stop_accepting("the shard is moving to another broker", address)
         for subscription in self.subscriptions.values():
-            subscription.close(self.refusal())
+            subscription.close(self.not_owner_error())
         inheritance = await self.log.hand_off(new_owner, ledger)
         self.release(self.release_reason, address)
         return inheritance
@@ -371,7 +371,7 @@ class ServedShard(SubscribedShard):
         self.owner = address
         if self.schedule is not None:
             self.schedule.stop()
-        refused = self.refusal()
+        refused = self.not_owner_error()
         for producer in list(self._open_producers):
             producer.fail(refused)
         self._closing = True
@@ -389,7 +389,7 @@ class ServedShard(SubscribedShard):
         self._drained.stop()
         if self.schedule is not None:
             self.schedule.stop()
-        refused = self.refusal()
+        refused = self.not_owner_error()
         producers, self._open_producers = self._open_producers, {}
         self._waiting_openings.clear()
         self._budget.release(self.pending.used_bytes)

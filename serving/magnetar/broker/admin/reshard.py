@@ -69,16 +69,16 @@ class ReshardAdmin:
             if not request.dry_run:
                 raise invalid_argument("the request must specify the shard unless it is a dry run: set shard_id")
             request.shard_id = await self._busiest(topic)
-        return pb.SplitShardResponse(cut=await self.cut(request)).SerializeToString()
+        return pb.SplitShardResponse(cut=await self.execute(request)).SerializeToString()
 
     async def merge(self, data: bytes, _context: Context) -> bytes:
         """Merges shards. The owner of the shard with the lowest id does so after the others are handed off to it."""
         request = parse(pb.MergeShardsRequest, data)
         if not request.shard_ids:
             raise invalid_argument("the request must name the shards to merge: set shard_ids")
-        return pb.MergeShardsResponse(cut=await self.cut(request)).SerializeToString()
+        return pb.MergeShardsResponse(cut=await self.execute(request)).SerializeToString()
 
-    async def cut(self, request: SplitOrMergeRequest) -> pb.CutDescription:
+    async def execute(self, request: SplitOrMergeRequest) -> pb.CutDescription:
         """Has the shard's owner execute the split or merge, retrying for up to RESHARD_S while the owner changes."""
         order = _order(request)
         if request.passed_on:
@@ -130,7 +130,7 @@ class ReshardAdmin:
     async def _reshard_here(self, order: ReshardRequest, request: SplitOrMergeRequest) -> pb.CutDescription:
         if request.dry_run:
             return _described(await self._reshard_task.planned(order))
-        return _described(await self._reshard_task.cut(order))
+        return _described(await self._reshard_task.execute(order))
 
     async def _busiest(self, topic: str) -> int:
         """Returns the open shard with the most traffic or, if there is no traffic, with the most slots."""

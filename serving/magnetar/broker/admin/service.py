@@ -110,7 +110,7 @@ def admin_parts(
             records,
             owners,
             broker.delete_topic,
-            UnusedTopics(topics, records, owners, reshards.cut),
+            UnusedTopics(topics, records, owners, reshards.execute),
             broker.access.seen_namespace,
         ),
         reshards,

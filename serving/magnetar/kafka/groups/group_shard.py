@@ -108,7 +108,7 @@ class GroupShard:
         """Waits until the groups are loaded. If loading fails, raises the error, and this object is unusable."""
         await asyncio.wait({self._loading})
         if self._loading.cancelled():  # The load was cancelled, not the caller: the shard has another owner.
-            raise self.shard.refusal()
+            raise self.shard.not_owner_error()
         self._loading.result()
 
     @property
@@ -153,7 +153,7 @@ class GroupShard:
             self._forgets_deleted.cancel()
         groups, self.groups = self.groups, {}
         for group in groups.values():
-            _refuse(group, self.shard.refusal())
+            _refuse(group, self.shard.not_owner_error())
             group.core.close()
             if group.timer is not None:
                 group.timer.cancel()

@@ -223,7 +223,7 @@ class ReshardTask:
         if blocker := await feature_blocker(self._store, self._keyspace, ELASTIC):
             raise operation_refused(blocker)
 
-    async def cut(self, order: ReshardRequest) -> ReshardResult:
+    async def execute(self, order: ReshardRequest) -> ReshardResult:
         """Performs the reshard. On return, this broker serves the children.
 
         Parents that other brokers own are first handed off to this broker.
@@ -245,7 +245,7 @@ class ReshardTask:
         return await asyncio.shield(task)
 
     async def planned(self, order: ReshardRequest) -> ReshardResult:
-        """Returns what `cut` would do, without ids for the children. Raises the same errors as `cut`."""
+        """Returns what `execute` would do, without ids for the children. Raises the same errors as `cut`."""
         await self.check_allowed()
         shard = await self._open(order.shard_id)
         stored = await self._topics.read(order.topic)
