@@ -10,8 +10,8 @@ from magnetar.auth.grants import (
     checked_subscriptions,
     checked_topics,
     common_namespace,
+    denial_message,
     is_locked_out,
-    refusal,
     topics_cover,
 )
 from magnetar.metadata.model.access_records import Action, GrantRecord
@@ -145,9 +145,9 @@ def test_a_cluster_without_an_administrator_is_noticed(
     ],
 )
 def test_a_refusal_has_the_command_that_gives_the_right(rule: Rule, command: str) -> None:
-    assert f"`magnetar access {command}`" in refusal("token:a", rule, Resource("a/b/c"))
+    assert f"`magnetar access {command}`" in denial_message("token:a", rule, Resource("a/b/c"))
 
 
 def test_the_advice_for_a_schedule_names_the_topic_whose_grants_cover_it():
-    advice = refusal("token:shop", Rule.CONSUME, Resource("public/default/reminders.later", "schedule"))
+    advice = denial_message("token:shop", Rule.CONSUME, Resource("public/default/reminders.later", "schedule"))
     assert "grant token:shop consume public/default/reminders`" in advice

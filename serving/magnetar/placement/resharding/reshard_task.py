@@ -245,7 +245,7 @@ class ReshardTask:
         return await asyncio.shield(task)
 
     async def planned(self, order: ReshardRequest) -> ReshardResult:
-        """Returns what `execute` would do, without ids for the children. Raises the same errors as `cut`."""
+        """Returns what `execute` would do, without ids for the children. Raises the same errors as `execute`."""
         await self.check_allowed()
         shard = await self._open(order.shard_id)
         stored = await self._topics.read(order.topic)
