@@ -15,9 +15,9 @@ from starlette.routing import Mount, Route
 from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
 from magnetar.client import Client
-from magnetar.console.data.downloads import in_turn
+from magnetar.console.data.downloads import limit_downloads
 from magnetar.console.data.history import TrafficHistory
-from magnetar.console.data.query_cache import Asking, QueryCache
+from magnetar.console.data.query_cache import ClusterAccess, QueryCache
 from magnetar.console.http.permissions import Permissions
 from magnetar.console.http.site import Site
 from magnetar.console.rendering import rendered, static_files
@@ -46,30 +46,35 @@ def create_app(
     responses: QueryCache,
     permissions: Permissions = Permissions(),
     history: TrafficHistory | None = None,
-    patient: Client | None = None,
+    change_client: Client | None = None,
 ) -> ASGIApp:
     """Creates the application for local users. The clients must have been entered in the application's event loop."""
-    asking = Asking(client, responses)
-    return guarded(pages_of(asking, asking, permissions, history or TrafficHistory(), patient or client), Site())
+    asking = ClusterAccess(client, responses)
+    return guarded(pages_of(asking, asking, permissions, history or TrafficHistory(), change_client or client), Site())
 
 
 def pages_of(
-    own: Asking, shared: Asking, permissions: Permissions, history: TrafficHistory, patient: Client, person: str = ""
+    own: ClusterAccess,
+    shared: ClusterAccess,
+    permissions: Permissions,
+    history: TrafficHistory,
+    change_client: Client,
+    user: str = "",
 ) -> ASGIApp:
     """Creates an application with all pages as one user sees them.
 
     Args:
         own: Queries the cluster with this user's permissions.
         shared: Queries the data that is the same for all users who may view the cluster.
-        patient: A client with a longer timeout, for changes.
-        person: The name of the logged-in user.
+        change_client: A client with a longer timeout, for changes.
+        user: The name of the logged-in user.
     """
     navigation = NAVIGATION if permissions.cluster else NAVIGATION[1:2]
-    changes = ChangePages(patient)
+    changes = ChangePages(change_client)
 
     def shown(page_of: PageOf) -> Callable[[Request], Awaitable[Response]]:
         async def response(request: Request) -> Response:
-            return rendered(request, await page_of(request), navigation, token=changes.token, person=person)
+            return rendered(request, await page_of(request), navigation, token=changes.token, user=user)
 
         return response
 
@@ -86,7 +91,7 @@ def pages_of(
                 shared.responses.renew()
             if isinstance(found, Response):
                 return found
-            return rendered(request, found, navigation, token=changes.token, person=person)
+            return rendered(request, found, navigation, token=changes.token, user=user)
 
         return response
 
@@ -101,7 +106,7 @@ def pages_of(
         "/topics/{tenant}/{namespace}/{topic}/messages/download": messages.download,
         "/messages/{id}/payload": messages.payload,
     }
-    routes += [Route(path, in_turn(shared.downloads, of), methods=["GET"]) for path, of in files.items()]
+    routes += [Route(path, limit_downloads(shared.downloads, of), methods=["GET"]) for path, of in files.items()]
     return Starlette(routes=[*routes, Mount("/static", static_files())])
 
 
@@ -130,27 +135,26 @@ def guarded(app: ASGIApp, site: Site) -> ASGIApp:
                 message["headers"] = [*message["headers"], *added]
             await send(message)
 
-        answering = app
+        handler = app
         if not _is_meant(scope, site):
-            answering = _misdirected(site)
+            handler = _misdirected(site)
         elif _is_part_of_another_site(scope):
-            answering = _NO_PART
+            handler = _EMBEDDING_FORBIDDEN
         if site.host:
             # Restore the scheme and host that the browser used. A TLS proxy forwards plain HTTP and may add the port.
             others = [(name, value) for name, value in scope["headers"] if name != b"host"]
             scope = {**scope, "scheme": site.scheme, "headers": [(b"host", site.host.encode()), *others]}
-        await answering(scope, receive, send_with_headers)
+        await handler(scope, receive, send_with_headers)
 
     return response
 
 
 def _misdirected(site: Site) -> Response:
-    where = site if site.host else "http://127.0.0.1 with its port"
-    names = "one name" if site.host else "the names of this machine"
-    return PlainTextResponse(f"the console answers to {names} only: open it as {where}\n", 421)
+    where = site if site.host else "http://127.0.0.1:PORT"
+    return PlainTextResponse(f"the console is not served under this host name: open it at {where}\n", 421)
 
 
-_NO_PART = PlainTextResponse("other sites may only have links to the console\n", 403)
+_EMBEDDING_FORBIDDEN = PlainTextResponse("other websites may link to the console, but may not embed its pages\n", 403)
 
 
 def _is_part_of_another_site(scope: Scope) -> bool:

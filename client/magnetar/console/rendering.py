@@ -23,7 +23,7 @@ def rendered(
     navigation: Sequence[tuple[str, str]] = (),
     *,
     token: str = "",
-    person: str = "",
+    user: str = "",
     status: int = 200,
 ) -> Response:
     """Renders a page as an HTML response.
@@ -31,9 +31,9 @@ def rendered(
     Args:
         navigation: The title and URL of each navigation link. If empty, the search field is hidden too.
         token: The CSRF token, which proves that a form came from this console.
-        person: The name of the logged-in user.
+        user: The name of the logged-in user.
     """
-    shown = _template().render(page=page, path=request.url.path, pages=navigation, token=token, person=person)
+    shown = _template().render(page=page, path=request.url.path, pages=navigation, token=token, user=user)
     return HTMLResponse(shown, status)
 
 

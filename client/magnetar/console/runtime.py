@@ -13,12 +13,12 @@ from magnetar.client import Client, connect
 from magnetar.console.app import create_app, guarded, pages_of
 from magnetar.console.data.collector import collect, keep
 from magnetar.console.data.history import TrafficHistory
-from magnetar.console.data.query_cache import Asking, QueryCache
+from magnetar.console.data.query_cache import ClusterAccess, QueryCache
 from magnetar.console.data.saved_history import read_history
 from magnetar.console.http.permissions import Permissions
 from magnetar.console.http.site import Site
 from magnetar.console.routes.login import LoginPages
-from magnetar.console.routes.sessions import People, Person
+from magnetar.console.routes.sessions import Sessions, User
 
 CHANGE_S = 30.0
 """How long a change may make no progress before it counts as failed."""
@@ -48,14 +48,14 @@ async def running(
             tasks.append(asyncio.create_task(keep(history, data_dir)))
         try:
             if site is None:
-                async with connect(servers, timeout=change_s, tls=tls) as patient:
-                    yield create_app(client, responses, permissions, history, patient)
+                async with connect(servers, timeout=change_s, tls=tls) as change_client:
+                    yield create_app(client, responses, permissions, history, change_client)
             else:
-                people = _people(servers, response_s, permissions, Asking(client, responses), history)
+                sessions = _sessions(servers, response_s, permissions, ClusterAccess(client, responses), history)
                 try:
-                    yield guarded(LoginPages(site, people), site)
+                    yield guarded(LoginPages(site, sessions), site)
                 finally:
-                    await people.close()
+                    await sessions.close()
         finally:
             for task in tasks:
                 task.cancel()
@@ -63,15 +63,15 @@ async def running(
             await responses.close()
 
 
-def _people(
-    servers: str, response_s: float, permissions: Permissions, shared: Asking, history: TrafficHistory
-) -> People:
-    def client_of(token: str, is_patient: bool) -> Client:
-        timeout_s = max(CHANGE_S, response_s) if is_patient else response_s
+def _sessions(
+    servers: str, response_s: float, permissions: Permissions, shared: ClusterAccess, history: TrafficHistory
+) -> Sessions:
+    def client_of(token: str, for_changes: bool) -> Client:
+        timeout_s = max(CHANGE_S, response_s) if for_changes else response_s
         return connect(servers, timeout=timeout_s, token=lambda: token)
 
-    def pages(person: Person, permissions: Permissions) -> ASGIApp:
-        own = Asking(person.client, person.responses)
-        return pages_of(own, shared, permissions, history, person.patient, person.principal)
+    def pages(user: User, permissions: Permissions) -> ASGIApp:
+        own = ClusterAccess(user.client, user.responses)
+        return pages_of(own, shared, permissions, history, user.change_client, user.principal)
 
-    return People(client_of, pages, permissions, response_s)
+    return Sessions(client_of, pages, permissions, response_s)

@@ -57,17 +57,17 @@ async def test_a_subscription_is_moved_skipped_and_deleted(browser: httpx.AsyncC
     await publish(client, 7)
     await client.admin.subscriptions.create("orders", "mailer")
     planned, done = await change(browser, f"{MAILER}/change/move", to="earliest")
-    assert "mailer would go to earliest. " in planned
-    assert "1 7 0 7 messages come again" in planned
-    assert "mailer went to earliest." in done
+    assert "mailer would be moved to earliest. " in planned
+    assert "1 7 0 7 messages to redeliver" in planned
+    assert "mailer was moved to earliest." in done
     planned, done = await change(browser, f"{MAILER}/change/skip", count="3")
     assert "mailer would skip 3 messages" in planned
     assert "mailer has skipped 3 messages" in done
     assert await waiting(client) == 4
-    assert "1 message comes again" in (await change(browser, f"{MAILER}/change/move", to="1:2"))[0]
-    assert "5 messages left out" in (await change(browser, f"{MAILER}/change/move", to="latest"))[0]
+    assert "1 message to redeliver" in (await change(browser, f"{MAILER}/change/move", to="1:2"))[0]
+    assert "5 messages skipped" in (await change(browser, f"{MAILER}/change/move", to="latest"))[0]
     planned, done = await change(browser, f"{MAILER}/change/delete")
-    assert "Type mailer to confirm it" in done
+    assert "Type mailer to confirm the deletion" in done
     assert len(await client.admin.subscriptions.list("orders")) == 1
     planned, done = await change(browser, f"{MAILER}/change/delete", typed="mailer")
     assert "mailer was deleted" in done
@@ -84,7 +84,9 @@ async def test_a_change_does_what_its_preview_showed(browser: httpx.AsyncClient,
         [shard] = re.findall(r"before (\d+)", main_text(planned))
         assert forms_of(planned)[-1]["shard"] == shard
         assert f"topics split orders --shard {shard} " in main_text(planned)
-        assert "Done: producers paused" in main_text(await browser.post(path, data=forms_of(planned)[-1], headers=HERE))
+        assert "The split is complete. Producers paused" in main_text(
+            await browser.post(path, data=forms_of(planned)[-1], headers=HERE)
+        )
     await client.admin.subscriptions.create("orders", "mailer", start=EARLIEST)
     await publish(client, 5)
     path = f"{MAILER}/change/skip"
@@ -102,11 +104,11 @@ async def test_a_test_message_names_who_gets_it_and_creates_no_topic(
     await client.admin.topics.create("orders")
     await client.admin.subscriptions.create("orders", "mailer")
     form = await browser.get(f"{TOPIC}/change/publish")
-    assert "consumers now mailer 0" in main_text(form)
+    assert "connected consumers mailer 0" in main_text(form)
     assert len(forms_of(form)) == 1, "a button under a preview without the text would publish an empty message"
     planned, done = await change(browser, f"{TOPIC}/change/publish", payload="a\r\n<b>&\u202e", key="k")
-    assert "subscriptions get it subscription consumers now mailer 0" in planned
-    assert "was published in orders" in done
+    assert "receive the message subscription connected consumers mailer 0" in planned
+    assert "was published to orders" in done
     async with client.reader("orders", stop=LATEST) as reader:
         [message] = [message async for message in reader]
     assert (message.payload.decode(), message.key) == ("a\n<b>&\u202e", "k")
@@ -118,14 +120,14 @@ async def test_shards_are_split_and_merged_and_a_policy_is_set(browser: httpx.As
     await client.admin.topics.create("orders")
     planned, done = await change(browser, f"{TOPIC}/change/split", parts="2")
     assert "before 1 0 to 65535" in planned
-    assert "Done: producers paused for" in done
+    assert "The split is complete. Producers paused for" in done
     shards = [str(one.shard) for one in (await client.admin.topics.describe("orders")).shards if one.state == "OPEN"]
     assert len(shards) == 2
     await change(browser, f"{TOPIC}/change/merge", shards=" ".join(shards))
     assert len([one for one in (await client.admin.topics.describe("orders")).shards if one.state == "OPEN"]) == 1
     assert "at least two adjacent shards" in (await change(browser, f"{TOPIC}/change/merge", shards="1"))[0]
     planned, done = await change(browser, f"{TOPIC}/change/policy", retention="36h", split_above="16MB/s")
-    assert "keep acknowledged messages 36h topic" in planned
+    assert "retention time 36h topic" in planned
     assert (await client.admin.topics.policy("orders")).retention.total_seconds() == 36 * 3600
     assert "&#39;soon&#39; is not a period" in (await change(browser, f"{TOPIC}/change/policy", ttl="soon"))[0]
 
@@ -136,9 +138,9 @@ async def test_dead_letters_are_published_again(browser: httpx.AsyncClient, clie
     async with client.queue_consumer("orders", subscription="mailer", start=EARLIEST, dead_letter=letter) as queue:
         await queue.nack(await queue.receive())
     [dead] = [name for name in await client.admin.topics.list() if name.endswith(".dead")]
-    assert "Publish dead letters again" in (await browser.get(f"/topics/{dead}")).text
+    assert "Republish dead letters" in (await browser.get(f"/topics/{dead}")).text
     planned, done = await change(browser, f"/topics/{dead}/change/redrive", count="5")
-    assert "It would publish 1 dead letter again" in planned
+    assert "1 dead letter would be republished" in planned
     assert "orders mailer 1" in done
     assert await waiting(client) == 1
 
@@ -150,14 +152,12 @@ async def test_servers_are_drained_and_load_is_spread(
     await cluster.start_broker("broker1")
     planned, done = await change(browser, "/brokers/broker1/change/drain")
     assert "broker1 would hand off 0 shards" in planned
-    assert "broker1 hands off 0 shards" in done
-    assert "End the drain" in (await browser.get("/brokers")).text
+    assert "broker1 will hand off 0 shards" in done
+    assert "Stop draining" in (await browser.get("/brokers")).text
     await change(browser, "/brokers/broker1/change/undrain")
     assert {one.state for one in await client.admin.brokers.list()} == {"SERVING"}
-    assert (
-        "It is even: there is nothing to move" in (await change(browser, "/cluster/change/rebalance", goal="bytes"))[0]
-    )
-    assert "Spread the load evenly" in (await browser.get("/storage")).text
+    assert "The plan is empty" in (await change(browser, "/cluster/change/rebalance", goal="bytes"))[0]
+    assert ">Rebalance</a>" in (await browser.get("/storage")).text
 
 
 async def test_a_change_counts_once(browser: httpx.AsyncClient, client: Client) -> None:
@@ -165,7 +165,7 @@ async def test_a_change_counts_once(browser: httpx.AsyncClient, client: Client) 
     await client.admin.subscriptions.create("orders", "mailer", start=EARLIEST)
     path = f"{MAILER}/change/skip"
     page = await browser.post(path, data={**forms_of(await browser.get(path))[0], "count": "1"}, headers=HERE)
-    for expected in ("mailer has skipped 1 message", "This was sent twice, and done once"):
+    for expected in ("mailer has skipped 1 message", "the change was applied only once"):
         assert expected in main_text(await browser.post(path, data=forms_of(page)[-1], headers=HERE))
     assert await waiting(client) == 4
 
@@ -180,7 +180,7 @@ async def test_a_second_click_shows_whether_the_first_one_was_successful(
     await client.admin.topics.delete("orders")
     clicks = await asyncio.gather(*(browser.post(path, data=confirm, headers=HERE) for _ in range(2)))
     assert ["does not exist" in main_text(page) for page in clicks] == [True, True]
-    assert not any("done once" in main_text(page) for page in clicks)
+    assert not any("only once" in main_text(page) for page in clicks)
 
 
 @pytest.mark.parametrize(
@@ -202,7 +202,7 @@ async def test_other_sites_change_nothing(browser: httpx.AsyncClient, client: Cl
     confirm = {**forms_of(await browser.get(path))[-1], "typed": "orders"}
     assert (await browser.post(path, data=confirm, headers=headers)).status_code == 403
     stolen = {**confirm, "token": "x"}
-    assert "started again since" in main_text(await browser.post(path, data=stolen, headers=HERE))
+    assert "The form has expired" in main_text(await browser.post(path, data=stolen, headers=HERE))
     assert await client.admin.topics.list() == ["public/default/orders"]
 
 

@@ -30,58 +30,58 @@ class Question:
 
 
 async def test_an_answer_serves_all_until_it_is_due_again() -> None:
-    question, clock = Question(), Clock(100.0, 0.0)
+    query, clock = Question(), Clock(100.0, 0.0)
     responses = QueryCache(5.0, clock)
-    assert await asyncio.gather(*(responses.get("q", question) for _ in range(100))) == [Seen(1)] * 100
+    assert await asyncio.gather(*(responses.get("q", query) for _ in range(100))) == [Seen(1)] * 100
     clock.now += 1.9
-    assert await responses.get("q", question) == Seen(1, age_s=pytest.approx(1.9))
+    assert await responses.get("q", query) == Seen(1, age_s=pytest.approx(1.9))
     clock.now += 0.2
-    assert await responses.get("q", question) == Seen(2)
+    assert await responses.get("q", query) == Seen(2)
 
 
 async def test_a_slow_cluster_is_asked_less_often_and_no_page_waits_for_it(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(module, "PAGE_WAIT_S", 0.01)
-    question, clock = Question(), Clock(100.0, 0.0)
-    question.may_response.clear()
+    query, clock = Question(), Clock(100.0, 0.0)
+    query.may_response.clear()
     responses = QueryCache(60.0, clock)
-    assert await responses.get("q", question) == Seen(None)
+    assert await responses.get("q", query) == Seen(None)
     clock.now += 1.0
-    assert await responses.get("q", question) == Seen(None)
+    assert await responses.get("q", query) == Seen(None)
     monkeypatch.setattr(module, "PAGE_WAIT_S", 30.0)
-    question.may_response.set()
-    assert await responses.get("q", question) == Seen(1)
+    query.may_response.set()
+    assert await responses.get("q", query) == Seen(1)
     clock.now += SHARE_MIN - 0.1
-    assert (await responses.get("q", question)).value == 1
+    assert (await responses.get("q", query)).value == 1
     clock.now += 0.2
-    assert (await responses.get("q", question)).value == 2
+    assert (await responses.get("q", query)).value == 2
 
 
 async def test_an_error_leaves_the_last_answer() -> None:
-    question, clock = Question(), Clock(100.0, 0.0)
+    query, clock = Question(), Clock(100.0, 0.0)
     responses = QueryCache(5.0, clock)
-    await responses.get("q", question)
-    question.error = TopicNotFound("the topic does not exist")
+    await responses.get("q", query)
+    query.error = TopicNotFound("the topic does not exist")
     clock.now += 3.0
-    assert await responses.get("q", question) == Seen(1, "the topic does not exist", 3.0)
-    question.error = None
+    assert await responses.get("q", query) == Seen(1, "the topic does not exist", 3.0)
+    query.error = None
     clock.now += RETRY_S
-    assert await responses.get("q", question, every_s=30.0) == Seen(3), "names of topics are not missing for 30 s"
+    assert await responses.get("q", query, every_s=30.0) == Seen(3), "names of topics are not missing for 30 s"
     silent = Question()
     silent.may_response.clear()
     assert (await QueryCache(0.01).get("q", silent)).problem == "the cluster did not respond within 0.01 s"
 
 
 async def test_memory_is_bounded() -> None:
-    question = Question()
+    query = Question()
     responses = QueryCache(5.0)
     for key in range(RESPONSES_MAX + 10):
-        await responses.get(key, question)
-    assert len(responses._questions) == RESPONSES_MAX
+        await responses.get(key, query)
+    assert len(responses._queries) == RESPONSES_MAX
 
 
 async def test_what_is_asked_rarely_may_take_long(monkeypatch: pytest.MonkeyPatch) -> None:
     """The names of 10,000 topics are not there within a moment, when a cluster is busy."""
-    monkeypatch.setattr(module, "PATIENT_S", 0.3)
+    monkeypatch.setattr(module, "LARGE_QUERY_S", 0.3)
     monkeypatch.setattr(module, "PAGE_WAIT_S", 30.0)
     silent = Question()
     silent.may_response.clear()
@@ -91,15 +91,15 @@ async def test_what_is_asked_rarely_may_take_long(monkeypatch: pytest.MonkeyPatc
 async def test_no_page_waits_again_for_what_took_long(monkeypatch: pytest.MonkeyPatch) -> None:
     """Else each look at a cluster with 10,000 topics would take a second."""
     monkeypatch.setattr(module, "PAGE_WAIT_S", 30.0)
-    question, clock = Question(), Clock(100.0, 0.0)
+    query, clock = Question(), Clock(100.0, 0.0)
 
     async def slow() -> int:
         clock.now += 31.0
-        return await question()
+        return await query()
 
     responses = QueryCache(60.0, clock)
     assert (await responses.get("q", slow)).value == 1
-    question.may_response.clear()
+    query.may_response.clear()
     clock.now += 31.0 * SHARE_MIN
     async with asyncio.timeout(20.0):
         assert (await responses.get("q", slow)).value == 1

@@ -81,8 +81,13 @@ def test_a_filter_takes_keys_and_texts_as_they_are() -> None:
         (b"ab", "hex", "61 62", ""),
         (b"", "auto", "", ""),
         (b"[" * 4000, "auto", "[" * 4000, ""),
-        ("é".encode() * 4096, "auto", "é" * (SHOWN_BYTES_MAX // 2), "the first 4,096 of 8,192 bytes"),
-        (b"x" + "é".encode() * 4096, "auto", "x" + "é" * (SHOWN_BYTES_MAX // 2 - 1), "the first 4,096 of 8,193 bytes"),
+        ("é".encode() * 4096, "auto", "é" * (SHOWN_BYTES_MAX // 2), "showing the first 4,096 of 8,192 bytes"),
+        (
+            b"x" + "é".encode() * 4096,
+            "auto",
+            "x" + "é" * (SHOWN_BYTES_MAX // 2 - 1),
+            "showing the first 4,096 of 8,193 bytes",
+        ),
     ],
     ids=range(10),
 )

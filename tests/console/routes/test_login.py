@@ -109,7 +109,7 @@ def test_without_a_login_there_is_only_the_login(browser: httpx.Client) -> None:
     response = browser.get("/topics?q=a")
     assert response.url.path == "/login"
     assert response.url.params["next"] == "/topics?q=a"
-    assert "Log in You see and change what your token allows" in body_text(response)
+    assert "Log in Your token" in body_text(response)
     assert browser.get("/", headers={"Sec-Fetch-Dest": "empty"}).status_code == 401
     assert browser.get("/static/console.css").status_code == 200
     assert browser.get("/", headers={"Host": "localhost"}).status_code == 421
@@ -131,7 +131,7 @@ def test_a_login_is_a_cookie_that_only_this_site_gets(browser: httpx.Client, tok
 
 def test_each_person_sees_what_their_token_allows(browser: httpx.Client, tokens: dict[str, str]) -> None:
     page = body_text(log_in(browser, tokens["eve"]))
-    assert "token:eve Log out Cluster Every ledger has its copies" in page
+    assert "token:eve Log out Cluster All data is fully replicated" in page
     brokers = body_text(browser.get("/brokers"))
     assert "serving" in brokers
     assert "Drain" not in brokers
@@ -192,7 +192,7 @@ def test_wrong_tokens_block_only_their_own_address_whatever_x_forwarded_for_says
             response = log_in(other, wrong)
             assert (response.status_code, "The token is not valid" in response.text) == (403, True)
         response = log_in(other, tokens["eve"])
-        assert (response.status_code, "Too many wrong tokens" in response.text) == (429, True)
+        assert (response.status_code, "Too many failed logins" in response.text) == (429, True)
     assert log_in(browser, tokens["eve"]).url.path == "/"
 
 

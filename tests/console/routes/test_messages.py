@@ -97,7 +97,7 @@ async def test_messages_are_shown_as_their_schemas_have_them(browser: httpx.Asyn
         broken = await producer.send(b"\x00\xff")
     assert "{&#34;amount&#34;: 7}" in await text_of(browser, MESSAGES)
     page = await text_of(browser, f"/messages/{id}")
-    assert "decoded by its schema" in page
+    assert "decoded with its schema" in page
     assert "{ &#34;amount&#34;: 7 }" in page
     [line] = (
         await browser.get(f"{MESSAGES}/download", params={"from": str(id), "contains": "\x0e"})
@@ -122,7 +122,7 @@ async def test_a_search_by_key_text_place_or_time(browser: httpx.AsyncClient, cl
     assert len(
         ids_on(await browser.get(MESSAGES, params={"from": "2020-01-01 10:00", "shard": str(begun.shard)}))
     ) == sum(id.shard == begun.shard for id in ids)
-    assert "There is no message here." in await text_of(browser, MESSAGES, **{"from": "2100-01-01"})
+    assert "There are no messages in this range." in await text_of(browser, MESSAGES, **{"from": "2100-01-01"})
     assert "No message matches." in await text_of(browser, MESSAGES, contains="nothing")
     for text in ("noon", "1767010212345"):  # Python takes these milliseconds for a day in 1767.
         assert "is not a position: use latest" in await text_of(browser, MESSAGES, **{"from": text})
@@ -214,7 +214,7 @@ async def test_few_downloads_are_under_way(client: Client) -> None:
         await paused.acquire()
     async with httpx.AsyncClient(transport=httpx.ASGITransport(app), base_url="http://localhost") as browser:
         response = await browser.get(path)
-        assert (response.status_code, "downloads run already" in response.text) == (503, True)
+        assert (response.status_code, "downloads are already running" in response.text) == (503, True)
         goes_on.set()
         await asyncio.gather(*downloads)
         assert (await browser.get(path)).status_code == 200
@@ -232,7 +232,7 @@ async def test_searches_have_limits(
     monkeypatch.setattr(search_task, "WINDOW_BYTES_MAX", 1)
     assert len(ids_on(await browser.get(MESSAGES))) > 0, "messages that are larger than expected come one by one"
     busy = await asyncio.gather(*(browser.get(MESSAGES) for _ in range(SEARCHES_AT_ONCE + 1)))
-    assert sum("3 searches run already" in response.text for response in busy) == 1
+    assert sum("3 searches are already running" in response.text for response in busy) == 1
 
 
 async def test_the_newest_messages_can_be_followed(browser: httpx.AsyncClient, client: Client) -> None:
@@ -249,7 +249,7 @@ async def test_the_newest_messages_can_be_followed(browser: httpx.AsyncClient, c
 async def test_another_site_starts_no_search(browser: httpx.AsyncClient, client: Client) -> None:
     await publish(client, 1)
     response = await browser.get(MESSAGES, params={"key": "user-0"}, headers={"Sec-Fetch-Site": "cross-site"})
-    assert "Another site has filled in this form" in response.text
+    assert "another website filled in this form" in response.text
     assert 'value="user-0"' in response.text
     assert ids_on(response) == []
 
@@ -261,5 +261,5 @@ async def test_a_console_without_messages_still_finds_them(client: Client) -> No
         assert (await browser.get(MESSAGES)).status_code == 404
         assert (await browser.get(f"/messages/{id}/payload")).status_code == 404
         page = await browser.get(f"/messages/{id}")
-        assert "In orders" in page.text
+        assert "Stored in topic orders" in page.text
         assert "user-0" not in page.text

@@ -29,7 +29,7 @@ async def test_the_first_page_says_how_the_cluster_is(browser: httpx.AsyncClient
     await client.admin.topics.create("orders")
     page = await text_of(browser, "/")
     assert page.startswith(
-        "Cluster Every ledger has its copies, and every shard can be served in 0 B/s out 0 B/s topics 1"
+        "Cluster All data is fully replicated, and all shards are available in 0 B/s out 0 B/s topics 1"
     )
     assert "broker0 serving" in page
     assert [f"bookie{number} writable" in page for number in range(3)] == [True] * 3
@@ -64,7 +64,7 @@ async def test_a_disk_that_fills_comes_first_with_what_keeps_its_space(
     await bookie._report()
     page = await text_of(browser, "/")
     assert page.startswith("Cluster 1 problem Problem the disk of bookie bookie1 will be full in about 5 h at")
-    assert "Look Notice orders / billing keeps " in page
+    assert "Details Notice Subscription orders / billing retains " in page
     assert re.search(r"bookie1 writable \d+ % [\d.]+ \w+ 5 h ", page)
     bookies = {one.id: one.disk_full_in_s for one in await client.admin.bookies.list()}
     assert (bookies["bookie0"], round((bookies["bookie1"] or 0) / 3600)) == (None, 5)
@@ -83,7 +83,7 @@ async def test_topics_and_their_subscriptions_are_shown_and_no_idle_shard_is_ope
     assert "billing queue 0 7" in await text_of(browser, "/topics/public/default/orders")
     page = await text_of(browser, "/topics/public/default/orders/subscriptions/billing")
     assert "Queue subscription of orders" in page
-    assert "messages waiting 7" in page
+    assert "messages in backlog 7" in page
     assert "No consumer is connected to take 7 messages. Start a consumer" in page
     assert len(broker.served) == 0
 
@@ -91,13 +91,13 @@ async def test_topics_and_their_subscriptions_are_shown_and_no_idle_shard_is_ope
 async def test_servers_have_pages(browser: httpx.AsyncClient) -> None:
     assert "broker0 serving 0 127.0.0.1:" in await text_of(browser, "/brokers")
     page = await text_of(browser, "/storage")
-    assert "3 bookies with" in page
-    assert "Repair Every ledger has its copies." in page
+    assert "3 bookies (storage nodes) with" in page
+    assert "Repair No repairs are pending." in page
 
 
 async def test_looking_for_a_topic_creates_none(browser: httpx.AsyncClient, client: Client) -> None:
     assert "does not exist" in await text_of(browser, "/topics/public/default/orders")
-    assert "There is no topic." in await text_of(browser, "/topics")
+    assert "There are no topics yet." in await text_of(browser, "/topics")
     assert await client.admin.topics.list() == []
 
 
@@ -152,9 +152,11 @@ async def test_traffic_and_what_keeps_the_space_are_shown_with_their_past(client
         for path in ("/", "/topics/public/default/orders", "/topics/public/default/orders/subscriptions/billing"):
             assert "<path class=" in (await browser.get(path)).text, path
         assert re.search(
-            r"Busiest topics .* orders \d+ .* Furthest behind .* orders / billing \d+ ", await text_of(browser, "/")
+            r"Busiest topics .* orders \d+ .* Largest backlogs .* orders / billing \d+ ", await text_of(browser, "/")
         )
-        assert re.search(r"What keeps the space .* orders / billing \d+\.\d KiB", await text_of(browser, "/storage"))
+        assert re.search(
+            r"retained by subscriptions .* orders / billing \d+\.\d KiB", await text_of(browser, "/storage")
+        )
     await responses.close()
 
 

@@ -62,10 +62,10 @@ def test_the_busiest_and_those_furthest_behind_come_first_if_that_is_wanted() ->
 def test_a_cluster_that_is_down_leaves_its_last_state_on_the_page() -> None:
     health = ClusterHealth(True, 1, 1, 0, 0, ())
     page = cluster_page(Seen(health, "no broker answers", 90.0), NOT_YET, NOT_YET, NOT_YET)
-    assert page.summary == "The cluster does not answer. This is its last known state"
-    assert page.remarks[0].pieces[0].text == "no broker answers (shown as of 1 min 30 s ago)"
+    assert page.summary == "The cluster is not responding. This is its last known state"
+    assert page.remarks[0].pieces[0].text == "no broker answers (showing data from 1 min 30 s ago)"
     first = cluster_page(Seen(None), NOT_YET, NOT_YET, NOT_YET)
-    assert (first.summary, first.remarks) == ("Asking the cluster ...", [])
+    assert (first.summary, first.remarks) == ("Loading ...", [])
 
 
 def test_a_finding_leads_to_the_page_of_what_it_is_about() -> None:

@@ -47,7 +47,7 @@ class PageChange:
         fields: The form fields. If there are none, the dry run starts immediately.
         back: The text and URL of a link to the page of the changed object.
         typed: A name that the user must type to confirm a permanent deletion.
-        looks_first: Whether to start with a dry run without values, which shows what the user needs to know first.
+        previews_first: Whether the empty form already shows a dry run, for example to display the current policy.
     """
 
     title: str
@@ -55,7 +55,7 @@ class PageChange:
     back: tuple[str, str]
     fields: Sequence[FormField] = field(default_factory=tuple)
     typed: str = ""
-    looks_first: bool = False
+    previews_first: bool = False
 
 
 Changes: TypeAlias = Mapping[str, PageChange]

@@ -23,20 +23,22 @@ def broker_changes(client: Client, broker: str) -> Changes:
         found = await brokers.drain(broker, dry_run=dry_run)
         rows = [(Cell(target), number(shards)) for target, shards in found.targets.items()]
         shards = number_of(found.shards, "shard")
-        text = f"{broker} {'would hand' if dry_run else 'hands'} off {shards}, and gets no new ones"
-        targets = Section("", ("to broker", "shards"), rows, "It has none.")
-        return Outcome(text, "Drain it", [targets], command=command("brokers", "drain", broker))
+        text = f"{broker} {'would' if dry_run else 'will'} hand off {shards} to other brokers and receive no new shards"
+        targets = Section("", ("target broker", "shards"), rows, "The broker owns no shards.")
+        return Outcome(text, "Drain broker", [targets], command=command("brokers", "drain", broker))
 
     async def undrain(_values: Values, dry_run: bool) -> Outcome:
         was_draining = await brokers.undrain(broker, dry_run=dry_run)
         text = (
-            f"{broker} {'may' if not dry_run else 'could'} have shards again" if was_draining else "It is not drained"
+            f"{broker} {'would' if dry_run else 'will'} accept shards again"
+            if was_draining
+            else f"{broker} is not being drained"
         )
-        return Outcome(text, "Allow it" if was_draining else "", command=command("brokers", "undrain", broker))
+        return Outcome(text, "Stop draining" if was_draining else "", command=command("brokers", "undrain", broker))
 
     return {
         "drain": PageChange(f"Drain {broker}", drain, back),
-        "undrain": PageChange(f"Let {broker} have shards", undrain, back),
+        "undrain": PageChange(f"Stop draining {broker}", undrain, back),
     }
 
 
@@ -46,23 +48,23 @@ def bookie_changes(client: Client, bookie: str) -> Changes:
     async def drain(_values: Values, dry_run: bool) -> Outcome:
         found = await bookies.drain(bookie, dry_run=dry_run)
         ledgers = number_of(found.ledgers, "ledger")
-        text = f"{ledgers} {'would move' if dry_run else 'move'} to other bookies, while it serves"
-        button = "Drain it" if found.changed else ""
+        text = f"{ledgers} {'would' if dry_run else 'will'} move to other bookies while {bookie} keeps serving reads"
+        button = "Drain bookie" if found.changed else ""
         remarks = notes([found.warning] if found.warning else [])
         return Outcome(text, button, remarks=remarks, command=command("bookies", "drain", bookie))
 
     async def undrain(_values: Values, dry_run: bool) -> Outcome:
         found = await bookies.undrain(bookie, dry_run=dry_run)
         text = (
-            f"{bookie} keeps {number_of(found.ledgers, 'ledger')}, and gets new ones"
+            f"{bookie} keeps its {number_of(found.ledgers, 'ledger')} and accepts new ledgers again"
             if found.changed
-            else "It is not drained"
+            else f"{bookie} is not being drained"
         )
-        return Outcome(text, "Allow it" if found.changed else "", command=command("bookies", "undrain", bookie))
+        return Outcome(text, "Stop draining" if found.changed else "", command=command("bookies", "undrain", bookie))
 
     return {
         "drain": PageChange(f"Drain {bookie}", drain, back),
-        "undrain": PageChange(f"Let {bookie} have ledgers", undrain, back),
+        "undrain": PageChange(f"Stop draining {bookie}", undrain, back),
     }
 
 
@@ -77,19 +79,26 @@ def cluster_changes(client: Client) -> Changes:
         options = ["--goal", goal, *([] if plan.of_brokers else ["--throttle", values.get("throttle") or THROTTLE])]
         words = command("rebalance", "apply", *options)
         if dry_run or not plan.moves:
-            button = "Begin" if plan.moves else ""
+            button = "Start rebalance" if plan.moves else ""
             return Outcome(_plan_text(plan, throttle), button, [_shares(plan)], notes(plan.notes), words)
         operation = await rebalance.apply(plan, throttle=None if plan.of_brokers else throttle)
-        return Outcome(f"{operation.operation} has begun", link=("Its progress", "/storage"))
+        return Outcome(f"Rebalance {operation.operation} has started", link=("View progress", "/storage"))
 
     return {
         "rebalance": PageChange(
-            "Spread the load evenly",
+            "Rebalance",
             spread,
             ("Storage", "/storage"),
             [
-                FormField("goal", "goal", GOALS[0], "select", "what bookies store, or the load of brokers", GOALS),
-                FormField("throttle", "at most", THROTTLE, hint="for all copies together"),
+                FormField(
+                    "goal",
+                    "goal",
+                    GOALS[0],
+                    "select",
+                    "even out the bytes or segments on bookies, or the load on brokers",
+                    GOALS,
+                ),
+                FormField("throttle", "throttle", THROTTLE, hint="limit on the total copy rate"),
             ],
         )
     }
@@ -103,15 +112,15 @@ def operation_changes(client: Client, operation: str) -> Changes:
             found: RebalanceOperation = await getattr(rebalance, verb)(operation, dry_run=dry_run)
             text = f"{operation}: {found.moves_done} of {number_of(found.moves, 'move')} are done"
             return Outcome(
-                text, f"{verb.capitalize()} it", notes_of(words), command=command("rebalance", verb, operation)
+                text, f"{verb.capitalize()} rebalance", notes_of(words), command=command("rebalance", verb, operation)
             )
 
         return PageChange(f"{verb.capitalize()} {operation}", run, ("Storage", "/storage"))
 
     return {
-        "pause": change("pause", "Copies that have begun are completed."),
-        "resume": change("resume", "It goes on where it was."),
-        "cancel": change("cancel", "Unfinished copies are deleted. Moves that are done stay."),
+        "pause": change("pause", "Moves in progress will finish, and no new moves will start."),
+        "resume": change("resume", "The rebalance continues with its remaining moves."),
+        "cancel": change("cancel", "Partly copied replicas are deleted. Completed moves are not undone."),
     }
 
 
@@ -121,21 +130,21 @@ def notes_of(text: str) -> list[Section]:
 
 def _plan_text(plan: RebalancePlan, throttle: int) -> str:
     if not plan.moves:
-        return "It is even: there is nothing to move"
+        return "The plan is empty, because no possible move would improve the balance"
     if plan.of_brokers:
         return f"{number_of(len(plan.moves), 'shard')} would move between brokers"
     time = f"{human_seconds(plan.seconds_at(throttle))} at {human_rate(throttle)}"
-    return f"{number_of(len(plan.moves), 'segment')} with {human_bytes(plan.bytes)} would move, in {time}"
+    return f"{number_of(len(plan.moves), 'replica')} ({human_bytes(plan.bytes)}) would move, which takes {time}"
 
 
 def _shares(plan: RebalancePlan) -> Section:
     if plan.of_brokers:
         rows = [(Cell(b.broker), number(b.shards_before), number(b.shards_after)) for b in plan.brokers]
-        return Section("", ("broker", "shards", "then"), rows)
+        return Section("", ("broker", "shards before", "shards after"), rows)
 
     def amount(stored: int) -> Cell:
         return measured(human_bytes(stored)) if plan.goal == "bytes" else number(stored)
 
     return Section(
-        "", ("bookie", "has", "then"), [(Cell(b.bookie), amount(b.before), amount(b.after)) for b in plan.bookies]
+        "", ("bookie", "before", "after"), [(Cell(b.bookie), amount(b.before), amount(b.after)) for b in plan.bookies]
     )

@@ -22,9 +22,12 @@ def subscription_changes(client: Client, topic: str, name: str) -> Changes:
         position = parse_position(to)
         before = {one.shard: one for one in (await subscriptions.describe(topic, name)).shards}
         after = await subscriptions.seek(topic, name, position, dry_run=dry_run)
-        text = f"{name} {'would go' if dry_run else 'went'} to {to}"
+        text = f"{name} {'would be moved' if dry_run else 'was moved'} to {to}"
         return Outcome(
-            text, "Move it", [_moves(before, after)], command=command("subscriptions", "seek", *words, "--to", to)
+            text,
+            "Move subscription",
+            [_moves(before, after)],
+            command=command("subscriptions", "seek", *words, "--to", to),
         )
 
     async def skip(values: Values, dry_run: bool) -> Outcome:
@@ -46,8 +49,8 @@ def subscription_changes(client: Client, topic: str, name: str) -> Changes:
         option = ("--count", str(count)) if count else ("--id", id) if id else ("--until", until)
         text = f"{name} {'would skip' if dry_run else 'has skipped'} {number_of(skipped, 'message')}"
         button = f"Skip {number_of(skipped, 'message')}" if skipped else ""
-        words_of_it = command("subscriptions", "skip", *words, *option)
-        return Outcome(text, button, command=words_of_it, chosen={"seen": seen})
+        command_line = command("subscriptions", "skip", *words, *option)
+        return Outcome(text, button, command=command_line, chosen={"seen": seen})
 
     async def acknowledged() -> int:
         shards = (await subscriptions.describe(topic, name)).shards
@@ -56,22 +59,22 @@ def subscription_changes(client: Client, topic: str, name: str) -> Changes:
     async def delete(_values: Values, dry_run: bool) -> Outcome:
         deleted = await subscriptions.delete(topic, name, dry_run=dry_run)
         verb = "would be" if dry_run else "was"
-        text = (
-            f"{name} {verb} deleted, with {number_of(deleted.backlog_messages, 'message')} that it has not acknowledged"
-        )
+        text = f"{name} {verb} deleted, along with its backlog of {number_of(deleted.backlog_messages, 'message')}"
         link = None if dry_run else (f"Topic {short(topic)}", topic_path(topic))
-        return Outcome(text, "Delete it", command=command("subscriptions", "delete", *words), link=link)
+        return Outcome(text, "Delete subscription", command=command("subscriptions", "delete", *words), link=link)
 
     return {
-        "move": PageChange(f"Move {name}", seek, back, [FormField("to", "to", "earliest", hint=HINT)]),
+        "move": PageChange(
+            f"Move {name} to another position", seek, back, [FormField("to", "new position", "earliest", hint=HINT)]
+        ),
         "skip": PageChange(
             f"Skip messages of {name}",
             skip,
             back,
             [
-                FormField("count", "the oldest", kind="number", hint="so many"),
+                FormField("count", "number of messages", kind="number", hint="the oldest are skipped first"),
                 FormField("until", "published before", hint="a time in UTC"),
-                FormField("id", "one message", hint="its id"),
+                FormField("id", "message id", hint="skips only this message"),
             ],
         ),
         "delete": PageChange(f"Delete {name}", delete, back, typed=name),
@@ -81,19 +84,19 @@ def subscription_changes(client: Client, topic: str, name: str) -> Changes:
 def _moves(before: Mapping[int, CursorDescription], after: Sequence[CursorDescription]) -> Section:
     return Section(
         "",
-        ("shard", "acknowledged below", "then", "effect"),
+        ("shard", "current offset", "new offset", "effect"),
         [
             (Cell(str(one.shard)), number(old.floor), number(one.floor), Cell(_effect(old, one)))
             for one in after
             if (old := before.get(one.shard, one))
         ],
-        "It has no shard to move in.",
+        "No shards are affected.",
     )
 
 
 def _effect(old: CursorDescription, new: CursorDescription) -> str:
     if new.floor < old.floor or (new.floor == old.floor and old.acked_above_floor):
-        return number_of(old.floor - new.floor + old.acked_above_floor, "message comes again", "messages come again")
+        return number_of(old.floor - new.floor + old.acked_above_floor, "message") + " to redeliver"
     if new.floor > old.floor:
-        return f"{number_of(max(0, old.backlog_messages - new.backlog_messages), 'message')} left out"
+        return f"{number_of(max(0, old.backlog_messages - new.backlog_messages), 'message')} skipped"
     return "no change"

@@ -22,14 +22,20 @@ REDRIVEN_MAX = 10_000
 """Maximum number of dead letters that are republished while the page waits."""
 
 _POLICY = (
-    FormField("auto", "automatic shards", kind="select", choices=("", "on", "off", "by-use")),
-    FormField("min_shards", "shards, at least", kind="number"),
-    FormField("max_shards", "shards, at most", kind="number"),
-    FormField("split_above", "split a shard above", hint="such as 16MB/s"),
-    FormField("retention", "keep acknowledged messages", hint="such as 7d"),
-    FormField("retention_bytes", "of these, at most", hint="in a shard, such as 10GB"),
-    FormField("ttl", "drop messages after", hint="acknowledged or not, such as 30d"),
-    FormField("expire_subscriptions", "drop subscriptions after", hint="without a consumer, such as 90d"),
+    FormField(
+        "auto",
+        "automatic split and merge",
+        kind="select",
+        choices=("", "on", "off", "by-use"),
+        hint="by-use: only for auto-created topics",
+    ),
+    FormField("min_shards", "minimum shards", kind="number"),
+    FormField("max_shards", "maximum shards", kind="number"),
+    FormField("split_above", "split threshold", hint="publish rate per shard, such as 16MB/s"),
+    FormField("retention", "retention time", hint="for acknowledged messages, such as 7d"),
+    FormField("retention_bytes", "retention size", hint="for acknowledged messages per shard, such as 10GB"),
+    FormField("ttl", "message TTL", hint="for unacknowledged messages, such as 30d"),
+    FormField("expire_subscriptions", "subscription expiry", hint="time without a consumer, such as 90d"),
 )
 _PARSERS = {
     "split_above": parse_traffic,
@@ -41,10 +47,10 @@ _PARSERS = {
 
 
 def topic_changes(client: Client, topic: str) -> Changes:
-    return _OfTopic(client, topic).changes()
+    return _TopicActions(client, topic).changes()
 
 
-class _OfTopic:
+class _TopicActions:
     def __init__(self, client: Client, topic: str) -> None:
         self._client = client
         self._topics = client.admin.topics
@@ -55,36 +61,40 @@ class _OfTopic:
     def changes(self) -> Changes:
         return {
             "publish": PageChange(
-                f"Publish a test message in {self._name}",
+                f"Publish a test message to {self._name}",
                 self.publish,
                 self._back,
                 [FormField("key", "key", hint="optional"), FormField("payload", "message", kind="lines")],
-                looks_first=True,
+                previews_first=True,
             ),
             "split": PageChange(
                 f"Split a shard of {self._name}",
                 self.split,
                 self._back,
                 [
-                    FormField("shard", "shard", kind="number", hint="empty: the busiest"),
-                    FormField("parts", "parts", "2", "number", hint="with equal traffic"),
-                    FormField("key", "or a shard for this key"),
+                    FormField("shard", "shard", kind="number", hint="default: the busiest shard"),
+                    FormField(
+                        "parts", "number of new shards", "2", "number", hint="each gets an equal share of the traffic"
+                    ),
+                    FormField("key", "key to isolate", hint="optional: gives this key its own shard"),
                 ],
             ),
             "merge": PageChange(
                 f"Merge shards of {self._name}",
                 self.merge,
                 self._back,
-                [FormField("shards", "shards", hint="such as 7 9")],
+                [FormField("shards", "shards", hint="ids of adjacent shards, such as 7 9")],
             ),
-            "policy": PageChange(f"Policy of {self._name}", self.policy, self._back, _POLICY, looks_first=True),
+            "policy": PageChange(f"Policy of {self._name}", self.policy, self._back, _POLICY, previews_first=True),
             "redrive": PageChange(
-                f"Publish dead letters of {self._name} again",
+                f"Republish dead letters from {self._name}",
                 self.redrive,
                 self._back,
                 [
-                    FormField("count", "the oldest", kind="number", hint=f"at most {REDRIVEN_MAX:,} at once"),
-                    FormField("to", "to another topic", hint="empty: where each failed"),
+                    FormField(
+                        "count", "number of messages", kind="number", hint=f"oldest first, at most {REDRIVEN_MAX:,}"
+                    ),
+                    FormField("to", "target topic", hint="default: each message's original topic"),
                 ],
             ),
             "delete": PageChange(f"Delete {self._name}", self.delete, self._back, typed=self._name),
@@ -95,14 +105,18 @@ class _OfTopic:
         receivers = await self._client.admin.subscriptions.list(self._topic)
         if dry_run:
             rows = [(Cell(one.subscription), number(one.consumers)) for one in receivers]
-            none = "No subscription: the message is stored, and delivered to none."
-            getting = Section("These subscriptions get it", ("subscription", "consumers now"), rows, none)
+            none = "The topic has no subscriptions, so the message will be stored but not delivered."
+            getting = Section(
+                "Subscriptions that will receive the message", ("subscription", "connected consumers"), rows, none
+            )
             size = human_bytes(len(payload.encode()))
-            text = f"A message of {size} would be published in {self._name}"
-            return Outcome(text if payload else f"It is stored in {self._name}", "Publish it", [getting])
+            text = f"A message of {size} would be published to {self._name}"
+            return Outcome(
+                text if payload else f"The message would be published to {self._name}", "Publish message", [getting]
+            )
         async with self._client.producer(self._topic, create=False) as producer:
             id = await producer.send(payload.encode(), key=key, properties=PUBLISHED_BY)
-        return Outcome(f"Message {id} was published in {self._name}", link=(f"Message {id}", message_path(id)))
+        return Outcome(f"Message {id} was published to {self._name}", link=(f"Message {id}", message_path(id)))
 
     async def split(self, values: Values, dry_run: bool) -> Outcome:
         shard, parts, key = whole_number(values, "shard"), whole_number(values, "parts") or 2, values.get("key") or None
@@ -110,7 +124,7 @@ class _OfTopic:
         chosen = str(cut.parents[0].shard)
         options = ["--parts", str(parts)] if key is None else ["--key", key]
         words = command("topics", "split", self._name, "--shard", chosen, *options)
-        return replace(_cut(cut, "split", words, dry_run=dry_run), chosen={"shard": chosen})
+        return replace(_reshard_outcome(cut, "split", words, dry_run=dry_run), chosen={"shard": chosen})
 
     async def merge(self, values: Values, dry_run: bool) -> Outcome:
         shards = values.get("shards", "").replace(",", " ").split()
@@ -118,7 +132,7 @@ class _OfTopic:
             raise ValueError("enter at least two adjacent shards, such as 7 9")
         cut = await self._topics.merge(self._topic, map(int, shards), dry_run=dry_run)
         options = [word for shard in shards for word in ("--shard", shard)]
-        return _cut(cut, "merge", command("topics", "merge", self._name, *options), dry_run=dry_run)
+        return _reshard_outcome(cut, "merge", command("topics", "merge", self._name, *options), dry_run=dry_run)
 
     async def policy(self, values: Values, dry_run: bool) -> Outcome:
         given = {one.name: _policy_value(one.name, values) for one in _POLICY if values.get(one.name, "").strip()}
@@ -128,10 +142,13 @@ class _OfTopic:
             (Cell(one.label), Cell(_shown(one.name, getattr(found, one.name))), Cell(found.sources[one.name]))
             for one in _POLICY
         ]
-        text = "This applies now" if not given else "This would apply" if dry_run else "The policy was changed"
-        section = Section("", ("policy", "value", "from"), rows)
+        text = "This would be the new policy" if dry_run else "The policy was changed"
+        section = Section("", ("setting", "value", "source"), rows)
         return Outcome(
-            text, "Change it" if given else "", [section], command=command("topics", "policy", self._name, *options)
+            text if given else "This is the current policy",
+            "Save policy" if given else "",
+            [section],
+            command=command("topics", "policy", self._name, *options),
         )
 
     async def redrive(self, values: Values, dry_run: bool) -> Outcome:
@@ -139,12 +156,12 @@ class _OfTopic:
         count = min(whole_number(values, "count") or REDRIVEN_MAX, REDRIVEN_MAX)
         done = await self._topics.redrive(self._topic, to=to, count=count, dry_run=dry_run)
         rows = [(Cell(short(one.topic)), Cell(one.subscription or "all"), number(one.messages)) for one in done.targets]
-        targets = Section("", ("topic", "subscription", "messages"), rows, "There is no dead letter.")
+        targets = Section("", ("topic", "subscription", "messages"), rows, "There are no dead letters.")
         letters = number_of(done.messages, "dead letter")
         options = ["--count", str(count), *(["--to", to] if to else [])]
         return Outcome(
-            f"{'It would publish' if dry_run else 'Published'} {letters} again",
-            f"Publish {letters} again" if done.messages else "",
+            f"{letters} would be republished" if dry_run else f"Republished {letters}",
+            f"Republish {letters}" if done.messages else "",
             [targets],
             command=command("topics", "redrive", self._name, *options),
             chosen={"count": str(done.messages)},
@@ -152,13 +169,13 @@ class _OfTopic:
 
     async def delete(self, _values: Values, dry_run: bool) -> Outcome:
         deleted = await self._topics.delete(self._topic, dry_run=dry_run)
-        what = f"{number_of(deleted.messages, 'message')}, {human_bytes(deleted.bytes)}, and all its subscriptions"
-        text = f"{self._name} {'would be' if dry_run else 'was'} deleted, with {what}"
+        what = f"{number_of(deleted.messages, 'message')} ({human_bytes(deleted.bytes)}) and all its subscriptions"
+        text = f"{self._name} {'would be' if dry_run else 'was'} deleted, along with {what}"
         link = None if dry_run else ("All topics", "/topics")
-        return Outcome(text, "Delete it", command=command("topics", "delete", self._name), link=link)
+        return Outcome(text, "Delete topic", command=command("topics", "delete", self._name), link=link)
 
 
-def _cut(cut: CutDescription, verb: str, words: str, *, dry_run: bool) -> Outcome:
+def _reshard_outcome(cut: CutDescription, verb: str, words: str, *, dry_run: bool) -> Outcome:
     def parts(found: Sequence[Any], kind: str) -> list[tuple[Cell, ...]]:
         return [
             (
@@ -176,17 +193,17 @@ def _cut(cut: CutDescription, verb: str, words: str, *, dry_run: bool) -> Outcom
 
     rows = [*parts(cut.parents, "before"), *parts(cut.children, "after")]
     if dry_run:
-        text = f"It would {verb} shards while they are in use. Each key keeps its order"
+        text = f"The topic stays available during the {verb}, and messages with the same key stay in order"
     else:
-        text = f"Done: producers paused for {1000 * cut.paused_s:.0f} ms"
-    section = Section("", ("", "shard", "slots", "of the traffic"), rows)
+        text = f"The {verb} is complete. Producers paused for {1000 * cut.paused_s:.0f} ms"
+    section = Section("", ("", "shard", "key hash range", "share of traffic"), rows)
     return Outcome(
-        text, f"{verb.capitalize()} {'it' if verb == 'split' else 'them'}", [section], notes(cut.notices), words
+        text, f"{verb.capitalize()} {'shard' if verb == 'split' else 'shards'}", [section], notes(cut.notices), words
     )
 
 
 def _policy_value(name: str, values: Values) -> Any:
-    """Raises ValueError."""
+    """Parses one field of the policy form. Raises ValueError."""
     parse = _PARSERS.get(name)
     if parse is not None:
         return parse(values[name])

@@ -33,7 +33,7 @@ def decoded(payload: bytes, wanted: Decoding = "auto", size_bytes: int = 0) -> D
     """
     size_bytes = max(size_bytes, len(payload))
     start, is_cut = payload[:SHOWN_BYTES_MAX], size_bytes > SHOWN_BYTES_MAX
-    cut = f"the first {SHOWN_BYTES_MAX:,} of {size_bytes:,} bytes" if is_cut else ""
+    cut = f"showing the first {SHOWN_BYTES_MAX:,} of {size_bytes:,} bytes" if is_cut else ""
     if wanted == "hex":
         return Decoded(start.hex(" "), cut)
     text = _text(start, is_cut=is_cut)

@@ -16,7 +16,7 @@ LINES_AT_ONCE = 100
 PIECE_BYTES = 64 << 10
 
 
-def in_turn(
+def limit_downloads(
     places: asyncio.Semaphore, file_of: Callable[[Request], Awaitable[Response]]
 ) -> Callable[[Request], Awaitable[ASGIApp]]:
     """Returns a handler that builds and sends a file, or responds with 503 if all download slots are taken."""
@@ -26,7 +26,7 @@ def in_turn(
             async with places:
                 await (await file_of(request))(scope, receive, send)
 
-        busy = f"{DOWNLOADS_AT_ONCE} downloads run already: try again when one has ended\n"
+        busy = f"{DOWNLOADS_AT_ONCE} downloads are already running: try again when one has finished\n"
         return PlainTextResponse(busy, 503) if places.locked() else send_file
 
     return response

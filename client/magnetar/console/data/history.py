@@ -144,7 +144,7 @@ class TrafficHistory:
 
 
 TREND_POINTS = 30
-"""Five minutes."""
+"""The number of points from which a backlog's trend is calculated. They cover five minutes."""
 
 
 def _changes(before: Mapping[str, str], after: Mapping[str, str]) -> Iterable[str]:

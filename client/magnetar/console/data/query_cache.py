@@ -23,7 +23,7 @@ PAGE_WAIT_S = 1.0
 ASKED_AT_ONCE = 8
 SEARCHES_AT_ONCE = 3
 SHARE_MIN = 50
-PATIENT_S = 30.0
+LARGE_QUERY_S = 30.0
 """A query that is repeated this rarely is large, such as listing all topics, and may take as long as its interval."""
 
 RETRY_S = 5.0
@@ -54,7 +54,7 @@ class Seen(Generic[T]):
     is_refused: bool = False
 
 
-class _Question:
+class _Query:
     def __init__(self) -> None:
         self.value: Any = None
         self.problem = ""
@@ -73,70 +73,70 @@ class QueryCache:
     def __init__(self, response_s: float, now: Callable[[], float] = time.monotonic) -> None:
         self._response_s = response_s
         self._now = now
-        self._questions: OrderedDict[Hashable, _Question] = OrderedDict()
+        self._queries: OrderedDict[Hashable, _Query] = OrderedDict()
         self._slots = asyncio.Semaphore(ASKED_AT_ONCE)
 
     async def get(self, key: Hashable, ask: Callable[[], Awaitable[T]], every_s: float = 2.0) -> Seen[T]:
         """Returns the response for `key`, refreshing it if it is due. Cluster errors are returned, not raised."""
-        question = self._questions.setdefault(key, _Question())
-        self._questions.move_to_end(key)
+        query = self._queries.setdefault(key, _Query())
+        self._queries.move_to_end(key)
         self._drop_oldest()
-        if question.task is None and self._now() >= question.due_at:
-            question.task = asyncio.create_task(self._ask(question, ask, every_s))
-        if question.task is not None and (question.value is None or question.took_s < PAGE_WAIT_S):
-            await asyncio.wait({question.task}, timeout=PAGE_WAIT_S)
-        age_s = self._now() - question.answered_at if question.answered_at else 0.0
-        return Seen(cast("T | None", question.value), question.problem, age_s, question.is_refused)
+        if query.task is None and self._now() >= query.due_at:
+            query.task = asyncio.create_task(self._ask(query, ask, every_s))
+        if query.task is not None and (query.value is None or query.took_s < PAGE_WAIT_S):
+            await asyncio.wait({query.task}, timeout=PAGE_WAIT_S)
+        age_s = self._now() - query.answered_at if query.answered_at else 0.0
+        return Seen(cast("T | None", query.value), query.problem, age_s, query.is_refused)
 
     def renew(self) -> None:
         """Expires all responses after a change, including responses in flight, which may predate the change."""
-        for question in self._questions.values():
-            question.due_at, question.is_outdated = 0.0, question.task is not None
+        for query in self._queries.values():
+            query.due_at, query.is_outdated = 0.0, query.task is not None
 
     async def close(self) -> None:
-        tasks = [question.task for question in self._questions.values() if question.task is not None]
+        tasks = [query.task for query in self._queries.values() if query.task is not None]
         for task in tasks:
             task.cancel()
         await asyncio.gather(*tasks, return_exceptions=True)
 
-    async def _ask(self, question: _Question, ask: Callable[[], Awaitable[Any]], every_s: float) -> None:
-        limit_s = max(self._response_s, every_s) if every_s >= PATIENT_S else self._response_s
+    async def _ask(self, query: _Query, ask: Callable[[], Awaitable[Any]], every_s: float) -> None:
+        limit_s = max(self._response_s, every_s) if every_s >= LARGE_QUERY_S else self._response_s
         try:
             async with self._slots:
                 began = self._now()
                 try:
                     async with asyncio.timeout(limit_s):
-                        question.value = await ask()
-                    question.problem, question.answered_at, question.is_refused = "", self._now(), False
+                        query.value = await ask()
+                    query.problem, query.answered_at, query.is_refused = "", self._now(), False
                 finally:
-                    question.took_s = self._now() - began
+                    query.took_s = self._now() - began
         except TimeoutError:
-            question.problem = f"the cluster did not respond within {limit_s:g} s"
+            query.problem = f"the cluster did not respond within {limit_s:g} s"
         except NotAuthorized as error:
-            question.value, question.answered_at, question.is_refused = None, 0.0, True
-            question.problem = str(error)
+            query.value, query.answered_at, query.is_refused = None, 0.0, True
+            query.problem = str(error)
         except MagnetarError as error:
-            question.problem = str(error)
+            query.problem = str(error)
         except Exception as error:
             log.exception("the console could not query the cluster")
-            question.problem = f"internal error, please report it: {type(error).__name__}: {error}"
+            query.problem = f"internal error, please report it: {type(error).__name__}: {error}"
         finally:
-            question.task = None
-            pause_s = min(every_s, RETRY_S) if question.problem else max(every_s, SHARE_MIN * question.took_s)
-            if question.is_outdated:
+            query.task = None
+            pause_s = min(every_s, RETRY_S) if query.problem else max(every_s, SHARE_MIN * query.took_s)
+            if query.is_outdated:
                 pause_s = 0.0
-            question.due_at, question.is_outdated = self._now() + pause_s, False
+            query.due_at, query.is_outdated = self._now() + pause_s, False
 
     def _drop_oldest(self) -> None:
-        while len(self._questions) > RESPONSES_MAX:
-            key, question = next(iter(self._questions.items()))
-            if question.task is not None:
+        while len(self._queries) > RESPONSES_MAX:
+            key, query = next(iter(self._queries.items()))
+            if query.task is not None:
                 return
-            del self._questions[key]
+            del self._queries[key]
 
 
 @dataclass(frozen=True, slots=True)
-class Asking:
+class ClusterAccess:
     """A client with its response cache, and the semaphores that limit concurrent searches and downloads."""
 
     client: Client

@@ -25,7 +25,7 @@ class Port(socket.socket):
 
 
 def listen(host: str, port: int) -> Port:
-    """Raises OSError."""
+    """Opens the listening socket. Raises OSError."""
     family = socket.AF_INET6 if ":" in host else socket.AF_INET
     listening = Port(fileno=socket.create_server((host, port), family=family, backlog=BACKLOG).detach())
     listening._hosts = WeakKeyDictionary()

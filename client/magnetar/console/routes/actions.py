@@ -2,7 +2,7 @@
 
 1. A GET shows the form, and starts the dry run if the dry run needs no values.
 2. A POST submits the fields with a CSRF token that only this console's pages contain, and performs the dry run.
-3. The button below the dry run submits the fields again with a single-use mark. A second click changes nothing and
+3. The button below the dry run submits the fields again with a single-use nonce. A second click changes nothing and
    shows the outcome of the first click.
 """
 
@@ -25,17 +25,17 @@ from magnetar.console.actions.servers import bookie_changes, broker_changes, clu
 from magnetar.console.actions.subscriptions import subscription_changes
 from magnetar.console.actions.topics import topic_changes
 from magnetar.console.routes.request import is_from_elsewhere, is_sent_by_this_site, topic_of
-from magnetar.console.views.action import MARK, TOKEN, TYPED, change_page, done_page
+from magnetar.console.views.action import NONCE, TOKEN, TYPED, change_page, done_page
 from magnetar.console.widgets.form import Values, parsed
 from magnetar.console.widgets.page import Page, remark
 
 BODY_BYTES_MAX = 8 << 20
 """Maximum size of a form. A message can be up to 5 MiB."""
 
-MARKS_MAX = 1_000
-"""The number of used marks that are remembered, with the outcomes of their changes."""
+NONCES_MAX = 1_000
+"""The number of used nonces that are remembered, with the outcomes of their changes."""
 
-TWICE = "This was sent twice, and done once"
+TWICE = "The form was submitted twice, but the change was applied only once"
 
 
 ChangesOf: TypeAlias = Callable[[Request], Changes]
@@ -66,36 +66,36 @@ class ChangePages:
         }
 
     async def show(self, request: Request, change: PageChange) -> Page:
-        if is_from_elsewhere(request) or (change.fields and not change.looks_first):
+        if is_from_elsewhere(request) or (change.fields and not change.previews_first):
             return change_page(change, {}, None)
         page = await self._dry_run(change, {})
         return replace(page, confirm=None) if change.fields else page
 
     async def receive(self, request: Request, change: PageChange) -> Page | Response:
         if not is_sent_by_this_site(request):
-            return PlainTextResponse("only pages of this console can change something: open it, and begin there\n", 403)
+            return PlainTextResponse("the request came from another website: make the change in the console\n", 403)
         body = bytearray()
         async for part in request.stream():
             body += part
             if len(body) > BODY_BYTES_MAX:
-                return PlainTextResponse(f"a form has at most {BODY_BYTES_MAX >> 20} MiB\n", 413)
+                return PlainTextResponse(f"the form is too large: the limit is {BODY_BYTES_MAX >> 20} MiB\n", 413)
         try:
             values = parsed(bytes(body))
         except ValueError:
-            return PlainTextResponse("this is not a form of the console\n", 400)
+            return PlainTextResponse("the form data is not valid: reload the page and try again\n", 400)
         if not compare_digest(values.pop(TOKEN, "").encode(), self.token.encode()):
-            return change_page(change, values, None, "The console was started again since: look, and send it once more")
-        mark, typed = values.pop(MARK, ""), values.pop(TYPED, "").strip()
-        if not mark:
+            return change_page(change, values, None, "The form has expired. Check the values and submit it again")
+        nonce, typed = values.pop(NONCE, ""), values.pop(TYPED, "").strip()
+        if not nonce:
             return await self._dry_run(change, values)
         if change.typed and typed != change.typed:
-            return await self._dry_run(change, values, f"Type {change.typed} to confirm it")
-        is_first = mark not in self._made
+            return await self._dry_run(change, values, f"Type {change.typed} to confirm the deletion")
+        is_first = nonce not in self._made
         if is_first:
-            self._made[mark] = asyncio.create_task(_run(change, values, dry_run=False))
-            if len(self._made) > MARKS_MAX:
+            self._made[nonce] = asyncio.create_task(_run(change, values, dry_run=False))
+            if len(self._made) > NONCES_MAX:
                 self._made.popitem(last=False)
-        outcome, failure = await asyncio.shield(self._made[mark])
+        outcome, failure = await asyncio.shield(self._made[nonce])
         if outcome is None:
             return change_page(change, values, None, failure)
         return done_page(change, outcome if is_first else replace(outcome, remarks=[remark("", TWICE)]))

@@ -10,7 +10,7 @@ from magnetar.client import ClusterTraffic
 from magnetar.console.data.collector import BUSIEST
 from magnetar.console.data.history import FINE, Resolution, TrafficHistory
 from magnetar.console.data.history_clock import now_s
-from magnetar.console.data.query_cache import Asking, Seen
+from magnetar.console.data.query_cache import ClusterAccess, Seen
 from magnetar.console.http.permissions import Permissions
 from magnetar.console.routes.request import QUERY_LENGTH_MAX, PageOf, topic_of
 from magnetar.console.views.cluster import cluster_page
@@ -27,7 +27,9 @@ NAMES_S = 30.0
 class LivePages:
     """The handlers of the live pages. They query the cluster and pass the responses to pure view functions."""
 
-    def __init__(self, own: Asking, shared: Asking, permissions: Permissions, history: TrafficHistory) -> None:
+    def __init__(
+        self, own: ClusterAccess, shared: ClusterAccess, permissions: Permissions, history: TrafficHistory
+    ) -> None:
         """`own` is used to query subscriptions, and `shared` to query the cluster and its topics."""
         self._history = history
         self._admin, self._responses = own.client.admin, own.responses

@@ -21,7 +21,7 @@ from magnetar.console.http.site import Site
 from magnetar.console.rendering import rendered, static_files
 from magnetar.console.routes.login_throttle import WrongAttempts
 from magnetar.console.routes.request import is_sent_by_this_site
-from magnetar.console.routes.sessions import LOGIN_S, LoginError, People, WrongToken
+from magnetar.console.routes.sessions import LOGIN_S, LoginError, Sessions, WrongToken
 from magnetar.console.widgets.form import FormField, PageForm, parsed
 from magnetar.console.widgets.page import Page, Remark, remark
 
@@ -36,15 +36,15 @@ LOGINS_AT_ONCE = 8
 
 _TOKEN = re.compile(r"[\w.~+=-]+", re.ASCII)
 
-WRONG_TOKEN = "The token is not valid, or has expired: `magnetar access token create` makes a new one"
+WRONG_TOKEN = "The token is not valid, or has expired: `magnetar access token create` creates a new one"
 
 
 class LoginPages:
     """An ASGI application that handles login and logout, and passes other requests to the logged-in user's pages."""
 
-    def __init__(self, site: Site, people: People) -> None:
+    def __init__(self, site: Site, sessions: Sessions) -> None:
         self._site = site
-        self._people = people
+        self._sessions = sessions
         self._wrong = WrongAttempts(time.monotonic)
         self._static = Starlette(routes=[Mount("/static", static_files())])
         self._in_flight = 0
@@ -60,7 +60,7 @@ class LoginPages:
             await (await self._log_in(request, id))(scope, receive, send)
         elif path == LOGOUT:
             await (await self._log_out(request, id))(scope, receive, send)
-        elif (pages := await self._people.pages(id)) is not None:
+        elif (pages := await self._sessions.pages(id)) is not None:
             await pages(scope, receive, send)
         else:
             await _to_login(request)(scope, receive, send)
@@ -70,10 +70,10 @@ class LoginPages:
         if request.method != "POST":
             return _login_page(request)
         if not is_sent_by_this_site(request):
-            return PlainTextResponse("log in on the page of this console\n", 403)
+            return PlainTextResponse("the request came from another website: use the console's login page\n", 403)
         address = request.client.host if request.client else ""
         if wait_s := self._wrong.wait_s(address):
-            return _login_page(request, f"Too many wrong tokens came from your address: wait {wait_s:.0f} s", 429)
+            return _login_page(request, f"Too many failed logins from your IP address: wait {wait_s:.0f} s", 429)
         try:
             async with asyncio.timeout(FORM_S):
                 token = await _token(request)
@@ -85,7 +85,7 @@ class LoginPages:
             return _login_page(request, str(error), 503)
         except TimeoutError:
             return _login_page(request, f"The token did not arrive within {FORM_S:g} s: try again", 408)
-        await self._people.log_out(before)
+        await self._sessions.log_out(before)
         response = RedirectResponse(_wanted(request), 303)
         response.set_cookie(
             self._site.cookie, id, int(LOGIN_S), secure=self._site.scheme == "https", httponly=True, samesite="lax"
@@ -93,19 +93,19 @@ class LoginPages:
         return response
 
     async def _entered(self, token: str) -> str:
-        """Logs in and returns the session id. Raises the same errors as `People.log_in`."""
+        """Logs in and returns the session id. Raises the same errors as `Sessions.log_in`."""
         if self._in_flight >= LOGINS_AT_ONCE:
             raise LoginError("too many logins are in progress: try again")
         self._in_flight += 1
         try:
-            return await self._people.log_in(token)
+            return await self._sessions.log_in(token)
         finally:
             self._in_flight -= 1
 
     async def _log_out(self, request: Request, id: str) -> Response:
         if request.method != "POST" or not is_sent_by_this_site(request):
-            return PlainTextResponse("log out with the button on the pages of this console\n", 403)
-        await self._people.log_out(id)
+            return PlainTextResponse("to log out, use the Log out button in the console\n", 403)
+        await self._sessions.log_out(id)
         response = RedirectResponse(LOGIN, 303)
         response.delete_cookie(self._site.cookie, secure=self._site.scheme == "https", httponly=True, samesite="lax")
         return response
@@ -113,10 +113,10 @@ class LoginPages:
 
 def _login_page(request: Request, problem: str = "", status: int = 200) -> Response:
     remarks: list[Remark] = [remark("bad", problem)] if problem else []
-    field = FormField(FIELD, "token", kind="password", hint="Yours, for this cluster")
+    field = FormField(FIELD, "token", kind="password", hint="your access token for this cluster")
     page = Page(
         "Log in",
-        "You see and change what your token allows.",
+        "Your token's permissions determine what you can see and change.",
         remarks=remarks,
         form=PageForm([field], "Log in", is_change=True),
         is_live=False,

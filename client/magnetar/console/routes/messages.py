@@ -22,7 +22,7 @@ from magnetar.console.widgets.form import Values
 from magnetar.console.widgets.page import Page, Remark, remark
 from magnetar.text.position import message_id, parse_position
 
-_BUSY = f"{SEARCHES_AT_ONCE} searches run already: try again in a few seconds"
+_BUSY = f"{SEARCHES_AT_ONCE} searches are already running: try again in a few seconds"
 _SILENT = f"The cluster did not respond within {SEARCH_S:g} s"
 
 
@@ -41,7 +41,7 @@ class MessagePages:
     async def messages(self, request: Request) -> Page:
         topic, values = topic_of(request), dict(request.query_params)
         if is_from_elsewhere(request):
-            note = remark("", "Another site has filled in this form. Look at it, then search.")
+            note = remark("", "A link on another website filled in this form. Check the values, then click Search.")
             return messages_page(topic, values, None, remarks=[note])
         began = time.monotonic()
         try:
@@ -60,7 +60,7 @@ class MessagePages:
     async def download(self, request: Request) -> Response:
         """Runs the same search as the page and sends the matches as a file with one JSON object per line."""
         if not self._shows_messages or is_from_elsewhere(request):
-            return PlainTextResponse("open the messages of the topic, and download them there\n", 404)
+            return PlainTextResponse("use the download link on the topic's Messages page\n", 404)
         topic = topic_of(request)
         try:
             result, _ = await self._search(topic, dict(request.query_params), is_download=True)
@@ -106,7 +106,7 @@ class MessagePages:
         """Sends the payload of a message as a file that browsers save instead of displaying it."""
         id = message_id(request.path_params["id"])
         if id is None or is_from_elsewhere(request):
-            return PlainTextResponse("open the page of the message, and download it there\n", 404)
+            return PlainTextResponse("use the download link on the message's page\n", 404)
         try:
             message = await self._read(await self._client.admin.subscriptions.locate(id))
         except (TooBusy, TimeoutError, MagnetarError) as error:
@@ -129,7 +129,7 @@ async def _explained(message: Message, avro: str) -> bytes | None:
 
 
 def _start(text: str) -> Start:
-    """Raises ValueError."""
+    """Parses the position at which a search starts. Raises ValueError."""
     position = parse_position(text)
     if position in (EARLIEST, LATEST):
         return "earliest" if position is EARLIEST else "latest"
@@ -137,7 +137,7 @@ def _start(text: str) -> Start:
 
 
 def _shard(text: str) -> int | None:
-    """Raises ValueError."""
+    """Parses a shard id. Returns None if the text is empty. Raises ValueError."""
     if not text.strip():
         return None
     if not text.strip().isdecimal():

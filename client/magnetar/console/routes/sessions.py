@@ -27,7 +27,7 @@ IDLE_S = 3600.0
 """A session expires this long after its last request. A live page sends a request every 2 s while it is visible."""
 
 LOGINS_MAX = 200
-OF_A_PERSON_MAX = 10
+SESSIONS_PER_USER_MAX = 10
 """Maximum concurrent sessions of one user. Another login closes the oldest session."""
 
 PERMISSIONS_S = 10.0
@@ -43,24 +43,24 @@ class WrongToken(Exception):
 
 
 @dataclass(frozen=True, slots=True)
-class Person:
-    """A logged-in user with their own clients: `client` for queries, and `patient` (longer timeout) for changes."""
+class User:
+    """A logged-in user with their own clients: one for queries, and one with a longer timeout for changes."""
 
     principal: str
     client: Client
-    patient: Client
+    change_client: Client
     responses: QueryCache
 
 
 ClientOf: TypeAlias = Callable[[str, bool], Client]
 """Creates a client for a token. If the second argument is True, the client has the longer timeout for changes."""
 
-PagesOf: TypeAlias = Callable[[Person, Permissions], ASGIApp]
+PagesOf: TypeAlias = Callable[[User, Permissions], ASGIApp]
 
 
 class _Login:
-    def __init__(self, person: Person, stack: AsyncExitStack, now_s: float) -> None:
-        self.person = person
+    def __init__(self, user: User, stack: AsyncExitStack, now_s: float) -> None:
+        self.user = user
         self.stack = stack
         self.began_s = self.used_s = now_s
         self.permissions: Permissions | None = None
@@ -70,7 +70,7 @@ class _Login:
         return now_s > self.began_s + LOGIN_S or now_s > self.used_s + IDLE_S
 
 
-class People:
+class Sessions:
     """The active sessions. The object must be used and closed in a single event loop.
 
     Args:
@@ -96,10 +96,10 @@ class People:
         """Creates a session and returns its id for the cookie. Raises LoginError, WrongToken or MagnetarError."""
         await self._end_old()
         if len(self._logins) >= LOGINS_MAX:
-            raise LoginError(f"{LOGINS_MAX} people are logged in, which is the limit: try again later")
+            raise LoginError(f"{LOGINS_MAX} sessions are open, which is the limit: try again later")
         async with AsyncExitStack() as stack:
-            client, patient = [
-                await stack.enter_async_context(self._client_of(token, is_patient)) for is_patient in (False, True)
+            client, change_client = [
+                await stack.enter_async_context(self._client_of(token, for_changes)) for for_changes in (False, True)
             ]
             identity = await client.admin.access.whoami()
             if identity.mode != "enforce":
@@ -111,7 +111,7 @@ class People:
                 raise WrongToken
             responses = QueryCache(self._response_s)
             stack.push_async_callback(responses.close)
-            login = _Login(Person(identity.principal, client, patient, responses), stack.pop_all(), self._now())
+            login = _Login(User(identity.principal, client, change_client, responses), stack.pop_all(), self._now())
         self._current(login, identity)
         id = secrets.token_urlsafe(32)
         self._logins[id] = login
@@ -125,11 +125,11 @@ class People:
             await self.log_out(id)
             return None
         login.used_s = self._now()
-        person = login.person
-        identity = await person.responses.get("whoami", person.client.admin.access.whoami, PERMISSIONS_S)
+        user = login.user
+        identity = await user.responses.get("whoami", user.client.admin.access.whoami, PERMISSIONS_S)
         found = identity.value
         # Unless access control is enforced, a caller with a revoked token is anonymous and may do everything.
-        is_unproven = found is not None and (found.mode, found.principal) != ("enforce", person.principal)
+        is_unproven = found is not None and (found.mode, found.principal) != ("enforce", user.principal)
         if identity.is_refused or is_unproven:
             await self.log_out(id)
             return None
@@ -139,7 +139,7 @@ class People:
     def _current(self, login: _Login, identity: AccessIdentity) -> ASGIApp:
         permissions = permissions_of((action for grant in identity.grants for action in grant.actions), self._offered)
         if login.pages is None or permissions != login.permissions:
-            login.permissions, login.pages = permissions, self._pages_of(login.person, permissions)
+            login.permissions, login.pages = permissions, self._pages_of(login.user, permissions)
         return login.pages
 
     async def log_out(self, id: str) -> None:
@@ -156,6 +156,6 @@ class People:
             await self.log_out(id)
 
     async def _end_surplus(self, principal: str) -> None:
-        own = [id for id, login in self._logins.items() if login.person.principal == principal]
-        for id in own[:-OF_A_PERSON_MAX]:
+        own = [id for id, login in self._logins.items() if login.user.principal == principal]
+        for id in own[:-SESSIONS_PER_USER_MAX]:
             await self.log_out(id)

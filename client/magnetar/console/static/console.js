@@ -1,5 +1,5 @@
-// Keeps the page current: it asks for the same address again, and replaces what has changed.
-// Keys, outside of fields: "/" searches, "p" pauses the updates.
+// Keeps the page current: fetches its URL periodically, and replaces the content if it has changed.
+// Keyboard shortcuts, except in form fields: "/" focuses the search field, and "p" pauses the updates.
 "use strict";
 
 const EVERY_MS = 2000;
@@ -15,7 +15,7 @@ function say(text) {
   if (stale.textContent !== text) stale.textContent = text;
 }
 
-// Replacing what a person reads or uses would take the selection or the text away.
+// Replacing the content would discard the user's text selection or form input.
 function isInUse() {
   if (document.activeElement.matches("main input, main select, main textarea")) return true;
   const selection = getSelection();
@@ -34,10 +34,10 @@ function replace(text) {
 async function update() {
   if (!content.hasAttribute("data-live") || document.hidden || paused || isInUse()) return;
   try {
-    const answer = await fetch(location.href, { signal: AbortSignal.timeout(5000) });
-    if (answer.status === 401) return location.reload();  // The login is over.
-    if (!answer.ok) throw new Error(answer.status);
-    const text = await answer.text();
+    const response = await fetch(location.href, { signal: AbortSignal.timeout(5000) });
+    if (response.status === 401) return location.reload();  // The session has expired.
+    if (!response.ok) throw new Error(response.status);
+    const text = await response.text();
     if (paused || isInUse()) return;
     replace(text);
     updatedAt = new Date();
@@ -45,7 +45,7 @@ async function update() {
     say("");
   } catch {
     missed += 1;
-    if (missed >= MISSED_MAX) say(`As of ${updatedAt.toLocaleTimeString()}: the console does not answer. Start it again.`);
+    if (missed >= MISSED_MAX) say(`The console server is not responding. This page was last updated at ${updatedAt.toLocaleTimeString()}.`);
   }
 }
 
@@ -63,7 +63,7 @@ document.addEventListener("keydown", (event) => {
     document.querySelector("input[type=search]").focus();
   } else if (event.key === "p") {
     paused = !paused;
-    say(paused ? "Updates are paused. Press p to go on." : "");
+    say(paused ? "Updates are paused. Press p to resume." : "");
   }
 });
 

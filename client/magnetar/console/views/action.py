@@ -9,11 +9,13 @@ from magnetar.console.actions.action import Outcome, PageChange
 from magnetar.console.widgets.form import FormField, PageForm, Values, hidden
 from magnetar.console.widgets.page import Page, Section, remark
 
-TOKEN, MARK, TYPED = "token", "mark", "typed"
+TOKEN, NONCE, TYPED = "token", "mark", "typed"
 """Fields that control the form and are not passed to the change."""
 
 
-def change_page(change: PageChange, values: Values, planned: Outcome | None, problem: str = "", mark: str = "") -> Page:
+def change_page(
+    change: PageChange, values: Values, planned: Outcome | None, problem: str = "", nonce: str = ""
+) -> Page:
     """Builds the form page. `planned` is the dry run's outcome, or None if it did not run or failed with `problem`."""
     fields = [field.filled(values) for field in change.fields]
     form = PageForm(fields, "Preview", is_change=True) if fields or planned is None else None
@@ -22,8 +24,8 @@ def change_page(change: PageChange, values: Values, planned: Outcome | None, pro
         return Page(change.title, remarks=remarks, form=form, links=[change.back], is_live=False)
     confirm = None
     if planned.button:
-        typed = [FormField(TYPED, f"type {change.typed}")] if change.typed else []
-        filled = [*hidden({**values, **planned.chosen}), *typed, FormField(MARK, value=mark, kind="hidden")]
+        typed = [FormField(TYPED, f"type {change.typed} to confirm")] if change.typed else []
+        filled = [*hidden({**values, **planned.chosen}), *typed, FormField(NONCE, value=nonce, kind="hidden")]
         confirm = PageForm(filled, planned.button, is_change=True, is_dangerous=bool(change.typed))
     return Page(
         change.title,

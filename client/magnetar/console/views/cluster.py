@@ -10,7 +10,7 @@ from dataclasses import replace
 from typing import TYPE_CHECKING, Literal
 
 from magnetar.console.views.servers import bookies_section, brokers_section, disks_last, fullest_disk, stored_bytes
-from magnetar.console.views.staleness import ASKING, missing
+from magnetar.console.views.staleness import LOADING, missing
 from magnetar.console.widgets.page import Figure, Page, Remark, command, remark, subscription_path, topic_path
 from magnetar.text.format import human_bytes, number_of
 
@@ -44,20 +44,20 @@ def cluster_page(
 
 def _stored(bookies: Sequence[BookieDescription] | None) -> Figure:
     value, _, unit = ("-" if bookies is None else human_bytes(stored_bytes(bookies))).partition(" ")
-    return Figure(value, unit, "stored, with all copies")
+    return Figure(value, unit, "stored, including replicas")
 
 
 def _summary(health: Seen[ClusterHealth], bookies: Sequence[BookieDescription]) -> str:
     found = health.value
     if health.is_refused:
-        return "Your token does not show the cluster, but may show some of its topics"
+        return "You do not have permission to view the cluster. The Topics page lists the topics that you can access"
     if found is None:
-        return "The cluster does not answer" if health.problem else ASKING
+        return "The cluster is not responding" if health.problem else LOADING
     if health.problem:
-        return "The cluster does not answer. This is its last known state"
+        return "The cluster is not responding. This is its last known state"
     if found.problems:
         return number_of(len(found.problems), "problem")
-    return ". ".join(filter(None, ["Every ledger has its copies, and every shard can be served", disks_last(bookies)]))
+    return ". ".join(filter(None, ["All data is fully replicated, and all shards are available", disks_last(bookies)]))
 
 
 def _findings(health: ClusterHealth | None) -> list[Remark]:

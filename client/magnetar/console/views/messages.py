@@ -42,9 +42,9 @@ FOLLOW = "follow"
 
 _FIELDS = (
     FormField("from", "from", "latest", hint=HINT),
-    FormField("key", "key", hint="exactly this one"),
+    FormField("key", "key", hint="exact match"),
     FormField("contains", "contains", hint="text in the message"),
-    FormField("shard", "shard", hint="empty: all"),
+    FormField("shard", "shard", hint="default: all shards"),
     FormField("as", "show as", "auto", "select", choices=DECODINGS),
 )
 
@@ -80,7 +80,7 @@ def messages_page(
         further = [(f"Search {age} messages", f"{path}?{_with(values, rest)}")]
     if search is not None and search.found:
         same = _with(values, values.get("rest", ""))
-        further.append((f"Download as JSON lines, at most {DOWNLOADED_MAX:,}", f"{path}/download?{same}"))
+        further.append((f"Download as JSON Lines (up to {DOWNLOADED_MAX:,} messages)", f"{path}/download?{same}"))
     return Page(
         f"Messages of {short(topic)}",
         summary="" if search is None else _summary(search, stored, took_s),
@@ -112,8 +112,10 @@ def _with(values: Values, rest: str) -> str:
 
 def _summary(search: Search, stored: int, took_s: float) -> str:
     shards = number_of(len(search.left), "shard")
-    order = ", in the order of their publish times, which is approximate" if len(search.left) > 1 else ""
-    return f"Searched {search.searched:,} of {number_of(stored, 'message')} in {shards}, {took_s:.1f} s{order}"
+    order = ". Results are in approximate order of publish time" if len(search.left) > 1 else ""
+    return (
+        f"Searched {search.searched:,} of {number_of(stored, 'message')} in {shards}, which took {took_s:.1f} s{order}"
+    )
 
 
 def _list(search: Search, wanted: Decoding, *, is_all: bool) -> Section:
@@ -122,7 +124,7 @@ def _list(search: Search, wanted: Decoding, *, is_all: bool) -> Section:
         "",
         ("published (UTC)", "id", "key", "message", "size"),
         [_row(one, wanted) for one in search.found],
-        none if search.searched else "There is no message here.",
+        none if search.searched else "There are no messages in this range.",
     )
 
 
@@ -159,7 +161,7 @@ def message_page(
         wanted = decoding_of(values)
         if value is not None and wanted in ("auto", "json"):
             text = decoded(value, "json")
-            note = "; ".join(filter(None, ["decoded by its schema", text.note]))
+            note = "; ".join(filter(None, ["decoded with its schema", text.note]))
         else:
             text = decoded(message.payload, wanted)
             note = text.note
@@ -186,17 +188,17 @@ def message_page(
 def _looks(found: MessageLocation, message: Message) -> list[tuple[str, str]]:
     after = urlencode({"from": str(found.id)})
     return [
-        ("Those after it", f"{messages_path(found.topic)}?{after}"),
-        ("As hex", "?as=hex"),
+        ("Later messages", f"{messages_path(found.topic)}?{after}"),
+        ("Show as hex", "?as=hex"),
         (f"Download {human_bytes(len(message.payload))}", f"{message_path(found.id)}/payload"),
     ]
 
 
 def _about(found: MessageLocation, message: Message | None, note: str) -> str:
     if not found.stored:
-        return "It was deleted, after every subscription had acknowledged it"
+        return "The message is no longer stored"
     if message is None:
-        return f"In {short(found.topic)}"
+        return f"Stored in topic {short(found.topic)}"
     key = "no key" if message.key is None else f"key {decoded_key(message.key)}"
     parts = [f"Published {shown_time(message.publish_time)} UTC", key, human_bytes(len(message.payload)), note]
     return ", ".join(filter(None, parts))
@@ -205,16 +207,16 @@ def _about(found: MessageLocation, message: Message | None, note: str) -> str:
 def _places(found: MessageLocation) -> Section:
     return Section(
         "Subscriptions",
-        ("subscription", "state", "waiting before it", "consumer", "comes again (UTC)"),
+        ("subscription", "state", "messages ahead", "consumer", "redelivery time (UTC)"),
         [_place(found.topic, one) for one in found.subscriptions],
-        "No subscription has to get it.",
+        "No subscription receives this message.",
     )
 
 
 def _place(topic: str, one: MessagePlace) -> Sequence[Cell]:
     return (
         Cell(one.subscription, href=subscription_path(topic, one.subscription)),
-        Cell({"pending": "with a consumer"}.get(one.state, one.state)),
+        Cell({"pending": "delivered, not yet acknowledged"}.get(one.state, one.state)),
         Cell("-", is_number=True) if one.state == "acknowledged" else number(one.before),
         Cell(one.consumer or "-"),
         Cell("-" if one.due is None else shown_time(one.due)),
@@ -223,7 +225,7 @@ def _place(topic: str, one: MessagePlace) -> Sequence[Cell]:
 
 def _properties(properties: Mapping[str, str]) -> Section:
     rows = [(Cell(name, is_code=True), Cell(value, is_code=True)) for name, value in properties.items()]
-    return Section("Properties", ("name", "value"), rows, "It has none.")
+    return Section("Properties", ("name", "value"), rows, "The message has no properties.")
 
 
 def shown_time(time: datetime) -> str:

@@ -44,9 +44,9 @@ def brokers_page(brokers: Seen[list[BrokerDescription]], *, may_change: bool = F
     shards = sum(broker.shards for broker in found)
     return Page(
         "Brokers",
-        summary=f"{number_of(len(found), 'broker')} with {number_of(shards, 'open or idle shard')}" if found else "",
+        summary=f"{number_of(len(found), 'broker')} with {number_of(shards, 'shard')}" if found else "",
         remarks=missing([brokers]),
-        actions=[("Spread the load evenly", "/cluster/change/rebalance")] if may_change else [],
+        actions=[("Rebalance", "/cluster/change/rebalance")] if may_change else [],
         sections=[brokers_section(brokers, "", may_change=may_change)],
         command=command("brokers", "list"),
     )
@@ -57,7 +57,7 @@ def brokers_section(
 ) -> Section:
     return Section(
         title,
-        ("broker", "state", "shards", "address", "version", *["change"] * may_change),
+        ("broker", "state", "shards", "address", "version", *["action"] * may_change),
         [
             (
                 Cell(one.id),
@@ -69,14 +69,14 @@ def brokers_section(
             )
             for one in brokers.value or ()
         ],
-        empty(brokers, "No broker has a session. Start one: magnetar broker"),
+        empty(brokers, "No broker is running. Start one with: magnetar broker"),
     )
 
 
 def _drain(path: str, server: str, *, is_draining: bool) -> Cell:
     change = "undrain" if is_draining else "drain"
     return Cell(
-        "End the drain" if is_draining else "Drain", href=change_path(f"{path}/{quote(server, safe='')}", change)
+        "Stop draining" if is_draining else "Drain", href=change_path(f"{path}/{quote(server, safe='')}", change)
     )
 
 
@@ -91,8 +91,10 @@ def storage_page(
     found = bookies.value or ()
     return Page(
         "Storage",
-        summary=f"{number_of(len(found), 'bookie')} with {human_bytes(stored_bytes(found))}" if found else "",
-        actions=[("Spread the load evenly", "/cluster/change/rebalance")] if may_change else [],
+        summary=f"{number_of(len(found), 'bookie')} (storage nodes) with {human_bytes(stored_bytes(found))}"
+        if found
+        else "",
+        actions=[("Rebalance", "/cluster/change/rebalance")] if may_change else [],
         remarks=missing([bookies, repair, moves, traffic]),
         sections=[
             bookies_section(bookies, "", may_change=may_change),
@@ -113,13 +115,13 @@ def bookies_section(
             "bookie",
             "state",
             "disk used",
-            "disk",
+            "disk size",
             "full in",
             "stored",
             "ledgers",
-            "copies to make",
+            "replicas to move or repair",
             "rack",
-            *["change"] * may_change,
+            *["action"] * may_change,
         ),
         [
             (
@@ -136,7 +138,7 @@ def bookies_section(
             )
             for one in bookies.value or ()
         ],
-        empty(bookies, "No bookie has a session. Start one: magnetar bookie"),
+        empty(bookies, "No bookie is running. Start one with: magnetar bookie"),
     )
 
 
@@ -166,7 +168,7 @@ def is_full_soon(bookie: BookieDescription) -> bool:
 
 
 def used_percent(bookie: BookieDescription) -> int | None:
-    """Returns the disk usage in percent, or None if it is unknown because the bookie has no session."""
+    """Returns the disk usage in percent, or None if it is unknown because the bookie is not running."""
     total = bookie.disk_total_bytes
     return None if not total else round(100 * (total - bookie.disk_free_bytes) / total)
 
@@ -174,7 +176,7 @@ def used_percent(bookie: BookieDescription) -> int | None:
 def disks_last(bookies: Sequence[BookieDescription]) -> str:
     """Returns a sentence about the disk that will fill up first, or "" if no disk is expected to fill up."""
     left = [one.disk_full_in_s for one in bookies if one.disk_full_in_s is not None]
-    return f"Disks last about {rough_period(min(left))} at this rate" if left else ""
+    return f"At the current rate, the first disk will be full in about {rough_period(min(left))}" if left else ""
 
 
 def stored_bytes(bookies: Sequence[BookieDescription]) -> int:
@@ -196,12 +198,12 @@ def _repair(repair: Seen[RepairStatus]) -> Section:
         return Section("Repair", empty=empty(repair, ""))
     remarks = [remark("warn", problem) for problem in found.problems]
     if not found.enabled:
-        remarks.insert(0, remark("warn", "Repair is switched off: `magnetar cluster repair --on`"))
+        remarks.insert(0, remark("warn", "Automatic repair is disabled. Enable it with `magnetar cluster repair --on`"))
     return Section(
         "Repair",
-        ("copies to make because", "copies"),
+        ("reason", "replicas to copy"),
         [(Cell(reason), number(copies)) for reason, copies in found.copies.items() if copies],
-        f"Every ledger has its copies. A bookie that is lost is replaced after {found.delay:,.0f} s.",
+        f"No repairs are pending. If a bookie fails, its data is re-replicated after {found.delay:,.0f} s.",
         remarks,
     )
 
@@ -210,7 +212,7 @@ def _rebalancing(moves: Seen[list[RebalanceOperation]], *, may_change: bool) -> 
     newest = (moves.value or [])[: -OPERATIONS_MAX - 1 : -1]
     return Section(
         "Rebalancing",
-        ("operation", "state", "done", "moves", "time left", *["change", "end"] * may_change),
+        ("operation", "state", "done", "moves", "time left", *["action", "cancel"] * may_change),
         [
             (
                 Cell(one.operation),
@@ -222,7 +224,7 @@ def _rebalancing(moves: Seen[list[RebalanceOperation]], *, may_change: bool) -> 
             )
             for one in newest
         ],
-        empty(moves, "None was made. New bookies get their share of new messages by themselves."),
+        empty(moves, "No rebalance has been run. New bookies receive new data automatically."),
         [remark("warn", problem) for one in newest for problem in one.problems],
     )
 

@@ -14,7 +14,7 @@ from magnetar.text.format import human_seconds
 if TYPE_CHECKING:
     from magnetar.console.data.query_cache import Seen
 
-ASKING = "Asking the cluster ..."
+LOADING = "Loading ..."
 
 
 def missing(responses: Iterable[Seen[Any]]) -> list[Remark]:
@@ -27,7 +27,7 @@ def missing(responses: Iterable[Seen[Any]]) -> list[Remark]:
 
 
 def _since(age_s: float) -> str:
-    return f" (shown as of {human_seconds(age_s)} ago)" if age_s else ""
+    return f" (showing data from {human_seconds(age_s)} ago)" if age_s else ""
 
 
 def empty(response: Seen[Any], text: str) -> str:
@@ -35,5 +35,5 @@ def empty(response: Seen[Any], text: str) -> str:
     if response.value is not None:
         return text
     if response.is_refused:
-        return "Your token does not show it."
-    return "No answer." if response.problem else ASKING
+        return "You do not have permission to view this."
+    return "The data could not be loaded." if response.problem else LOADING

@@ -66,7 +66,7 @@ def topic_page(
         remarks=[
             *missing([topic, subscriptions]),
             *(
-                remark("bad", f"shard {one.shard} stores no messages: {one.stalled_because}")
+                remark("bad", f"shard {one.shard} cannot store new messages: {one.stalled_because}")
                 for one in shards
                 if one.stalled_because
             ),
@@ -84,7 +84,7 @@ def topic_actions(topic: str, subscriptions: Seen[list[SubscriptionSummary]]) ->
     has_letters = any(one.subscription == "redrive" for one in subscriptions.value or ())
     return [
         ("Publish a test message", change_path(topic_path(topic), "publish")),
-        *([("Publish dead letters again", change_path(topic_path(topic), "redrive"))] if has_letters else []),
+        *([("Republish dead letters", change_path(topic_path(topic), "redrive"))] if has_letters else []),
         ("Split", change_path(topic_path(topic), "split")),
         ("Merge", change_path(topic_path(topic), "merge")),
         ("Policy", change_path(topic_path(topic), "policy")),
@@ -95,13 +95,13 @@ def topic_actions(topic: str, subscriptions: Seen[list[SubscriptionSummary]]) ->
 def _figures(topic: TopicDescription) -> list[Figure]:
     size, _, unit = human_bytes(topic_bytes(topic)).partition(" ")
     messages = sum(shard.end_offset - shard.start_offset for shard in topic.shards)
-    return [Figure(f"{messages:,}", "", "messages kept"), Figure(size, unit, "of each copy")]
+    return [Figure(f"{messages:,}", "", "messages stored"), Figure(size, unit, "size before replication")]
 
 
 def _subscriptions(topic: str, subscriptions: Seen[list[SubscriptionSummary]]) -> Section:
     return Section(
         "Subscriptions",
-        ("subscription", "type", "consumers", "waiting"),
+        ("subscription", "type", "consumers", "backlog"),
         [
             (
                 Cell(one.subscription, href="" if one.type == "kafka" else subscription_path(topic, one.subscription)),
@@ -111,7 +111,7 @@ def _subscriptions(topic: str, subscriptions: Seen[list[SubscriptionSummary]]) -
             )
             for one in subscriptions.value or ()
         ],
-        empty(subscriptions, "No subscription, so nothing is delivered. The first consumer creates one."),
+        empty(subscriptions, "The topic has no subscriptions. A consumer creates one when it first connects."),
     )
 
 
@@ -154,7 +154,7 @@ def _cut(cut: PastCut) -> Sequence[Cell]:
 def subscription_actions(topic: str, name: str) -> list[tuple[str, str]]:
     path = subscription_path(topic, name)
     return [
-        ("Move", change_path(path, "move")),
+        ("Move position", change_path(path, "move")),
         ("Skip messages", change_path(path, "skip")),
         ("Delete", change_path(path, "delete")),
     ]
@@ -194,10 +194,10 @@ def subscription_page(
 
 def _lag(found: SubscriptionDescription) -> list[Figure]:
     size, _, unit = human_bytes(found.backlog_bytes).partition(" ")
-    figures = [Figure(f"{found.backlog_messages:,}", "", "messages waiting"), Figure(size, unit, "held for it")]
+    figures = [Figure(f"{found.backlog_messages:,}", "", "messages in backlog"), Figure(size, unit, "backlog size")]
     if found.oldest_age_s:
         age, _, unit = human_seconds(found.oldest_age_s).partition(" ")
-        figures.append(Figure(age, unit, "age of the oldest"))
+        figures.append(Figure(age, unit, "age of the oldest message"))
     return figures
 
 
@@ -207,7 +207,7 @@ def _why(causes: Seen[Sequence[Cause]]) -> Section:
         Remark("", [Piece(_sentence(cause.text) + " "), *pieces(_sentence(cause.remedy))])
         for cause in causes.value or ()
     ]
-    return Section("Why messages wait", empty=empty(causes, "Messages are being delivered."), remarks=remarks)
+    return Section("Delivery status", empty=empty(causes, "Messages are being delivered."), remarks=remarks)
 
 
 def _sentence(text: str) -> str:
@@ -219,7 +219,7 @@ def _consumers(subscription: Seen[SubscriptionDescription]) -> Section:
     consumers = () if subscription.value is None else subscription.value.consumers
     return Section(
         _counted("Consumers", len(consumers)),
-        ("consumer", "client", "shard", "unacknowledged", "may get"),
+        ("consumer", "client", "shard", "in flight", "free prefetch capacity"),
         [
             (
                 Cell(one.consumer),
@@ -238,7 +238,7 @@ def _positions(subscription: Seen[SubscriptionDescription]) -> Section:
     cursors = () if subscription.value is None else subscription.value.shards
     return Section(
         _counted("Shards", len(cursors)),
-        ("shard", "acknowledged below", "end", "waiting", "unacknowledged"),
+        ("shard", "first unacknowledged offset", "end offset", "backlog", "in flight"),
         [
             (
                 Cell(str(one.shard)),
@@ -249,7 +249,7 @@ def _positions(subscription: Seen[SubscriptionDescription]) -> Section:
             )
             for one in islice(cursors, ROWS_MAX)
         ],
-        empty(subscription, "No shard has a position of it that is known."),
+        empty(subscription, "No offsets are known for this subscription."),
     )
 
 

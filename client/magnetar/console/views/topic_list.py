@@ -23,7 +23,7 @@ ROWS_MAX = 25
 """Topics per page. Each row costs two queries to the cluster."""
 
 
-ORDERS = {"": "By name", "busiest": "Busiest first", "behind": "Furthest behind first"}
+ORDERS = {"": "By name", "busiest": "Busiest first", "behind": "Largest backlog first"}
 """The sort orders, as URL values with their labels."""
 
 
@@ -83,7 +83,7 @@ def topics_page(
     """Builds the topic list. `traffic` is None if it is unknown or must not be shown."""
     responses = [names, *(response for row in details.values() for response in (row.topic, row.subscriptions))]
     rates = None if traffic is None else {one.topic: one for one in traffic.topics}
-    none = f"No topic has {query} in its name." if query else "There is no topic. The first message creates one."
+    none = f"No topic has {query} in its name." if query else "There are no topics yet."
     return Page(
         "Topics",
         summary=number_of(selection.matches, "topic") if names.value is not None else "",
@@ -92,7 +92,7 @@ def topics_page(
         sections=[
             Section(
                 "",
-                ("topic", "in", "out", "stored", "shards", "subscriptions", "furthest behind", "waiting"),
+                ("topic", "in", "out", "stored", "shards", "subscriptions", "slowest subscription", "backlog"),
                 [_row(name, details[name], rates) for name in selection.names],
                 empty(names, none),
             )

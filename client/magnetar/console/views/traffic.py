@@ -69,17 +69,17 @@ def with_traffic(
     figures = [Figure(*_parts("-" if rate is None else human_rate(rate)), label) for label, rate in rates]
     return replace(
         page,
-        remarks=[*problems, *(_keeper(found) if is_filling else ()), *missing([traffic]), *others],
+        remarks=[*problems, *(_largest_backlog(found) if is_filling else ()), *missing([traffic]), *others],
         figures=[*figures, *page.figures],
         charts=traffic_charts(history, CLUSTER, now_s, resolution),
         sections=[_busiest(traffic), _behind(traffic, history, now_s), *page.sections, _events(history.events)],
     )
 
 
-def _keeper(traffic: ClusterTraffic | None) -> Iterable[Remark]:
+def _largest_backlog(traffic: ClusterTraffic | None) -> Iterable[Remark]:
     for one in islice(() if traffic is None else traffic.behind, 1):
         name, size = f"{short(one.topic)} / {one.subscription}", human_bytes(one.bytes)
-        keeps = remark("warn", f"{name} keeps {size}, more than any other subscription")
+        keeps = remark("warn", f"Subscription {name} retains {size}, more than any other subscription")
         yield replace(keeps, href=subscription_path(one.topic, one.subscription))
 
 
@@ -92,7 +92,7 @@ def backlog_charts(
     history: TrafficHistory, topic: str, subscription: str, now_s: float, resolution: Resolution
 ) -> list[Chart]:
     messages, _ = history.series((topic, subscription), now_s, resolution)
-    return _drawn("Waiting messages", [("waiting", messages)], lambda value: f"{value:,.0f}", resolution)
+    return _drawn("Backlog", [("messages", messages)], lambda value: f"{value:,.0f}", resolution)
 
 
 def _drawn(
@@ -109,7 +109,7 @@ def _drawn(
     drawn = chart(title, kept, shown, begins)
     if drawn is None:
         # Keep the links to the other time spans, because the finest resolution gets points first.
-        drawn = Chart(title, (), "", "", empty=f"Its first line comes after {rough_period(2 * resolution.step_s)}.")
+        drawn = Chart(title, (), "", "", empty=f"The chart will appear within {rough_period(2 * resolution.step_s)}.")
     return [replace(drawn, span=resolution.name, spans=[one.name for one in RESOLUTIONS])]
 
 
@@ -134,8 +134,8 @@ def _busiest(traffic: Seen[ClusterTraffic]) -> Section:
 def _behind(traffic: Seen[ClusterTraffic], history: TrafficHistory, now_s: float) -> Section:
     behind = () if traffic.value is None else traffic.value.behind
     return Section(
-        "Furthest behind",
-        ("subscription", "waiting", "oldest", "trend", "consumers"),
+        "Largest backlogs",
+        ("subscription", "backlog", "oldest message", "trend", "consumers"),
         [
             (
                 _subscription(one),
@@ -146,7 +146,7 @@ def _behind(traffic: Seen[ClusterTraffic], history: TrafficHistory, now_s: float
             )
             for one in sorted(behind, key=lambda one: -one.messages)[:ROWS_MAX]
         ],
-        empty(traffic, "Every subscription has acknowledged everything."),
+        empty(traffic, "No subscription has a backlog."),
     )
 
 
@@ -154,8 +154,8 @@ def kept_section(traffic: Seen[ClusterTraffic]) -> Section:
     """Lists the data that could be deleted if these subscriptions acknowledged it or did not exist."""
     behind = () if traffic.value is None else traffic.value.behind
     return Section(
-        "What keeps the space",
-        ("subscription", "keeps", "messages", "oldest", "consumers"),
+        "Data retained by subscriptions",
+        ("subscription", "backlog size", "messages", "oldest message", "consumers"),
         [
             (
                 _subscription(one),
@@ -166,7 +166,7 @@ def kept_section(traffic: Seen[ClusterTraffic]) -> Section:
             )
             for one in islice(behind, ROWS_MAX)
         ],
-        empty(traffic, "No subscription keeps messages: what is stored is kept by the policies of topics."),
+        empty(traffic, "No subscription has a backlog."),
     )
 
 
@@ -184,8 +184,8 @@ def _trend(growth_per_s: float | None) -> Cell:
 
 def _events(events: Iterable[Event]) -> Section:
     rows = [(Cell(f"{one.time:%Y-%m-%d %H:%M:%S}"), Cell(one.text)) for one in events]
-    none = "None yet."
-    return Section("Recent changes", ("time (UTC)", "change"), rows[: -EVENTS_SHOWN - 1 : -1], none)
+    none = "No server has joined, left or changed its state yet."
+    return Section("Recent server events", ("time (UTC)", "event"), rows[: -EVENTS_SHOWN - 1 : -1], none)
 
 
 def _parts(text: str) -> tuple[str, str]:

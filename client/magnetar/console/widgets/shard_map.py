@@ -24,7 +24,7 @@ LABEL_HEIGHT_MIN = 14
 
 @dataclass(frozen=True, slots=True)
 class Box:
-    """A shard in diagram coordinates. `kind` is `open`, `sealed` (a subscription still reads it) or `gone`."""
+    """A shard in diagram coordinates. `kind` is `open`, `sealed` (read-only) or `gone` (deleted)."""
 
     shard: int
     kind: str
@@ -76,7 +76,7 @@ def shard_map(topic: TopicDescription) -> ShardMap | None:
     columns = len(topic.cuts) + 1
     boxes = [_box(shard, one, columns, kinds.get(shard, "gone")) for shard, one in lives.items()]
     open_ = sum(kind == "open" for kind in kinds.values())
-    return ShardMap(boxes, _times(topic.cuts, columns), f"{len(topic.cuts)} cuts led to {open_} open shards")
+    return ShardMap(boxes, _times(topic.cuts, columns), f"Shards over time, of which {open_} are open now")
 
 
 def _box(shard: int, life: _Life, columns: int, kind: str) -> Box:
