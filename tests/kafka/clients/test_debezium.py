@@ -142,7 +142,7 @@ async def test_a_pipeline_sees_and_copies_the_rows_that_a_table_has_now(bootstra
     loop = asyncio.get_running_loop()
     with postgres_server(port, "-c wal_level=logical") as database:
         await asyncio.to_thread(capture, database)
-        await asyncio.to_thread(database.execute, "CREATE TABLE copies (LIKE items INCLUDING INDEXES)")
+        await asyncio.to_thread(database.execute, "CREATE TABLE copies (LIKE items INCLUDING ALL)")
         program = block_of_the_manual("copy-items").replace("shop.public.items", items)
         names = {}
         exec(program.replace("dbname=reports", database.dsn), names)
