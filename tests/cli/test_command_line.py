@@ -494,6 +494,17 @@ def test_an_unknown_id_is_an_error_that_names_the_next_step(cluster: Any, words:
     assert cluster.call(*words.split(), "nope").is_refused(1, "there is no such", "nope")
 
 
+def test_usage_subscriptions_and_brokers_are_shown_across_topics(cluster: Any) -> None:
+    asked(cluster, "topics", "create", "searched")
+    asked(cluster, "subscriptions", "create", "searched", "needle")
+    assert asked(cluster, "subscriptions", "search", "NEEDLE")["matches"] == [
+        {"subscription": "needle", "topic": "public/default/searched", "kafka": False}
+    ]
+    assert "segment_bytes" in asked(cluster, "brokers", "describe", "broker0")["settings"]
+    assert asked(cluster, "cluster", "usage")["silent"] == []
+    assert cluster.call("cluster", "usage", "--bookie", "nope").is_refused(1, "no bookie has this id")
+
+
 def test_the_only_broker_is_not_drained(cluster: Any) -> None:
     assert cluster.call("brokers", "drain", "broker0", "--wait").is_refused(1, "no other broker", "start or undrain")
     assert cluster.call("brokers", "drain", "broker9", "--dry-run").is_refused(1, "no such broker", "broker0")

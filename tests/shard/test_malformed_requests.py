@@ -24,6 +24,7 @@ UNARY = [
 WITHOUT_FIELDS = (
     "ListTopics", "ListLedgers", "ListBrokers", "ListBookies", "ListRebalances", "ConfigureRepair",
     "ReportLoads", "ReportUnattended", "ReportOpenLedgers", "ReportStorage", "ClusterLevel", "ConfigurePolicy",
+    "DescribeUsage", "SearchSubscriptions", "ReportSettings",
     "DescribeTraffic", "ListLimits", "ReportDemand",
 )  # fmt: skip
 """Requests that may be empty."""

@@ -101,6 +101,14 @@ from magnetar.client._admin.rebalance_results import (
 from magnetar.client.schema import Schema
 from magnetar.client._schema.registry import RegisteredSchema, SchemaSubject, SubjectDescription
 from magnetar.client._producer.receipts import Acknowledgement, MessageIds, Receipt
+from magnetar.client._admin.overview import (
+    BrokerDetails,
+    ClusterUsage,
+    ShardTraffic,
+    SubscriptionMatch,
+    SubscriptionMatches,
+    TopicUsage,
+)
 from magnetar.client._admin.traffic import ClusterTraffic, SubscriptionBehind, TopicTraffic
 from magnetar.rpc.version import VERSION as __version__
 
@@ -124,6 +132,7 @@ __all__ = [
     "BookieTraffic",
     "BrokerBalance",
     "BrokerDescription",
+    "BrokerDetails",
     "BrokerDrain",
     "BrokerTraffic",
     "Cause",
@@ -133,6 +142,7 @@ __all__ = [
     "ClusterLevel",
     "ClusterTraffic",
     "ClusterUnavailable",
+    "ClusterUsage",
     "ConsumerBusy",
     "ConsumerDescription",
     "ConsumerStopped",
@@ -190,18 +200,22 @@ __all__ = [
     "SegmentDescription",
     "ShardDescription",
     "ShardPosition",
+    "ShardTraffic",
     "Start",
     "StreamConsumer",
     "SubjectDescription",
     "SubscriptionBehind",
     "SubscriptionDeletion",
     "SubscriptionDescription",
+    "SubscriptionMatch",
+    "SubscriptionMatches",
     "SubscriptionNotFound",
     "SubscriptionSummary",
     "TopicDeletion",
     "TopicDescription",
     "TopicNotFound",
     "TopicTraffic",
+    "TopicUsage",
     "__version__",
     "connect",
 ]

@@ -15,6 +15,14 @@ from magnetar.client._admin.causes import Cause, causes
 from magnetar.client._admin.ledger_verification import LedgerVerification, LedgerVerifier
 from magnetar.client._admin.limits import Limits
 from magnetar.client._admin.locate import MessageLocation, message_location
+from magnetar.client._admin.overview import (
+    BrokerDetails,
+    ClusterUsage,
+    SubscriptionMatches,
+    broker_details,
+    cluster_usage,
+    subscription_matches,
+)
 from magnetar.client._admin.peek import MessageState, PeekedMessage, peeked_messages, state_code
 from magnetar.client._admin.policies import PolicyCalls, PolicyDescription, PolicyValues
 from magnetar.client._admin.rebalance import Rebalance
@@ -396,6 +404,20 @@ class Subscriptions(AdminCalls):
             for s in response.subscriptions
         ]
 
+    async def search(self, contains: str = "", *, skip: int = 0, count: int = 100) -> SubscriptionMatches:
+        """Finds subscriptions and Kafka consumer groups in all topics on which the client has a permission.
+
+        Args:
+            contains: Text that the subscription name or the topic name must contain, ignoring case.
+            skip: The number of matches to omit, for reading later pages.
+            count: The maximum number of matches to return, up to 1,000.
+        """
+        request = admin_pb2.SearchSubscriptionsRequest(
+            contains=contains, skip=skip and _checked_number("skip", skip), limit=_checked_number("count", count)
+        )
+        response = await self._ask("SearchSubscriptions", request, admin_pb2.SearchSubscriptionsResponse)
+        return subscription_matches(response)
+
     async def describe(self, topic: str, subscription: str, *, open_only: bool = False) -> SubscriptionDescription:
         """Returns the subscription's positions and consumers and, if nothing is being delivered, the reason.
 
@@ -621,6 +643,15 @@ class BrokerServers(AdminCalls):
             for b in response.brokers
         ]
 
+    async def describe(self, broker: str, *, count: int = 20) -> BrokerDetails:
+        """Returns a broker's traffic, its settings, and its `count` busiest shards (at most 1,000).
+
+        Raises:
+            OrderRefused: No running broker has this id.
+        """
+        request = admin_pb2.DescribeBrokerRequest(broker_id=broker, limit=_checked_number("count", count))
+        return broker_details(broker, await self._ask("DescribeBroker", request, admin_pb2.DescribeBrokerResponse))
+
     async def drain(self, broker: str, *, dry_run: bool = False) -> BrokerDrain:
         """Hands off the broker's shards one at a time. The broker gets no new shards, even after a restart.
 
@@ -768,13 +799,27 @@ class Cluster(PolicyCalls):
         found = await self._ask("ListBookies", admin_pb2.ListBookiesRequest(), admin_pb2.ListBookiesResponse)
         return rollout_blockers([bookie_description(one) for one in found.bookies], await self.repair(), bookies)
 
-    async def traffic(self, *, count: int = 20) -> ClusterTraffic:
+    async def traffic(self, *, count: int = 20, recent: bool = False) -> ClusterTraffic:
         """Returns the `count` busiest topics and the `count` subscriptions that retain the most data.
 
-        Idle shards are not opened.
+        Rates are averages over the last few minutes or, with `recent`, over about the last 10 seconds. Idle shards are
+        not opened.
         """
-        request = admin_pb2.DescribeTrafficRequest(limit=_checked_number("count", count))
+        request = admin_pb2.DescribeTrafficRequest(limit=_checked_number("count", count), recent=recent)
         return cluster_traffic(await self._ask("DescribeTraffic", request, admin_pb2.DescribeTrafficResponse))
+
+    async def usage(self, *, count: int = 20, bookie: str | None = None) -> ClusterUsage:
+        """Returns the topics that use the most space on bookies. Idle shards are counted without being opened.
+
+        Args:
+            count: The maximum number of topics to return, up to 1,000.
+            bookie: If set, only the data on this bookie is counted.
+
+        Raises:
+            OrderRefused: No bookie has this id.
+        """
+        request = admin_pb2.DescribeUsageRequest(limit=_checked_number("count", count), bookie_id=bookie)
+        return cluster_usage(await self._ask("DescribeUsage", request, admin_pb2.DescribeUsageResponse))
 
     async def level(self) -> ClusterLevel:
         """Returns the cluster's feature level, its enabled features, and the highest possible level."""

@@ -166,6 +166,7 @@ class Subscriptions(_Facade[aio_admin.Subscriptions]):
 
     create = _blocking(aio_admin.Subscriptions.create)
     list = _blocking(aio_admin.Subscriptions.list)
+    search = _blocking(aio_admin.Subscriptions.search)
     describe = _blocking(aio_admin.Subscriptions.describe)
     explain = _blocking(aio_admin.Subscriptions.explain)
     peek = _blocking(aio_admin.Subscriptions.peek)
@@ -222,6 +223,7 @@ class BrokerServers(_Facade[aio_admin.BrokerServers]):
     __doc__ = aio_admin.BrokerServers.__doc__
 
     list = _blocking(aio_admin.BrokerServers.list)
+    describe = _blocking(aio_admin.BrokerServers.describe)
     drain = _blocking(aio_admin.BrokerServers.drain)
     undrain = _blocking(aio_admin.BrokerServers.undrain)
 
@@ -241,6 +243,7 @@ class Cluster(_Facade[aio_admin.Cluster]):
 
     health = _blocking(aio_admin.Cluster.health)
     traffic = _blocking(aio_admin.Cluster.traffic)
+    usage = _blocking(aio_admin.Cluster.usage)
     repair = _blocking(aio_admin.Cluster.repair)
     check_rollout = _blocking(aio_admin.Cluster.check_rollout)
     level = _blocking(aio_admin.Cluster.level)
@@ -255,6 +258,7 @@ class Rebalance(_Facade[rebalance.Rebalance]):
     apply = _blocking(rebalance.Rebalance.apply)
     list = _blocking(rebalance.Rebalance.list)
     status = _blocking(rebalance.Rebalance.status)
+    moves = _blocking(rebalance.Rebalance.moves)
     throttle = _blocking(rebalance.Rebalance.throttle)
     pause = _blocking(rebalance.Rebalance.pause)
     resume = _blocking(rebalance.Rebalance.resume)

@@ -894,8 +894,10 @@ class AskHandOffResponse(_message.Message):
     def __init__(self, under_way: bool = ...) -> None: ...
 
 class ReportLoadsRequest(_message.Message):
-    __slots__ = ()
-    def __init__(self) -> None: ...
+    __slots__ = ("recent",)
+    RECENT_FIELD_NUMBER: _ClassVar[int]
+    recent: bool
+    def __init__(self, recent: bool = ...) -> None: ...
 
 class ReportLoadsResponse(_message.Message):
     __slots__ = ("loads",)
@@ -962,10 +964,12 @@ class SubscriptionBehind(_message.Message):
     def __init__(self, topic: _Optional[str] = ..., subscription: _Optional[str] = ..., messages: _Optional[int] = ..., bytes: _Optional[int] = ..., oldest_age_s: _Optional[float] = ..., consumers: _Optional[int] = ...) -> None: ...
 
 class DescribeTrafficRequest(_message.Message):
-    __slots__ = ("limit",)
+    __slots__ = ("limit", "recent")
     LIMIT_FIELD_NUMBER: _ClassVar[int]
+    RECENT_FIELD_NUMBER: _ClassVar[int]
     limit: int
-    def __init__(self, limit: _Optional[int] = ...) -> None: ...
+    recent: bool
+    def __init__(self, limit: _Optional[int] = ..., recent: bool = ...) -> None: ...
 
 class DescribeTrafficResponse(_message.Message):
     __slots__ = ("total", "topics", "behind", "silent_brokers")
@@ -1003,12 +1007,114 @@ class UnattendedSubscription(_message.Message):
     bytes: int
     def __init__(self, topic: _Optional[str] = ..., subscription: _Optional[str] = ..., messages: _Optional[int] = ..., bytes: _Optional[int] = ...) -> None: ...
 
-class ReportOpenLedgersRequest(_message.Message):
+class DescribeUsageRequest(_message.Message):
+    __slots__ = ("limit", "bookie_id")
+    LIMIT_FIELD_NUMBER: _ClassVar[int]
+    BOOKIE_ID_FIELD_NUMBER: _ClassVar[int]
+    limit: int
+    bookie_id: str
+    def __init__(self, limit: _Optional[int] = ..., bookie_id: _Optional[str] = ...) -> None: ...
+
+class DescribeUsageResponse(_message.Message):
+    __slots__ = ("bytes", "topics", "silent_brokers")
+    BYTES_FIELD_NUMBER: _ClassVar[int]
+    TOPICS_FIELD_NUMBER: _ClassVar[int]
+    SILENT_BROKERS_FIELD_NUMBER: _ClassVar[int]
+    bytes: int
+    topics: _containers.RepeatedCompositeFieldContainer[TopicUsage]
+    silent_brokers: _containers.RepeatedScalarFieldContainer[str]
+    def __init__(self, bytes: _Optional[int] = ..., topics: _Optional[_Iterable[_Union[TopicUsage, _Mapping]]] = ..., silent_brokers: _Optional[_Iterable[str]] = ...) -> None: ...
+
+class TopicUsage(_message.Message):
+    __slots__ = ("topic", "bytes")
+    TOPIC_FIELD_NUMBER: _ClassVar[int]
+    BYTES_FIELD_NUMBER: _ClassVar[int]
+    topic: str
+    bytes: int
+    def __init__(self, topic: _Optional[str] = ..., bytes: _Optional[int] = ...) -> None: ...
+
+class SearchSubscriptionsRequest(_message.Message):
+    __slots__ = ("contains", "skip", "limit")
+    CONTAINS_FIELD_NUMBER: _ClassVar[int]
+    SKIP_FIELD_NUMBER: _ClassVar[int]
+    LIMIT_FIELD_NUMBER: _ClassVar[int]
+    contains: str
+    skip: int
+    limit: int
+    def __init__(self, contains: _Optional[str] = ..., skip: _Optional[int] = ..., limit: _Optional[int] = ...) -> None: ...
+
+class SearchSubscriptionsResponse(_message.Message):
+    __slots__ = ("matches", "total", "silent_brokers")
+    MATCHES_FIELD_NUMBER: _ClassVar[int]
+    TOTAL_FIELD_NUMBER: _ClassVar[int]
+    SILENT_BROKERS_FIELD_NUMBER: _ClassVar[int]
+    matches: _containers.RepeatedCompositeFieldContainer[SubscriptionMatch]
+    total: int
+    silent_brokers: _containers.RepeatedScalarFieldContainer[str]
+    def __init__(self, matches: _Optional[_Iterable[_Union[SubscriptionMatch, _Mapping]]] = ..., total: _Optional[int] = ..., silent_brokers: _Optional[_Iterable[str]] = ...) -> None: ...
+
+class SubscriptionMatch(_message.Message):
+    __slots__ = ("subscription", "topic", "kafka")
+    SUBSCRIPTION_FIELD_NUMBER: _ClassVar[int]
+    TOPIC_FIELD_NUMBER: _ClassVar[int]
+    KAFKA_FIELD_NUMBER: _ClassVar[int]
+    subscription: str
+    topic: str
+    kafka: bool
+    def __init__(self, subscription: _Optional[str] = ..., topic: _Optional[str] = ..., kafka: bool = ...) -> None: ...
+
+class DescribeBrokerRequest(_message.Message):
+    __slots__ = ("broker_id", "limit")
+    BROKER_ID_FIELD_NUMBER: _ClassVar[int]
+    LIMIT_FIELD_NUMBER: _ClassVar[int]
+    broker_id: str
+    limit: int
+    def __init__(self, broker_id: _Optional[str] = ..., limit: _Optional[int] = ...) -> None: ...
+
+class DescribeBrokerResponse(_message.Message):
+    __slots__ = ("total", "shards", "settings")
+    class SettingsEntry(_message.Message):
+        __slots__ = ("key", "value")
+        KEY_FIELD_NUMBER: _ClassVar[int]
+        VALUE_FIELD_NUMBER: _ClassVar[int]
+        key: str
+        value: str
+        def __init__(self, key: _Optional[str] = ..., value: _Optional[str] = ...) -> None: ...
+    TOTAL_FIELD_NUMBER: _ClassVar[int]
+    SHARDS_FIELD_NUMBER: _ClassVar[int]
+    SETTINGS_FIELD_NUMBER: _ClassVar[int]
+    total: TopicTraffic
+    shards: _containers.RepeatedCompositeFieldContainer[ShardLoad]
+    settings: _containers.ScalarMap[str, str]
+    def __init__(self, total: _Optional[_Union[TopicTraffic, _Mapping]] = ..., shards: _Optional[_Iterable[_Union[ShardLoad, _Mapping]]] = ..., settings: _Optional[_Mapping[str, str]] = ...) -> None: ...
+
+class ReportSettingsRequest(_message.Message):
     __slots__ = ()
     def __init__(self) -> None: ...
 
+class ReportSettingsResponse(_message.Message):
+    __slots__ = ("settings",)
+    class SettingsEntry(_message.Message):
+        __slots__ = ("key", "value")
+        KEY_FIELD_NUMBER: _ClassVar[int]
+        VALUE_FIELD_NUMBER: _ClassVar[int]
+        key: str
+        value: str
+        def __init__(self, key: _Optional[str] = ..., value: _Optional[str] = ...) -> None: ...
+    SETTINGS_FIELD_NUMBER: _ClassVar[int]
+    settings: _containers.ScalarMap[str, str]
+    def __init__(self, settings: _Optional[_Mapping[str, str]] = ...) -> None: ...
+
+class ReportOpenLedgersRequest(_message.Message):
+    __slots__ = ("by_shard", "bookie_id")
+    BY_SHARD_FIELD_NUMBER: _ClassVar[int]
+    BOOKIE_ID_FIELD_NUMBER: _ClassVar[int]
+    by_shard: bool
+    bookie_id: str
+    def __init__(self, by_shard: bool = ..., bookie_id: _Optional[str] = ...) -> None: ...
+
 class ReportOpenLedgersResponse(_message.Message):
-    __slots__ = ("bytes",)
+    __slots__ = ("bytes", "shard_bytes")
     class BytesEntry(_message.Message):
         __slots__ = ("key", "value")
         KEY_FIELD_NUMBER: _ClassVar[int]
@@ -1016,23 +1122,36 @@ class ReportOpenLedgersResponse(_message.Message):
         key: str
         value: int
         def __init__(self, key: _Optional[str] = ..., value: _Optional[int] = ...) -> None: ...
+    class ShardBytesEntry(_message.Message):
+        __slots__ = ("key", "value")
+        KEY_FIELD_NUMBER: _ClassVar[int]
+        VALUE_FIELD_NUMBER: _ClassVar[int]
+        key: int
+        value: int
+        def __init__(self, key: _Optional[int] = ..., value: _Optional[int] = ...) -> None: ...
     BYTES_FIELD_NUMBER: _ClassVar[int]
+    SHARD_BYTES_FIELD_NUMBER: _ClassVar[int]
     bytes: _containers.ScalarMap[str, int]
-    def __init__(self, bytes: _Optional[_Mapping[str, int]] = ...) -> None: ...
+    shard_bytes: _containers.ScalarMap[int, int]
+    def __init__(self, bytes: _Optional[_Mapping[str, int]] = ..., shard_bytes: _Optional[_Mapping[int, int]] = ...) -> None: ...
 
 class ReportGroupsRequest(_message.Message):
-    __slots__ = ("topic", "group")
+    __slots__ = ("topic", "group", "names_only")
     TOPIC_FIELD_NUMBER: _ClassVar[int]
     GROUP_FIELD_NUMBER: _ClassVar[int]
+    NAMES_ONLY_FIELD_NUMBER: _ClassVar[int]
     topic: str
     group: str
-    def __init__(self, topic: _Optional[str] = ..., group: _Optional[str] = ...) -> None: ...
+    names_only: bool
+    def __init__(self, topic: _Optional[str] = ..., group: _Optional[str] = ..., names_only: bool = ...) -> None: ...
 
 class ReportGroupsResponse(_message.Message):
-    __slots__ = ("groups",)
+    __slots__ = ("groups", "names")
     GROUPS_FIELD_NUMBER: _ClassVar[int]
+    NAMES_FIELD_NUMBER: _ClassVar[int]
     groups: _containers.RepeatedCompositeFieldContainer[SubscriptionDescription]
-    def __init__(self, groups: _Optional[_Iterable[_Union[SubscriptionDescription, _Mapping]]] = ...) -> None: ...
+    names: _containers.RepeatedCompositeFieldContainer[SubscriptionMatch]
+    def __init__(self, groups: _Optional[_Iterable[_Union[SubscriptionDescription, _Mapping]]] = ..., names: _Optional[_Iterable[_Union[SubscriptionMatch, _Mapping]]] = ...) -> None: ...
 
 class ReportStorageRequest(_message.Message):
     __slots__ = ()

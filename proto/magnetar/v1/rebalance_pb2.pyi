@@ -208,14 +208,16 @@ class BookieTraffic(_message.Message):
     def __init__(self, bookie_id: _Optional[str] = ..., bytes_in: _Optional[int] = ..., bytes_in_done: _Optional[int] = ..., bytes_out: _Optional[int] = ..., bytes_out_done: _Optional[int] = ...) -> None: ...
 
 class ListRebalanceMovesRequest(_message.Message):
-    __slots__ = ("operation_id", "skip", "limit")
+    __slots__ = ("operation_id", "skip", "limit", "active")
     OPERATION_ID_FIELD_NUMBER: _ClassVar[int]
     SKIP_FIELD_NUMBER: _ClassVar[int]
     LIMIT_FIELD_NUMBER: _ClassVar[int]
+    ACTIVE_FIELD_NUMBER: _ClassVar[int]
     operation_id: str
     skip: int
     limit: int
-    def __init__(self, operation_id: _Optional[str] = ..., skip: _Optional[int] = ..., limit: _Optional[int] = ...) -> None: ...
+    active: bool
+    def __init__(self, operation_id: _Optional[str] = ..., skip: _Optional[int] = ..., limit: _Optional[int] = ..., active: bool = ...) -> None: ...
 
 class ListRebalanceMovesResponse(_message.Message):
     __slots__ = ("moves", "more")

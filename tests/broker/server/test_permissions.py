@@ -32,7 +32,7 @@ CERTIFICATES = (OPERATOR, BROKER, BOOKIE, METADATA)
 WHO_MAY: dict[frozenset[str], str] = {
     frozenset({PRODUCE, CONSUME, ADMIN, OPERATOR, BROKER}): "Resolve WatchLayout WatchTopics",
     frozenset({PRODUCE, CONSUME, ADMIN, VIEW, OPERATE, OPERATOR}): """
-        DescribeTopic ListTopics ListSubscriptions ClusterLevel
+        DescribeTopic ListTopics ListSubscriptions SearchSubscriptions ClusterLevel
         ReadSchemas ListSubjects DescribeSubject ConfigureSubject
         """,
     frozenset({PRODUCE, ADMIN, OPERATOR, BROKER}): "RegisterProducer Produce RegisterSchema CheckSchema",
@@ -45,7 +45,7 @@ WHO_MAY: dict[frozenset[str], str] = {
         """,
     frozenset({ADMIN, OPERATE, OPERATOR}): "ChangeGrant ListGrants CheckAccess",
     frozenset({VIEW, OPERATE, OPERATOR}): """
-        ClusterHealth DescribeTraffic ListBrokers ListBookies ConfigureRepair
+        ClusterHealth DescribeTraffic DescribeUsage DescribeBroker ListBrokers ListBookies ConfigureRepair
         ListRebalances DescribeRebalance ListRebalanceMoves ConfigureLimits ListLimits
         """,
     frozenset({*CLIENTS, *CERTIFICATES}): "WhoAmI",
@@ -58,7 +58,7 @@ WHO_MAY: dict[frozenset[str], str] = {
     frozenset({OPERATE, OPERATOR, BROKER}): "MoveShard",
     frozenset({BROKER}): """
         DescribeShard SettleSubscription ReceiveShard TakeShard AskHandOff ReportLoads ReportUnattended
-        ReportOpenLedgers ReportStorage ReportGroups ReportDemand AddEntries ReadLac
+        ReportOpenLedgers ReportStorage ReportGroups ReportSettings ReportDemand AddEntries ReadLac
         """,
     frozenset({BROKER, BOOKIE}): "ReadEntries",
     frozenset({BROKER, BOOKIE, OPERATOR}): """

@@ -21,11 +21,12 @@ from magnetar.cli.framework.command import (
     retry_while_unavailable,
     run_with_client,
 )
-from magnetar.cli.framework.output import emit_json, note, number_of, plain
+from magnetar.cli.framework.output import emit_json, emit_table, note, number_of, plain
 from magnetar.cli.framework.progress import steps_bar
+from magnetar.cli.framework.quantities import human_rate
 
 if TYPE_CHECKING:
-    from magnetar.client import BrokerDrain, Client
+    from magnetar.client import BrokerDetails, BrokerDrain, Client
 
 POLL_S = 0.5
 BrokerArgument = Annotated[str, typer.Argument(help="Id of the broker, as `brokers list` shows it.")]
@@ -122,3 +123,31 @@ async def _until_drained(client: Client, drained: BrokerDrain, timeout: float) -
                     "keeps trying, and its log shows the cause",
                     EXIT_TIMEOUT,
                 )
+
+
+@app.command()
+def describe(
+    broker: Annotated[str, typer.Argument(help="The broker id.")],
+    count: Annotated[int, typer.Option("--count", "-n", "-c", min=1, max=1000, help="Maximum number of shards.")] = 20,
+    output: OutputOption = Output.table,
+    server: ServerOption = DEFAULT_SERVER,
+    timeout: TimeoutOption = DEFAULT_TIMEOUT_S,
+) -> None:
+    """Shows the busiest shards and the settings of a broker."""
+
+    async def body(client: Client) -> BrokerDetails:
+        return await client.admin.brokers.describe(broker, count=count)
+
+    found = run_with_client(server, timeout, body)
+    if output is Output.json:
+        emit_json(plain(found))
+        return
+    emit_table(
+        ["shard", "topic", "in", "out"],
+        [
+            (str(one.shard), one.topic, human_rate(one.bytes_per_s), human_rate(one.delivered_bytes_per_s))
+            for one in found.shards
+        ],
+    )
+    print()
+    emit_table(["setting", "value"], list(found.settings.items()))

@@ -29,7 +29,7 @@ from magnetar.cli.framework.quantities import human_rate, parse_rate
 from magnetar.cli.servers.role_process import needs_server
 
 if TYPE_CHECKING:
-    from magnetar.client import Client, ClusterHealth, ClusterLevel, ClusterTraffic, RepairStatus
+    from magnetar.client import Client, ClusterHealth, ClusterLevel, ClusterTraffic, ClusterUsage, RepairStatus
 
 app = typer.Typer(no_args_is_help=True)
 
@@ -205,6 +205,28 @@ def traffic(
             for one in found.behind
         ],
     )  # fmt: skip
+
+
+@app.command()
+def usage(
+    bookie: Annotated[str | None, typer.Option(help="Count only the data on this bookie.")] = None,
+    count: Annotated[int, typer.Option("--count", "-n", "-c", min=1, max=1000, help="Maximum number of topics.")] = 20,
+    output: OutputOption = Output.table,
+    server: ServerOption = DEFAULT_SERVER,
+    timeout: TimeoutOption = DEFAULT_TIMEOUT_S,
+) -> None:
+    """Shows the topics that use the most space on bookies, including all replicas."""
+
+    async def body(client: Client) -> ClusterUsage:
+        return await client.admin.cluster.usage(count=count, bookie=bookie)
+
+    found = run_with_client(server, timeout, body)
+    if output is Output.json:
+        emit_json(plain(found))
+        return
+    for broker in found.silent:
+        note(f"broker {broker} did not report, so the segments that it is still writing are not counted")
+    emit_table(["topic", "stored"], [(one.topic, Size(one.bytes)) for one in found.topics])
 
 
 @app.command()

@@ -32,6 +32,7 @@ if TYPE_CHECKING:
         CursorDescription,
         SubscriptionDeletion,
         SubscriptionDescription,
+        SubscriptionMatches,
     )
 
 app = typer.Typer(no_args_is_help=True)
@@ -207,3 +208,30 @@ def delete(
                 f"{topic} has no other subscription: its messages stay for the retention time, 7 days by default; "
                 f"`magnetar topics delete {topic}` frees their space at once"
             )
+
+
+@app.command()
+def search(
+    text: Annotated[str, typer.Argument(help="Text that the subscription name or the topic name contains.")] = "",
+    count: Annotated[
+        int, typer.Option("--count", "-n", "-c", min=1, max=1000, help="Maximum number of matches.")
+    ] = 100,
+    output: OutputOption = Output.table,
+    server: ServerOption = DEFAULT_SERVER,
+    timeout: TimeoutOption = DEFAULT_TIMEOUT_S,
+) -> None:
+    """Finds subscriptions and Kafka consumer groups in all topics."""
+
+    async def body(client: Client) -> SubscriptionMatches:
+        return await client.admin.subscriptions.search(text, count=count)
+
+    found = run_with_client(server, timeout, body)
+    if output is Output.json:
+        emit_json(plain(found))
+        return
+    for broker in found.silent:
+        note(f"broker {broker} did not report, so the Kafka consumer groups that it coordinates are missing")
+    if found.total > len(found.matches):
+        note(f"showing {len(found.matches):,} of {found.total:,} matches: narrow the search, or raise --count")
+    rows = [(one.subscription, one.topic, "kafka" if one.kafka else "native") for one in found.matches]
+    emit_table(["subscription", "topic", "protocol"], rows)

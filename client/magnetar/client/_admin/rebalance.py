@@ -15,6 +15,7 @@ from magnetar.client._admin.rebalance_results import (
     RebalanceVerification,
     described_operation,
     goal_message,
+    move_of,
     operation_of,
     plan_of,
 )
@@ -100,6 +101,27 @@ class Rebalance(LedgerVerifier):
         request = rebalance_pb2.DescribeRebalanceRequest(operation_id=operation or "")
         response = await self._ask("DescribeRebalance", request, rebalance_pb2.DescribeRebalanceResponse)
         return described_operation(response.operation)
+
+    async def moves(
+        self, operation: str, *, active: bool = False, skip: int = 0, count: int = 100
+    ) -> tuple[RebalanceMove, ...]:
+        """Returns the moves of an operation in the order of its plan, each with its source, target and state.
+
+        Args:
+            operation: The operation id.
+            active: If true, returns only the replicas that bookies have been told to copy now or, if the operation
+                balances brokers, the shards that have not moved yet.
+            skip: The number of moves to omit, for reading later pages.
+            count: The maximum number of moves to return, up to 5,000.
+        """
+        if not (0 <= skip < 1 << 32 and 0 < count <= MOVES_PAGE):
+            raise InvalidArgument(
+                f"skip must be 0 to 2^32 - 1, and count 1 to {MOVES_PAGE} (skip=`{skip}` count=`{count}`)"
+            )
+        request = rebalance_pb2.ListRebalanceMovesRequest(operation_id=operation, skip=skip, limit=count, active=active)
+        page = await self._ask("ListRebalanceMoves", request, rebalance_pb2.ListRebalanceMovesResponse)
+        # A broker of an older version ignores `active`.
+        return tuple(move for move in map(move_of, page.moves) if not active or move.state == "PENDING")
 
     async def throttle(self, operation: str, throttle: int, *, dry_run: bool = False) -> RebalanceOperation:
         """Changes the operation's total copy rate limit, in bytes per second."""

@@ -236,7 +236,7 @@ def _goal_name(goal: metadata_pb2.Goal) -> str:
 
 
 def plan_of(plan: rebalance_pb2.PlanRebalanceResponse) -> RebalancePlan:
-    moves = tuple(_move(move) for move in plan.moves)
+    moves = tuple(move_of(move) for move in plan.moves)
     return RebalancePlan(
         plan.revision,
         _goal_name(plan.goal),
@@ -253,7 +253,7 @@ def plan_of(plan: rebalance_pb2.PlanRebalanceResponse) -> RebalancePlan:
     )
 
 
-def _move(move: rebalance_pb2.RebalanceMove) -> RebalanceMove:
+def move_of(move: rebalance_pb2.RebalanceMove) -> RebalanceMove:
     state = metadata_pb2.MoveState.Name(move.state).removeprefix("MOVE_STATE_")
     return RebalanceMove(
         move.ledger_id, move.source, move.target, move.size_bytes, state, move.reason, move.shard_id, move.load
@@ -269,7 +269,7 @@ def described_operation(description: rebalance_pb2.RebalanceDescription) -> Reba
         BrokerTraffic(b.broker_id, b.shards_in, b.shards_in_done, b.shards_out, b.shards_out_done)
         for b in description.brokers
     )
-    skipped = tuple(_move(move) for move in description.skipped)
+    skipped = tuple(move_of(move) for move in description.skipped)
     return replace(operation_of(description.operation), bookies=traffic, brokers=brokers, skipped=skipped)
 
 

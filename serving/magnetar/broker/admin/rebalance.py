@@ -12,6 +12,7 @@ from collections.abc import Iterable, Mapping, Sequence
 
 from magnetar.catalog.errors import topic_name
 from magnetar.catalog.topics import TopicCatalog
+from magnetar.metadata.cluster.cluster_records import ClusterRecords
 from magnetar.metadata.model.codec import encode_operation
 from magnetar.metadata.model.records import (
     CopyMove,
@@ -42,7 +43,9 @@ class RebalanceAdmin:
         topics: TopicCatalog,
         rebalances: RebalanceRequests,
         shard_operations: ShardOperations,
+        records: ClusterRecords,
     ) -> None:
+        self._records = records
         self._topics = topics
         self._requests = rebalances
         self._shard_operations = shard_operations
@@ -128,6 +131,15 @@ class RebalanceAdmin:
                 f"a page has at most {MOVES_PAGE_MAX} moves: request several pages (limit=`{request.limit}`)"
             )
         moves = (await self._requests.operation(request.operation_id)).moves
+        if request.active:
+            tasks = [stored.task for stored in await self._records.copy_tasks()]
+            copying = {(task.ledger_id, task.target) for task in tasks if task.operation == request.operation_id}
+            moves = tuple(
+                move
+                for move in moves
+                if move.state is MoveState.PENDING
+                if isinstance(move, ShardMove) or (move.ledger_id, move.target) in copying
+            )
         end = request.skip + (request.limit or MOVES_PAGE_MAX)
         page = [_move(move) for move in moves[request.skip : end]]
         return pb.ListRebalanceMovesResponse(moves=page, more=end < len(moves)).SerializeToString()

@@ -38,6 +38,7 @@ from magnetar.broker.server.interceptor import AdminPart
 from magnetar.broker.stats.group_reports import GroupReports
 from magnetar.broker.stats.lag_task import LagTask
 from magnetar.broker.stats.open_ledgers import OpenLedgers
+from magnetar.broker.stats.overview import OverviewAdmin
 from magnetar.broker.stats.reports import BrokerReports
 from magnetar.broker.stats.shard_owners import OwningBroker, ShardOwners
 from magnetar.catalog.topics import TopicCatalog
@@ -98,7 +99,7 @@ def admin_parts(
         return [*broker.placement.autoscale_task.notices, *broker.policy_notices.notices()]
 
     replicas = Replicas(settings.ensemble_size, settings.write_quorum, settings.ack_quorum)
-    groups = broker.group_reports
+    groups, own_loads = broker.group_reports, broker.placement.balance_task.load_report
     storage = StorageReports(lambda: broker.served, bookies, store, reports, notices, broker.clock)
     return (
         owners,
@@ -126,8 +127,9 @@ def admin_parts(
         BookieAdmin(store, keyspace, replicas, now_us, open_ledgers.bytes_held),
         RepairAdmin(store, keyspace),
         LevelAdmin(store, keyspace),
-        TrafficAdmin(reports, broker.placement.balance_task.load_report, broker.lag_task.unattended),
-        RebalanceAdmin(topics, rebalances, shard_operations),
+        TrafficAdmin(reports, own_loads, broker.lag_task.unattended),
+        OverviewAdmin(settings, records, keyspace, reports, open_ledgers, groups, own_loads),
+        RebalanceAdmin(topics, rebalances, shard_operations, records),
         HealthAdmin(
             store,
             keyspace,

@@ -16,7 +16,7 @@ from magnetar.v1 import admin_pb2 as pb
 SHOWN_DEFAULT = 20
 SHOWN_MAX = 1_000
 
-Loads = Callable[[], Awaitable[pb.ReportLoadsResponse]]
+Loads = Callable[[bool], Awaitable[pb.ReportLoadsResponse]]
 Unattended = Callable[[], Awaitable[pb.ReportUnattendedResponse]]
 
 
@@ -32,8 +32,11 @@ class TrafficAdmin:
         return {"DescribeTraffic": self.describe}
 
     async def describe(self, data: bytes, _context: Context) -> bytes:
-        limit = min(parse(pb.DescribeTrafficRequest, data).limit or SHOWN_DEFAULT, SHOWN_MAX)
-        loads = await self._reports.collect("ReportLoads", pb.ReportLoadsRequest(), self._own_loads)
+        request = parse(pb.DescribeTrafficRequest, data)
+        limit = min(request.limit or SHOWN_DEFAULT, SHOWN_MAX)
+        loads = await self._reports.collect(
+            "ReportLoads", pb.ReportLoadsRequest(recent=request.recent), lambda: self._own_loads(request.recent)
+        )
         lags = await self._reports.collect("ReportUnattended", pb.ReportUnattendedRequest(), self._unattended)
         reports = [*loads.values(), *lags.values()]
         response = traffic_of(

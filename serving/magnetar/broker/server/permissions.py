@@ -24,6 +24,7 @@ ADMIN_SERVICE: Mapping[str, Rule] = {
     "ListTopics": Rule.DESCRIBE,
     "DescribeTopic": Rule.DESCRIBE,
     "ListSubscriptions": Rule.DESCRIBE,
+    "SearchSubscriptions": Rule.DESCRIBE,
     "CreateSubscription": Rule.CONSUME,
     "DescribeSubscription": Rule.CONSUME,
     "ExplainSubscription": Rule.CONSUME,
@@ -45,6 +46,8 @@ ADMIN_SERVICE: Mapping[str, Rule] = {
     "RecoverLedger": Rule.OPERATE,
     "ClusterHealth": Rule.VIEW,
     "DescribeTraffic": Rule.VIEW,
+    "DescribeUsage": Rule.VIEW,
+    "DescribeBroker": Rule.VIEW,
     "ClusterLevel": Rule.DESCRIBE,
     "ListBrokers": Rule.VIEW,
     "ListBookies": Rule.VIEW,
@@ -74,6 +77,7 @@ ADMIN_SERVICE: Mapping[str, Rule] = {
     "ReportStorage": Rule.BROKERS,
     "ReportDemand": Rule.BROKERS,
     "ReportGroups": Rule.BROKERS,
+    "ReportSettings": Rule.BROKERS,
 }
 
 SCHEMA_SERVICE: Mapping[str, Rule] = {

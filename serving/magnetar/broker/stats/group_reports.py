@@ -26,10 +26,12 @@ class GroupReports:
 
     Attributes:
         own: Returns the groups that this broker coordinates. The broker's Kafka server sets it.
+        own_names: Returns the names of those groups, once for each of their topics. The Kafka server sets it too.
     """
 
     def __init__(self, topics: TopicCatalog, owners: ShardOwners, reports: BrokerReports) -> None:
         self.own: OwnGroups = _none
+        self.own_names: Callable[[], Awaitable[Sequence[pb.SubscriptionMatch]]] = _no_names
         self._topics = topics
         self._owners = owners
         self._reports = reports
@@ -39,10 +41,24 @@ class GroupReports:
 
     async def report_groups(self, data: bytes, _context: Context) -> bytes:
         request = parse(pb.ReportGroupsRequest, data)
+        if request.names_only:
+            return (await self._report_names()).SerializeToString()
         return (await self._report(topic_name(request.topic), request.group)).SerializeToString()
 
     async def _report(self, topic: str, group: str) -> pb.ReportGroupsResponse:
         return pb.ReportGroupsResponse(groups=await self.own(topic, group))
+
+    async def _report_names(self) -> pb.ReportGroupsResponse:
+        return pb.ReportGroupsResponse(names=await self.own_names())
+
+    async def names(self) -> tuple[list[pb.SubscriptionMatch], list[str]]:
+        """Returns every group once for each of its topics, and the brokers that did not report their groups."""
+        if await self._topics.find(KAFKA_GROUPS) is None:
+            return [], []
+        request = pb.ReportGroupsRequest(names_only=True)
+        reports = await self._reports.collect("ReportGroups", request, self._report_names)
+        names = [name for report in reports.values() if not isinstance(report, RpcError) for name in report.names]
+        return names, sorted(broker for broker, report in reports.items() if isinstance(report, RpcError))
 
     async def of_topic(self, topic: str, *, open_only: bool = False) -> list[pb.SubscriptionDescription]:
         """Returns the groups that have offsets in the topic or members consuming it, from coordinators that respond."""
@@ -116,4 +132,8 @@ class GroupReports:
 
 
 async def _none(_topic: str, _group: str) -> Sequence[pb.SubscriptionDescription]:
+    return ()
+
+
+async def _no_names() -> Sequence[pb.SubscriptionMatch]:
     return ()

@@ -32,16 +32,20 @@ class OpenLedgers:
         return {"ReportOpenLedgers": self.report_open_ledgers}
 
     async def report_open_ledgers(self, data: bytes, _context: Context) -> bytes:
-        parse(pb.ReportOpenLedgersRequest, data)
-        return (await self._report()).SerializeToString()
+        request = parse(pb.ReportOpenLedgersRequest, data)
+        return (await self._report(request.bookie_id, by_shard=request.by_shard)).SerializeToString()
 
-    async def _report(self) -> pb.ReportOpenLedgersResponse:
+    async def _report(self, bookie: str = "", *, by_shard: bool = False) -> pb.ReportOpenLedgersResponse:
+        shard_bytes = {}
         held = Counter[str]()
         for number, shard in enumerate(self._served(), 1):
-            held.update(shard.log.open_bytes_held())
+            replicas = shard.log.open_bytes_held()
+            held.update(replicas)
+            if by_shard and replicas:
+                shard_bytes[shard.shard_id] = bytes_on(replicas, bookie)
             if number % SHARDS_PER_YIELD == 0:
                 await asyncio.sleep(0)
-        return pb.ReportOpenLedgersResponse(bytes=held)
+        return pb.ReportOpenLedgersResponse(bytes=held, shard_bytes=shard_bytes)
 
     async def bytes_held(self) -> Counter[str]:
         """Returns the bytes that each bookie stores in the open ledgers of all brokers that respond."""
@@ -53,3 +57,21 @@ class OpenLedgers:
             else:
                 held.update(report.bytes)
         return held
+
+    async def bytes_by_shard(self, bookie: str) -> tuple[Counter[int], list[str]]:
+        """Returns the bytes in each shard's open ledger (see `bytes_on`), and the brokers that did not report them."""
+        held, silent = Counter[int](), []
+        request = pb.ReportOpenLedgersRequest(by_shard=True, bookie_id=bookie)
+        reports = await self._reports.collect("ReportOpenLedgers", request, lambda: self._report(bookie, by_shard=True))
+        for broker, report in sorted(reports.items()):
+            # A broker of an older version reports only the totals of each bookie.
+            if isinstance(report, RpcError) or (report.bytes and not report.shard_bytes):
+                silent.append(broker)
+            else:
+                held.update(report.shard_bytes)
+        return held, silent
+
+
+def bytes_on(replicas: Mapping[str, int], bookie: str) -> int:
+    """Returns the bytes of a ledger on one bookie, or on all bookies if `bookie` is empty."""
+    return replicas.get(bookie, 0) if bookie else sum(replicas.values())

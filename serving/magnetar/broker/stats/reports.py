@@ -8,6 +8,7 @@ from typing import TypeVar
 
 from google.protobuf.message import Message
 
+from magnetar.catalog.errors import operation_refused
 from magnetar.node.rpc import RpcError
 from magnetar.placement.cluster_view import ClusterView, LiveBroker
 from magnetar.placement.peers import ADMIN_SERVICE, Peers
@@ -48,3 +49,16 @@ class BrokerReports:
         brokers = [broker for broker in self._view.brokers() if not broker.leaving]
         reports = await asyncio.gather(*map(one, brokers))
         return {broker.owner.broker_id: report for broker, report in zip(brokers, reports, strict=True)}
+
+    async def of_broker(
+        self, broker_id: str, method: str, request: Message, own: Callable[[], Awaitable[ReportT]], kind: type[ReportT]
+    ) -> ReportT:
+        """Returns the report of one broker. Raises RpcError if the broker is not running or does not respond."""
+        if broker_id == self._broker_id:
+            return await own()
+        for broker in self._view.brokers():
+            if broker.owner.broker_id == broker_id:
+                return await self._peers.call(broker.address, ADMIN_SERVICE + method, request, kind, REPORT_S)
+        raise operation_refused(
+            f"no running broker has this id: see `magnetar brokers list` (broker=`{broker_id[:255]}`)"
+        )

@@ -44,6 +44,7 @@ class GroupLag:
         self._coordinator = coordinator
         self._task: asyncio.Task[None] | None = None
         broker.group_reports.own = self.report
+        broker.group_reports.own_names = self.names
 
     def start(self) -> None:
         self._task = asyncio.create_task(self._run(), name="measure the lag of consumer groups")
@@ -71,6 +72,15 @@ class GroupLag:
             if name in ("", group)
         ]
         return [one for one in found if one.shards or one.consumers]
+
+    async def names(self) -> Sequence[pb.SubscriptionMatch]:
+        """Lists the groups that this broker coordinates, once for each topic in which they have committed offsets."""
+        return [
+            pb.SubscriptionMatch(subscription=name, topic=topic, kafka=True)
+            for shard in await self._coordinator.all_here()
+            async for name, group in in_slices(list(shard.groups.items()))
+            for topic in {offset.topic for offset in group.offsets.values()}
+        ]
 
     async def _run(self) -> None:
         while True:

@@ -23,7 +23,7 @@ from magnetar.metadata.cluster.election import Election
 from magnetar.metadata.store import MetadataError
 from magnetar.node.rpc import Context, RpcError, parse
 from magnetar.placement.balancing.balance import Balancer, BrokerLoad, ProposedMove
-from magnetar.placement.balancing.loads import Loads, ShardLoad
+from magnetar.placement.balancing.loads import Loads, RecentLoads, ShardLoad
 from magnetar.placement.balancing.moves_task import ShardMovesTask
 from magnetar.placement.cluster_view import ClusterView, LiveBroker
 from magnetar.placement.peers import ADMIN_SERVICE, Peers
@@ -67,6 +67,7 @@ class BalanceTask:
         self._shard_moves_task = shard_moves_task
         self._interval_s = interval_s
         self.loads = Loads()
+        self._recent = RecentLoads()
         self.duties: list[Callable[[], Coroutine[Any, Any, None]]] = []
         """The leader's other tasks. Each runs until it is cancelled."""
         self._balancer = Balancer()
@@ -79,10 +80,10 @@ class BalanceTask:
         return {"ReportLoads": self.report_loads}
 
     async def report_loads(self, data: bytes, _context: Context) -> bytes:
-        parse(pb.ReportLoadsRequest, data)
-        return (await self.load_report()).SerializeToString()
+        request = parse(pb.ReportLoadsRequest, data)
+        return (await self.load_report(request.recent)).SerializeToString()
 
-    async def load_report(self) -> pb.ReportLoadsResponse:
+    async def load_report(self, recent: bool = False) -> pb.ReportLoadsResponse:
         loads = [
             pb.ShardLoad(
                 shard_id=load.shard_id,
@@ -92,14 +93,14 @@ class BalanceTask:
                 delivered_bytes_per_s=load.delivered_bytes_per_s,
                 topic=load.topic,
             )
-            for load in self.own_loads()
+            for load in self.own_loads(recent=recent)
         ]
         return pb.ReportLoadsResponse(loads=loads)
 
-    def own_loads(self) -> list[ShardLoad]:
+    def own_loads(self, *, recent: bool = False) -> list[ShardLoad]:
         """The loads of this broker's shards that are not quiet."""
         self._sample()
-        loads = self.loads.report()
+        loads = (self._recent if recent else self.loads).report()
         return [replace(load, topic=s.topic) for load in loads if (s := self._served.get(load.shard_id)) is not None]
 
     async def measure(self) -> None:
@@ -110,7 +111,9 @@ class BalanceTask:
 
     def _sample(self) -> None:
         """Takes a sample. Also called for each load request, to include shards that arrived since the last sample."""
-        self.loads.sample(asyncio.get_running_loop().time(), map(totals_of, self._served))
+        now_s, totals = asyncio.get_running_loop().time(), list(map(totals_of, self._served))
+        self.loads.sample(now_s, totals)
+        self._recent.sample(now_s, totals)
 
     async def lead(self) -> None:
         """Campaigns for leadership and runs the leader's duties while elected, until cancelled."""

@@ -9,15 +9,19 @@ Pure: this module does no I/O.
 from __future__ import annotations
 
 import math
+from collections import deque
 from collections.abc import Iterable
 from dataclasses import dataclass, field
-from operator import lt
+from operator import lt, sub
 
 HALF_LIFE_S = 60.0
 """Half-life of the averages. A burst moves no shard, while a new sustained load shows within a few minutes."""
 
 SAMPLE_S_MIN = 0.5
 """Minimum interval between samples. Requests within this interval get the previous sample."""
+
+RECENT_S = 10.0
+"""The minimum period that recent rates cover. They cover at most about twice as much."""
 
 QUIET_BYTES_PER_S = 1.0
 """A shard with less traffic than this is not reported."""
@@ -86,3 +90,35 @@ class Loads:
             for shard_id, meter in self._meters.items()
             if max(meter.rates[0], meter.rates[-1]) >= QUIET_BYTES_PER_S * meter.seen > 0.0
         ]
+
+
+class RecentLoads:
+    """Computes rates over the last few seconds for charts, where a moving average would show a burst for minutes."""
+
+    def __init__(self) -> None:
+        self._samples: deque[tuple[float, list[tuple[int, ...]]]] = deque()
+        self._latest: tuple[float, list[tuple[int, ...]]] = (0.0, [])
+
+    def sample(self, now_s: float, shards: list[tuple[int, ...]]) -> None:
+        """Adds a sample in the form that `Loads.sample` takes. At most three earlier samples are kept."""
+        self._latest = (now_s, shards)
+        if not self._samples or now_s >= self._samples[-1][0] + RECENT_S / 2:
+            self._samples.append(self._latest)
+        while len(self._samples) > 1 and self._samples[1][0] <= now_s - RECENT_S:
+            self._samples.popleft()
+
+    def report(self) -> list[ShardLoad]:
+        """Returns the loads of the shards that had traffic between the oldest and the latest sample."""
+        now_s, shards = self._latest
+        if not self._samples or now_s < self._samples[0][0] + SAMPLE_S_MIN:
+            return []
+        elapsed_s = now_s - self._samples[0][0]
+        before = {shard_id: totals for shard_id, *totals in self._samples[0][1]}
+        loads = []
+        for shard_id, *totals in shards:
+            old = before.get(shard_id)
+            if old is None or any(map(lt, totals, old)):  # The shard is new, or its counters restarted.
+                old = [0] * len(totals)
+            if totals != old:
+                loads.append(ShardLoad(shard_id, *(gain / elapsed_s for gain in map(sub, totals, old))))
+        return loads
