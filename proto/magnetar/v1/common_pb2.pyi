@@ -32,6 +32,7 @@ class ErrorReason(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
     ERROR_REASON_UNAUTHENTICATED: _ClassVar[ErrorReason]
     ERROR_REASON_QUOTA_EXCEEDED: _ClassVar[ErrorReason]
     ERROR_REASON_SCHEMA_MISMATCH: _ClassVar[ErrorReason]
+    ERROR_REASON_ARCHIVE_DAMAGED: _ClassVar[ErrorReason]
     ERROR_REASON_CONNECTION_LIMIT: _ClassVar[ErrorReason]
 ERROR_REASON_UNSPECIFIED: ErrorReason
 ERROR_REASON_MALFORMED: ErrorReason
@@ -56,6 +57,7 @@ ERROR_REASON_REFUSED: ErrorReason
 ERROR_REASON_UNAUTHENTICATED: ErrorReason
 ERROR_REASON_QUOTA_EXCEEDED: ErrorReason
 ERROR_REASON_SCHEMA_MISMATCH: ErrorReason
+ERROR_REASON_ARCHIVE_DAMAGED: ErrorReason
 ERROR_REASON_CONNECTION_LIMIT: ErrorReason
 
 class Hello(_message.Message):

@@ -190,7 +190,7 @@ class TimestampBounds(_message.Message):
     def __init__(self, max_ms: _Optional[int] = ..., ahead_ms: _Optional[int] = ...) -> None: ...
 
 class ShardRecord(_message.Message):
-    __slots__ = ("shard_id", "topic", "state", "epoch", "owner", "first_slot", "last_slot", "parents", "start_offset", "segments", "first_page", "pages", "next_ledger", "cursor_ledger", "next_cursor", "inline_cursors", "created_us", "floor_time_us", "kept_from", "lost_ends")
+    __slots__ = ("shard_id", "topic", "state", "epoch", "owner", "first_slot", "last_slot", "parents", "start_offset", "segments", "first_page", "pages", "next_ledger", "cursor_ledger", "next_cursor", "inline_cursors", "created_us", "floor_time_us", "kept_from", "lost_ends", "archive")
     SHARD_ID_FIELD_NUMBER: _ClassVar[int]
     TOPIC_FIELD_NUMBER: _ClassVar[int]
     STATE_FIELD_NUMBER: _ClassVar[int]
@@ -211,6 +211,7 @@ class ShardRecord(_message.Message):
     FLOOR_TIME_US_FIELD_NUMBER: _ClassVar[int]
     KEPT_FROM_FIELD_NUMBER: _ClassVar[int]
     LOST_ENDS_FIELD_NUMBER: _ClassVar[int]
+    ARCHIVE_FIELD_NUMBER: _ClassVar[int]
     shard_id: int
     topic: str
     state: ShardState
@@ -231,7 +232,30 @@ class ShardRecord(_message.Message):
     floor_time_us: int
     kept_from: int
     lost_ends: int
-    def __init__(self, shard_id: _Optional[int] = ..., topic: _Optional[str] = ..., state: _Optional[_Union[ShardState, str]] = ..., epoch: _Optional[int] = ..., owner: _Optional[_Union[Owner, _Mapping]] = ..., first_slot: _Optional[int] = ..., last_slot: _Optional[int] = ..., parents: _Optional[_Iterable[int]] = ..., start_offset: _Optional[int] = ..., segments: _Optional[_Iterable[_Union[Segment, _Mapping]]] = ..., first_page: _Optional[int] = ..., pages: _Optional[int] = ..., next_ledger: _Optional[int] = ..., cursor_ledger: _Optional[int] = ..., next_cursor: _Optional[int] = ..., inline_cursors: _Optional[bytes] = ..., created_us: _Optional[int] = ..., floor_time_us: _Optional[int] = ..., kept_from: _Optional[int] = ..., lost_ends: _Optional[int] = ...) -> None: ...
+    archive: ArchiveRange
+    def __init__(self, shard_id: _Optional[int] = ..., topic: _Optional[str] = ..., state: _Optional[_Union[ShardState, str]] = ..., epoch: _Optional[int] = ..., owner: _Optional[_Union[Owner, _Mapping]] = ..., first_slot: _Optional[int] = ..., last_slot: _Optional[int] = ..., parents: _Optional[_Iterable[int]] = ..., start_offset: _Optional[int] = ..., segments: _Optional[_Iterable[_Union[Segment, _Mapping]]] = ..., first_page: _Optional[int] = ..., pages: _Optional[int] = ..., next_ledger: _Optional[int] = ..., cursor_ledger: _Optional[int] = ..., next_cursor: _Optional[int] = ..., inline_cursors: _Optional[bytes] = ..., created_us: _Optional[int] = ..., floor_time_us: _Optional[int] = ..., kept_from: _Optional[int] = ..., lost_ends: _Optional[int] = ..., archive: _Optional[_Union[ArchiveRange, _Mapping]] = ...) -> None: ...
+
+class ArchiveRange(_message.Message):
+    __slots__ = ("first", "next", "start_offset", "end_offset", "start_time_us", "end_time_us", "start_bytes", "end_bytes", "topic_created_us")
+    FIRST_FIELD_NUMBER: _ClassVar[int]
+    NEXT_FIELD_NUMBER: _ClassVar[int]
+    START_OFFSET_FIELD_NUMBER: _ClassVar[int]
+    END_OFFSET_FIELD_NUMBER: _ClassVar[int]
+    START_TIME_US_FIELD_NUMBER: _ClassVar[int]
+    END_TIME_US_FIELD_NUMBER: _ClassVar[int]
+    START_BYTES_FIELD_NUMBER: _ClassVar[int]
+    END_BYTES_FIELD_NUMBER: _ClassVar[int]
+    TOPIC_CREATED_US_FIELD_NUMBER: _ClassVar[int]
+    first: int
+    next: int
+    start_offset: int
+    end_offset: int
+    start_time_us: int
+    end_time_us: int
+    start_bytes: int
+    end_bytes: int
+    topic_created_us: int
+    def __init__(self, first: _Optional[int] = ..., next: _Optional[int] = ..., start_offset: _Optional[int] = ..., end_offset: _Optional[int] = ..., start_time_us: _Optional[int] = ..., end_time_us: _Optional[int] = ..., start_bytes: _Optional[int] = ..., end_bytes: _Optional[int] = ..., topic_created_us: _Optional[int] = ...) -> None: ...
 
 class SegmentPage(_message.Message):
     __slots__ = ("segments",)
@@ -520,18 +544,30 @@ class PlacementPolicy(_message.Message):
     racks: RackMode
     def __init__(self, replicas: _Optional[_Union[Replicas, _Mapping]] = ..., racks: _Optional[_Union[RackMode, str]] = ...) -> None: ...
 
+class TieringPolicy(_message.Message):
+    __slots__ = ("offload_after_us", "local_retention_us", "local_bytes")
+    OFFLOAD_AFTER_US_FIELD_NUMBER: _ClassVar[int]
+    LOCAL_RETENTION_US_FIELD_NUMBER: _ClassVar[int]
+    LOCAL_BYTES_FIELD_NUMBER: _ClassVar[int]
+    offload_after_us: int
+    local_retention_us: int
+    local_bytes: int
+    def __init__(self, offload_after_us: _Optional[int] = ..., local_retention_us: _Optional[int] = ..., local_bytes: _Optional[int] = ...) -> None: ...
+
 class Policy(_message.Message):
-    __slots__ = ("scaling", "keeping", "placement")
+    __slots__ = ("scaling", "keeping", "tiering", "placement")
     SCALING_FIELD_NUMBER: _ClassVar[int]
     KEEPING_FIELD_NUMBER: _ClassVar[int]
+    TIERING_FIELD_NUMBER: _ClassVar[int]
     PLACEMENT_FIELD_NUMBER: _ClassVar[int]
     scaling: ScalingPolicy
     keeping: KeepingPolicy
+    tiering: TieringPolicy
     placement: PlacementPolicy
-    def __init__(self, scaling: _Optional[_Union[ScalingPolicy, _Mapping]] = ..., keeping: _Optional[_Union[KeepingPolicy, _Mapping]] = ..., placement: _Optional[_Union[PlacementPolicy, _Mapping]] = ...) -> None: ...
+    def __init__(self, scaling: _Optional[_Union[ScalingPolicy, _Mapping]] = ..., keeping: _Optional[_Union[KeepingPolicy, _Mapping]] = ..., tiering: _Optional[_Union[TieringPolicy, _Mapping]] = ..., placement: _Optional[_Union[PlacementPolicy, _Mapping]] = ...) -> None: ...
 
 class TopicRecord(_message.Message):
-    __slots__ = ("topic", "layout_epoch", "shards", "created_us", "deleting", "scaling", "cuts", "by_use", "policy", "keeping", "purpose", "source", "partitions", "kafka_settings", "exact_retention", "placement", "created_by")
+    __slots__ = ("topic", "layout_epoch", "shards", "created_us", "deleting", "scaling", "cuts", "by_use", "policy", "keeping", "purpose", "source", "partitions", "kafka_settings", "exact_retention", "tiering", "placement", "restoring", "created_by")
     class KafkaSettingsEntry(_message.Message):
         __slots__ = ("key", "value")
         KEY_FIELD_NUMBER: _ClassVar[int]
@@ -554,7 +590,9 @@ class TopicRecord(_message.Message):
     PARTITIONS_FIELD_NUMBER: _ClassVar[int]
     KAFKA_SETTINGS_FIELD_NUMBER: _ClassVar[int]
     EXACT_RETENTION_FIELD_NUMBER: _ClassVar[int]
+    TIERING_FIELD_NUMBER: _ClassVar[int]
     PLACEMENT_FIELD_NUMBER: _ClassVar[int]
+    RESTORING_FIELD_NUMBER: _ClassVar[int]
     CREATED_BY_FIELD_NUMBER: _ClassVar[int]
     topic: str
     layout_epoch: int
@@ -571,9 +609,11 @@ class TopicRecord(_message.Message):
     partitions: int
     kafka_settings: _containers.ScalarMap[str, str]
     exact_retention: bool
+    tiering: TieringPolicy
     placement: PlacementPolicy
+    restoring: bool
     created_by: str
-    def __init__(self, topic: _Optional[str] = ..., layout_epoch: _Optional[int] = ..., shards: _Optional[_Iterable[_Union[LayoutShard, _Mapping]]] = ..., created_us: _Optional[int] = ..., deleting: bool = ..., scaling: _Optional[_Union[Scaling, _Mapping]] = ..., cuts: _Optional[_Iterable[_Union[Cut, _Mapping]]] = ..., by_use: bool = ..., policy: _Optional[_Union[ScalingPolicy, _Mapping]] = ..., keeping: _Optional[_Union[KeepingPolicy, _Mapping]] = ..., purpose: _Optional[_Union[TopicPurpose, str]] = ..., source: _Optional[str] = ..., partitions: _Optional[int] = ..., kafka_settings: _Optional[_Mapping[str, str]] = ..., exact_retention: bool = ..., placement: _Optional[_Union[PlacementPolicy, _Mapping]] = ..., created_by: _Optional[str] = ...) -> None: ...
+    def __init__(self, topic: _Optional[str] = ..., layout_epoch: _Optional[int] = ..., shards: _Optional[_Iterable[_Union[LayoutShard, _Mapping]]] = ..., created_us: _Optional[int] = ..., deleting: bool = ..., scaling: _Optional[_Union[Scaling, _Mapping]] = ..., cuts: _Optional[_Iterable[_Union[Cut, _Mapping]]] = ..., by_use: bool = ..., policy: _Optional[_Union[ScalingPolicy, _Mapping]] = ..., keeping: _Optional[_Union[KeepingPolicy, _Mapping]] = ..., purpose: _Optional[_Union[TopicPurpose, str]] = ..., source: _Optional[str] = ..., partitions: _Optional[int] = ..., kafka_settings: _Optional[_Mapping[str, str]] = ..., exact_retention: bool = ..., tiering: _Optional[_Union[TieringPolicy, _Mapping]] = ..., placement: _Optional[_Union[PlacementPolicy, _Mapping]] = ..., restoring: bool = ..., created_by: _Optional[str] = ...) -> None: ...
 
 class SubscriptionRecord(_message.Message):
     __slots__ = ("topic", "name", "subscription_id", "type", "start", "created_us", "layout_epoch", "begun_us", "seeks", "seek_marks", "used_us")

@@ -77,6 +77,7 @@ def tuples(strategy: st.SearchStrategy[Any]) -> st.SearchStrategy[tuple[Any, ...
 
 
 SEGMENTS = st.builds(Segment, ID, U64, I64, U64, U64, st.none() | st.builds(records.TimestampBounds, I64, U64))
+ARCHIVES = st.builds(records.Archive, st.integers(0, 1), ID, U64, U64, I64, I64, U64, U64, I64)
 LAST_ENTRIES = st.integers(-1, (1 << 63) - 1)
 CLAIMS = st.builds(CopyClaim, NAME, TEXT, st.binary(min_size=1, max_size=6), I64)
 COPIES = st.builds(CopyTask, ID, TEXT, TEXT, st.sampled_from(CopyReason), TEXT, U64, LAST_ENTRIES, I64, TEXT)
@@ -106,6 +107,7 @@ def shards(draw: st.DrawFn) -> ShardRecord:
         floor_time_us=draw(I64),
         kept_from=draw(U64),
         lost_ends=draw(U64),
+        archive=draw(st.just(records.NO_ARCHIVE) | ARCHIVES),
     )
 
 
@@ -248,10 +250,10 @@ def test_every_codec_is_in_this_test() -> None:
     names = {name.split("_", 1)[1] for name in vars(codec) if name.startswith(("encode_", "decode_"))}
     assert names == set(CODECS)
     parts = {"Owner", "Segment", "Fragment", "CopyClaim", "CopyMove", "ShardMove", "LayoutShard", "AtOffset", "AtTime"}
-    parts |= {"TimestampBounds", "AtOffsets"}
+    parts |= {"TimestampBounds", "Archive", "TieringPolicy", "AtOffsets"}
     parts |= {"Reshard", "ReshardedShard", "Scaling", "ScalingPolicy", "RetentionPolicy", "PlacementPolicy", "Replicas"}
     parts |= {"CopyOperation", "ShardOperation"}  # of which each Operation is one
-    kinds = {name for name, value in vars(records).items() if is_dataclass(value)} - parts
+    kinds = {name for name, value in vars(records).items() if isinstance(value, type) and is_dataclass(value)} - parts
     assert len(kinds) == len(set(CODECS) - {"page", "moves", "counter", "text"})
 
 

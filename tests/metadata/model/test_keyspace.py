@@ -75,6 +75,7 @@ def test_every_kind_of_key_is_in_this_test_and_has_a_builder() -> None:
         KeyKind.TENANT_ISOLATION,
         KeyKind.RESTORED,
         KeyKind.REPAIR,
+        KeyKind.TIER,
         KeyKind.CLUSTER_POLICY,
         KeyKind.ACCESS_MODE,
         KeyKind.SCHEMA_NEXT,
@@ -93,6 +94,7 @@ def test_every_kind_of_key_is_in_this_test_and_has_a_builder() -> None:
         "parse",
         "restored",
         "repair",
+        "tier",
         "schema_next",
         "shard_neighbours",
     }

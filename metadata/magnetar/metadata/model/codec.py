@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Mapping, Sequence
+from dataclasses import asdict, fields
 from enum import Enum
 from itertools import pairwise
 from typing import Any, TypeVar, cast
@@ -15,8 +16,10 @@ from typing import Any, TypeVar, cast
 from google.protobuf.message import DecodeError, Message
 
 from magnetar.metadata.model.records import (
+    NO_ARCHIVE,
     NO_ENTRY,
     Anchor,
+    Archive,
     AtOffset,
     AtOffsets,
     AtTime,
@@ -139,6 +142,15 @@ def _segment_from_message(message: pb.Segment) -> Segment:
     )
 
 
+def archive_to_message(archive: Archive) -> pb.ArchiveRange:
+    return pb.ArchiveRange(**asdict(archive))
+
+
+def archive_from_message(message: pb.ArchiveRange) -> Archive:
+    _check(message.first <= message.next, "ArchiveRange", "object numbers")
+    return Archive(*(getattr(message, field.name) for field in fields(Archive)))
+
+
 def encode_shard(record: ShardRecord) -> bytes:
     owner = record.owner
     return pb.ShardRecord(
@@ -162,6 +174,7 @@ def encode_shard(record: ShardRecord) -> bytes:
         floor_time_us=record.floor_time_us,
         kept_from=record.kept_from,
         lost_ends=record.lost_ends,
+        archive=archive_to_message(record.archive) if record.archive.next else None,
     ).SerializeToString(deterministic=True)
 
 
@@ -194,6 +207,7 @@ def decode_shard(data: bytes) -> ShardRecord:
         floor_time_us=message.floor_time_us,
         kept_from=message.kept_from,
         lost_ends=message.lost_ends,
+        archive=archive_from_message(message.archive) if message.HasField("archive") else NO_ARCHIVE,
     )
 
 
@@ -485,6 +499,7 @@ def encode_topic(record: TopicRecord) -> bytes:
         kafka_settings=dict(record.kafka_settings),
         exact_retention=record.exact_retention,
         created_by=record.created_by,
+        restoring=record.restoring,
     ).SerializeToString(deterministic=True)
 
 
@@ -511,6 +526,7 @@ def decode_topic(data: bytes) -> TopicRecord:
         kafka_settings=tuple(sorted(message.kafka_settings.items())),
         exact_retention=message.exact_retention,
         created_by=message.created_by,
+        restoring=message.restoring,
     )
 
 

@@ -41,6 +41,7 @@ copies/<ledger>/<replica slot>      CopyTask                    the closing owne
 drains/bookies/<bookie>             Drain                       any broker, for an operator, CAS    undrained, removed
 losses/<bookie>                     Loss                        the auditor, CAS                    bookie back, removed
 repair                              RepairSettings              any broker, for an operator, CAS    never
+tier                                TierRecord                  any broker, CAS                     never
 operations/<operation>              Operation                   any broker; its runner, CAS         once many are newer
 moves/<operation>/<page>            its moves                   any broker; its runner, CAS         with the operation
 schemas/id/<schema>                 Schema                      any broker, with its hash           never
@@ -116,6 +117,7 @@ class KeyKind(Enum):
     BOOKIE_DRAIN = ("drains", "bookies", NAME)
     LOSS = ("losses", NAME)
     REPAIR = ("repair",)
+    TIER = ("tier",)
     OPERATION = ("operations", NAME)
     MOVES = ("moves", NAME, NUMBER)
     SCHEMA = ("schemas", "id", NUMBER)
@@ -242,6 +244,9 @@ class Keyspace:
 
     def clock(self) -> str:
         return self._key(KeyKind.CLOCK)
+
+    def tier(self) -> str:
+        return self._key(KeyKind.TIER)
 
     def level(self) -> str:
         return self._key(KeyKind.LEVEL)

@@ -54,6 +54,9 @@ PLACEMENT = "placement"
 SCHEDULE_SENDERS = "schedule-senders"
 """Scheduled messages are stored with their sender, who may cancel them."""
 
+TIERING = "tiering"
+"""Shards keep their older segments in an object store."""
+
 FEATURE_LEVELS = {
     ELASTIC: 2,
     LOSSES: 2,
@@ -68,6 +71,7 @@ FEATURE_LEVELS = {
     PLACEMENT: 7,
     TIMESTAMP_BOUNDS: 7,
     LIMITS: 7,
+    TIERING: 7,
 }
 """The minimum feature level of each feature."""
 

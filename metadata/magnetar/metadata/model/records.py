@@ -170,10 +170,47 @@ class Segment:
 
 
 @dataclass(frozen=True, slots=True)
+class Archive:
+    """The objects `first` to `next - 1`, which hold a shard's oldest messages in the object store.
+
+    An archive is false if it has no objects, and its offsets and times then have no meaning. Otherwise it begins where
+    the log begins, and reaches at least to the first offset on bookies. `first` and `next` never decrease.
+
+    Attributes:
+        start_time_us: The publish time of the first message.
+        end_time_us: The publish time of the last message.
+        start_bytes: The payload bytes of all objects before `first`.
+        end_bytes: The payload bytes of all objects before `next`.
+        topic_created_us: The creation time of the topic, which is a part of the objects' names.
+    """
+
+    first: int = 0
+    next: int = 0
+    start_offset: int = 0
+    end_offset: int = 0
+    start_time_us: int = 0
+    end_time_us: int = 0
+    start_bytes: int = 0
+    end_bytes: int = 0
+    topic_created_us: int = 0
+
+    def __bool__(self) -> bool:
+        return self.first < self.next
+
+    @property
+    def size_bytes(self) -> int:
+        return self.end_bytes - self.start_bytes
+
+
+NO_ARCHIVE = Archive()
+
+
+@dataclass(frozen=True, slots=True)
 class ShardRecord:
     """The record of a shard. Only the shard's owner writes it.
 
     Attributes:
+        start_offset: The first offset on bookies.
         segments: The segments, oldest first. If a ledger is open for appending, it is the last segment.
         next_ledger: An empty OPEN ledger, created in advance, that becomes the next segment; 0 if there is none.
         cursor_ledger: The ledger to which the subscriptions' cursors are written; 0 if there is none.
@@ -206,6 +243,17 @@ class ShardRecord:
     floor_time_us: int = 0
     kept_from: int = 0
     lost_ends: int = 0
+    archive: Archive = NO_ARCHIVE
+
+    @property
+    def log_start(self) -> int:
+        """The first offset that is not trimmed, in the archive or on bookies."""
+        return self.archive.start_offset if self.archive else self.start_offset
+
+    @property
+    def archived_below(self) -> int:
+        """The offset at which the next upload begins."""
+        return self.archive.end_offset if self.archive else self.start_offset
 
 
 @dataclass(frozen=True, slots=True)
@@ -416,6 +464,24 @@ class PlacementPolicy:
     racks: RackMode | None = None
 
 
+NEVER_OFFLOAD = -1
+
+
+@dataclass(frozen=True, slots=True)
+class TieringPolicy:
+    """Controls when segments move to the object store. Fields that are None are inherited.
+
+    Attributes:
+        offload_after_us: The age at which a closed segment is uploaded, or NEVER_OFFLOAD.
+        local_retention_us: The age at which an archived segment is evicted, that is, removed from the bookies.
+        local_bytes: Segments are evicted earlier while a shard has more than this on bookies; 0 means no limit.
+    """
+
+    offload_after_us: int | None = None
+    local_retention_us: int | None = None
+    local_bytes: int | None = None
+
+
 @dataclass(frozen=True, slots=True)
 class Policy:
     """The policy of a topic, a namespace, or the cluster."""
@@ -439,6 +505,7 @@ class TopicRecord:
         exact_retention: Whether the retention policy limits how long messages are kept even if the topic has no
             subscription.
         created_by: The principal that created the topic, if that principal had a topic limit at the time.
+        restoring: Whether the topic is being restored from an archive.
     """
 
     topic: str
@@ -456,6 +523,7 @@ class TopicRecord:
     kafka_settings: tuple[tuple[str, str], ...] = ()
     exact_retention: bool = False
     created_by: str = ""
+    restoring: bool = False
 
 
 class Anchor(Enum):

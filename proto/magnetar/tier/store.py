@@ -1,0 +1,83 @@
+"""The interface of an object store, and an implementation in memory.
+
+Every implementation follows these rules:
+
+1. An object appears completely or not at all, and never changes. Of several concurrent `create` calls, one succeeds.
+2. Reads and listings show every change that completed before they began.
+3. A call that raises StoreUnavailable or is cancelled has an unknown outcome, and may take effect later.
+
+Callers set the deadlines and do the retries.
+"""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator, Callable
+from typing import NamedTuple, Protocol
+
+from magnetar.runtime.clock import wall_clock_us
+
+
+class StoreError(Exception):
+    """The base class of the errors of an object store."""
+
+
+class StoreUnavailable(StoreError):
+    """The store did not respond or rejected the request. This says nothing about whether an object exists."""
+
+
+class ObjectMissing(StoreError):
+    """The store responded that the object does not exist."""
+
+    def __init__(self, name: str) -> None:
+        super().__init__(f"the object does not exist (object=`{name}`)")
+
+
+class ObjectInfo(NamedTuple):
+    """An object in a listing. `created_us` is by the store's clock."""
+
+    name: str
+    size_bytes: int
+    created_us: int
+
+
+class ObjectStore(Protocol):
+    """Immutable objects whose names are relative paths. Every call can raise StoreUnavailable."""
+
+    async def create(self, name: str, data: bytes) -> bool:
+        """Stores the object, or returns False if the name exists. In both cases the object is durable on return."""
+
+    async def read(self, name: str, start: int = 0, length: int | None = None) -> bytes:
+        """Returns a range of the object, without any part that is beyond its end. Raises ObjectMissing."""
+
+    def list(self, prefix: str) -> AsyncIterator[ObjectInfo]:
+        """Yields all objects below the prefix, which is empty or ends with a slash, in ascending order of name."""
+
+    async def delete(self, name: str) -> None:
+        """Deletes the object if it exists."""
+
+
+class MemoryStore:
+    """An object store in memory. `objects` maps each name to the content and the creation time."""
+
+    def __init__(self, now_us: Callable[[], int] = wall_clock_us) -> None:
+        self.objects: dict[str, tuple[bytes, int]] = {}
+        self._now_us = now_us
+
+    async def create(self, name: str, data: bytes) -> bool:
+        if name in self.objects:
+            return False
+        self.objects[name] = data, self._now_us()
+        return True
+
+    async def read(self, name: str, start: int = 0, length: int | None = None) -> bytes:
+        if name not in self.objects:
+            raise ObjectMissing(name)
+        return self.objects[name][0][start : None if length is None else start + length]
+
+    async def list(self, prefix: str) -> AsyncIterator[ObjectInfo]:
+        for name in sorted(name for name in self.objects if name.startswith(prefix)):
+            if (found := self.objects.get(name)) is not None:
+                yield ObjectInfo(name, len(found[0]), found[1])
+
+    async def delete(self, name: str) -> None:
+        self.objects.pop(name, None)
