@@ -72,6 +72,11 @@ async def test_ledgers_without_a_possible_target_wait_and_do_not_block_other_rep
         assert "c2" in (await until_without(world, one.ledger_id, "c1")).bookies()
 
 
+def test_any_number_of_tasks_that_wait_for_a_rack_leaves_capacity_for_other_repairs() -> None:
+    waiting = [CopyTask(n, "c1", "", CopyReason.LOST, last_entry=4, problem=audit.NO_RACK) for n in range(1, 2000)]
+    assert audit.capacity_for(waiting) == audit.TASKS_MAX - audit.BLOCKED_TASKS_MAX
+
+
 async def test_a_copy_is_not_claimed_in_the_rack_of_a_member_that_is_away(world: RepairWorld) -> None:
     record = strict(5, "a1 b1 c1")
     await start(world, "a1 a2 b1 c1", record)

@@ -144,8 +144,12 @@ def capacity_for(tasks: Iterable[CopyTask]) -> int:
     """Returns how many more tasks the auditor may create.
 
     Only the auditor's own tasks count, so that other tasks cannot delay the replacement of a lost bookie.
+    Tasks that wait for a rack count only up to BLOCKED_TASKS_MAX. There can be more of them, because every strict
+    ledger that was open when its rack was lost has a task that records the missing entries.
     """
-    return max(0, TASKS_MAX - sum(task.reason in _MADE_HERE for task in tasks))
+    own = [task for task in tasks if task.reason in _MADE_HERE]
+    uncounted = max(0, sum(task.problem == NO_RACK for task in own) - BLOCKED_TASKS_MAX)
+    return max(0, TASKS_MAX - len(own) + uncounted)
 
 
 def is_blocked(task: CopyTask) -> bool:

@@ -301,7 +301,7 @@ class AuditTask:
             cluster, task, ledger.record, load, self._rng, _others(tasks, task.ledger_id, task.replica_slot)
         )
         if new_task is not None and audit.is_blocked(new_task):
-            # A task that lost its target makes room, too. It is created again, unless only it knows of missing entries.
+            # A later pass creates a postponed task again, but could not restore its range of missing entries.
             if new_task.last_entry == NO_ENTRY and self._must_postpone(ledger.record, new_task):
                 new_task = None
             else:
@@ -335,7 +335,9 @@ class AuditTask:
         if capacity <= 0 and self._blocked >= audit.BLOCKED_TASKS_MAX:
             return  # Keep the position, so that the next pass does not read the postponed ledgers again.
         keys_read = self._postponed = 0
-        async for page in listing.pages(self._store, prefix, after=self._index_position.pop(bookie, "")):
+        position = self._index_position.pop(bookie, "")
+        follows_postponed = bool(position) and self._blocked >= audit.BLOCKED_TASKS_MAX
+        async for page in listing.pages(self._store, prefix, after=position):
             for item in page.items:
                 ledger_id = self._keyspace.parse_index(item.key)[1]
                 if capacity <= 0:
@@ -344,7 +346,7 @@ class AuditTask:
                     ledger = await self._records.closed_ledger(ledger_id)
                     if ledger is not None and copies.is_named(ledger.record, bookie):
                         capacity -= await self._create(cluster, ledger, bookie, reason, tasks, load)
-                if self._postponed >= POSTPONED_PER_PASS or (self._postponed and capacity <= 0):
+                if self._postponed >= POSTPONED_PER_PASS or (capacity <= 0 and (self._postponed or follows_postponed)):
                     self._index_position[bookie] = item.key
                     return
             keys_read += len(page.items)
