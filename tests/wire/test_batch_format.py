@@ -347,9 +347,9 @@ BLOCK = DIRECTORY + 4 + 20
         (changed(PLAIN, BLOCK, ">B", 2), "does not fit|unknown width"),
         (changed(PLAIN, BLOCK, ">B", 4), "does not fit"),
         (changed(PLAIN, BLOCK + 4, ">B", 3), "unknown width"),
-        (changed(PLAIN, BLOCK + 4, ">B", 4), "do not fill|does not fit"),
-        (changed(PLAIN, BLOCK + 8, ">B", 4), "do not fill"),
-        (changed(PLAIN, BLOCK + 8, ">B", 255), "do not fill"),
+        (changed(PLAIN, BLOCK + 4, ">B", 4), "do not add up|does not fit"),
+        (changed(PLAIN, BLOCK + 8, ">B", 4), "do not add up"),
+        (changed(PLAIN, BLOCK + 8, ">B", 255), "do not add up"),
         (reseal(PLAIN + b"\0"), "block totals do not match"),
     ],
 )

@@ -53,7 +53,7 @@ def test_a_long_scan_yields_between_slices(records):
     [
         (b"", "truncated"),
         (b"\x0e\0\0\0\1\2x", "truncated"),
-        (b"\x0e\0\0\0\1\2x\0\0", "do not fill"),
+        (b"\x0e\0\0\0\1\2x\0\0", "do not add up"),
         (b"\x10\0\0\0\1\2x\0\0", "declared length"),
         (b"\x0f\0\0\0\1\2x\0", "declared length"),
         (b"\x0e\0\0\2\1\2x\0", "offset delta"),

@@ -163,7 +163,7 @@ class CopyingTask:
         while verified < len(entries):
             group = await self._headers_at_target(first + verified, first + len(entries) - 1)
             if not isinstance(group, HeldEntries):
-                raise CopyStalled(f"the target does not return an entry that it stored: entry=`{first + verified}`")
+                raise CopyStalled(f"cannot read a copied entry back from the target bookie: entry=`{first + verified}`")
             self._check_equal(first + verified, entries[verified:], group.headers, self._task.target)
             verified += len(group.headers)
 

@@ -187,7 +187,7 @@ class Receiver(OnlyAsync, Generic[ValueT_co]):
 
         Raises:
             TimeoutError: No message arrived within `timeout`.
-            ClusterUnavailable: A shard could not be reached within the client's timeout. The next call continues.
+            ClusterUnavailable: A shard could not be reached within the client's timeout. You can retry the call.
             ConsumerStopped: `stop` was called.
             EndOfTopic: A reader has reached its stop position.
             MagnetarError: An acknowledgement that was not awaited has failed.
@@ -216,7 +216,7 @@ class Receiver(OnlyAsync, Generic[ValueT_co]):
             The messages. The list is empty after the timeout, or when a reader has reached its stop position.
 
         Raises:
-            ClusterUnavailable: A shard could not be reached within the client's timeout. The next call continues.
+            ClusterUnavailable: A shard could not be reached within the client's timeout. You can retry the call.
             MagnetarError: An acknowledgement that was not awaited has failed.
         """
         if not 1 <= max_messages <= RECEIVE_MESSAGES_MAX:

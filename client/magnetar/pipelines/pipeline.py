@@ -117,7 +117,7 @@ class Pipeline:
         if to is None:
             return None
         if isinstance(to, str) or not hasattr(to, "write"):
-            return full_topic(to)  # type: ignore[arg-type]  # It raises InvalidArgument for what is not text.
+            return full_topic(to)  # type: ignore[arg-type]  # It raises InvalidArgument if `to` is not a str.
         for other in self.sinks.keys() - {to.name}:
             # Each sink would mistake the other's result numbers for its own, and lose results.
             if _place(other) == _place(to.name):

@@ -140,7 +140,8 @@ def parse_block(source: bytes, start: int, end: int, count: int) -> Block:
     block.payload_start = position
     if position + sum(payload_lengths) != end:
         raise MalformedBatch(
-            f"the payloads do not fill the block (lengths=`{sum(payload_lengths)}` bytes=`{end - position}`)"
+            f"the payload lengths do not add up to the space left in the block "
+            f"(lengths=`{sum(payload_lengths)}` bytes=`{end - position}`)"
         )
     return block
 

@@ -137,7 +137,9 @@ def _parse(records: bytes, count: int) -> tuple[list[bytes | None], list[bytes |
     # Each value was sliced from where the previous value ended. If the last record ends exactly at the end of the data,
     # no slice was truncated.
     if position != len(records):
-        raise MalformedBatch(f"the records do not fill the batch (bytes=`{len(records)}` parsed=`{position}`)")
+        raise MalformedBatch(
+            f"the record lengths do not add up to the batch size (bytes=`{len(records)}` parsed=`{position}`)"
+        )
     return keys, values, properties, deltas
 
 

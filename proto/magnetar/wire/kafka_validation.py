@@ -56,7 +56,9 @@ def scan_records(data: bytes, count: int) -> Generator[None, None, int]:
     except IndexError:
         raise MalformedRecords(f"a record is truncated or has a negative length (records=`{count}`)") from None
     if position != len(data):
-        raise MalformedRecords(f"the records do not fill the batch (bytes=`{len(data)}` parsed=`{position}`)")
+        raise MalformedRecords(
+            f"the record lengths do not add up to the batch size (bytes=`{len(data)}` parsed=`{position}`)"
+        )
     return largest
 
 

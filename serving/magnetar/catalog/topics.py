@@ -158,7 +158,10 @@ class TopicCatalog:
             callback(topic, stored.record)
 
     async def keeping(self, topic: str) -> RetentionRules:
-        """Returns the retention rules of the topic's shards, no staler than the watches. Raises as `get` does."""
+        """Returns the retention rules of the topic's shards, at least as recent as the metadata watches have reported.
+
+        Raises the same errors as `get`.
+        """
         return rules_of(await self.get(topic), self.policies.known)
 
     def known_retention(self, topic: str) -> RetentionRules | None:
@@ -182,7 +185,7 @@ class TopicCatalog:
         return record if record.layout_epoch >= layout_epoch else (await self._cache.read_usable(topic)).record
 
     async def is_current(self, record: TopicRecord) -> bool:
-        """Returns whether the topic still has this layout. The result is never stale. Raises as `get` does."""
+        """Returns whether the topic still has this layout. The result is never stale. Raises the errors of `get`."""
         stored = await self._cache.read_usable(record.topic)
         return stored.record.layout_epoch == record.layout_epoch and await self._cache.is_current(stored)
 

@@ -18,7 +18,7 @@ class LogSettings:
         link_ahead: The fraction of `segment_bytes` at which the next ledger is created.
         segment_bytes_hard: The size to which a segment may grow while no next ledger can be linked. Appends then wait.
         retention_unsubscribed_s: How long messages are retained if there is no subscription.
-        trim_open_bytes: The size from which a fully acknowledged open segment is ended to free its space.
+        trim_open_bytes: The minimum size at which a fully acknowledged open segment is ended to free its space.
         max_in_flight_bytes: The maximum bytes of entries that are sent but not yet confirmed.
         entry_bytes: The maximum bytes of batches grouped into one entry. A larger batch gets its own entry.
         entries_before_grouping: The number of small entries in flight beyond which batches wait until they fill an

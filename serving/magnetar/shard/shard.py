@@ -313,7 +313,10 @@ class ServedShard(SubscribedShard):
         self._stop_accepting("the idle shard is being closed", "")
 
     async def close_idle(self) -> None:
-        """Closes the log after `begin_idle_close`; this broker keeps the shard. Raises as `ManagedLog.close_idle`."""
+        """Closes the log after `begin_idle_close`; this broker keeps the shard.
+
+        Raises the same errors as `ManagedLog.close_idle`.
+        """
         await self.log.close_idle()
         self.release(self.release_reason)
 

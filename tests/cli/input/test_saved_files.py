@@ -150,8 +150,11 @@ def test_lines_are_sent_byte_for_byte_unless_an_encoding_is_named() -> None:
         (gzip.compress(TABLE.encode(), mtime=0)[:-9], "ends early: the file is truncated"),
         (zstandard.compress(TABLE.encode())[:-9], "ends early: the file is truncated"),
         (gzip.compress(TABLE.encode(), mtime=0)[:20] + b"xxxxxxxxxxxxxxxxxxx", "the gzip data is damaged"),
-        (b"id,name\n1,Ann,x\n", "line 2: column 3 has a value but no name in line 1; use --header"),
-        (b"Person,,Place,\nid,name,city,x\n", "line 2: column 4 has a value but no name in line 1; use --header"),
+        (b"id,name\n1,Ann,x\n", "line 2: column 3 has a value but no name in header line 1; use --header"),
+        (
+            b"Person,,Place,\nid,name,city,x\n",
+            "line 2: column 4 has a value but no name in header line 1; use --header",
+        ),
         (b"```csv\nid\n1\n```\n", "line 1 is the fence of a code block"),
         (b"city,\nRome,\nOslo,\n", "no line has two values: if line 1 names the only column, use --header 1"),
         (b"id,id\n1,2\n", "line 1: two columns have the name 'id'"),
@@ -202,7 +205,7 @@ def test_a_workbook_that_is_sent_as_lines_is_reported() -> None:
 @pytest.mark.parametrize("title", ["Sales, 2024", "Sales, 2024,"])
 def test_a_title_with_a_comma_is_not_taken_as_the_header(title: str) -> None:
     data = f"{title}\n{TABLE}".encode()
-    with pytest.raises(MalformedInput, match="line 2: column 3 has a value but no name in line 1; use --header"):
+    with pytest.raises(MalformedInput, match="line 2: column 3 has a value but no name in header line 1; use --header"):
         read(data)
     assert read(data, header_line=2) == read(TABLE.encode())
 

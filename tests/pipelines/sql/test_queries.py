@@ -149,7 +149,7 @@ def test_a_misspelt_column_and_one_with_values_of_several_kinds_are_explained(pi
 def test_two_result_columns_of_one_name_and_a_missing_key_are_refused(pipeline):
     with pytest.raises(InvalidArgument, match="two columns of the results are named user_id"):
         results(pipeline, "SELECT * FROM clicks c JOIN users u ON c.user_id = u.user_id")
-    with pytest.raises(InvalidArgument, match="no column user, which key= names: columns=`page`"):
+    with pytest.raises(InvalidArgument, match="no column user, which is specified by key=: columns=`page`"):
         results(Pipeline("p"), "SELECT page FROM clicks", key="user")
     table = Pipeline("p")
     table.sql("SELECT page FROM clicks", to=DuckDB("x.duckdb", "x", key="user"))

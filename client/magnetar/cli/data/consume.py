@@ -181,7 +181,7 @@ async def _describe(client: Client, options: PrintOptions) -> SubscriptionDescri
 def _ack(consumer: Consumer, type: SubscriptionKind, messages: Sequence[Message]) -> dict[int, Awaitable[None]]:
     """Queues the acknowledgements and returns the last acknowledgement of each shard.
 
-    Closing the consumer sends what is queued.
+    Closing the consumer sends the queued acknowledgements.
     """
     if type is SubscriptionKind.stream:
         # Acknowledgements are cumulative, so the last message of each shard covers the earlier messages.

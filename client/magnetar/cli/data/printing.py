@@ -182,7 +182,7 @@ class Printer:
         self.acknowledge_read()
 
     def acknowledge_read(self) -> None:
-        """Acknowledges what was read. Raises BrokenPipeError."""
+        """Acknowledges the messages that the receiving program has read. Raises BrokenPipeError."""
         self._stdout.check()
         if not self._unread:
             return

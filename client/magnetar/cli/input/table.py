@@ -163,8 +163,8 @@ class Header:
         unnamed = [number for number, value in enumerate(values, 1) if value and not self._has_name(number)]
         if unnamed and unnamed != [1]:
             raise MalformedInput(
-                f"line {line}: column {unnamed[-1]} has a value but no name in line {self.line}; use --header N to "
-                "select the line with the names"
+                f"line {line}: column {unnamed[-1]} has a value but no name in header line {self.line}; "
+                "use --header N to select the line with the names"
             )
 
     def _has_name(self, number: int) -> bool:

@@ -3,7 +3,7 @@
 The broker reports when it has delivered everything, which ends the wait. It sends no such report while it holds
 messages that only other consumers can receive, so each wait also has a timeout. Because a high-priority topic may
 deliver single messages at intervals shorter than that timeout, the total waiting time is limited too. Once that limit
-is reached, waiting is suspended for as long as the other topics have waited.
+is reached, the other topics are delivered without waiting, for a period equal to the total time that they waited.
 
 Pure: this module does no I/O.
 """

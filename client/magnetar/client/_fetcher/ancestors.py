@@ -1,4 +1,4 @@
-"""Decides the order in which a consumer takes parent and child shards.
+"""Decides the order in which a consumer reads parent and child shards.
 
 A split or merge *seals* the old shards (the parents), and new messages go to the shards that replace them (the
 children). The older messages of a key are therefore in a shard's ancestors: its parents, and their ancestors. The
@@ -15,8 +15,8 @@ acknowledged them.
 - The client reopens the child as not followed when an ancestor that is not fully consumed is repositioned by a seek,
   gets another active consumer, or becomes unreachable. Otherwise another consumer could receive old messages of a key
   while this consumer handles newer ones.
-- An acknowledgement in a child is not sent until the ancestors are acknowledged up to the ends that the application
-  took. Otherwise a restart could redeliver old messages of a key after newer ones were acknowledged.
+- An acknowledgement in a child is not sent until all messages that the application received from the ancestors are
+  acknowledged. Otherwise a restart could redeliver old messages of a key after newer ones were acknowledged.
 
 Pure: this module does no I/O.
 """
@@ -183,10 +183,10 @@ class Ancestors:
         self._waiting.discard(shard_id)
 
     def follow(self, shard_id: int, *, is_new: bool = False) -> int | None:
-        """Returns the seek count with which to open or reopen the shard, if the consumer has followed its ancestors.
+        """Returns the seek count with which to open or reopen the shard as followed (see the module docstring).
 
-        Returns None if the consumer has not followed them, or if all ancestors are fully consumed, which the shard's
-        broker learns without the client.
+        Returns None if the application has not taken all ancestors to their ends. Also returns None if all ancestors
+        are fully consumed, because the broker then delivers the shard without being asked.
         """
         if not self._left or shard_id not in self._reached or not (is_new or shard_id in self._waiting):
             return None

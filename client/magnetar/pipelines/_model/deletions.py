@@ -48,7 +48,7 @@ def named_values(key: str | bytes | None, columns: Sequence[str]) -> dict[str, A
 
 
 def has_key(result: Mapping[str, Any], columns: Sequence[str], key: str | bytes | None) -> bool:
-    """Returns whether the key columns of a result have the values that a message key names."""
+    """Returns whether the key columns of a result have the values encoded in a message key."""
     if len(columns) == 1 and key_text(result.get(columns[0])) == key:
         return True
     values = named_values(key, columns)

@@ -255,5 +255,5 @@ def _key(column: str | None, result: dict[str, Any], row: InputRow) -> str | byt
     if column is None:
         return row.key
     if column not in result:
-        raise InvalidArgument(f"a result has no column {column}, which key= names")
+        raise InvalidArgument(f"a result has no column {column}, which is specified by key=")
     return key_text(result[column])

@@ -15,7 +15,7 @@ FieldPath: TypeAlias = tuple[str, ...]
 
 
 def named_columns(query: str) -> dict[str, FieldPath]:
-    """Returns the origin of each column that a select list names, by lowercase name. Other columns come from a `*`."""
+    """Returns the origin of each column named in a select list, by lowercase name. Other columns come from a `*`."""
     found: dict[str, FieldPath] = {}
     for name, expression in _selected(syntax_tree(query)):
         path = tuple(part.lower() for part in expression.get("column_names", ()))

@@ -1,6 +1,7 @@
 """Delivers committed results to their targets: topics, databases and data lakes.
 
-A result stays in the state until its target has stored it. Deliveries recorded here are saved by the next commit.
+A result stays in the state until its target has stored it. This module then marks the result as delivered, and the
+pipeline's next commit makes that change durable.
 """
 
 from __future__ import annotations
@@ -95,7 +96,7 @@ class Publishing:
         """Deletes the pending results of the sinks named in `drop`.
 
         Raises:
-            InvalidArgument: Results are pending for another sink that no step writes to.
+            InvalidArgument: Results are pending for a sink that is not in `drop` and that no step writes to.
         """
         names = {writer.sink.name for writer in self._sinks}
         for target in filter(is_sink, results_waiting(self._state)):
@@ -161,7 +162,9 @@ class Publishing:
         sending = [asyncio.create_task(self._publish_to(target, some)) for target, some in results.items()]
         try:
             await asyncio.gather(*sending)
-        finally:  # A producer that opened after a failure would fence the producer of the next instance.
+        finally:
+            # If one task fails, cancel the others. Otherwise one of them could open its producer late, and fence the
+            # producer of the pipeline instance that has taken over.
             for task in sending:
                 task.cancel()
             await asyncio.gather(*sending, return_exceptions=True)

@@ -31,8 +31,9 @@ class Part(NamedTuple):
     """Consecutive rows that have the same columns.
 
     Attributes:
-        start: The position of the first row in the whole group. INDEX and `unfit` count from that row.
-        unfit: The index and reason for each row that does not fit.
+        start: The position of the first row in the whole group. The row indexes in the INDEX column and in `unfit` are
+            relative to this position.
+        unfit: The index and reason for each row that does not fit the columns.
     """
 
     start: int
@@ -98,13 +99,16 @@ class GrowingColumns:
     def _may_be_json(self, path: str, _: ValueType) -> bool:
         """Returns whether a field may become JSON, which requires that the queries only copy it to their results.
 
-        An expression that uses the field would change its meaning.
+        If a query used the field in an expression, changing the field's type would change what the expression means.
         """
         name = re.split(r"[.\[]", path)[0].lower()
         return not self._needs_types and not re.search(rf"(?<!\w){re.escape(name)}(?!\w)", self._text)
 
     def accepted(self, columns: TopicColumns, wider: TopicColumns) -> TopicColumns:
-        """Returns the wider columns without the changes that would make a query invalid. Such new fields are hidden."""
+        """Returns the wider columns without the changes that would make a query invalid.
+
+        A new field whose column would make a query invalid is added to `hidden`, so that queries do not see it.
+        """
         if wider.types == columns.types or self._is_valid(wider):
             return wider
         found = replace(wider, types=columns.types)

@@ -144,7 +144,9 @@ def check_columns(
                 f"type=`{type}`)"
             ) from None
     if step.key is not None and step.key not in names:
-        raise InvalidArgument(f"the results have no column {step.key}, which key= names: columns=`{', '.join(names)}`")
+        raise InvalidArgument(
+            f"the results have no column {step.key}, which is specified by key=: columns=`{', '.join(names)}`"
+        )
     results.declare(step.target, types, strict=strict)
 
 

@@ -145,7 +145,7 @@ class StepWatermarks:
         self._begin_children(self._shards[stream])
 
     def resume(self, stream: str, shard: int, row: NeededRow) -> None:
-        """Resumes a shard after a restart, from which point it is read again starting at this row."""
+        """Resumes a shard after a restart. The shard is read again starting at this row."""
         known = self._shards[stream][shard]
         known.next, known.watermark = row
         if row.watermark > WITHOUT_ROWS:

@@ -392,7 +392,7 @@ def _encoded(principal: str) -> str:
 def _named(
     message: pb.Grant, wanted: GrantRecord, stored: Iterable[GrantRecord], context: Context
 ) -> list[GrantRecord]:
-    """Returns the grants that a revoke request names. Raises RpcError if the caller may not change them.
+    """Returns the grants specified in a revoke request. Raises RpcError if the caller may not change them.
 
     Revoking `operate` or `view` requires `operate`. Otherwise an administrator of all topics could lock operators out.
     """

@@ -113,7 +113,7 @@ class MessageAdmin:
         return response.SerializeToString()
 
     async def _waiting_batch(self, topic: str, name: str, request: pb.SkipMessagesRequest) -> bytes:
-        """Returns the batch of the message that the request names, or b"" if that message is not waiting."""
+        """Returns the batch of the requested message, or b"" if that message is not waiting."""
         wanted = pb.PeekSubscriptionRequest(shard_id=request.shard_id, first_offset=request.offset)
         for found in (await self._peek_shard(topic, name, request.shard_id, wanted, 1)).batches:
             if found.first_offset + found.messages[0].index == request.offset:

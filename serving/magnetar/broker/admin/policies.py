@@ -108,7 +108,7 @@ class PolicyAdmin:
             )
 
     async def _scopes(self, record: TopicRecord | None, namespace: str) -> dict[str, Policy]:
-        """Returns the policy of each applicable scope, starting with the narrowest, which the request names."""
+        """Returns the policy of each applicable scope, starting with the requested scope, which is the narrowest."""
         scopes = {} if record is None else {"topic": record.policy}
         if namespace:
             scopes["namespace"] = await self._policies.read(namespace)

@@ -1,4 +1,4 @@
-"""Checks a broker's clock regularly (`clock.py`), and reports the result in health, metrics and the log."""
+"""Checks a broker's clock regularly (`clock.py`), and reports the result in `cluster health`, metrics and the log."""
 
 from __future__ import annotations
 
@@ -110,7 +110,7 @@ class ClockTask:
                 await self._compare_with_bookies()
         was_trusted, self._was_trusted = self._was_trusted, self.is_trusted()
         if was_trusted and not self._was_trusted:
-            # Missing bookies are normal while a cluster starts, and health reports them.
+            # Missing bookies are normal while a cluster starts, and `cluster health` reports them.
             is_suspect = self._check.differing or self._check.hold_left_us(self._steady_us())
             report = log.warning if is_suspect else log.info
             report("the clock is not confirmed, so nothing expires by age", offset_us=self._check.offset_us)

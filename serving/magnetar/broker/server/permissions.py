@@ -90,7 +90,7 @@ SCHEMA_SERVICE: Mapping[str, Rule] = {
     "ConfigureSubject": Rule.DESCRIBE,
     "ImportSchema": Rule.OPERATE,
 }
-"""The handlers also check the caller's permission on the topic that a subject names."""
+"""The handlers also check the caller's permission on the topic that a schema subject belongs to."""
 
 ACCESS_SERVICE: Mapping[str, Rule] = {
     "ChangeGrant": Rule.GRANTS,

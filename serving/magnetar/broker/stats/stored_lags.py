@@ -7,7 +7,7 @@ set of brokers changes, and otherwise reads only the shards whose owner has chan
 A cleanly closed shard has its cursors in its record if they are small. The cursors of any other shard are in a ledger,
 so the broker opens that shard once and measures it like every open shard.
 
-The broker also opens a shard whose backlog may be near its quota, so that health can report it.
+The broker also opens a shard whose backlog may be near its quota, so that `cluster health` can report it.
 """
 
 from __future__ import annotations
@@ -76,7 +76,7 @@ class StoredLags:
         """Refreshes periodically until cancelled."""
         while True:
             await asyncio.sleep(REFRESH_S)
-            with suppress(MetadataError):  # The next refresh continues.
+            with suppress(MetadataError):  # The next refresh does the remaining work.
                 await self.refresh()
 
     async def refresh(self) -> None:

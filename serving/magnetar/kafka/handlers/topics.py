@@ -178,7 +178,7 @@ class TopicRequests:
             return []  # Clients cannot set any cluster-wide broker settings.
         if name != str(self._node):
             problem = (
-                "a broker can describe only its own settings: send the request to the broker that it names "
+                "a broker can describe only its own settings: send the request to the broker to be described "
                 f"(node=`{self._node}`)"
             )
             raise TopicProblem(ErrorCode.INVALID_REQUEST, problem)

@@ -40,7 +40,7 @@ DELAYED_FEW = 10_000
 
 DUE_STEP_US = 100_000
 SUSPECT_COUNT = 2
-"""The delivery count from which a message whose last consumer was lost is treated as a possible poison message."""
+"""At or above this delivery count, a message whose last consumer was lost is treated as a possible poison message."""
 
 PART_MESSAGES_MAX = 32_768
 """The maximum number of messages in one stored change. It bounds the size however scattered the offsets are."""

@@ -45,7 +45,7 @@ class ByteBudget:
                 self._callbacks.popleft()[1]()
 
     def when_released(self, callback: Callable[[], None]) -> None:
-        """Calls `callback` once as many bytes have been released as are in use now."""
+        """Calls `callback` when the bytes released after this call add up to the current `used_bytes`."""
         if not self._used_bytes:
             callback()
             return

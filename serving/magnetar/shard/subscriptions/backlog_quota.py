@@ -37,13 +37,13 @@ from magnetar.v1 import common_pb2
 RETRY_AFTER_MS = 250
 
 NEAR_QUOTA = 0.8
-"""The fraction of its quota from which a backlog is measured, and reported by health."""
+"""A backlog that reaches this fraction of its quota is measured exactly, and `cluster health` reports it."""
 
 SPANS_PER_QUOTA = 100
 """Backlogs are measured in steps of a hundredth of the quota."""
 
 READS_PER_CHECK = 32
-"""The maximum number of reads, of about 1 MiB each, in one check. The next check continues."""
+"""The maximum number of reads, of about 1 MiB each, in one check. Remaining reads are left to the next check."""
 
 SEGMENTS_PER_CHECK = 512
 """The maximum number of segment sizes that one check looks up for a subscription."""
@@ -125,7 +125,10 @@ class Quota:
         return backlog.describes(self._log.cursors.get(backlog.cursor.name))
 
     async def _measure(self, backlog: BacklogSize, reads_max: int) -> int:
-        """Replaces estimates with exact sizes, and returns the number of reads. Raises as `ManagedLog.read`."""
+        """Replaces estimates with exact sizes, and returns the number of reads.
+
+        Raises the same errors as `ManagedLog.read`.
+        """
         rules, reads = self._rules, 0
         for _ in range(SEGMENTS_PER_CHECK):
             if not self._is_current(backlog):
@@ -146,7 +149,10 @@ class Quota:
         return reads
 
     async def _first_segment(self, span: Span, begin: int) -> list[Span]:
-        """Returns the part of an estimated span in the segment at `begin`, if the segment's size says more about it."""
+        """Returns the part of an estimated span that lies in the segment containing offset `begin`.
+
+        Returns an empty list if the segment's recorded size would not improve the estimate.
+        """
         segment = await self._log.segment_at(begin)
         if span.is_exact or (segment.end_offset >= span.end and segment.bytes >= span.size_bytes_max):
             return []

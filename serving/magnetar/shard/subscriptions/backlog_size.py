@@ -139,7 +139,7 @@ class BacklogSize:
         self.update([*first, rest, *following])
 
     def overflowing(self, quota_bytes: int) -> Span | None:
-        """Returns the newest span from which on the backlog certainly exceeds the quota, or None."""
+        """Returns the newest span that, together with all later spans, certainly exceeds the quota, or None."""
         for span in reversed(self.spans):
             if span.is_exact:
                 quota_bytes -= span.size_bytes

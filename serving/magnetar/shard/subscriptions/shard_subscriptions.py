@@ -260,7 +260,7 @@ class SubscribedShard:
         return await self.log.offset_at(start.time_us)
 
     async def check_end(self) -> None:
-        """Call this before reporting the end of the log as the latest position. Raises as `confirm_owner`."""
+        """Call before reporting the end of the log as the latest position. Raises the errors of `confirm_owner`."""
         if not self.is_sealed:  # The end of a sealed shard is final.
             await self.confirm_owner()
 

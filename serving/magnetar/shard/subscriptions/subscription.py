@@ -330,7 +330,7 @@ class Subscription(ABC):
         """
 
     def flushed(self) -> asyncio.Future[None]:
-        """Completes when all earlier acknowledgements are durable. Raises as `ack`."""
+        """Completes when all earlier acknowledgements are durable. Raises the same errors as `ack`."""
         with self._translating_log_errors():
             return self._log.ack(self.name)
 
