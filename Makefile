@@ -14,7 +14,7 @@ PROTO_FILES := $(wildcard proto/magnetar/v1/*.proto proto/magnetar/etcd/*.proto)
 
 .DEFAULT_GOAL := help
 .PHONY: help docs demo screenshots test test-integration test-system test-all test-fast test-delayed test-other-python cluster-test kafka-clients kubernetes packaging lake-engines full-size sim sim-pipelines soak takeover tls-cost hand-off cuts repair rebalance bench bench-check bench-released bench-peers bench-pipelines bench-backlog allocations
-.PHONY: test-lowest fuzz check tiers-check helm proto proto-check kafka-tables deploy-check clean
+.PHONY: test-lowest fuzz check tiers-check helm minio proto proto-check kafka-tables deploy-check clean
 
 help: ## List the recipes
 	@grep -hE '^[a-z-]+:.*##' $(MAKEFILE_LIST) | awk -F':.*## ' '{printf "  make %-17s %s\n", $$1, $$2}'
@@ -34,15 +34,15 @@ test: $(VENV)/.test ## The unit tests of all packages; needs only Python
 test-integration: $(VENV)/.dev ## The slow tests, and those that start processes: the manual, the CLI, etcd, Kafka clients, pipelines
 	$(PYTEST) --tier integration
 
-test-system: $(VENV)/.dev helm ## The tests that need root, Helm, the git history, or Debian's chromium, postgresql, prometheus and strace
+test-system: $(VENV)/.dev helm minio ## The tests that need root, Helm, MinIO, the git history, or Debian's chromium, postgresql, prometheus and strace
 	$(PYTEST) --tier system
 
-test-all: $(VENV)/.dev helm ## All three tiers of tests
+test-all: $(VENV)/.dev helm minio ## All three tiers of tests
 	$(PYTEST)
 
 test-fast: test
 
-test-delayed: $(VENV)/.dev helm ## The tests with random delays, which find those that rely on an order of events: SEED=x; ONLY= selects tests
+test-delayed: $(VENV)/.dev helm minio ## The tests with random delays, which find those that rely on an order of events: SEED=x; ONLY= selects tests
 	$(BIN)/python -m pytest -n 10 --dist worksteal -p testing.delays --delays $(or $(SEED),$(shell date +%s)) $(ONLY)
 
 test-other-python: $(OTHER_VENV)/.ready ## The client's unit tests and three simulated clusters on the newest supported Python; ONLY= selects tests
@@ -184,6 +184,12 @@ helm: $(if $(shell command -v helm),,$(VENV)/helm/bin/helm) ## Install Helm from
 $(VENV)/helm/bin/helm: | $(VENV)/bin/python
 	@command -v micromamba >/dev/null || { echo "Helm is missing: put helm on the PATH, or install micromamba to download it"; exit 1; }
 	micromamba create --quiet --yes --prefix $(CURDIR)/$(VENV)/helm --channel conda-forge kubernetes-helm=4
+
+minio: $(if $(shell command -v minio),,$(VENV)/minio/bin/minio) ## Install MinIO from conda-forge, unless it is on the PATH
+
+$(VENV)/minio/bin/minio: | $(VENV)/bin/python
+	@command -v micromamba >/dev/null || { echo "MinIO is missing: put minio on the PATH, or install micromamba to download it"; exit 1; }
+	micromamba create --quiet --yes --prefix $(CURDIR)/$(VENV)/minio --channel conda-forge 'minio-server>=2025.01.20'
 
 $(VENV)/kubernetes/bin/kubectl: | $(VENV)/bin/python
 	micromamba create --quiet --yes --prefix $(CURDIR)/$(VENV)/kubernetes --channel conda-forge kubernetes-server=1.34 kubernetes-client=1.34

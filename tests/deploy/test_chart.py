@@ -298,3 +298,12 @@ def test_the_rack_of_a_server_is_the_zone_of_its_pod(role: str) -> None:
     container = next(container for component, _, container in workloads(next(iter(VARIANTS))) if component == role)
     [rack] = [one for one in container["env"] if one["name"] == f"MAGNETAR_{role.upper()}__RACK"]
     assert "topology.kubernetes.io/zone" in rack["valueFrom"]["fieldRef"]["fieldPath"]
+
+
+def test_only_brokers_and_the_backup_job_get_the_credentials_of_the_bucket() -> None:
+    given = {
+        role: (pod.get("serviceAccountName"), container.get("envFrom"))
+        for role, pod, container in workloads("tiered")
+        if "bucket-" in str(pod)
+    }
+    assert given == dict.fromkeys(("broker", "backup"), ("bucket-user", [{"secretRef": {"name": "bucket-keys"}}]))

@@ -27,6 +27,7 @@ VARIANTS: dict[str, list[str]] = {
     "trial": ["--values", str(CHART / "values-trial.yaml")],
     "production": ["--values", str(CHART / "values-production.yaml")],
     "external": ["--set", "metadata.kind=external", "--set", "metadata.endpoints={a:2379,b:2379}"],
+    "tiered": ["--set", "tier.credentialsSecret=bucket-keys,tier.serviceAccount=bucket-user"],
     "four bookies": ["--values", str(CHART / "values-trial.yaml"), "--set", "bookies.replicas=4"],
     "outside": [
         "--set",

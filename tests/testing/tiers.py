@@ -4,7 +4,7 @@
 |---|---|---|
 | `unit` | none | Python with the extras `server`, `schemas`, `snappy` and `test` |
 | `integration` | `process`, `slow` | the extra `dev` |
-| `system` | `system` | Debian packages, Helm, the git history, or root |
+| `system` | `system` | Debian packages, Helm, MinIO, the git history, or root |
 
 A test gets its markers from decorators, from its fixtures and from its file. A marker cannot prevent an import, so the
 unit tier does not collect the files in `FILES` at all. Without `--tier`, all tiers run.
@@ -62,7 +62,7 @@ FILES = {
 """For each marker, the files and folders in which all tests have it."""
 
 FIXTURES = {
-    "system": {"chromium", "few_inodes", "postgres", "released"},
+    "system": {"chromium", "few_inodes", "minio", "postgres", "released"},
     "process": {"etcd", "etcd_cluster", "magnetar", "metadata_server", "process", "served_engine"},
 }
 """For each marker, the fixtures that give it to a test."""

@@ -80,6 +80,13 @@ console:
   # tlsSecret names the secret with the Ingress certificate. If empty, the controller's default certificate is used.
   ingress: {className: "", tlsSecret: "", annotations: {}}
 
+# Credentials for the bucket of tiered storage. Brokers get them, and so does the backup job, which a restore copies.
+tier:
+  # A secret whose keys become environment variables, such as AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY.
+  credentialsSecret: ""
+  # An existing service account to which your cloud grants access to the bucket, as an alternative to keys.
+  serviceAccount: ""
+
 backup:
   # The cron schedule of metadata backups. Backups are kept for a day. An empty schedule turns backups off.
   schedule: "*/10 * * * *"

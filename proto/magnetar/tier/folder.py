@@ -10,7 +10,7 @@ import asyncio
 import os
 import time
 import uuid
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator, Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from pathlib import Path
@@ -48,6 +48,10 @@ class FolderStore:
                     yield found
             else:
                 yield child
+
+    async def folders(self, prefix: str) -> Sequence[str]:
+        children = await self._run(lambda: self._children(prefix))
+        return sorted(child.name[len(prefix) : -1] for child in children if child.name.endswith("/"))
 
     async def delete(self, name: str) -> None:
         await self._run(lambda: self._delete(self._path(name)))

@@ -6,8 +6,9 @@ import re
 from pathlib import Path
 from urllib.parse import SplitResult, unquote, urlsplit
 
+from magnetar.runtime.extras import install_command
 from magnetar.tier.folder import FolderStore
-from magnetar.tier.store import ObjectStore
+from magnetar.tier.store import BrowsableStore
 from magnetar.v1.tier_pb2 import TierLocation
 
 BUCKET_SCHEMES = ("s3", "gs", "az")
@@ -53,10 +54,17 @@ def _split(kind: str, text: str) -> SplitResult:
     return url
 
 
-def open_store(location: TierLocation) -> ObjectStore:
+def open_store(location: TierLocation) -> BrowsableStore:
     """Returns a store with its own connections, without making a request. Raises InvalidLocation."""
     check_location(location)
     url = urlsplit(location.url)
     if url.scheme == "file":
         return FolderStore(Path(unquote(url.path)))
-    raise InvalidLocation(f"this version cannot use {url.scheme}:// stores: use a file:// URL")
+    try:
+        from magnetar.tier.bucket import BucketStore
+    except ImportError:
+        raise InvalidLocation(f"buckets need the library obstore: run `{install_command('archive')}`") from None
+    try:
+        return BucketStore(location)
+    except ValueError as error:
+        raise InvalidLocation(f"the bucket cannot be opened: {error}") from None

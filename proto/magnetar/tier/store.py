@@ -11,7 +11,7 @@ Callers set the deadlines and do the retries.
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator, Callable, Sequence
 from typing import NamedTuple, Protocol
 
 from magnetar.runtime.clock import wall_clock_us
@@ -56,6 +56,13 @@ class ObjectStore(Protocol):
         """Deletes the object if it exists."""
 
 
+class BrowsableStore(ObjectStore, Protocol):
+    """A store in which a reader without the cluster's metadata can find a topic without listing all objects."""
+
+    async def folders(self, prefix: str) -> Sequence[str]:
+        """Returns the sorted names of the folders directly below the prefix, without the prefix or slashes."""
+
+
 class MemoryStore:
     """An object store in memory. `objects` maps each name to the content and the creation time."""
 
@@ -81,3 +88,7 @@ class MemoryStore:
 
     async def delete(self, name: str) -> None:
         self.objects.pop(name, None)
+
+    async def folders(self, prefix: str) -> Sequence[str]:
+        below = (name.removeprefix(prefix) for name in self.objects if name.startswith(prefix))
+        return sorted({name.partition("/")[0] for name in below if "/" in name})

@@ -36,11 +36,17 @@ spec:
             {{- include "magnetar.labels" $part | nindent 12 }}
         spec:
           {{- include "magnetar.pod" $part | nindent 10 }}
+          {{- with (.Values.tier).serviceAccount }}
+          serviceAccountName: {{ . | quote }}
+          {{- end }}
           restartPolicy: Never
           containers:
             - name: backup
               image: {{ include "magnetar.image" . }}
               imagePullPolicy: {{ .Values.image.pullPolicy }}
+              {{- with (.Values.tier).credentialsSecret }}
+              envFrom: [{secretRef: {name: {{ . | quote }}}}]
+              {{- end }}
               # Each backup is named after its time of day, so it replaces the backup from 24 hours earlier.
               # RESTORE is the name of the backup to restore, or `newest`: see docs/operations/kubernetes.md.
               command:

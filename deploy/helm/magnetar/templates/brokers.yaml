@@ -99,6 +99,9 @@ spec:
         {{- include "magnetar.labels" $part | nindent 8 }}
     spec:
       {{- include "magnetar.pod" $part | nindent 6 }}
+      {{- with (.Values.tier).serviceAccount }}
+      serviceAccountName: {{ . | quote }}
+      {{- end }}
       {{- include "magnetar.spread" $part | nindent 6 }}
       # This must be longer than stop_s, the time that a stopping broker has to hand off its shards.
       terminationGracePeriodSeconds: 120
@@ -106,6 +109,9 @@ spec:
         - name: broker
           image: {{ include "magnetar.image" . }}
           imagePullPolicy: {{ .Values.image.pullPolicy }}
+          {{- with (.Values.tier).credentialsSecret }}
+          envFrom: [{secretRef: {name: {{ . | quote }}}}]
+          {{- end }}
           args: [broker]
           env:
             {{- include "magnetar.podName" . | nindent 12 }}
