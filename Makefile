@@ -1,4 +1,4 @@
-# Recipes. `make` lists them; CI runs the same ones.
+# Run `make` to list the targets. CI runs the same targets.
 PYTHON ?= python3
 VENV := .venv
 BIN := $(VENV)/bin
@@ -6,9 +6,9 @@ PROTO_VENV := .venv-proto
 OTHER_VENV := .venv-other
 LOWEST_VENV := .venv-lowest
 NEWEST_PYTHON := 3.14
-# The tests start hundreds of processes: without stored bytecode each would compile all modules.
+# The tests start hundreds of processes. Without cached bytecode, each process would compile all modules.
 unexport PYTHONDONTWRITEBYTECODE
-# More workers than two cores can run at once, because many tests wait for processes and timeouts.
+# Use more workers than there are cores (two), because many tests wait for processes and timeouts.
 PYTEST := $(BIN)/python -m pytest -n 5 --dist worksteal
 PROTO_FILES := $(wildcard proto/magnetar/v1/*.proto proto/magnetar/etcd/*.proto)
 
@@ -16,117 +16,117 @@ PROTO_FILES := $(wildcard proto/magnetar/v1/*.proto proto/magnetar/etcd/*.proto)
 .PHONY: help docs demo screenshots test test-integration test-system test-all test-fast test-delayed test-other-python cluster-test kafka-clients kubernetes packaging lake-engines full-size sim sim-pipelines soak takeover tls-cost hand-off cuts repair rebalance bench bench-check bench-released bench-peers bench-pipelines bench-backlog allocations
 .PHONY: test-lowest fuzz check tiers-check helm minio proto proto-check kafka-tables deploy-check clean
 
-help: ## List the recipes
+help: ## List the targets
 	@grep -hE '^[a-z-]+:.*##' $(MAKEFILE_LIST) | awk -F':.*## ' '{printf "  make %-17s %s\n", $$1, $$2}'
 
-demo: $(VENV)/.server ## Publish and read 27,004 real flights, split and merge shards, kill the server: nothing is lost
+demo: $(VENV)/.server ## Publish and read 27,004 real flights, split and merge shards, kill the server, and check that nothing is lost
 	$(BIN)/python tests/demo.py
 
 docs: $(VENV)/.dev ## Build the manual as a searchable site in build/site, with the API, CLI, settings and metrics references
 	PYTHONPATH=tests $(BIN)/python -m mkdocs build --strict
 
-screenshots: $(VENV)/.dev ## Take the README's picture of the console, with Debian's chromium
+screenshots: $(VENV)/.dev ## Take the README's screenshot of the console with Debian's chromium
 	PYTHONPATH=tests $(BIN)/python tests/screenshots.py
 
-test: $(VENV)/.test ## The unit tests of all packages; needs only Python
+test: $(VENV)/.test ## Run the unit tests of all packages; needs only Python
 	$(PYTEST) --tier unit
 
-test-integration: $(VENV)/.dev ## The slow tests, and those that start processes: the manual, the CLI, etcd, Kafka clients, pipelines
+test-integration: $(VENV)/.dev ## Run the slow tests and the tests that start processes: the manual, the CLI, etcd, Kafka clients, pipelines
 	$(PYTEST) --tier integration
 
-test-system: $(VENV)/.dev helm minio ## The tests that need root, Helm, MinIO, the git history, or Debian's chromium, postgresql, prometheus and strace
+test-system: $(VENV)/.dev helm minio ## Run the tests that need root, Helm, MinIO, the git history, or Debian's chromium, postgresql, prometheus and strace
 	$(PYTEST) --tier system
 
-test-all: $(VENV)/.dev helm minio ## All three tiers of tests
+test-all: $(VENV)/.dev helm minio ## Run all three tiers of tests
 	$(PYTEST)
 
 test-fast: test
 
-test-delayed: $(VENV)/.dev helm minio ## The tests with random delays, which find those that rely on an order of events: SEED=x; ONLY= selects tests
+test-delayed: $(VENV)/.dev helm minio ## Run the tests with random delays to find tests that depend on the order of events; SEED=x sets the seed, ONLY= selects tests
 	$(BIN)/python -m pytest -n 10 --dist worksteal -p testing.delays --delays $(or $(SEED),$(shell date +%s)) $(ONLY)
 
-test-other-python: $(OTHER_VENV)/.ready ## The client's unit tests and three simulated clusters on the newest supported Python; ONLY= selects tests
+test-other-python: $(OTHER_VENV)/.ready ## Run the client's unit tests and three simulated clusters on the newest supported Python; ONLY= selects tests
 	$(OTHER_VENV)/bin/python -m pytest -n 2 --tier unit $(or $(ONLY),tests/client)
 	$(OTHER_VENV)/bin/python tests/simulation/run.py --seeds 3 --first 1
 
-test-lowest: $(LOWEST_VENV)/.ready ## The tests that depend most on libraries, with the lowest declared version of each; ONLY= selects tests
+test-lowest: $(LOWEST_VENV)/.ready ## Run the tests that depend most on libraries, with the lowest declared version of each library; ONLY= selects tests
 	$(LOWEST_VENV)/bin/python -m pytest -n 2 -m 'not slow and not system' $(or $(ONLY),$(addprefix tests/, \
 		wire client/schema client/test_testing.py schema_registry http_api pipelines/model pipelines/sql pipelines/sinks))
 
-cluster-test: $(VENV)/.dev ## Real processes under load that are killed, paused, cut off and filled; ONLY= selects tests
+cluster-test: $(VENV)/.dev ## Test real processes under load with kills, pauses, network partitions and full disks; ONLY= selects tests
 	$(BIN)/python -m pytest -s --durations 20 $(or $(ONLY),tests/cluster)
 
-kafka-clients: $(VENV)/.dev ## Kafka's clients and tools, which are downloaded, against a broker; REAL_KAFKA=1: against Kafka itself
+kafka-clients: $(VENV)/.dev ## Download Kafka's clients and tools and test them against a broker; REAL_KAFKA=1 tests against Kafka itself
 	$(BIN)/python -m pytest --durations 10 $(or $(ONLY),tests/kafka/clients)
 
-kubernetes: $(VENV)/.dev helm $(VENV)/kubernetes/bin/kubectl ## The chart and the commands of its page, with the control plane of Kubernetes, which micromamba downloads
-	CI=true $(BIN)/python -m pytest -n 2 tests/cluster/test_kubernetes.py  # CI: a skipped test is a failure
+kubernetes: $(VENV)/.dev helm $(VENV)/kubernetes/bin/kubectl ## Test the Helm chart and its documented commands against a Kubernetes control plane that micromamba downloads
+	CI=true $(BIN)/python -m pytest -n 2 tests/cluster/test_kubernetes.py  # With CI=true, a skipped test fails
 
-packaging: $(VENV)/.dev $(VENV)/debian/.ready $(VENV)/compose/bin/docker-compose ## The manual's commands for systemd, Docker and Compose, with a Debian that debootstrap downloads
+packaging: $(VENV)/.dev $(VENV)/debian/.ready $(VENV)/compose/bin/docker-compose ## Test the manual's commands for systemd, Docker and Compose on a Debian system that debootstrap downloads
 	CI=true $(BIN)/python -m pytest tests/cluster/test_packaging.py
 
-lake-engines: $(VENV)/.dev ## Spark and ClickHouse, which are downloaded, read the lakes that a killed pipeline wrote
+lake-engines: $(VENV)/.dev ## Download Spark and ClickHouse and check that they can read the data lakes written by a pipeline that was killed
 	$(BIN)/python -m pytest --durations 10 $(or $(ONLY),tests/pipelines/engines)
 
-full-size: $(VENV)/.dev ## Kafka clients through 1,000 lost answers and 500 moves, ten that read 4 GB at once, an hour of splits and kills; needs 15 GB of disk
+full-size: $(VENV)/.dev ## Run the full-size tests: Kafka clients with 1,000 lost responses and 500 shard moves, ten consumers reading 4 GB concurrently, and an hour of splits and kills; needs 15 GB of disk
 	FULL_SIZE=1 $(BIN)/python -m pytest -s -m full_size $(or $(ONLY),tests/kafka/test_faults.py tests/cluster)
 
-sim: $(VENV)/.dev ## Simulated clusters with faults: SEEDS=n (FIRST=x sets the first), or SEED=x to repeat one
+sim: $(VENV)/.dev ## Simulate clusters with faults; SEEDS=n runs n seeds, FIRST=x sets the first seed, SEED=x repeats one seed
 	$(BIN)/python tests/simulation/run.py $(if $(SEED),--seed $(SEED),--seeds $(or $(SEEDS),100) $(if $(FIRST),--first $(FIRST)))
 
-fuzz: $(VENV)/.dev ## Fuzz the decoders of batches, Kafka requests and Kafka records with atheris: FUZZ_S=300 seconds each
+fuzz: $(VENV)/.dev ## Fuzz the decoders of batches, Kafka requests and Kafka records with atheris; FUZZ_S=300 sets the seconds per decoder
 	$(BIN)/python -m pip install -q 'atheris>=3,<4'
 	for target in $(or $(ONLY),batch requests records); do $(BIN)/python tests/fuzz/run.py $$target $(or $(FUZZ_S),300) || exit; done
 
-sim-pipelines: $(VENV)/.dev ## Simulated pipelines whose instances are killed, halted and replaced: SEEDS=n, or SEED=x to repeat one
+sim-pipelines: $(VENV)/.dev ## Simulate pipelines whose instances are killed, paused and replaced; SEEDS=n runs n seeds, SEED=x repeats one seed
 	$(BIN)/python tests/simulation/pipelines.py $(if $(SEED),--seed $(SEED),--seeds $(or $(SEEDS),100) $(if $(FIRST),--first $(FIRST)))
 
 soak: ROUNDS ?= 10
-soak: $(VENV)/.dev ## The cluster tests ROUNDS times, 10,000 seeds of the simulator, all planted bugs; takes hours
+soak: $(VENV)/.dev ## Run the cluster tests ROUNDS times and 10,000 simulator seeds, and check that the simulator finds every injected bug; takes hours
 	for round in $$(seq $(ROUNDS)); do $(BIN)/python -m pytest tests/cluster -s || exit 1; done
 	$(BIN)/python tests/simulation/run.py --seeds 10000 --brief
 	$(BIN)/python tests/simulation/run.py --plant all --seeds 500
 
-takeover: $(VENV)/.dev ## Measure how long the topics of a killed broker are unavailable: TOPICS=n
+takeover: $(VENV)/.dev ## Measure how long the topics of a killed broker are unavailable; TOPICS=n sets the number of topics
 	$(BIN)/python tests/performance/takeover.py --topics $(or $(TOPICS),2000)
 
-tls-cost: $(VENV)/.dev ## Measure what TLS on all links costs, beside a plain cluster
+tls-cost: $(VENV)/.dev ## Measure the overhead of TLS on all connections, compared with a plaintext cluster
 	$(BIN)/python tests/performance/tls.py
 
 hand-off: $(VENV)/.dev ## Measure how long publishing pauses when a busy topic moves to another broker
 	$(BIN)/python tests/performance/hand_off.py
 
-cuts: $(VENV)/.dev ## Measure how long publishing pauses when shards split and merge, and when consumers go on: SPLITS=n
+cuts: $(VENV)/.dev ## Measure how long publishing pauses when shards split and merge, and how soon consumers resume; SPLITS=n sets the number of splits
 	$(BIN)/python tests/performance/cuts.py --splits $(or $(SPLITS),500)
 
-repair: $(VENV)/.dev ## Measure how long re-replicating a lost bookie takes, and what it costs publishers: SIZE=5GB
+repair: $(VENV)/.dev ## Measure how long re-replicating a lost bookie takes, and how it affects producers; SIZE=5GB sets the amount of data
 	$(BIN)/python tests/performance/repair.py --size $(or $(SIZE),5GB)
 
 rebalance: $(VENV)/.dev ## Measure how long a new bookie takes to get its share of 5 GB
 	$(BIN)/python tests/performance/rebalance.py
 
-bench: $(VENV)/.dev ## All benchmarks that have a target; takes hours, with QUICK=1 minutes; ONLY=words, DATA_DIR=on the disk to measure
+bench: $(VENV)/.dev ## Run all benchmarks that have a performance goal; takes hours, or minutes with QUICK=1; ONLY=words selects benchmarks, DATA_DIR=path selects the disk
 	$(BIN)/python tests/performance/bench.py $(if $(QUICK),--quick) $(if $(ONLY),--only '$(ONLY)') --data-dir $(or $(DATA_DIR),.)
 
-bench-check: $(VENV)/.dev ## A short benchmark of ratios that must hold on any machine
+bench-check: $(VENV)/.dev ## Run a short benchmark that checks performance ratios that must hold on any machine
 	$(BIN)/python tests/performance/bench.py --check --data-dir $(or $(DATA_DIR),.)
 
-bench-released: $(VENV)/.dev ## The loads of the benchmark beside the first release, in short turns; ONLY=words, AGAINST=another checkout
+bench-released: $(VENV)/.dev ## Compare the benchmark workloads with the first release in short alternating runs; ONLY=words selects workloads, AGAINST=path compares with another checkout
 	$(BIN)/python tests/performance/released.py $(if $(ONLY),--only '$(ONLY)') $(if $(AGAINST),--against $(AGAINST)) --data-dir $(or $(DATA_DIR),.)
 
-allocations: $(VENV)/.dev ## Memory that the broker allocates for each batch, beside the first release; needs a C compiler
+allocations: $(VENV)/.dev ## Measure the memory that the broker allocates for each batch, compared with the first release; needs a C compiler
 	$(BIN)/python tests/performance/allocations.py --data-dir $(or $(DATA_DIR),.)
 
-bench-peers: $(VENV)/.dev ## The same benchmarks with NATS, Kafka and Pulsar, which are downloaded into MAGNETAR_PEERS_CACHE
+bench-peers: $(VENV)/.dev ## Run the benchmarks against NATS, Kafka and Pulsar, which are downloaded into MAGNETAR_PEERS_CACHE
 	$(BIN)/python tests/performance/peers/run.py $(if $(ONLY),--only '$(ONLY)') --data-dir $(or $(DATA_DIR),.)
 
-bench-pipelines: $(VENV)/.dev ## How long a row takes until its result is there, beside Quix Streams and Spark, which are downloaded
+bench-pipelines: $(VENV)/.dev ## Measure the latency from an input row to its result, compared with Quix Streams and Spark, which are downloaded
 	$(BIN)/python tests/performance/peers/latency_of_results.py $(if $(ONLY),--only '$(ONLY)') --data-dir $(or $(DATA_DIR),.)
 
-bench-backlog: $(VENV)/.dev ## How much processor time a pipeline that is behind takes for its rows; AGAINST=another checkout
+bench-backlog: $(VENV)/.dev ## Measure the CPU time that a pipeline needs to process a backlog; AGAINST=path compares with another checkout
 	$(BIN)/python tests/performance/backlog.py $(if $(AGAINST),--against $(AGAINST))
 
-check: $(VENV)/.dev proto-check deploy-check ## Linters, types, import rules, generated files
+check: $(VENV)/.dev proto-check deploy-check ## Run the linters, and check types, import rules and generated files
 	$(BIN)/ruff check .
 	$(BIN)/ruff format --check .
 	$(BIN)/mypy
@@ -136,7 +136,7 @@ check: $(VENV)/.dev proto-check deploy-check ## Linters, types, import rules, ge
 tiers-check: $(VENV)/.dev ## Check that every test is in exactly one tier
 	PYTHONPATH=tests $(BIN)/python -m testing.tiers
 
-deploy-check: $(VENV)/.dev helm ## Linters for what is in deploy/
+deploy-check: $(VENV)/.dev helm ## Lint the files in deploy/
 	$(BIN)/hadolint deploy/Dockerfile
 	$(BIN)/yamllint --strict --config-file deploy/yamllint.yaml deploy
 	$(BIN)/check-jsonschema --builtin-schema vendor.compose-spec deploy/compose.yaml
@@ -146,18 +146,18 @@ deploy-check: $(VENV)/.dev helm ## Linters for what is in deploy/
 proto: $(PROTO_VENV)/.ready ## Generate the protobuf stubs
 	$(PROTO_VENV)/bin/python -m grpc_tools.protoc -Iproto --python_out=proto --pyi_out=proto $(PROTO_FILES)
 
-proto-check: $(PROTO_VENV)/.ready ## Compare the stubs with their .proto files
+proto-check: $(PROTO_VENV)/.ready ## Check that the protobuf stubs match their .proto files
 	@out=$$(mktemp -d) && $(PROTO_VENV)/bin/python -m grpc_tools.protoc -Iproto --python_out=$$out --pyi_out=$$out $(PROTO_FILES) \
 		&& for f in $$(cd $$out && find magnetar -type f); do cmp -s $$out/$$f proto/$$f || { echo "proto/$$f is stale: run make proto"; exit 1; }; done; \
 		status=$$?; rm -rf $$out; exit $$status
 
-kafka-tables: $(VENV)/.dev ## Generate the tables of Kafka's messages from its jar of clients; needs Maven
+kafka-tables: $(VENV)/.dev ## Generate the tables of Kafka protocol messages from the kafka-clients JAR; needs Maven
 	@folder=$$(mktemp -d) && mvn -q dependency:copy -Dartifact=org.apache.kafka:kafka-clients:4.4.0 -DoutputDirectory=$$folder \
 		&& $(BIN)/python proto/kafka_tables.py $$folder/kafka-clients-4.4.0.jar > $$folder/tables.py \
 		&& $(BIN)/ruff format -q --line-length 120 $$folder/tables.py && cp $$folder/tables.py proto/magnetar/wire/kafka/tables.py; \
 		status=$$?; rm -rf $$folder; exit $$status
 
-clean: ## Remove environments and caches
+clean: ## Remove virtual environments and caches
 	rm -rf $(VENV) $(PROTO_VENV) $(OTHER_VENV) $(LOWEST_VENV) .mypy_cache .ruff_cache .pytest_cache .hypothesis
 
 $(VENV)/bin/python:
@@ -194,7 +194,7 @@ $(VENV)/minio/bin/minio: | $(VENV)/bin/python
 $(VENV)/kubernetes/bin/kubectl: | $(VENV)/bin/python
 	micromamba create --quiet --yes --prefix $(CURDIR)/$(VENV)/kubernetes --channel conda-forge kubernetes-server=1.34 kubernetes-client=1.34
 
-# Pinned: this version works with the Docker of Debian 12.
+# Pinned to a version that works with Debian 12's Docker.
 $(VENV)/compose/bin/docker-compose: | $(VENV)/bin/python
 	micromamba create --quiet --yes --prefix $(CURDIR)/$(VENV)/compose --channel conda-forge docker-compose=2.29
 
@@ -202,7 +202,7 @@ $(VENV)/debian/etc/pip.conf: | $(VENV)/bin/python
 	debootstrap --variant=minbase --include=systemd,systemd-sysv,dbus,python3-venv,python3-pip,python-is-python3 bookworm $(VENV)/debian
 	printf '[global]\nno-index = true\nfind-links = /srv/wheels\n' >$@
 
-# That Debian has no network in the tests, so it gets all wheels that installing needs.
+# The Debian system has no network access in the tests, so download all wheels that the installation needs in advance.
 $(VENV)/debian/.ready: pyproject.toml $(VENV)/debian/etc/pip.conf
 	$(BIN)/python -m pip download --quiet --disable-pip-version-check --python-version 3.11 --only-binary :all: \
 		--dest $(VENV)/debian/srv/wheels '.[server]' hatchling
@@ -223,7 +223,7 @@ $(OTHER_VENV)/.ready: pyproject.toml | $(OTHER_VENV)/bin/python
 	$(OTHER_VENV)/bin/python -m pip install --quiet --disable-pip-version-check -e '.[server,schemas,test]'
 	@touch $@
 
-# Pinned: stubs of this version run with protobuf 6 and 7, so that the client can live beside either.
+# Pinned to a version whose stubs work with protobuf 6 and 7, so that the client can be installed with either.
 $(PROTO_VENV)/.ready: | $(VENV)/bin/python
 	$(PYTHON) -m venv $(PROTO_VENV)
 	$(PROTO_VENV)/bin/python -m pip install --quiet --disable-pip-version-check 'grpcio-tools==1.76.0'
