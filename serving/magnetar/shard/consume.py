@@ -511,12 +511,13 @@ class ConsumeSession:
         subscription = await shard.subscription(name, kind, start, create=True, former=request.subscription_id)
         if request.positions > subscription.positions:
             # The consumer has seen a seek that this broker has not. If this broker is a former owner, it would deliver
-            # from the old position. The mismatch alone does not prove that, because the current owner can also know of
-            # fewer seeks: after a restore, or if the previous owner did not store the last seek.
+            # from the old position. The mismatch alone does not prove that this broker was replaced, because the
+            # current owner can also know of fewer seeks: after a restore, or if the previous owner did not store the
+            # last seek.
             await shard.confirm_owner()
         await subscription.wait_to_attach(request.consumer, stands_by=request.stands_by)
         # During the wait, the shard may have moved or the subscription may have been deleted. Those events close only
-        # consumers that are already attached.
+        # consumers that are already attached, so they did not close this one.
         shard.check_served()
         if shard.subscriptions.get(name) is not subscription:
             raise subscription_not_found(topic, name)

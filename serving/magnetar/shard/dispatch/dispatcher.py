@@ -10,9 +10,9 @@ A dispatcher is a state machine that `DispatchTask` drives in a loop:
    them, in order.
 3. A pass without effects means that nothing can happen until the next event. `explain()` then returns the reasons.
 
-The dispatcher scans the log once, and `position` is how far it has come. A message that cannot be delivered when the
-scan reaches it, or that a consumer returns later, is remembered by its offset and read again when needed. Every offset
-is therefore in exactly one of these states:
+The dispatcher scans the log once, and `position` is the offset that the scan has reached. A message that cannot be
+delivered when the scan reaches it, or that a consumer returns later, is remembered by its offset and read again when
+needed. Every offset is therefore in exactly one of these states:
 
 - Acknowledged: the cursor has recorded its acknowledgement.
 - Not examined: at or above `position`. As the one exception, such a message can also be pending, if a consumer received
@@ -45,7 +45,7 @@ LOADED_BYTES_MAX = 4 << 20
 """Maximum bytes of batches that a dispatcher keeps between passes. The result of the last read is always kept."""
 
 DISPATCH_BYTES_MAX = 1 << 20
-"""Bytes of batches that one pass delivers; the last batch may exceed it."""
+"""Maximum bytes of batches that one pass delivers. The last batch of a pass may exceed this limit."""
 
 
 class CursorView(Protocol):
@@ -427,7 +427,7 @@ class Dispatch:
         raise NotImplementedError
 
     def _restart(self, offset: int) -> None:
-        """Forgets what was read and delivered, and continues at this offset."""
+        """Forgets the loaded batches and the earlier deliveries, and continues at this offset."""
         self.position = offset
         self.batches.clear()
         self._tail_at = -1

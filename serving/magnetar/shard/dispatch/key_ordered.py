@@ -21,9 +21,9 @@ its slot. Rules:
    messages are waiting. Below that limit, no slot blocks another. So that one busy key cannot use up the limit, new
    messages are withheld if their slot already has `slot_waiting_max` waiting messages.
 7. A consumer may limit how many messages of one slot it holds (see `slot_limit.py`). The excess is withheld too.
-8. A delayed message withholds nothing if its consumer reported that it has no key. The broker cannot tell by itself,
-   because it does not unpack batches. The report is not stored, so a new owner withholds the later messages of the slot
-   until the delay ends.
+8. A delayed message withholds nothing if its consumer reported that the message has no key. The broker cannot tell
+   whether a message has a key, because it does not unpack batches. The report is not stored, so a new owner withholds
+   the later messages of the slot until the delay ends.
 
 Whole batches are processed with bytes.translate and integer bit sets. Messages are handled individually only when they
 are waiting or their slot is draining.
@@ -61,7 +61,7 @@ LOOK_AHEAD_MAX = 40_000
 """The number of waiting messages at which look-ahead stops, which bounds the memory used by a blocked slot."""
 
 LOOK_AHEAD_STEP = 1_000
-"""The number of messages examined per step even at the limit, so that a batch is not split into tiny deliveries."""
+"""Minimum number of messages examined per step, even at the look-ahead limit. This avoids tiny deliveries."""
 
 WITHHELD_SPAN_MAX = 4_000_000
 """How many offsets beyond the first withheld message are examined. This bounds the memory used by withheld messages."""

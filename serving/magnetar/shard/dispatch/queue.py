@@ -52,10 +52,11 @@ class QueueDispatch(Dispatch):
     """Delivers messages to the consumers that have credit, in rotation, giving each an equal share of the backlog.
 
     If two consumers disconnect while holding a message, the broker treats it as a possible poison message, called a
-    *suspect*. A consumer initially receives only one suspect, so that the messages that were prefetched along with it
-    are tried separately. Suspects keep their place in the delivery order, so the messages behind the next suspect also
-    wait. The longer a consumer survives, the more suspects it may hold. With a fixed limit of one, a consumer that
-    collects several messages before acknowledging them would wait forever.
+    *suspect*. A consumer initially receives only one suspect, because harmless messages that were prefetched along with
+    a poison message become suspects too, and must be tried separately from it. Suspects keep their place in the
+    delivery order, so the messages behind the next suspect also wait. The longer a consumer survives, the more suspects
+    it may hold. With a fixed limit of one, a consumer that collects several messages before acknowledging them would
+    wait forever.
 
     Redeliveries go first, lowest offset first. `RoundRobin` keeps the order of the consumers. A pass never iterates
     over all consumers, because there may be thousands.

@@ -28,7 +28,7 @@ A single long timer would not notice if the clock jumped.
 
 
 class ReturnCause(StrEnum):
-    """Why a message that was delivered comes back; also a label of the metric."""
+    """Why a delivered message was returned to the queue. The value labels the metric of returned messages."""
 
     NACK = "nack"
     CLOSE = "close"

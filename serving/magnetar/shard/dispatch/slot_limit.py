@@ -19,7 +19,8 @@ from magnetar.shard.dispatch.slot_assignment import SlotIndex
 class SlotLimit:
     """Counts one consumer's pending messages by slot. Methods take messages as a bit set that begins at `start`.
 
-    A slot that reaches the limit resumes at half of the limit, so that its messages are delivered in groups.
+    After a slot reaches the limit, its delivery resumes only when its count has fallen to half of the limit, so that
+    its messages are delivered in groups.
     """
 
     def __init__(self, messages_max: int, slots: SlotIndex) -> None:
