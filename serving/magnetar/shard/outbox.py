@@ -6,8 +6,8 @@ caught up or has reached the end of the shard.
 Rules:
 
 1. A frame holds at most FRAME_BYTES_MAX bytes, or exactly one delivery. Clients process a frame one kind of item at a
-   time (see `Kind`). Items of the same handle therefore share a frame only while they are in that order, and the
-   remaining items wait for the next frame.
+   time (see `Kind`). Items of the same handle therefore share a frame only as long as they were queued in the order of
+   their kinds, and the remaining items wait for the next frame.
 2. Responses to acknowledgements are unordered and can go into any frame.
 3. Deliveries count toward the buffer size until they are written. The outbox becomes full at BUFFER_BYTES_MAX and stays
    full until half of that amount has been written.

@@ -309,7 +309,8 @@ class QueueDispatch(Dispatch):
     def _gets_nothing_new(self) -> bool:
         """Whether new messages are held back because too many messages are delayed.
 
-        Messages before the last delayed one do not count as new, although a new dispatcher has not examined them yet.
+        Messages before the last delayed one do not count as new, even if a newly created dispatcher has not examined
+        them yet.
         """
         returned = self.cursor.returned
         return returned.is_full and self.position > returned.delayed.max()
@@ -416,7 +417,7 @@ class QueueDispatch(Dispatch):
                 delivery = self._next_delivery(consumer, left, time_slice, allowed, end_offset)
                 if delivery is None:
                     if consumer.pacer.is_waiting:
-                        break  # Other consumers may belong to other principals.
+                        break  # Another consumer may belong to a principal that has not reached its rate limit.
                     if not self.cursor.returned.lost or self._next_read is not None or self._at_end(end_offset):
                         return
                     break  # Another consumer may be able to take the suspect that this one cannot.

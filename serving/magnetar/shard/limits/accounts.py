@@ -5,7 +5,7 @@ connection limits and returns a `Throttle` with the meters to charge:
 
 - A published batch is stored at once, and its producer then waits (`held_responses.py`). A rate limit never rejects or
   queues a batch, so it cannot lose or reorder messages.
-- A delivery waits until it is paid for (`pacer.py`).
+- A delivery waits until the token buckets have earned enough tokens for it (`pacer.py`).
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ RETRY_AFTER_MS = 250
 IDLE_S = 600.0
 """How long an account with limits outlives its last connection, so that Prometheus can collect its metrics."""
 DEBT_S_MAX = 60.0
-"""The most debt that a client can cause whose waits are cut short to keep it from timing out."""
+"""The limit on the token debt of a client whose waits are cut short to keep it from timing out."""
 
 
 class Account:
@@ -59,7 +59,7 @@ class Account:
 
 
 class Throttle:
-    """The rate limits of one producer, consumer or Kafka connection. They follow changes to the policies.
+    """The rate limits of one producer, consumer or Kafka connection. They are updated when a policy changes.
 
     Attributes:
         publish: The meters to charge for published batches. Empty if no publish rate is limited.
@@ -108,8 +108,8 @@ class Accounts:
         A connection counts once, however many throttles it has.
 
         Raises:
-            RpcError: A connection limit is reached. A client that does not know limits gets the reason REFUSED, because
-                it would retry an unknown reason forever.
+            RpcError: A connection limit is reached. An older client that predates limits gets the reason REFUSED,
+                because it would retry an unknown reason forever.
         """
         scopes = scopes_of(caller, topic)
         for scope in scopes:

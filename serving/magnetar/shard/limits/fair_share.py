@@ -21,7 +21,10 @@ BATCH_COST_BYTES = 4 << 10
 ACTIVE_S = 10.0
 """How long after its last batch a tenant still counts as publishing."""
 COUNTED_S = 0.1
-"""A batch counts for at most this long, so that a shard that cannot write does not block its tenant's other shards."""
+"""The longest time for which a batch counts toward its tenant's share.
+
+Without this limit, a shard that cannot write would block its tenant's other shards.
+"""
 
 
 class _Queued:

@@ -1,10 +1,11 @@
-"""Slows a native producer down by holding the responses to its stored batches until the batches are paid for.
+"""Slows a native producer down by holding the responses to its stored batches until its rate limits allow them.
 
 A producer has at most one window of bytes awaiting a response, so late responses make it send less. The broker keeps
-reading the stream, which the client's producers in other namespaces may share.
+reading the stream, because the client's producers in other namespaces may share it and must not be slowed down.
 
 1. Responses stay in order.
-2. The window shrinks while responses wait, so that little is stored ahead of the rate. It grows while none waits.
+2. The window shrinks while responses wait, so that the producer cannot store much more than the rate allows. The window
+   grows while no response waits.
 3. While responses wait, the client is told so every NOTICE_S, which restarts its timeout. An older client ignores these
    notices, and therefore gets a response at least every OLDER_CLIENT_WAIT_S.
 """
@@ -21,7 +22,7 @@ from magnetar.shard.limits.rates import Charge
 
 NOTICE_S = 0.5
 OLDER_CLIENT_WAIT_S = 20.0
-"""Less than the client's default timeout of 30 s."""
+"""The longest wait of an older client for a response. It is shorter than the client's default timeout of 30 s."""
 THROTTLED_WINDOW_BYTES = 16 << 10
 
 

@@ -1,4 +1,7 @@
-"""Paces the deliveries to a consumer. A delivery is paid for before it is sent, so no backlog passes in a burst."""
+"""Paces the deliveries to a consumer.
+
+A delivery is sent only after the token buckets have earned its tokens, so a backlog cannot be sent in one burst.
+"""
 
 from __future__ import annotations
 

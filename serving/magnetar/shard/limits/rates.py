@@ -2,7 +2,8 @@
 
 A bucket has two counters that only grow: the tokens that were charged, and the tokens that were earned as time passed.
 A charge always succeeds, and its client waits until the bucket has earned everything up to and including that charge.
-A large batch therefore neither starves nor passes for free, and a new rate also applies to clients that are waiting.
+A large batch therefore waits in proportion to its size, and later, smaller batches cannot keep it waiting. A new rate
+also applies to clients that are waiting.
 
 Pure: this module does no I/O.
 """
@@ -15,7 +16,7 @@ from collections.abc import Iterable, Sequence
 BURST_S = 0.5
 """An idle bucket saves up the tokens of this many seconds, and at least one token."""
 ROUNDING_S = 0.001
-"""A shorter wait counts as none, because timers are no more precise."""
+"""A wait that is shorter than this is skipped, because timers are not precise enough for it."""
 
 
 class Bucket:
@@ -125,7 +126,7 @@ class Charge:
         return wait_s if wait_s >= ROUNDING_S else 0.0
 
     def refund(self, now_s: float) -> None:
-        """Returns the tokens, because they were not used."""
+        """Gives the tokens back to the meters, because they were not used."""
         for meter, bucket, tokens, _ in self._totals:
             meter.advance(now_s)
             bucket.earn(tokens)

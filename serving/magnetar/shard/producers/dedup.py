@@ -2,9 +2,10 @@
 
 Each shard has one table, rebuilt from its log.
 
-Each message has a sequence number, and each batch names in `previous` the last sequence that its producer sent to the
-shard before it. A batch is *pushed* once it is queued in the log, and *persisted* once it is durable. An *opening* is
-one Open request of a producer. A named producer gets a higher *epoch* each time its name is registered.
+Each message has a sequence number, and the `previous` field of each batch holds the last sequence that its producer
+sent to the shard before that batch. A batch is *pushed* once it is queued in the log, and *persisted* once it is
+durable. An *opening* is one Open request of a producer. A named producer gets a higher *epoch* each time its name is
+registered.
 
 Rules:
 
@@ -49,7 +50,7 @@ UNNAMED_IDLE_US = 3_600 * 1_000_000
 NAMED_IDLE_US = 7 * 24 * 3_600 * 1_000_000
 
 FORGET_INTERVAL_US = 60 * 1_000_000
-"""How often the whole table is searched for idle producers, unless it has too many."""
+"""How often the whole table is searched for idle producers. A table with too many producers is searched sooner."""
 
 _FIELDS = 3  # Fields per remembered batch: first sequence, last sequence, first offset.
 

@@ -6,7 +6,8 @@ is the 16-bit hash of a message key.
 1. A new child shard has stored nothing itself. For each producer it has a list of slot ranges, each with the last
    sequence that ancestors stored in that range and the epoch under which they stored it.
 2. For each slot, the child takes the higher of the parent's own last sequence and the sequence that the parent
-   inherited. Epochs are not compared, because a restarted application resends its old sequences under a newer epoch.
+   inherited. Epochs are not compared: a restarted application resends its old sequences under a newer epoch, so a newer
+   epoch does not imply a higher sequence.
 3. A single response to opening a producer therefore covers any number of splits and merges. The response is final,
    because all ancestors are sealed.
 

@@ -14,8 +14,8 @@ Each unacknowledged message of the shard is in exactly one of these states:
 Rules:
 
 1. A message that is due soon is delayed until exactly its due time, and then read once more to be published. A message
-   that is due later is delayed for most of the remaining time (see `look_at`). A cursor therefore has few distinct
-   times to remember, and a message that is due in a month is read about five times.
+   that is due later is delayed for most of the remaining time (see `look_at`). These recheck times are rounded, so the
+   cursor has few distinct times to remember. A message that is due in a month is read about five times.
 2. A recheck is always scheduled well before the message is due, so rechecks are the least urgent work. The scheduler
    can therefore read due messages first, then new messages, and then early messages.
 3. Due messages are read in offset order, so messages with the same due time become ready in the order in which they
@@ -98,8 +98,8 @@ def look_at(now_us: int, due_us: int) -> int:
     """Returns when to reread a message that is not due yet: its due time rounded up, or an earlier time.
 
     The cursor stores only this time. So that `first_due` can tell how urgent a recheck is, the last digits of an
-    earlier time encode how long after it the message can be due at the earliest. They hold the base-2 logarithm of that
-    interval, measured in steps of DUE_STEP_US.
+    earlier time encode the shortest possible interval between that time and the message's due time. The digits hold the
+    base-2 logarithm of that interval, measured in steps of DUE_STEP_US.
     """
     if due_us - now_us < EXACT_US:
         return -(-due_us // DUE_STEP_US) * DUE_STEP_US

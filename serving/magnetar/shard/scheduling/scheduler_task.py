@@ -52,8 +52,8 @@ SCHEDULED_MAX = 1_000_000
 SPARSE = 10
 SPARSE_BYTES_MIN = 1 << 30
 """Compaction thresholds. If the log from the first scheduled message onward exceeds SPARSE_BYTES_MIN and has more than
-SPARSE times as many messages as are still scheduled, the oldest scheduled messages are moved to its end. They get new
-IDs, and messages with the same due time may change order.
+SPARSE times as many messages as are still scheduled, the oldest scheduled messages are moved to the end of the log.
+They get new IDs, and messages with the same due time may change order.
 """
 
 EVER_US = 1 << 63
