@@ -175,7 +175,7 @@ class OpenProducer:
 
     def stored(self, first_sequence: int, last_sequence: int, first_offset: int, size_bytes: int) -> None:
         if self.state is _CLOSED:
-            messages = last_sequence - first_sequence + 1  # The batch counts although nobody waits for it.
+            messages = last_sequence - first_sequence + 1  # A closed producer's batch still counts toward rate limits.
             Charge(self.throttle.publish, messages, size_bytes, asyncio.get_running_loop().time(), DEBT_S_MAX)
             return
         self.in_flight -= 1

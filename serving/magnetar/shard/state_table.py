@@ -40,7 +40,10 @@ CHANGE_BYTES_MAX = 6 << 20
 
 WAITING_MAX = 10_000
 WAITING_BYTES_MAX = 16 << 20
-"""Maximum bytes of changes being stored. Clients resend their changes every few seconds while bookies do not respond.
+"""Maximum bytes of changes being stored.
+
+While bookies do not respond, clients resend their changes every few seconds, and the copies would pile up without this
+limit.
 """
 
 KEY_OVERHEAD_BYTES = 32
@@ -241,7 +244,7 @@ class StateLog:
         """Rewrites the values of the next chunk of `keys`. After the last chunk, the log before `begin` is not needed.
 
         A key with a change in flight is skipped: the change is written after `begin` anyway, and rewriting the old
-        value would overwrite it. The old value must stay in the log until that change is stored.
+        value would overwrite the change. The old value must stay in the log until that change is stored.
         """
         chunk: dict[bytes, bytes | None] = {}
         size_bytes, skips = 0, False

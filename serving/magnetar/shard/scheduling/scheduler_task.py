@@ -325,9 +325,9 @@ class SchedulerTask:
         while left and (refused := await self._send(topic, list(left.items()))) is not None:
             number, problem = refused
             self._postpone(BitMap64([left[number].offset]), problem)
-            # Publishing continues only after the shortened list is stored. Otherwise a new owner could find the old
-            # list and resend the rejected message after a message with a higher number. The target topic would treat
-            # the resent message as a duplicate, and it would be lost.
+            # Publishing continues only after the outgoing list has been stored without the rejected message. Otherwise
+            # a new owner could find the old list and resend the rejected message after a message with a higher number.
+            # The target topic would treat the resent message as a duplicate, and it would be lost.
             outgoing = outgoing.behind(number)
             await asyncio.shield(self._published([m for n, m in left.items() if n < number], outgoing))
             left = {n: m for n, m in left.items() if n > number}

@@ -83,7 +83,7 @@ class Quota:
         self._update()
         rules, backlogs, reads = self._rules, list(self._backlogs.values()), READS_PER_CHECK
         self._checks += 1
-        first = self._checks % max(1, len(backlogs))  # Subscriptions take turns, because they share the reads.
+        first = self._checks % max(1, len(backlogs))  # Rotate the order, because subscriptions share a read limit.
         lost: set[str] = set()
         for backlog in backlogs[first:] + backlogs[:first]:
             with suppress(ReadFailed, OffsetTrimmed):  # The next check tries again.
@@ -201,6 +201,6 @@ class Quota:
         return RpcError(common_pb2.ERROR_REASON_QUOTA_EXCEEDED, self.problem, retry_after_ms=RETRY_AFTER_MS)
 
     def _may_be_full(self) -> bool:
-        """Returns whether the quota is reached if nothing was acknowledged since the last `_update`."""
+        """Returns whether the quota is reached, assuming that nothing was acknowledged since the last `_update`."""
         size_bytes = self.held_bytes + self._appended_bytes + self.pending_bytes()
         return self.is_reached or size_bytes > self._rules.quota_bytes

@@ -76,7 +76,7 @@ def _merged(first: Span, second: Span) -> Span:
 
 
 class BacklogSize:
-    """The backlog of one cursor, from the cursor's creation or last seek on.
+    """The backlog of one cursor, tracked since the cursor's creation or its last seek.
 
     Args:
         span_bytes: The size up to which neighbouring spans are merged.

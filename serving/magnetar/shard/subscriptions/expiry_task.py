@@ -68,7 +68,7 @@ class UnusedSubscriptions:
     async def _classify(self, used: set[str], expire_us: int, now_us: int) -> None:
         decides = first_open(await self._topics.get(self._topic)) == self._shard_id
         for record in await self._topics.subscriptions.all(self._topic):
-            is_used = record.name in used or record.name in self.used  # It may have got a consumer meanwhile.
+            is_used = record.name in used or record.name in self.used  # A consumer may have attached since.
             after = evaluated(record, expire_us, now_us, is_used=is_used)
             if after == record or not (decides or is_used):
                 continue

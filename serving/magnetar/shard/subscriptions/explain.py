@@ -180,7 +180,8 @@ def blocking(waiting: Iterable[Waiting], consumers: Collection[int], *, keeps_or
     """Filters the dispatcher's wait reasons down to the ones that actually hold back messages.
 
     In a queue, a reason that affects one consumer holds back nothing as long as another consumer is unaffected. With
-    key ordering it does, because the messages for that consumer's keys cannot go to another consumer.
+    key ordering, such a reason does hold back messages, because the messages for that consumer's keys cannot go to
+    another consumer.
     """
     reasons = list(waiting)
     concerned = {one.consumer for one in reasons if one.reason in _OF_SINGLE_CONSUMERS}

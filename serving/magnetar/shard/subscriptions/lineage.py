@@ -12,7 +12,8 @@ own slot (the 16-bit hash of its key).
    shard itself. Otherwise, a seek that only one of the two shards has applied would let newer messages overtake older
    ones. Without a record, the whole ancestor counts as unconsumed.
 3. A subscription that started at LATEST after an ancestor was sealed needs nothing from that ancestor, unless a record
-   with the same `seeks` says otherwise. It therefore starts at the end of that ancestor, regardless of clocks.
+   with the same `seeks` says otherwise. The subscription therefore starts at the end of that ancestor, regardless of
+   clocks.
 4. A record lists the remaining slots only after all messages in its shard have been examined. Otherwise it could
    unblock a slot that still has messages to come. Without such a record, an ancestor blocks all of its slots.
 
@@ -52,7 +53,7 @@ class SlotRange(Protocol):
 class Members(NamedTuple):
     """The shards of a layout by ID, and the layout epoch in which each sealed shard was sealed.
 
-    As long as a sealed shard is in the layout, so are its children.
+    As long as a sealed shard is in the layout, its children are in the layout too.
     """
 
     shards: dict[int, LayoutShard]

@@ -11,7 +11,7 @@ progress in `Drained` records. The task runs while consumers are attached:
 3. It does not repeat a read or query that another shard on this broker made within the last half of ASK_S. A
    subscription that is far behind has hundreds of shards waiting for the same ancestors.
 4. If a record says that only some slots remain, the task reads that record itself before trusting it, even if other
-   shards already know it, because the watch may not have reported a seek yet.
+   shards have already read it. Their copy may predate a seek that the watch has not reported yet.
 5. An ancestor whose state is unknown blocks the shard, so key order does not depend on the metadata store responding.
 """
 
@@ -245,8 +245,8 @@ class LineageTask:
 
         The parents of a merge may have different active consumers. A consumer may continue in the merged shard only if
         it has read all parents itself, or if all their messages are acknowledged. If each consumer leaves its last
-        messages unacknowledged, neither happens, so the parents are given to a single consumer. All descendants must
-        choose the same consumer, or they would move a parent back and forth.
+        messages unacknowledged, neither condition is ever met, so the parents are given to a single consumer. All
+        descendants must choose the same consumer, or they would move a parent back and forth between consumers.
         """
         first, *others = unconsumed
         consumer = await self._ask(first, "")
