@@ -40,7 +40,7 @@ class BrokerLinks:
     def connect(self, address: str) -> Channel:
         """Opens a channel to an address that `route` returned."""
         if self._tls is not None and address == self.here:
-            # Verify the certificate against the advertised host name, which is the name that it contains.
+            # Verify the certificate against the advertised host name, because the certificate was issued for that name.
             name = self._own.internal_address.rpartition(":")[0].strip("[]")
             return RenewedChannel(address, self._tls, (*CHANNEL_OPTIONS, ("grpc.ssl_target_name_override", name)))
         if self._tls is not None:
@@ -51,7 +51,8 @@ class BrokerLinks:
     def _tls_at(self, address: str, newest: Callable[[], ChannelTls]) -> Callable[[], ChannelTls | None]:
         """Returns a function that decides on each call whether to use TLS.
 
-        A broker that is not registered may come back with a different kind of port at the same address.
+        The choice cannot be made just once, because a broker that is not registered may come back with a different kind
+        of port at the same address.
         """
         is_encrypted = False
 

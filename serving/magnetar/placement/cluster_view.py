@@ -199,7 +199,8 @@ class ClusterView:
 
     def _owned_listed(self, found: Sequence[tuple[int, Owner]]) -> None:
         before = self._owners
-        # A shard is listed twice only if its owner changed between two pages. The watch then repeats that change.
+        # A shard is listed twice only if its owner changed between two pages of the listing. The watch then reports
+        # that change too, which corrects the view.
         self._owners = dict(found)
         changed = {shard_id for shard_id, owner in self._owners.items() if before.get(shard_id) is not owner}
         self._notify_owners(changed | (before.keys() - self._owners.keys()))
@@ -249,9 +250,9 @@ class ClusterView:
 def preferred_broker(shard_id: int, brokers: Iterable[str]) -> str | None:
     """The broker that should serve a shard, derived from its id and the brokers' names. None without brokers.
 
-    It is a hint that needs no agreement. Shard ids are consecutive, so each broker gets equally many of the shards of a
-    topic. When one of n brokers leaves, the ids of its shards are n apart. Because n and n - 1 have no common divisor,
-    those ids spread evenly over the remaining n - 1 brokers.
+    The result is only a hint, so brokers do not have to agree on it. Shard ids are consecutive, so each broker gets
+    equally many of the shards of a topic. When one of n brokers leaves, the ids of its shards are n apart. Because n
+    and n - 1 have no common divisor, those ids spread evenly over the remaining n - 1 brokers.
     """
     ordered = sorted(brokers)
     return ordered[shard_id % len(ordered)] if ordered else None

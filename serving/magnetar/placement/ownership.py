@@ -38,7 +38,10 @@ CLAIM_ATTEMPTS = 8
 """Maximum number of attempts at a claim when the shard's record changes concurrently."""
 
 LEAVE_S = 1.0
-"""Timeout for announcing in the store that this broker is stopping. Failing that, others learn it from redirects."""
+"""Timeout for announcing in the store that this broker is stopping.
+
+If the announcement fails, other brokers learn from this broker's redirects that it is stopping.
+"""
 
 log = structlog.get_logger("magnetar.ownership")
 
@@ -219,7 +222,7 @@ class Ownership:
         """Makes another broker the owner of a shard that is not open here. Open ledgers are fenced, as in a claim.
 
         Raises RpcError(NOT_OWNER) if this session does not own the shard, RpcError(UNAVAILABLE), ClaimLost,
-        ShardNotFound or MetadataUnavailable. The owner is then unchanged.
+        ShardNotFound or MetadataUnavailable. After any of these errors, the owner is unchanged.
         """
         session = self.require_session(also_leaving=True)
         metadata = await ShardMetadata.load(self._store, self._keyspace, shard_id, rng=self._rng)

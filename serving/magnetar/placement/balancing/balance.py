@@ -8,8 +8,8 @@ Rules:
    until it is less than TARGET above the average. The gap between the two thresholds keeps fluctuating loads from
    moving shards back and forth.
 3. A move takes a shard from the busiest broker to the least busy broker, if that brings their loads closer together. It
-   picks the largest shard whose load is at most half the difference between the two brokers. A shard that has moved
-   stays for COOL_DOWN_S.
+   picks the largest shard whose load is at most half the difference between the two brokers. A shard that has moved is
+   not moved again for COOL_DOWN_S.
 4. A round has at most MOVES_PER_ROUND moves. A broker that accepts no shards receives none and is excluded from the
    average.
 5. Nothing moves while the cluster's traffic is below WORTH_BYTES_PER_S, because a hand-off would cost more than it
@@ -76,7 +76,7 @@ class Balancer:
         return moves
 
     def moved(self, shard_id: int, now_s: float) -> None:
-        """Records an attempted move. The shard stays for COOL_DOWN_S whether or not the move succeeded."""
+        """Records an attempted move. The shard is not moved again for COOL_DOWN_S, even if the move failed."""
         self.moved_s[shard_id] = now_s
 
     def _uneven(self, levels: Levels) -> bool:

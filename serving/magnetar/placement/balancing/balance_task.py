@@ -36,7 +36,7 @@ from magnetar.v1 import admin_pb2 as pb
 SAMPLE_S = 5.0
 
 RESIGN_S = 1.0
-"""Timeout for resigning in the store. Failing that, the next leader is elected when the lease expires."""
+"""Timeout for resigning as leader. If resigning fails, the next leader is elected when the lease expires."""
 
 ELECTION = "balancer"
 

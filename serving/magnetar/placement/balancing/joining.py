@@ -4,7 +4,7 @@ A broker starts without shards, and would otherwise receive only the shards of n
 the cluster's balancer therefore moves an even share to it:
 
 1. The elected broker waits until no broker has joined or left for `quiet_s`. Brokers that start together thus receive
-   their shares together, and nothing moves between the steps of a rolling restart, where the next step would move it
+   their shares together, and no shard moves between the steps of a rolling restart, where the next step would move it
    again.
 2. A new broker waits at most PATIENCE times `quiet_s` for the cluster to become stable, so another broker that keeps
    crashing cannot delay its share forever.

@@ -21,7 +21,7 @@ SAMPLE_S_MIN = 0.5
 """Minimum interval between samples. Requests within this interval get the previous sample."""
 
 RECENT_S = 10.0
-"""The minimum period that recent rates cover. They cover at most about twice as much."""
+"""The minimum period that recent rates cover. The maximum is about twice as long."""
 
 QUIET_BYTES_PER_S = 1.0
 """A shard with less traffic than this is not reported."""

@@ -65,7 +65,7 @@ class RunningShardMoves(OperationProgress[ShardOperation, ShardMove]):
         return True
 
     def end_arrived(self, owners: Mapping[int, str]) -> None:
-        """For a cancelled operation, marks every move whose shard is at its target as done, even if not stored as such.
+        """Marks a cancelled operation's moves as done if their shards have arrived, whatever progress was stored.
 
         Args:
             owners: The owner of each shard that exists and has an owner.

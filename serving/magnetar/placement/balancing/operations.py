@@ -84,7 +84,7 @@ class ShardOperations:
         changed: dict[int, int] = {}
         async for item in self._records.under(keys.owned_prefix()):
             owner, shard_id = keys.parse_owned(item.key)
-            # A shard whose owner changes between two pages is listed in both.
+            # A shard whose owner changes between two pages of the listing can appear under both owners.
             if item.create_revision > changed.get(shard_id, 0):
                 owners[shard_id], changed[shard_id] = owner, item.create_revision
             if item.create_revision > revision:

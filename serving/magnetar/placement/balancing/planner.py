@@ -17,8 +17,8 @@ Rules for every plan:
 4. Stopping and drained brokers are not counted. They hand off their shards anyway, and receive none.
 5. Shards without a live owner do not move. They are claimed at the next request.
 
-The skew is the largest |share - average| / average of any counted broker, computed for both loads and shard counts,
-whichever is larger.
+The skew is the largest |share - average| / average of any counted broker. It is computed for both loads and shard
+counts, and the larger result is used.
 
 Pure: a plan is a function of one snapshot.
 """

@@ -5,7 +5,8 @@ completes, and then to the dispatcher. Messages that consumers nack or release t
 count or a delay has to be stored. A seek suspends dispatch until the seek is durable. Acknowledgements and nacks that
 arrive during that time are ignored, because they refer to messages delivered before the seek.
 
-This module has what both types of subscription share. See `stream_subscription.py` and `queue_subscription.py`.
+This module contains the code that both types of subscription share. See `stream_subscription.py` and
+`queue_subscription.py`.
 """
 
 from __future__ import annotations
@@ -359,7 +360,7 @@ class Subscription(ABC):
             RpcError: NOT_OWNER, SUBSCRIPTION_NOT_FOUND or UNAVAILABLE.
         """
         with self._translating_log_errors():
-            # Acknowledgements still take effect until the offset is known, because the seek may fail.
+            # The seek may fail while its offset is being looked up, so acknowledgements still take effect until then.
             floor = await offset_of(self._log, position)
             if self._log.cursors.get(self.name) is not self._cursor:
                 raise CursorNotFound(self.name)  # It was deleted meanwhile, and perhaps created again.
@@ -381,18 +382,18 @@ class Subscription(ABC):
     def sought_before(self, port: ConsumerPort) -> Attached:
         """Returns the response for a consumer whose seek the cursor has already applied.
 
-        The consumer's messages are redelivered, because it discards everything received before this response. Messages
-        held by other consumers are not affected.
+        The consumer's messages are redelivered, because the consumer discards everything received before this response.
+        Messages held by other consumers are not affected.
         """
         self._redeliver_to(port)
         return replace(self._attached(), next_offset=self._cursor.floor)
 
     @abstractmethod
     def _redeliver_to(self, port: ConsumerPort) -> None:
-        """Delivers the messages that this consumer holds again."""
+        """Redelivers the messages that this consumer holds."""
 
     def restart(self) -> Attached:
-        """Delivers everything again that is not acknowledged."""
+        """Redelivers all unacknowledged messages."""
         for port, consumer in self._ids.items():
             self._core.refund(consumer, *port.drop_deliveries())
         if self._lineage is not None:
@@ -469,7 +470,7 @@ class Subscription(ABC):
         """Passes the layout to the lineage task, unless this is a queue that has never been key-ordered.
 
         Such a queue reads no `Drained` records. Its lineage task would therefore regard every ancestor as unconsumed,
-        and keep a set of blocked slots for each of them in vain.
+        and would waste memory on a set of blocked slots for each of them.
         """
         if self._lineage is not None and (self._keeps_order or self._lineage.is_following):
             self._lineage.layout_changed(layout)
