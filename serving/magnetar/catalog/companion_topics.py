@@ -84,5 +84,8 @@ def occupied(record: TopicRecord, role: Role) -> str:
 
 
 def schedule_shards(source: TopicRecord) -> int:
-    """Returns the shard count for a new schedule topic, which matches the source topic so that it can keep up."""
+    """Returns the shard count for a new schedule topic.
+
+    The count is based on that of the source topic, so that the schedule topic can handle the same traffic.
+    """
     return min(SCHEDULE_SHARDS_MAX, sum(shard.state is ShardState.OPEN for shard in source.shards))

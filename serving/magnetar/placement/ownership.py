@@ -222,7 +222,7 @@ class Ownership:
         """Makes another broker the owner of a shard that is not open here. Open ledgers are fenced, as in a claim.
 
         Raises RpcError(NOT_OWNER) if this session does not own the shard, RpcError(UNAVAILABLE), ClaimLost,
-        ShardNotFound or MetadataUnavailable. After any of these errors, the owner is unchanged.
+        ShardNotFound or MetadataUnavailable. The owner is then unchanged.
         """
         session = self.require_session(also_leaving=True)
         metadata = await ShardMetadata.load(self._store, self._keyspace, shard_id, rng=self._rng)

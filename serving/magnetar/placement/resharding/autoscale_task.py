@@ -251,7 +251,10 @@ class AutoscaleTask:
 
 
 def _busy(traffic: Iterable[ShardLoad], policies: Iterable[Policy]) -> set[str]:
-    """Returns the topics that have a shard above the lowest split threshold of the default and these policies."""
+    """Returns the topics that have a shard above the lowest split threshold.
+
+    The lowest threshold is taken over the default policy and the given policies.
+    """
     default = DEFAULT.scaling.split_above
     lowest = min([default, *(policy.scaling.split_above or default for policy in policies)])
     return {load.topic for load in traffic if load.topic and load_of(load, lowest) > 1.0}

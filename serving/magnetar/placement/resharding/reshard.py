@@ -54,7 +54,10 @@ FIRST_EPOCH = 1
 
 STATE_BYTES_MAX = 512 << 10
 STATES_BYTES_MAX = 1_200_000
-"""Size limits for the cursor and producer state of one child and of all children, which is part of the transaction."""
+"""Size limits for the cursor and producer state of one child and of all children.
+
+The limits are needed because this state is written in the reshard transaction.
+"""
 
 
 class NextStep(Enum):
@@ -120,7 +123,7 @@ class EndedParent:
         """Returns the higher of the seek counts in the subscription's record and in this shard's cursor.
 
         A record that was restored from a backup may have the lower count. A child treats its parent as fully consumed
-        only if both have the same count.
+        only if the child and the parent have the same count.
         """
         return max(subscription.seeks, self.seeks.get(subscription.subscription_id, 0))
 

@@ -567,8 +567,9 @@ def _check_usable(order: ReshardRequest, parents: Sequence[ServedShard]) -> None
 async def _store_large_states(parents: Sequence[ServedShard]) -> None:
     """Stores the parents' large inline states outside their records.
 
-    The reshard transaction also writes the parents' records, and the records of new shards may be too large to fit.
-    Raises RpcError(UNAVAILABLE) if bookies are missing, or LogReleased.
+    The reshard transaction also writes the parents' records, and a parent that was itself created recently may still
+    have so much inline state that its record would not fit. Raises RpcError(UNAVAILABLE) if bookies are missing, or
+    LogReleased.
     """
     try:
         async with asyncio.timeout(STATE_S):

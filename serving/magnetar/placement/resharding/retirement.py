@@ -4,11 +4,13 @@ A shard is sealed when a split or merge replaces it with other shards. It is the
 when:
 
 1. all of its messages have been deleted, as subscriptions and retention allow; and
-2. none of its parents is in the layout. Parents are retired first because consumers find a shard's ancestors through
-   the layout, and would otherwise skip an ancestor that still has messages.
+2. none of its parents is in the layout. Parents are retired first because consumers find a shard's ancestors by
+   following parent links in the layout. Retiring a child first would break that chain, and consumers would skip an
+   ancestor that still has messages.
 
 One transaction deletes the shard and updates the topic's record. If its outcome is unknown, the broker closes the shard
-and, if it still exists, claims it again. The claim changes the shard's record, so the transaction can no longer apply.
+and, if the shard still exists, claims it again. The claim changes the shard's record, so the transaction can no longer
+apply.
 """
 
 from __future__ import annotations

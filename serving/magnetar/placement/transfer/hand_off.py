@@ -28,7 +28,7 @@ Invariants:
 3. The transaction closes the source's ledgers, so nothing has to be fenced. The only open ledger belongs to the target
    and is empty.
 4. A message is held by only one consumer. The source delivers nothing once it is HANDING OFF. The target delivers
-   nothing to a queue subscription until all consumers that the source named have reported which messages they hold,
+   nothing to a queue subscription until all consumers on the source's list have reported which messages they hold,
    waiting at most RECONNECT_GRACE_S.
 
 Crashes:
@@ -38,10 +38,10 @@ Crashes:
   handled like the crash of any owner.
 - If the source crashes before the transaction, the target queries it after SILENCE_S, gets no response, and claims the
   shard with fencing. If the source is alive after all, it is fenced and discovers the other claim. If the source
-  crashes after the transaction, the record names the target. The target learns this from its watch, after querying the
-  source without success, or with the next request for the shard.
-- A message lost between the two is handled like an unresponsive source: the target queries the source, and then reads
-  the shard's record to find the owner.
+  crashes after the transaction, the shard's record shows the target as the owner. The target learns this from its
+  watch, after querying the source without success, or with the next request for the shard.
+- A request or response that is lost between the two brokers is handled like an unresponsive source: the target queries
+  the source, and then reads the shard's record to find the owner.
 
 Pure: this module does no I/O.
 """

@@ -116,8 +116,8 @@ class ExpectedShards:
     def _responded(self, shard_id: int, source: Owner, epoch: int) -> pb.ReceiveShardResponse | None:
         """Returns the response to an earlier request for the same hand-off, if it is still valid.
 
-        If that response arrived too late, the source sends the request again, and meanwhile reports that the hand-off
-        is in progress.
+        If that response reached the source too late, the source sends the request again, and meanwhile reports that the
+        hand-off is in progress.
         """
         incoming = self._incoming.get(shard_id)
         if incoming is None or (incoming.source, incoming.epoch) != (source, epoch):
