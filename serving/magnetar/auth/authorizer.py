@@ -126,8 +126,8 @@ class AccessView:
     def authorize(self, caller: Caller, rule: Rule, resource: Resource | None) -> str | None:
         """Implements `authorizer.Authorize`.
 
-        On the port for servers, certificates are enforced in every access mode, because that port has always required
-        them, so enforcing them locks no client out.
+        On the port for servers, certificates are enforced in every access mode. This locks no client out, because that
+        port has always required certificates.
         """
         if self.mode is not AccessMode.ENFORCE and caller.port is not PortKind.SERVERS:
             return None

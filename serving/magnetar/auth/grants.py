@@ -116,7 +116,7 @@ def denial_message(principal: str, rule: Rule, resource: Resource | None) -> str
         return f"this request needs a token: pass one with --token-file or connect(token=...){where}"
     sufficient = SUFFICIENT[rule]
     least = min(sufficient, key=_ORDER.index)
-    # If several actions would suffice, the right one depends on what the caller does next.
+    # If several actions would suffice, the right one to grant depends on what the caller does next.
     actions = [Action.PRODUCE, Action.CONSUME] if {Action.PRODUCE, Action.CONSUME} <= sufficient else [least]
     topics = resource.topic.removesuffix(SCHEDULE_SUFFIX) if resource is not None and resource.topic else "TOPIC"
     if least in OF_THE_CLUSTER:

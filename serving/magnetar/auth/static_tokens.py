@@ -1,8 +1,9 @@
 """Tokens that the cluster itself issues, in the format `mgt_<id>_<secret>`.
 
-The secret has 256 random bits, so a single SHA-256 hash protects it. A slow hash before authentication would only help
-attackers flood the server. Kafka clients do not send the token; they prove that they know it (SCRAM). The SCRAM keys
-are computed once, at creation, because afterwards only the token's owner knows the secret.
+The secret has 256 random bits, so it cannot be guessed, and a single SHA-256 hash is enough to protect it. A slow hash
+before authentication would only help attackers flood the server. Kafka clients do not send the token; they prove that
+they know it (SCRAM). The SCRAM keys are computed once, at creation, because afterwards only the token's owner knows the
+secret.
 """
 
 from __future__ import annotations
@@ -18,8 +19,9 @@ PREFIX = "mgt_"
 ID_BYTES = 6
 SECRET_BYTES = 32
 SCRAM_ROUNDS = 4096
-"""The minimum that Kafka clients accept. More rounds would help for a user-chosen password, but not for a random
-secret.
+"""The lowest number of SCRAM hashing rounds that Kafka clients accept.
+
+More rounds would help for a user-chosen password, but not for a random secret.
 """
 
 

@@ -1,7 +1,7 @@
 """Internal topics, in which brokers store their own tables.
 
-Clients cannot name these topics, because a valid name never contains `~`. Each topic has one subscription, which
-retains the messages that the tables still need.
+The names of these topics contain `~`, which is not valid in a client's request, so clients cannot refer to them. Each
+topic has one subscription, which retains the messages that the tables still need.
 
 Pure: this module does no I/O.
 """

@@ -233,7 +233,7 @@ def reshard_with_mark(record: TopicRecord, mark: bytes) -> Reshard | None:
 def may_retire(record: TopicRecord, shard_id: int) -> bool:
     """Returns whether an empty sealed shard can be removed from the layout.
 
-    Its parents must be removed first, or consumers would not see them.
+    Its parents must be removed first, because consumers find them only through this shard's parent links.
     """
     shard = shard_of(record, shard_id)
     present = {other.shard_id for other in record.shards}

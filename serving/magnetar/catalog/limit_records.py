@@ -15,7 +15,10 @@ from magnetar.node.authorization import Caller, PortKind
 
 
 def scopes_of(caller: Caller, topic: str) -> tuple[Scope, ...]:
-    """Returns the scopes whose limits apply when the caller uses the topic. A certificate has no limits of its own."""
+    """Returns the scopes whose limits apply when the caller uses the topic.
+
+    A caller that authenticates with a certificate is subject only to the namespace's limits.
+    """
     namespace = Scope(NAMESPACE, topic.rpartition("/")[0])
     return (namespace,) if caller.port is PortKind.SERVERS else (namespace, Scope(PRINCIPAL, caller.principal))
 

@@ -39,8 +39,9 @@ class ProducerNames:
         with the same name. Producers of that topic may still be running and would otherwise be mistaken for this
         connection.
 
-        The first epoch also grows with the topic's layout epoch, which a restore from backup raises. A name that was
-        registered after the backup has no record, but shards still remember its epoch and would reject a lower one.
+        The first epoch also grows with the topic's layout epoch, which a restore from backup raises. This matters
+        because a name that was registered after the backup has no record after the restore, but shards still remember
+        its epoch and would reject a lower one.
 
         Args:
             newest_known: Register only if this is still the newest epoch. A request may arrive long after its client

@@ -75,7 +75,7 @@ class SubscriptionRecords:
         """Returns whether the subscription with this ID has no record while its topic still has one.
 
         Call this before deleting any of the subscription's data. If the topic's record is missing too, the metadata may
-        yet be restored from a backup.
+        have been lost and may yet be restored from a backup, so the data must be kept.
 
         Raises MetadataUnavailable, or RpcError if reads remain stale.
         """

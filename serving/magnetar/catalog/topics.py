@@ -151,7 +151,7 @@ class TopicCatalog:
         return await self._cache.read(topic)
 
     def written(self, stored: StoredTopic) -> None:
-        """Applies a change that this broker made to the cache and the listeners, without waiting for the watch."""
+        """Passes this broker's own change on to the cache and the listeners, without waiting for the watch."""
         topic = stored.record.topic
         self._cache.changed(topic, stored.record, stored.mod_revision)
         for callback in self.on_topic:
@@ -200,8 +200,9 @@ class TopicCatalog:
         """Returns the topic's record, creating the topic with one shard if it does not exist.
 
         If `role` is given, an existing topic without that role is rejected. The exception is that an ordinary topic can
-        become a dead letter topic if `may_change` returns true; the caller needs that permission because the topic's
-        retention changes. A new topic with a role is rejected while the cluster's feature level does not allow it.
+        become a dead letter topic if `may_change` returns true; the caller needs permission to change the topic,
+        because the conversion changes its retention. A new topic with a role is rejected while the cluster's feature
+        level does not allow it.
 
         Raises RpcError.
         """
@@ -485,8 +486,8 @@ class TopicCatalog:
     async def mark_schedule(self, topic: str) -> TopicRecord | None:
         """Like `mark_deleting`, but marks the schedule topic of a topic that is already marked.
 
-        Returns None if there is no schedule topic, or if the deletion has finished. In that case the name may belong to
-        a new topic with its own schedule topic.
+        Returns None if there is no schedule topic, or if the deletion has finished. After a finished deletion, the name
+        may belong to a new topic with its own schedule topic.
         """
         for _ in range(CAS_ATTEMPTS):
             schedule = await self._cache.read(schedule_of(topic))
