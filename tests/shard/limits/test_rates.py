@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import math
 
 import pytest
@@ -9,7 +10,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from magnetar.shard.limits.accounts import Throttle
-from magnetar.shard.limits.pacer import Reservations
+from magnetar.shard.limits.pacer import ConsumerPacer, Reservations
 from magnetar.shard.limits.rates import Charge, Meter, broker_share
 
 
@@ -76,6 +77,16 @@ def test_a_delivery_that_grew_while_it_waited_is_sent_and_charged_in_full() -> N
     assert consumer.reserve(300, 0, 0.5) == 0
     consumer.spend(300, 0, 0.5)
     assert limited.debt_s == 2
+
+
+async def test_a_consumer_whose_credit_grew_while_it_waited_gets_only_what_it_paid_for() -> None:
+    limited = meter(2)
+    Charge([limited], 1000, 0, asyncio.get_running_loop().time())
+    pacer = ConsumerPacer(reservations(limited).throttle, lambda: None, splits_batches=True)
+    assert pacer.allow(1, 10) == 0
+    limited.messages.set_limit(10**9)
+    assert pacer.allow(500, 10) == 1
+    pacer.close()
 
 
 def test_a_consumer_that_leaves_while_it_waits_leaves_no_debt() -> None:

@@ -26,6 +26,11 @@ class Reservations:
         self._charge: Charge | None = None
         self._messages = self._size_bytes = 0.0
 
+    @property
+    def reserved_messages(self) -> float:
+        """The number of messages that the pending reservation covers, or infinity if there is none."""
+        return math.inf if self._charge is None else self._messages
+
     def portion(self) -> tuple[float, float]:
         """Returns the most messages and bytes to deliver at once. Either is infinite if it has no limit."""
         meters = self.throttle.delivery
@@ -88,6 +93,7 @@ class ConsumerPacer:
             return messages
         if self._splits_batches:
             messages_max, size_bytes_max = self._reservations.portion()
+            messages_max = min(messages_max, self._reservations.reserved_messages)
             messages = max(int(min(messages, messages_max, size_bytes_max / message_bytes)), 1)
         wait_s = self._reservations.reserve(messages, messages * message_bytes, self._loop.time())
         if not wait_s:
