@@ -1,7 +1,7 @@
 """`make screenshots`: takes the pictures of the console for the README and the manual. It takes three minutes.
 
-One picture shows the overview of a healthy cluster, and the other a topic whose shards were split and merged while it
-was in use. The cluster runs in this process, on free ports and in a temporary directory. Needs Debian's `chromium`.
+They show a healthy cluster, a topic whose shards were split and merged while it was in use, the segments of a topic,
+and a rebalance plan. The cluster runs in this process, on free ports and in a temporary directory. Needs `chromium`.
 """
 
 from __future__ import annotations
@@ -17,15 +17,27 @@ from playwright.async_api import async_playwright
 from magnetar.client import EARLIEST, Client, connect
 from magnetar.console.server import ConsoleServer
 from testing.broker_world import Cluster
+from testing.console_world import fill
 
 PICTURES = Path(__file__).resolve().parents[1] / "docs/images"
 TOPICS = {"arrivals": 2_400, "delays": 180}
+SEGMENT_BYTES = 256 << 10
 SECONDS = 150
 SPLIT_AT, SPLIT_AGAIN_AT, MERGE_AT = 30, 60, 100
 """Seconds after the first message."""
 
 
-async def prepare(client: Client) -> None:
+async def add_bookies(cluster: Cluster) -> None:
+    """Starts one more bookie in each of three racks."""
+    for rack in ("eu-1a", "eu-1b", "eu-1c"):
+        await cluster.start_bookie(f"bookie{len(cluster.bookies)}", {"rack": rack})
+
+
+async def prepare(cluster: Cluster, client: Client) -> None:
+    await client.admin.topics.create("radar", shards=3)
+    await fill(client, "radar", 100, SEGMENT_BYTES // 4)
+    await add_bookies(cluster)
+    await fill(client, "radar", 100, SEGMENT_BYTES // 4)
     for topic, count in TOPICS.items():
         await client.admin.topics.create(topic, shards=2)
         async with client.producer(topic) as producer:
@@ -61,27 +73,28 @@ async def publish_departures(client: Client) -> None:
             await asyncio.sleep(1.0)
 
 
-async def take_picture(address: str, name: str, scheme: str, text: str, height: int = 750) -> None:
-    """Saves a picture of the page once it shows this text."""
+async def take_picture(address: str, name: str, scheme: str, text: str, height: int | None = 750) -> None:
+    """Saves a picture of the page once it shows this text. Without `height`, saves only the part with the text."""
     async with async_playwright() as started:
         browser = await started.chromium.launch(
             executable_path=shutil.which("chromium"), args=["--no-sandbox", "--disable-background-networking"]
         )
-        page = await browser.new_page(viewport={"width": 1280, "height": height}, color_scheme=scheme)
+        page = await browser.new_page(viewport={"width": 1280, "height": height or 750}, color_scheme=scheme)
         await page.goto(address)
         await page.get_by_text(text).first.wait_for(timeout=60_000)
-        await page.screenshot(path=PICTURES / name)
+        await page.evaluate("document.querySelector('main').removeAttribute('data-live')")
+        part = page if height else page.locator("figure, section", has_text=text)
+        await part.screenshot(path=PICTURES / name)
         await browser.close()
 
 
 async def main() -> None:
     with tempfile.TemporaryDirectory(prefix="magnetar-") as folder:
         async with Cluster(Path(folder)) as cluster:
-            for number in range(3):
-                await cluster.start_bookie(f"bookie{number}")
-            server = f"127.0.0.1:{(await cluster.start_broker()).port}"
+            await add_bookies(cluster)
+            server = f"127.0.0.1:{(await cluster.start_broker(segment_bytes=SEGMENT_BYTES)).port}"
             async with connect(server) as client:
-                await prepare(client)
+                await prepare(cluster, client)
                 console = ConsoleServer(server, 0)
                 address = console.start()
                 handling = asyncio.create_task(handle_departures(client))
@@ -90,7 +103,10 @@ async def main() -> None:
                 assert not problems, problems
                 await take_picture(address, "console.png", "light", "Busiest topics")
                 topic = f"{address}/topics/public/default/departures"
-                await take_picture(topic, "console-topic.png", "dark", "Shards over time", 940)
+                await take_picture(topic, "console-topic.png", "dark", "Shards over time", 1250)
+                radar, plan = f"{address}/topics/public/default/radar", f"{address}/cluster/change/rebalance"
+                await take_picture(radar, "console-segments.png", "light", "rack eu-1a", height=None)
+                await take_picture(plan, "console-rebalance.png", "light", "Bytes per bookie", height=None)
                 handling.cancel()
                 await asyncio.to_thread(console.stop)
 

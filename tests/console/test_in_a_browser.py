@@ -28,6 +28,10 @@ PAGES = (
     f"{TOPIC}/change/split",
     f"{BILLING}/change/delete",
     "/storage",
+    "/topics/public/default/large",
+    "/bookies/bookie0",
+    "/brokers/broker0",
+    "/groups",
 )
 
 pytestmark = pytest.mark.skipif(not CHROMIUM, reason="Debian's chromium is not installed")
@@ -39,6 +43,8 @@ def server() -> Iterator[str]:
         with connect(address) as client:
             client.admin.topics.create("orders", shards=4)
             client.admin.subscriptions.create("orders", "billing", type="queue")
+            with client.producer("large") as producer:
+                producer.send_many([b"x" * 1000] * 20)
         yield address
 
 
@@ -88,6 +94,23 @@ def test_pages_fit_the_screen_and_obey_their_content_policy(
     assert complaints == []
 
 
+def test_the_segment_map_leads_to_messages_whose_ids_stay_on_one_line(
+    console: str, chromium: Browser, complaints: list[str]
+) -> None:
+    page = open_page(chromium, complaints)
+    page.goto(f"{console}/topics/public/default/large")
+    colours = {
+        page.get_by_role("link", name=name).evaluate("a => getComputedStyle(a).color") for name in ("Delete", "Split")
+    }
+    assert len(colours) == 2
+    page.locator(".segments svg a").click()
+    page.get_by_text("Segments, newest first").wait_for()
+    page.get_by_role("link", name="Messages").click()
+    assert page.locator("td[data-column=id] a").first.evaluate("a => a.getClientRects().length") == 1
+    page.close()
+    assert complaints == []
+
+
 def test_a_link_within_a_sentence_is_more_than_a_colour(console: str, chromium: Browser, complaints: list[str]) -> None:
     page = open_page(chromium, complaints)
     page.goto(f"{console}/topics")
@@ -130,9 +153,14 @@ def test_a_message_is_published_and_skipped_with_the_keyboard_alone(
     page.get_by_role("link", name="Message ").press("Enter")
     page.get_by_text("<b>hello</b>").wait_for()
     page.goto(f"{console}{BILLING}/change/skip")
-    page.get_by_label("number of messages").press_sequentially("1")
+    page.get_by_label("number of messages").press_sequentially("01")
     page.keyboard.press("Enter")
-    page.get_by_role("button", name="Skip 1 message").press("Enter")
+    page.get_by_role("button", name="Skip 1 message").wait_for()
+    page.wait_for_load_state()
+    page.get_by_label("number of messages").fill("1")
+    assert page.get_by_role("button", name="Skip 1 message").is_disabled(), "the form was edited after the preview"
+    page.keyboard.press("Enter")
+    page.get_by_role("button", name="Skip 1 message", disabled=False).press("Enter")
     page.get_by_text("billing has skipped 1 message").wait_for()
     page.close()
     assert complaints == []

@@ -38,7 +38,8 @@ HEADERS: Mapping[str, str] = {
     "Referrer-Policy": "same-origin",
 }
 
-NAVIGATION = (("Cluster", "/"), ("Topics", "/topics"), ("Storage", "/storage"), ("Brokers", "/brokers"))
+TOPIC_NAVIGATION = (("Topics", "/topics"), ("Consumer groups", "/groups"), ("Schemas", "/schemas"))
+NAVIGATION = (("Cluster", "/"), *TOPIC_NAVIGATION, ("Storage", "/storage"), ("Brokers", "/brokers"))
 
 
 def create_app(
@@ -69,7 +70,7 @@ def pages_of(
         change_client: A client with a longer timeout, for changes.
         user: The name of the logged-in user.
     """
-    navigation = NAVIGATION if permissions.cluster else NAVIGATION[1:2]
+    navigation = list(NAVIGATION if permissions.cluster else TOPIC_NAVIGATION)
     changes = ChangePages(change_client)
 
     def shown(page_of: PageOf) -> Callable[[Request], Awaitable[Response]]:
@@ -98,6 +99,10 @@ def pages_of(
     messages = MessagePages(own.client, shared.searches, shows_messages=permissions.messages)
     live = LivePages(own, shared if permissions.cluster else own, permissions, history)
     pages = {**messages.routes(), **live.routes()}
+    # Without a login, a read-only console must not show every local user the grants that its own token may list.
+    if user or permissions.changes:
+        pages["/access"] = live.access
+        navigation.append(("Access", "/access"))
     routes = [Route(path, shown(page_of), methods=["GET"]) for path, page_of in pages.items()]
     if permissions.changes:
         routes += [Route(path, changing(of), methods=["GET", "POST"]) for path, of in changes.routes().items()]

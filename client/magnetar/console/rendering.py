@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from functools import cache
 from pathlib import Path
+from urllib.parse import quote
 
 from jinja2 import Environment, FileSystemLoader, StrictUndefined, Template
 from starlette.requests import Request
@@ -15,6 +16,12 @@ from magnetar.console.widgets.page import Page
 from magnetar.text.format import printable, printable_lines
 
 FOLDER = Path(__file__).parent
+
+ROWS_MAX = 500
+"""No table shows more rows than this. Lists that are expected to be long have pages instead."""
+
+AREAS = {"/bookies": "/storage", "/rebalancing": "/storage", "/messages": "/topics"}
+"""The navigation link that is highlighted for URLs that have no link of their own."""
 
 
 def rendered(
@@ -33,7 +40,17 @@ def rendered(
         token: The CSRF token, which proves that a form came from this console.
         user: The name of the logged-in user.
     """
-    shown = _template().render(page=page, path=request.url.path, pages=navigation, token=token, user=user)
+    area = "/" + request.url.path.split("/")[1]
+    shown = _template().render(
+        page=page,
+        path=quote(request.scope["path"]),
+        area=AREAS.get(area, area),
+        name=request.query_params.get("name"),
+        rows_max=ROWS_MAX,
+        pages=navigation,
+        token=token,
+        user=user,
+    )
     return HTMLResponse(shown, status)
 
 

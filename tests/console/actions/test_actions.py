@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import re
+from datetime import timedelta
 from html import unescape
 
 import httpx
@@ -15,33 +16,10 @@ from magnetar.console.app import create_app
 from magnetar.console.data.query_cache import QueryCache
 from magnetar.console.http.permissions import Permissions
 from testing.broker_world import Cluster
-from testing.console_text import main_text, text_of
+from testing.console_text import HERE, change, forms_of, main_text, text_of
 
 TOPIC = "/topics/public/default/orders"
 MAILER = f"{TOPIC}/subscriptions/mailer"
-HERE = {"Sec-Fetch-Site": "same-origin"}
-
-
-def forms_of(response: httpx.Response) -> list[dict[str, str]]:
-    """The fields of each form in the main part, as a browser would send them."""
-    main = response.text.partition("<main")[2]
-    return [
-        {
-            unescape(name): unescape(value)
-            for name, value in re.findall(r'<input type="\w+" name="([^"]*)" value="([^"]*)"', form)
-        }
-        for form in re.findall(r"<form(.*?)</form>", main, re.DOTALL)
-    ]
-
-
-async def change(browser: httpx.AsyncClient, path: str, typed: str = "", **values: str) -> tuple[str, str]:
-    """What the dry run says, and then the change."""
-    page = await browser.get(path)
-    if values:
-        page = await browser.post(path, data={**forms_of(page)[0], **values}, headers=HERE)
-    planned = main_text(page)
-    confirm = {**forms_of(page)[-1], **({"typed": typed} if typed else {})}
-    return planned, main_text(await browser.post(path, data=confirm, headers=HERE))
 
 
 async def publish(client: Client, count: int) -> None:
@@ -214,3 +192,36 @@ async def test_a_console_that_only_looks_has_no_changes(client: Client, broker: 
             assert "/change/" not in (await browser.get(path)).text
         assert (await browser.get(f"{TOPIC}/change/delete")).status_code == 404
         assert (await browser.post(f"{TOPIC}/change/delete", headers=HERE)).status_code == 404
+        assert (await browser.get("/access")).status_code == 404
+
+
+async def test_a_topic_is_created_and_gets_a_quota_and_replicas(browser: httpx.AsyncClient, client: Client) -> None:
+    path = "/topics/change/create"
+    assert path in (await browser.get("/topics")).text
+    for values in ({"name": ""}, {"name": "a b"}, {"name": "a", "count": "0"}, {"name": "a", "count": "65"}):
+        assert "Problem" in (await change(browser, path, **values))[0]
+    planned, done = await change(browser, path, name="orders", layout="partitions", count="3")
+    assert "magnetar topics create orders --partitions 3" in planned
+    assert "orders was created with 3 partitions" in done
+    assert await client.admin.topics.list() == ["public/default/orders"]
+    assert len((await client.admin.topics.describe("orders")).partitions) == 3
+    await change(browser, f"{TOPIC}/change/policy", quota_bytes="1GB", quota_action="drop-oldest", replicas="2/2/2")
+    policy = await client.admin.topics.policy("orders")
+    assert (policy.quota_bytes, policy.quota_action, policy.replicas) == (10**9, "drop-oldest", "2/2/2")
+
+
+async def test_grants_and_tokens_are_listed_and_revoked(browser: httpx.AsyncClient, client: Client) -> None:
+    access = client.admin.access
+    token = await access.tokens.create("ann", expires=timedelta(days=1))
+    await access.grant("token:ann", "shop/us/*", "consume")
+    await change(browser, "/access/change/grant", principal="token:ann", actions="produce, consume", topics="shop/eu/*")
+    page = await browser.get("/access")
+    assert "token:ann produce, consume shop/eu/*" in main_text(page)
+    assert (token.id in page.text, token.secret in page.text) == (True, False)
+    assert "fill in" in (await change(browser, "/access/change/revoke", principal="token:ann"))[0]
+    [link] = map(unescape, re.findall(r'href="([^"]*%2Feu[^"]*)">', page.text))
+    assert forms_of(await browser.get(link, headers={"Sec-Fetch-Site": "none"}))[0]["principal"] == ""
+    await change(browser, link, **forms_of(await browser.get(link, headers=HERE))[0])
+    assert [one.topics for one in await access.list()] == ["shop/us/*"]
+    await change(browser, f"/access/tokens/{token.id}/change/revoke", typed=token.id)
+    assert await access.tokens.list() == []

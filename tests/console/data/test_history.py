@@ -47,6 +47,14 @@ def test_both_resolutions_end_now_and_gaps_stay_gaps() -> None:
     assert known(history.series(CLUSTER, 1000.0 + 3 * 7200, FINE)[0]) == [9]
 
 
+def test_a_line_drops_to_zero_when_its_topic_is_known_to_be_idle() -> None:
+    history = TrafficHistory()
+    history.add(0.0, traffic(5.0, topics=1))
+    history.add(10.0, replace(traffic(0.0), silent=("broker1",)))
+    history.add(20.0, traffic(0.0))
+    assert str(history.series("t0", 20.0, FINE)[0][-3:]) == "[5.0, nan, 0.0]"
+
+
 def test_memory_is_bounded_and_the_cluster_stays() -> None:
     history = TrafficHistory()
     history.add(0.0, traffic(1.0, topics=SERIES_MAX + 50))
@@ -111,11 +119,14 @@ def test_changes_of_servers_become_events() -> None:
 
 def test_a_chart_begins_at_zero_and_has_gaps() -> None:
     gap = float("nan")
-    drawn = chart("Traffic", [("in", [gap, 5.0, 10.0, gap, 0.0])], str, "2 h ago")
+    drawn = chart("Traffic", [("in", [gap, 5.0, 10.0, gap, 0.0])], str, NOW.timestamp() + 90, 60)
     assert drawn is not None
-    assert drawn.lines[0].path == f"M250 {(HEIGHT + 2) // 2}L500 2M{WIDTH} {HEIGHT}"
-    assert (drawn.top, drawn.lines[0].last) == ("10.0", "0.0")
-    assert chart("Traffic", [("in", [gap, 1.0])], str, "") is None
+    assert drawn.lines[0].path == f"M250 {HEIGHT // 2}L500 0M{WIDTH} {HEIGHT}"
+    assert (drawn.values, drawn.lines[0].last) == (["10", "8", "6", "4", "2", "0"], "0.0")
+    assert drawn.times == [(12.5, "23:58"), (37.5, "23:59"), (62.5, "01 Jan"), (87.5, "00:01")]
+    for largest, top in ((0.0, "1"), (0.3, "1"), (42_500.0, "50000"), (51.0, "60")):
+        assert chart("Traffic", [("in", [0.0, largest])], str, 100, 10).values[0] == top
+    assert chart("Traffic", [("in", [gap, 1.0])], str, 100, 10) is None
 
 
 def part(shard: int, first: int, last: int) -> CutPart:

@@ -18,6 +18,7 @@ from typing import Any
 import httpx
 import pytest
 
+from magnetar.client import Schema
 from magnetar.client.sync import connect
 from magnetar.console.http.site import site_of
 from magnetar.console.routes.login import FIELD
@@ -143,6 +144,33 @@ def test_each_person_sees_what_their_token_allows(browser: httpx.Client, tokens:
     assert "Storage" not in page
     assert "magnetar access grant token:ann view '*/*/*'" in unescape(body_text(browser.get("/brokers")))
     assert "does not have permission" in body_text(browser.get("/brokers/a/change/drain"))
+
+
+def test_lists_and_downloads_use_the_permissions_of_the_user(
+    browser: httpx.Client, context: Path, tokens: dict[str, str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("magnetar.console.data.query_cache.PAGE_WAIT_S", PATIENCE_S)
+    with connect(context=context) as client:
+        for topic in ("shop/eu/returns", "bank/eu/secrets"):
+            with client.producer(topic, schema=Schema.avro('"int"')) as producer:
+                producer.send(1)
+            client.admin.subscriptions.create(topic, "audit")
+        client.admin.access.grant("token:max", "*/*/*", "view")
+        client.admin.access.grant("token:max", "shop/eu/*", "consume")
+        log_in(browser, client.admin.access.tokens.create("max", expires=timedelta(hours=1)).secret)
+    assert browser.get("/topics/bank/eu/secrets/messages/download").status_code == 403
+    assert browser.get("/topics/shop/eu/returns/messages/download").json()["value"] == 1
+    lists = ("/groups", "/schemas", "/storage", "/topics?order=size")
+    log_in(browser, tokens["ida"])
+    assert all("secrets" in browser.get(path).text for path in lists[:3])  # The shared topic names may be 30 s old.
+    assert "token:eve" in browser.get("/access").text
+    log_in(browser, tokens["ann"])
+    assert not any("secrets" in browser.get(path).text for path in lists)
+    assert all("returns" in browser.get(path).text for path in lists[:2])
+    access = body_text(browser.get("/access"))
+    assert ("token:ann produce, consume" in access, "token:eve" in access, "Problem" in access) == (True, False, False)
+    topic = browser.get("/topics/shop/eu/returns").text
+    assert ("Where the segments are stored" in topic, "/bookies/" in topic) == (True, False)
 
 
 def test_other_sites_cannot_log_in_or_out(browser: httpx.Client, tokens: dict[str, str]) -> None:

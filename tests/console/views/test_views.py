@@ -73,7 +73,7 @@ def test_a_finding_leads_to_the_page_of_what_it_is_about() -> None:
     findings = tuple(HealthFinding("problem", str(number), *one, ()) for number, one in enumerate(about))
     health = ClusterHealth(False, 1, 1, 0, 0, tuple(one.text for one in findings), (), findings)
     page = cluster_page(Seen(health), NOT_YET, NOT_YET, NOT_YET)
-    assert [one.href for one in page.remarks] == ["/topics/a/b/c/subscriptions/s", "/topics/a/b/c", "", "/storage"]
+    assert [one.href for one in page.remarks] == ["/topics/a/b/c/subscriptions/s", "/topics/a/b/c", "", "/bookies/k"]
 
 
 def test_many_problems_are_counted() -> None:

@@ -7,7 +7,15 @@ from typing import Literal, cast, get_args
 from magnetar.client import Client, RebalanceOperation, RebalancePlan
 from magnetar.console.actions.action import Changes, Outcome, PageChange, notes
 from magnetar.console.widgets.form import FormField, Values
-from magnetar.console.widgets.page import Cell, Section, command, measured, number
+from magnetar.console.widgets.moves import plan_sections
+from magnetar.console.widgets.page import (
+    Cell,
+    Section,
+    broker_path,
+    command,
+    number,
+    operation_path,
+)
 from magnetar.text.format import human_bytes, human_seconds, number_of
 from magnetar.text.quantities import human_rate, parse_rate
 
@@ -21,7 +29,7 @@ def broker_changes(client: Client, broker: str) -> Changes:
 
     async def drain(_values: Values, dry_run: bool) -> Outcome:
         found = await brokers.drain(broker, dry_run=dry_run)
-        rows = [(Cell(target), number(shards)) for target, shards in found.targets.items()]
+        rows = [(Cell(target, href=broker_path(target)), number(shards)) for target, shards in found.targets.items()]
         shards = number_of(found.shards, "shard")
         text = f"{broker} {'would' if dry_run else 'will'} hand off {shards} to other brokers and receive no new shards"
         targets = Section("", ("target broker", "shards"), rows, "The broker owns no shards.")
@@ -80,9 +88,11 @@ def cluster_changes(client: Client) -> Changes:
         words = command("rebalance", "apply", *options)
         if dry_run or not plan.moves:
             button = "Start rebalance" if plan.moves else ""
-            return Outcome(_plan_text(plan, throttle), button, [_shares(plan)], notes(plan.notes), words)
+            return Outcome(_plan_text(plan, throttle), button, plan_sections(plan), notes(plan.notes), words)
         operation = await rebalance.apply(plan, throttle=None if plan.of_brokers else throttle)
-        return Outcome(f"Rebalance {operation.operation} has started", link=("View progress", "/storage"))
+        return Outcome(
+            f"Operation {operation.operation} has started", link=("View progress", operation_path(operation.operation))
+        )
 
     return {
         "rebalance": PageChange(
@@ -100,12 +110,21 @@ def cluster_changes(client: Client) -> Changes:
                 ),
                 FormField("throttle", "throttle", THROTTLE, hint="limit on the total copy rate"),
             ],
+            previews_first=True,
         )
     }
 
 
 def operation_changes(client: Client, operation: str) -> Changes:
     rebalance = client.admin.rebalance
+    back = (f"Operation {operation}", operation_path(operation))
+
+    async def throttle(values: Values, dry_run: bool) -> Outcome:
+        typed = values.get("throttle", "").strip()
+        rate = parse_rate(typed)
+        await rebalance.throttle(operation, rate, dry_run=dry_run)
+        text = f"The total copy rate {'would be' if dry_run else 'is now'} limited to {human_rate(rate)}"
+        return Outcome(text, "Set throttle", command=command("rebalance", "throttle", typed, operation))
 
     def change(verb: str, words: str) -> PageChange:
         async def run(_values: Values, dry_run: bool) -> Outcome:
@@ -115,9 +134,12 @@ def operation_changes(client: Client, operation: str) -> Changes:
                 text, f"{verb.capitalize()} rebalance", notes_of(words), command=command("rebalance", verb, operation)
             )
 
-        return PageChange(f"{verb.capitalize()} {operation}", run, ("Storage", "/storage"))
+        return PageChange(f"{verb.capitalize()} {operation}", run, back)
 
     return {
+        "throttle": PageChange(
+            f"Throttle {operation}", throttle, back, [FormField("throttle", "throttle", hint=f"such as {THROTTLE}")]
+        ),
         "pause": change("pause", "Moves in progress will finish, and no new moves will start."),
         "resume": change("resume", "The rebalance continues with its remaining moves."),
         "cancel": change("cancel", "Partly copied replicas are deleted. Completed moves are not undone."),
@@ -135,16 +157,3 @@ def _plan_text(plan: RebalancePlan, throttle: int) -> str:
         return f"{number_of(len(plan.moves), 'shard')} would move between brokers"
     time = f"{human_seconds(plan.seconds_at(throttle))} at {human_rate(throttle)}"
     return f"{number_of(len(plan.moves), 'replica')} ({human_bytes(plan.bytes)}) would move, which takes {time}"
-
-
-def _shares(plan: RebalancePlan) -> Section:
-    if plan.of_brokers:
-        rows = [(Cell(b.broker), number(b.shards_before), number(b.shards_after)) for b in plan.brokers]
-        return Section("", ("broker", "shards before", "shards after"), rows)
-
-    def amount(stored: int) -> Cell:
-        return measured(human_bytes(stored)) if plan.goal == "bytes" else number(stored)
-
-    return Section(
-        "", ("bookie", "before", "after"), [(Cell(b.bookie), amount(b.before), amount(b.after)) for b in plan.bookies]
-    )

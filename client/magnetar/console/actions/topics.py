@@ -1,9 +1,8 @@
-"""Console actions for a topic: publish a test message, split, merge, set the policy, redrive dead letters and
-delete."""
+"""Console actions for a topic: create, publish, split, merge, set the policy, republish dead letters and delete."""
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 from datetime import timedelta
 from typing import Any
@@ -36,14 +35,55 @@ _POLICY = (
     FormField("retention_bytes", "retention size", hint="for acknowledged messages per shard, such as 10GB"),
     FormField("ttl", "message TTL", hint="for unacknowledged messages, such as 30d"),
     FormField("expire_subscriptions", "subscription expiry", hint="time without a consumer, such as 90d"),
+    FormField("quota_bytes", "backlog quota", hint="per subscription and shard, such as 1GB"),
+    FormField(
+        "quota_action",
+        "action at the quota",
+        kind="select",
+        choices=("", "wait", "drop-oldest"),
+        hint="wait blocks producers",
+    ),
+    FormField("replicas", "replicas", hint="bookies per segment / copies / required acks, such as 3/3/2"),
+    FormField(
+        "racks",
+        "rack placement",
+        kind="select",
+        choices=("", "prefer", "strict"),
+        hint="strict: two racks must store each message",
+    ),
 )
-_PARSERS = {
+_PARSERS: Mapping[str, Callable[[str], object]] = {
+    **dict.fromkeys(("auto", "quota_action", "replicas", "racks"), str.strip),
+    "quota_bytes": parse_size,
     "split_above": parse_traffic,
     "retention": parse_period,
     "retention_bytes": parse_size,
     "ttl": parse_period,
     "expire_subscriptions": parse_period,
 }
+
+
+def topic_list_changes(client: Client) -> Changes:
+    async def create(values: Values, dry_run: bool) -> Outcome:
+        name, count = values.get("name", "").strip(), whole_number(values, "count")
+        unit = "partition" if values.get("layout") == "partitions" else "shard"
+        count = 1 if count is None else count
+        shards, partitions = (count, None) if unit == "shard" else (None, count)
+        found = await client.admin.topics.create(name, shards=shards, partitions=partitions, dry_run=dry_run)
+        return Outcome(
+            f"{short(found.topic)} {'would be' if dry_run else 'was'} created with {number_of(count, unit)}",
+            "Create topic",
+            command=command("topics", "create", name, f"--{unit}s", str(count)),
+            link=(f"Topic {short(found.topic)}", topic_path(found.topic)),
+        )
+
+    hint = "shards can split and merge; partitions are fixed, as Kafka clients require"
+    fields = [
+        FormField("name", "name", hint="such as orders, or tenant/namespace/orders"),
+        FormField("layout", "layout", "shards", "select", hint, ("shards", "partitions")),
+        FormField("count", "number of shards or partitions", "1", "number"),
+    ]
+    return {"create": PageChange("Create a topic", create, ("All topics", "/topics"), fields)}
 
 
 def topic_changes(client: Client, topic: str) -> Changes:
@@ -207,7 +247,7 @@ def _policy_value(name: str, values: Values) -> Any:
     parse = _PARSERS.get(name)
     if parse is not None:
         return parse(values[name])
-    return values[name] if name == "auto" else whole_number(values, name)
+    return whole_number(values, name)
 
 
 def _shown(name: str, value: object) -> str:
@@ -215,4 +255,6 @@ def _shown(name: str, value: object) -> str:
         return "none"
     if isinstance(value, timedelta):
         return human_period(value.total_seconds())
-    return human_size(value) if name in ("split_above", "retention_bytes") and isinstance(value, int) else str(value)
+    if isinstance(value, int) and name in _PARSERS:
+        return human_size(value) + ("/s" if name == "split_above" else "")
+    return str(value)

@@ -8,15 +8,12 @@ from datetime import UTC, datetime
 from pathlib import Path
 
 from magnetar.client import Client
-from magnetar.console.data.history import FINE, TrafficHistory
+from magnetar.console.data.history import BUSIEST, FINE, TrafficHistory
 from magnetar.console.data.history_clock import now_s
 from magnetar.console.data.query_cache import QueryCache
 from magnetar.console.data.saved_history import encoded, write_history
 
 log = logging.getLogger("magnetar.console.collector")
-
-BUSIEST = 200
-"""The number of topics, and the number of subscriptions, that are recorded."""
 
 SAVED_S = 300.0
 """Interval between saves of the history. It is also saved on shutdown."""
@@ -54,7 +51,7 @@ def _save(folder: Path, data: bytes) -> None:
 async def look(client: Client, responses: QueryCache, history: TrafficHistory) -> None:
     admin = client.admin
     traffic, brokers, bookies = await asyncio.gather(
-        responses.get("traffic", lambda: admin.cluster.traffic(count=BUSIEST), FINE.step_s / 2),
+        responses.get("traffic", lambda: admin.cluster.traffic(count=BUSIEST, recent=True), FINE.step_s / 2),
         responses.get("brokers", admin.brokers.list),
         responses.get("bookies", admin.bookies.list),
     )

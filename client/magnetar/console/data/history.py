@@ -19,6 +19,9 @@ from typing import TYPE_CHECKING
 if TYPE_CHECKING:
     from magnetar.client import BookieDescription, BrokerDescription, ClusterTraffic
 
+BUSIEST = 200
+"""The number of topics, and the number of subscriptions, that are recorded."""
+
 SERIES_MAX = 400
 EVENTS_MAX = 200
 
@@ -99,6 +102,7 @@ class TrafficHistory:
 
     def add(self, now_s: float, traffic: ClusterTraffic) -> None:
         """Records the published and delivered bytes per second, and the backlogs in messages and bytes."""
+        self._add_zeros(now_s, traffic)
         self._add(CLUSTER, now_s, traffic.bytes_per_s, traffic.delivered_bytes_per_s)
         for topic in traffic.topics:
             self._add(topic.topic, now_s, topic.bytes_per_s, topic.delivered_bytes_per_s)
@@ -133,6 +137,19 @@ class TrafficHistory:
             return None
         (first, old), (last, new) = known[0], known[-1]
         return (new - old) / ((last - first) * FINE.step_s)
+
+    def _add_zeros(self, now_s: float, traffic: ClusterTraffic) -> None:
+        """Lets the lines of idle topics drop to 0, because the cluster omits those topics.
+
+        If the list is truncated or a broker did not respond, an omitted rate is unknown, and the line gets a gap. An
+        omitted backlog always leaves a gap, because brokers do not measure every backlog.
+        """
+        if len(traffic.topics) >= BUSIEST or traffic.silent:
+            return
+        for key, rings in self.series_of.items():
+            if isinstance(key, str):
+                for ring, resolution in zip(rings, RESOLUTIONS, strict=True):
+                    ring.add(int(now_s // resolution.step_s), 0.0, 0.0)  # A step keeps its largest value.
 
     def _add(self, key: Hashable, now_s: float, first: float, second: float) -> None:
         rings = self.series_of.get(key)

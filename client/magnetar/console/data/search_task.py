@@ -16,7 +16,17 @@ from dataclasses import dataclass
 from datetime import datetime
 from typing import Any, Literal, TypeAlias, TypeVar
 
-from magnetar.client import LATEST, Client, MagnetarError, Message, MessageId, Reader, Schema, TopicDescription
+from magnetar.client import (
+    LATEST,
+    Client,
+    MagnetarError,
+    Message,
+    MessageId,
+    NotAuthorized,
+    Reader,
+    Schema,
+    TopicDescription,
+)
 from magnetar.console.data.schema_decoding import registered_value
 from magnetar.console.data.search import (
     DOWNLOADED_MAX,
@@ -145,6 +155,8 @@ class Searches:
                 problem = f"a search is limited to {SEARCH_S:g} s"
             except _TooLarge:
                 search = search.smaller()
+            except NotAuthorized:
+                raise
             except MagnetarError as error:
                 problem = str(error)
             else:

@@ -20,10 +20,11 @@ from starlette.requests import Request
 from starlette.responses import PlainTextResponse, Response
 
 from magnetar.client import Client, MagnetarError
+from magnetar.console.actions.access import grant_changes, token_changes
 from magnetar.console.actions.action import Changes, Outcome, PageChange
 from magnetar.console.actions.servers import bookie_changes, broker_changes, cluster_changes, operation_changes
 from magnetar.console.actions.subscriptions import subscription_changes
-from magnetar.console.actions.topics import topic_changes
+from magnetar.console.actions.topics import topic_changes, topic_list_changes
 from magnetar.console.routes.request import is_from_elsewhere, is_sent_by_this_site, topic_of
 from magnetar.console.views.action import NONCE, TOKEN, TYPED, change_page, done_page
 from magnetar.console.widgets.form import Values, parsed
@@ -62,14 +63,23 @@ class ChangePages:
             "/rebalancing/{operation}/change/{change}": lambda request: operation_changes(
                 client, request.path_params["operation"]
             ),
+            "/topics/change/{change}": lambda _request: topic_list_changes(client),
+            "/access/change/{change}": lambda _request: grant_changes(client),
+            "/access/tokens/{id}/change/{change}": lambda request: token_changes(client, request.path_params["id"]),
             "/cluster/change/{change}": lambda _request: cluster_changes(client),
         }
 
     async def show(self, request: Request, change: PageChange) -> Page:
-        if is_from_elsewhere(request) or (change.fields and not change.previews_first):
+        if is_from_elsewhere(request):
             return change_page(change, {}, None)
-        page = await self._dry_run(change, {})
-        return replace(page, confirm=None) if change.fields else page
+        # Only links within the console may fill in fields. A link in an email could otherwise prepare a grant.
+        query = dict(request.query_params) if is_sent_by_this_site(request) else {}
+        values = {field.name: query[field.name] for field in change.fields if field.name in query}
+        if change.fields and not change.previews_first:
+            return change_page(change, values, None)
+        page = await self._dry_run(change, values)
+        has_defaults = all(field.value for field in change.fields)
+        return page if has_defaults else replace(page, confirm=None)
 
     async def receive(self, request: Request, change: PageChange) -> Page | Response:
         if not is_sent_by_this_site(request):

@@ -3,25 +3,64 @@
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Sequence
+from dataclasses import replace
+from functools import partial
 
 from starlette.requests import Request
 
-from magnetar.client import ClusterTraffic
-from magnetar.console.data.collector import BUSIEST
-from magnetar.console.data.history import FINE, Resolution, TrafficHistory
+from magnetar.client import (
+    BookieDescription,
+    ClusterTraffic,
+    ClusterUsage,
+    SubscriptionMatches,
+    SubscriptionSummary,
+    TopicDescription,
+)
+from magnetar.console.data.history import BUSIEST, FINE, Resolution, TrafficHistory
 from magnetar.console.data.history_clock import now_s
 from magnetar.console.data.query_cache import ClusterAccess, Seen
 from magnetar.console.http.permissions import Permissions
-from magnetar.console.routes.request import QUERY_LENGTH_MAX, PageOf, topic_of
+from magnetar.console.routes.request import PageOf, number_in, paging_of, topic_of
+from magnetar.console.views.access import access_page, has_permission
 from magnetar.console.views.cluster import cluster_page
-from magnetar.console.views.servers import brokers_page, is_full_soon, storage_page
-from magnetar.console.views.topic import subscription_actions, subscription_page, topic_actions, topic_page
+from magnetar.console.views.groups import groups_page
+from magnetar.console.views.rebalance import operation_page
+from magnetar.console.views.schemas import schemas_page, subject_page
+from magnetar.console.views.servers import (
+    DETAIL_ROWS,
+    bookie_page,
+    broker_page,
+    brokers_page,
+    is_full_soon,
+    storage_page,
+)
+from magnetar.console.views.staleness import empty, missing
+from magnetar.console.views.topic import (
+    group_page,
+    shard_page,
+    subscription_actions,
+    subscription_page,
+    topic_actions,
+    topic_page,
+)
 from magnetar.console.views.topic_list import TopicRow, select, topics_page
 from magnetar.console.views.traffic import backlog_charts, resolution_of, traffic_charts, with_traffic
-from magnetar.console.widgets.page import Page, messages_path
+from magnetar.console.widgets.page import (
+    Page,
+    change_path,
+    messages_path,
+)
+from magnetar.console.widgets.paging import ROWS_PER_PAGE
 
 NAMES_S = 30.0
 """Interval between queries for the names of all topics, or for the state of all ledgers."""
+
+LISTS_S = 10.0
+"""Interval between queries for the lists of consumer groups, schemas, grants and tokens."""
+
+LARGEST = 1_000
+"""The number of topics that are ranked by size."""
 
 
 class LivePages:
@@ -30,7 +69,7 @@ class LivePages:
     def __init__(
         self, own: ClusterAccess, shared: ClusterAccess, permissions: Permissions, history: TrafficHistory
     ) -> None:
-        """`own` is used to query subscriptions, and `shared` to query the cluster and its topics."""
+        """`own` queries single subscriptions, schemas and grants. `shared` queries the cluster and its topics."""
         self._history = history
         self._admin, self._responses = own.client.admin, own.responses
         self._cluster, self._shared = shared.client.admin, shared.responses
@@ -44,7 +83,15 @@ class LivePages:
             "/topics": self.topics,
             topic: self.topic,
             f"{topic}/subscriptions/{{subscription}}": self.subscription,
+            f"{topic}/subscriptions": self.subscription,
+            f"{topic}/shards/{{shard}}": self.shard,
+            "/groups": self.groups,
+            "/schemas": self.schemas,
+            "/schemas/subject": self.subject,
             "/storage": self.storage,
+            "/bookies/{bookie}": self.bookie,
+            "/rebalancing/{operation}": self.operation,
+            "/brokers/{broker}": self.broker,
             "/brokers": self.brokers,
         }
 
@@ -62,49 +109,123 @@ class LivePages:
         return with_traffic(page, traffic, self._history, now_s(), _resolution(request), is_filling=is_filling)
 
     async def _traffic(self) -> Seen[ClusterTraffic]:
-        return await self._shared.get("traffic", lambda: self._cluster.cluster.traffic(count=BUSIEST), FINE.step_s / 2)
+        return await self._shared.get(
+            "traffic", lambda: self._cluster.cluster.traffic(count=BUSIEST, recent=True), FINE.step_s / 2
+        )
+
+    async def _usage(self) -> Seen[ClusterUsage]:
+        return await self._shared.get("usage", lambda: self._cluster.cluster.usage(count=LARGEST), NAMES_S)
+
+    async def _bookies(self) -> Sequence[BookieDescription]:
+        """Returns the bookies for a segment map, or none if the user may not view the cluster."""
+        if not self._permissions.cluster:
+            return ()
+        return (await self._shared.get("bookies", self._cluster.bookies.list)).value or ()
 
     async def topics(self, request: Request) -> Page:
-        query = request.query_params.get("q", "").strip()[:QUERY_LENGTH_MAX]
-        wanted = request.query_params.get("page", "1")
+        paging, order = paging_of(request), request.query_params.get("order", "")
         names = await self._shared.get("topics", self._cluster.topics.list, NAMES_S)
         traffic = (await self._traffic()).value if self._permissions.cluster else None
-        number = int(wanted) if wanted.isdecimal() and len(wanted) < 10 else 1
-        selection = select(names.value or (), query, number, request.query_params.get("order", ""), traffic)
+        usage: Seen[ClusterUsage] = await self._usage() if order == "size" else Seen(None)
+        selection = select(names.value or (), paging.query, paging.number, order, traffic, usage.value)
         rows = await asyncio.gather(*map(self._topic_row, selection.names))
-        return topics_page(names, selection, query, dict(zip(selection.names, rows, strict=True)), traffic)
+        page = topics_page(names, selection, paging.query, dict(zip(selection.names, rows, strict=True)), traffic)
+        create = [("Create a topic", change_path("/topics", "create"))] if self._permissions.changes else []
+        return replace(page, actions=[*create, *page.actions], remarks=[*page.remarks, *missing([usage])])
 
     async def _topic_row(self, topic: str) -> TopicRow:
-        admin, get = self._cluster, self._shared.get
-        return TopicRow(
-            *await asyncio.gather(
-                get(("topic", topic), lambda: admin.topics.describe(topic, open_only=True)),
-                get(("subscriptions", topic), lambda: admin.subscriptions.list(topic, open_only=True)),
-            )
-        )
+        return TopicRow(*await asyncio.gather(self._described(topic), self._subscriptions(topic)))
+
+    async def _described(self, topic: str) -> Seen[TopicDescription]:
+        return await self._shared.get(("topic", topic), lambda: self._cluster.topics.describe(topic, open_only=True))
+
+    async def _subscriptions(self, topic: str) -> Seen[list[SubscriptionSummary]]:
+        subscriptions = self._cluster.subscriptions
+        return await self._shared.get(("subscriptions", topic), lambda: subscriptions.list(topic, open_only=True))
 
     async def topic(self, request: Request) -> Page:
         name = topic_of(request)
-        row = await self._topic_row(name)
+        row, bookies = await asyncio.gather(self._topic_row(name), self._bookies())
         actions = [("Messages", messages_path(name))] if self._permissions.messages else []
         if self._permissions.changes:
             actions += topic_actions(name, row.subscriptions)
         # The history covers all topics, so the charts are shown only to users who may see this topic.
         is_seen = row.topic.value is not None
         charts = traffic_charts(self._history, name, now_s(), _resolution(request)) if is_seen else []
-        return topic_page(name, row.topic, row.subscriptions, actions, charts)
+        return topic_page(name, row.topic, row.subscriptions, actions, charts, bookies)
+
+    async def shard(self, request: Request) -> Page:
+        name, id = topic_of(request), request.path_params["shard"]
+        topic, bookies = await asyncio.gather(self._described(name), self._bookies())
+        return shard_page(name, id, topic, bookies, paging_of(request), shows_messages=self._permissions.messages)
 
     async def subscription(self, request: Request) -> Page:
-        topic, name = topic_of(request), request.path_params["subscription"]
+        topic, name = topic_of(request), request.path_params.get("subscription") or request.query_params.get("name", "")
         subscriptions, get = self._admin.subscriptions, self._responses.get
-        described, causes = await asyncio.gather(
-            get(("subscription", topic, name), lambda: subscriptions.describe(topic, name, open_only=True)),
-            get(("causes", topic, name), lambda: subscriptions.explain(topic, name, open_only=True)),
+        described = await get(
+            ("subscription", topic, name), lambda: subscriptions.describe(topic, name, open_only=True)
         )
+        if described.value is None:
+            return Page(name, empty(described, ""), missing([described]))
+        charts = backlog_charts(self._history, topic, name, now_s(), _resolution(request))
+        if described.value.type == "kafka":
+            layout = (await self._described(topic)).value
+            return group_page(topic, described, layout.partitions if layout else (), charts)
+        causes = await get(("causes", topic, name), lambda: subscriptions.explain(topic, name, open_only=True))
         actions = subscription_actions(topic, name) if self._permissions.changes else []
-        is_seen = described.value is not None
-        charts = backlog_charts(self._history, topic, name, now_s(), _resolution(request)) if is_seen else []
         return subscription_page(topic, name, described, causes, actions, charts)
+
+    async def groups(self, request: Request) -> Page:
+        paging = paging_of(request)
+
+        async def search() -> SubscriptionMatches:
+            ask = partial(self._cluster.subscriptions.search, paging.query, count=ROWS_PER_PAGE)
+            found = await ask(skip=paging.skip)
+            return found if found.matches or not found.total else await ask(skip=paging.within(found.total).skip)
+
+        matches = await self._shared.get(("groups", paging), search, LISTS_S)
+        topics = list({one.topic for one in matches.value.matches}) if matches.value else []
+        details = await asyncio.gather(*map(self._subscriptions, topics))
+        return groups_page(matches, dict(zip(topics, details, strict=True)), paging)
+
+    async def schemas(self, request: Request) -> Page:
+        return schemas_page(await self._responses.get("schemas", self._admin.schemas.list, LISTS_S), paging_of(request))
+
+    async def subject(self, request: Request) -> Page:
+        name, version = request.query_params.get("name", ""), number_in(request, "version")
+        describe = partial(self._admin.schemas.describe, name, version)
+        return subject_page(name, await self._responses.get(("subject", name, version), describe))
+
+    async def access(self, request: Request) -> Page:
+        access, get = self._admin.access, self._responses.get
+        user = await get("identity", access.whoami, LISTS_S)
+        grants = await get("grants", access.list, LISTS_S) if has_permission(user.value, "admin", "operate") else None
+        tokens = await get("tokens", access.tokens.list, LISTS_S) if has_permission(user.value, "operate") else None
+        return access_page(user, grants, tokens, paging_of(request), may_change=self._permissions.changes)
+
+    async def bookie(self, request: Request) -> Page:
+        id, admin, get = request.path_params["bookie"], self._cluster, self._shared.get
+        usage = get(("usage", id), lambda: admin.cluster.usage(count=DETAIL_ROWS, bookie=id), NAMES_S)
+        return bookie_page(
+            id, *await asyncio.gather(get("bookies", admin.bookies.list), usage), may_change=self._may_change_servers
+        )
+
+    async def broker(self, request: Request) -> Page:
+        id, brokers, get = request.path_params["broker"], self._cluster.brokers, self._shared.get
+        details = get(("broker", id), lambda: brokers.describe(id, count=DETAIL_ROWS))
+        return broker_page(
+            id, *await asyncio.gather(get("brokers", brokers.list), details), may_change=self._may_change_servers
+        )
+
+    async def operation(self, request: Request) -> Page:
+        name, rebalance, get = request.path_params["operation"], self._cluster.rebalance, self._shared.get
+        operation = await get(("operation", name), lambda: rebalance.status(name))
+        paging = paging_of(request).within(operation.value.moves if operation.value else 0)
+        active, moves = await asyncio.gather(
+            get(("active moves", name), lambda: rebalance.moves(name, active=True, count=DETAIL_ROWS)),
+            get(("moves", name, paging.skip), lambda: rebalance.moves(name, skip=paging.skip, count=ROWS_PER_PAGE)),
+        )
+        return operation_page(name, operation, active, moves, paging, may_change=self._may_change_servers)
 
     async def storage(self, _request: Request) -> Page:
         admin, get = self._cluster, self._shared.get
@@ -112,7 +233,8 @@ class LivePages:
         repair = get("repair", lambda: admin.cluster.repair(dry_run=True))
         moves = get("rebalancing", admin.rebalance.list)
         return storage_page(
-            *await asyncio.gather(bookies, repair, moves, self._traffic()), may_change=self._may_change_servers
+            *await asyncio.gather(bookies, repair, moves, self._traffic(), self._usage()),
+            may_change=self._may_change_servers,
         )
 
     async def brokers(self, _request: Request) -> Page:

@@ -10,7 +10,16 @@ from typing import cast
 from starlette.requests import Request
 from starlette.responses import PlainTextResponse, Response
 
-from magnetar.client import EARLIEST, LATEST, Client, MagnetarError, Message, MessageLocation, SchemaMismatch
+from magnetar.client import (
+    EARLIEST,
+    LATEST,
+    Client,
+    MagnetarError,
+    Message,
+    MessageLocation,
+    NotAuthorized,
+    SchemaMismatch,
+)
 from magnetar.console.data.downloads import file
 from magnetar.console.data.query_cache import SEARCHES_AT_ONCE
 from magnetar.console.data.schema_decoding import avro_value, registered_value
@@ -65,7 +74,9 @@ class MessagePages:
         try:
             result, _ = await self._search(topic, dict(request.query_params), is_download=True)
         except (ValueError, TooBusy, TimeoutError, MagnetarError) as error:
-            return PlainTextResponse("".join(piece.text for piece in _problem(error).pieces) + "\n", 503)
+            return _failed_download(error)
+        if result.problem and not result.search.found:  # An empty file would suggest that no message matches.
+            return PlainTextResponse(f"the search stopped before it found a message: {result.problem}\n", 503)
         # The file name shows whether the search stopped before the end.
         name = topic.rpartition("/")[2] + ("-part" if result.search.rest() else "")
         found = result.search.found[::-1] if result.search.is_backward else result.search.found
@@ -110,7 +121,7 @@ class MessagePages:
         try:
             message = await self._read(await self._client.admin.subscriptions.locate(id))
         except (TooBusy, TimeoutError, MagnetarError) as error:
-            return PlainTextResponse(f"{error or _SILENT}\n", 503)
+            return _failed_download(error)
         if message is None:
             return PlainTextResponse("the message was deleted\n", 404)
         return file([message.payload], f"message-{id.shard}-{id.offset}")
@@ -143,6 +154,11 @@ def _shard(text: str) -> int | None:
     if not text.strip().isdecimal():
         raise ValueError("the shard must be a number: the topic's page lists the shard numbers")
     return int(text)
+
+
+def _failed_download(error: Exception) -> Response:
+    text = "".join(piece.text for piece in _problem(error).pieces)
+    return PlainTextResponse(text + "\n", 403 if isinstance(error, NotAuthorized) else 503)
 
 
 def _problem(error: Exception) -> Remark:

@@ -8,15 +8,29 @@ from typing import TypeAlias
 from starlette.requests import Request
 
 from magnetar.console.widgets.page import Page
+from magnetar.console.widgets.paging import Paging
 
 QUERY_LENGTH_MAX = 300
 """Maximum length of a topic search, in characters."""
+
+PAGES_MAX = 1_000_000
 
 PageOf: TypeAlias = Callable[[Request], Awaitable[Page]]
 
 
 def topic_of(request: Request) -> str:
     return "/".join(request.path_params[part] for part in ("tenant", "namespace", "topic"))
+
+
+def number_in(request: Request, name: str) -> int | None:
+    """Returns a number from the query string, or None if it is missing, invalid or too large."""
+    text = request.query_params.get(name, "")
+    return int(text) if text.isdecimal() and len(text) < 10 else None
+
+
+def paging_of(request: Request) -> Paging:
+    query = request.query_params.get("q", "").strip()[:QUERY_LENGTH_MAX]
+    return Paging(query, min(number_in(request, "page") or 1, PAGES_MAX))
 
 
 def is_from_elsewhere(request: Request) -> bool:

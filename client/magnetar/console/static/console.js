@@ -67,4 +67,10 @@ document.addEventListener("keydown", (event) => {
   }
 });
 
+// The button below a preview applies the previewed values, so it is disabled when the form above it is edited.
+content.addEventListener("input", (event) => {
+  const [form, confirm] = content.querySelectorAll("form");
+  if (confirm && event.target.form === form) confirm.querySelector("button").disabled = true;
+});
+
 run();

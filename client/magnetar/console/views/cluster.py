@@ -11,7 +11,17 @@ from typing import TYPE_CHECKING, Literal
 
 from magnetar.console.views.servers import bookies_section, brokers_section, disks_last, fullest_disk, stored_bytes
 from magnetar.console.views.staleness import LOADING, missing
-from magnetar.console.widgets.page import Figure, Page, Remark, command, remark, subscription_path, topic_path
+from magnetar.console.widgets.page import (
+    Figure,
+    Page,
+    Remark,
+    bookie_path,
+    broker_path,
+    command,
+    remark,
+    subscription_path,
+    topic_path,
+)
 from magnetar.text.format import human_bytes, number_of
 
 if TYPE_CHECKING:
@@ -79,4 +89,6 @@ def _page_of(finding: HealthFinding) -> str:
         return subscription_path(finding.topic, finding.name)
     if finding.topic:
         return topic_path(finding.topic)
+    if finding.name and finding.about in ("bookie", "broker"):
+        return bookie_path(finding.name) if finding.about == "bookie" else broker_path(finding.name)
     return {"bookie": "/storage", "broker": "/brokers"}.get(finding.about, "")

@@ -1,4 +1,4 @@
-"""The Brokers and Storage pages.
+"""The Brokers and Storage pages, and the pages of a single broker and a single bookie.
 
 Pure: this module does no I/O.
 """
@@ -9,6 +9,7 @@ from collections.abc import Sequence
 from typing import TYPE_CHECKING
 from urllib.parse import quote
 
+from magnetar.console.views.rebalance import operations_section
 from magnetar.console.views.staleness import empty, missing
 from magnetar.console.views.traffic import kept_section
 from magnetar.console.widgets.page import (
@@ -17,20 +18,37 @@ from magnetar.console.widgets.page import (
     Page,
     Section,
     Tone,
+    bar,
+    bookie_path,
+    broker_path,
     change_path,
     command,
+    figure,
     measured,
     number,
     remark,
+    shard_path,
+    short,
+    topic_path,
 )
-from magnetar.text.format import human_bytes, human_seconds, number_of, rough_period
+from magnetar.text.format import human_bytes, number_of, rough_period
+from magnetar.text.quantities import human_rate
 
 if TYPE_CHECKING:
-    from magnetar.client import BookieDescription, BrokerDescription, ClusterTraffic, RebalanceOperation, RepairStatus
+    from magnetar.client import (
+        BookieDescription,
+        BrokerDescription,
+        BrokerDetails,
+        ClusterTraffic,
+        ClusterUsage,
+        RebalanceOperation,
+        RepairStatus,
+    )
     from magnetar.console.data.query_cache import Seen
 
-OPERATIONS_MAX = 5
-"""The number of rebalance operations that are shown."""
+LARGEST_SHOWN = 10
+DETAIL_ROWS = 50
+"""The number of topics on the page of a bookie, and of shards on the page of a broker."""
 
 FULL_SOON_S = 24 * 3600
 """The same threshold at which brokers report a filling disk as a problem."""
@@ -46,7 +64,7 @@ def brokers_page(brokers: Seen[list[BrokerDescription]], *, may_change: bool = F
         "Brokers",
         summary=f"{number_of(len(found), 'broker')} with {number_of(shards, 'shard')}" if found else "",
         remarks=missing([brokers]),
-        actions=[("Rebalance", "/cluster/change/rebalance")] if may_change else [],
+        actions=[("Rebalance", "/cluster/change/rebalance?goal=brokers")] if may_change else [],
         sections=[brokers_section(brokers, "", may_change=may_change)],
         command=command("brokers", "list"),
     )
@@ -60,8 +78,8 @@ def brokers_section(
         ("broker", "state", "shards", "address", "version", *["action"] * may_change),
         [
             (
-                Cell(one.id),
-                Cell(one.state.lower(), tone="" if one.state == "SERVING" else "warn"),
+                Cell(one.id, href=broker_path(one.id)),
+                Cell(one.state.lower(), is_state=True, tone="" if one.state == "SERVING" else "warn"),
                 number(one.shards),
                 Cell(one.address),
                 Cell(one.version),
@@ -85,6 +103,7 @@ def storage_page(
     repair: Seen[RepairStatus],
     moves: Seen[list[RebalanceOperation]],
     traffic: Seen[ClusterTraffic],
+    usage: Seen[ClusterUsage],
     *,
     may_change: bool = False,
 ) -> Page:
@@ -95,12 +114,13 @@ def storage_page(
         if found
         else "",
         actions=[("Rebalance", "/cluster/change/rebalance")] if may_change else [],
-        remarks=missing([bookies, repair, moves, traffic]),
+        remarks=missing([bookies, repair, moves, traffic, usage]),
         sections=[
             bookies_section(bookies, "", may_change=may_change),
+            usage_section(usage, LARGEST_SHOWN),
             kept_section(traffic),
             _repair(repair),
-            _rebalancing(moves, may_change=may_change),
+            operations_section(moves),
         ],
         command=command("bookies", "list"),
     )
@@ -109,6 +129,7 @@ def storage_page(
 def bookies_section(
     bookies: Seen[list[BookieDescription]], title: str = "Storage", *, may_change: bool = False
 ) -> Section:
+    largest = max((one.bytes for one in bookies.value or ()), default=0)
     return Section(
         title,
         (
@@ -119,18 +140,18 @@ def bookies_section(
             "full in",
             "stored",
             "ledgers",
-            "replicas to move or repair",
+            "to move off or repair",
             "rack",
             *["action"] * may_change,
         ),
         [
             (
-                Cell(one.id),
-                Cell(state(one), tone=_TONES.get(one.state, "warn")),
+                Cell(one.id, href=bookie_path(one.id)),
+                _bookie_state(one),
                 _used(one),
                 measured(human_bytes(one.disk_total_bytes)) if one.disk_total_bytes else Cell("-", is_number=True),
                 _full_in(one),
-                measured(human_bytes(one.bytes)),
+                bar(measured(human_bytes(one.bytes)), one.bytes, largest),
                 number(one.ledgers),
                 number(one.copies, tone="warn" if one.copies else ""),
                 Cell(one.rack or "-"),
@@ -145,8 +166,8 @@ def bookies_section(
 _TONES: dict[str, Tone] = {"WRITABLE": "", "LOST": "bad", "READ_ONLY": "bad"}
 
 
-def state(bookie: BookieDescription) -> str:
-    return bookie.state.lower().replace("_", "-")
+def _bookie_state(bookie: BookieDescription) -> Cell:
+    return Cell(bookie.state.lower().replace("_", "-"), tone=_TONES.get(bookie.state, "warn"), is_state=True)
 
 
 def _used(bookie: BookieDescription) -> Cell:
@@ -208,30 +229,103 @@ def _repair(repair: Seen[RepairStatus]) -> Section:
     )
 
 
-def _rebalancing(moves: Seen[list[RebalanceOperation]], *, may_change: bool) -> Section:
-    newest = (moves.value or [])[: -OPERATIONS_MAX - 1 : -1]
+def usage_section(usage: Seen[ClusterUsage], rows_max: int) -> Section:
+    """Lists the largest topics, whether a subscription or a retention policy keeps their data."""
+    found = usage.value
+    if found is None:
+        return Section("Largest topics", empty=empty(usage, ""))
+    sizes = [(Cell(short(one.topic), href=topic_path(one.topic)), one.bytes) for one in found.topics[:rows_max]]
+    if rest := found.bytes - sum(size for _, size in sizes):
+        sizes.append((Cell("other and internal topics", tone="muted"), rest))
     return Section(
-        "Rebalancing",
-        ("operation", "state", "done", "moves", "time left", *["action", "cancel"] * may_change),
+        "Largest topics",
+        ("topic", "stored", "share"),
         [
-            (
-                Cell(one.operation),
-                Cell(one.state.lower(), tone="warn" if one.problems else ""),
-                Cell(f"{one.percent:.0f}", "%", is_number=True),
-                number(one.moves),
-                Cell("-" if one.eta_s is None else human_seconds(one.eta_s)),
-                *(_changes_of(one) if may_change else []),
-            )
-            for one in newest
+            (name, bar(measured(human_bytes(size)), size, found.bytes), measured(f"{100 * size / found.bytes:.1f} %"))
+            for name, size in sizes
         ],
-        empty(moves, "No rebalance has been run. New bookies receive new data automatically."),
-        [remark("warn", problem) for one in newest for problem in one.problems],
+        "No data is stored.",
+        [remark("warn", f"Broker {id} did not report, so its newest data is not counted") for id in found.silent],
+        "Sizes include replicas. Data stays while a subscription needs it or the topic's retention policy keeps it.",
     )
 
 
-def _changes_of(one: RebalanceOperation) -> Sequence[Cell]:
-    path = f"/rebalancing/{quote(one.operation, safe='')}"
-    if one.state not in ("RUNNING", "PAUSED"):
-        return Cell("-"), Cell("-")
-    change = "pause" if one.state == "RUNNING" else "resume"
-    return Cell(change.capitalize(), href=change_path(path, change)), Cell("Cancel", href=change_path(path, "cancel"))
+def bookie_page(
+    id: str, bookies: Seen[list[BookieDescription]], usage: Seen[ClusterUsage], *, may_change: bool
+) -> Page:
+    found = next((one for one in bookies.value or () if one.id == id), None)
+    if found is None:
+        return Page(f"Bookie {id}", empty(bookies, "There is no bookie with this id."), missing([bookies]))
+    drain = _drain("/bookies", id, is_draining=found.draining)
+    facts = (found.rack, found.address, found.http_address, found.version)
+    row = (_bookie_state(found), *(Cell(fact or "-") for fact in facts), _full_in(found))
+    return Page(
+        f"Bookie {id}",
+        "A bookie is a storage node. It stores ledgers, which hold segments of topics or positions of subscriptions",
+        remarks=missing([bookies, usage]),
+        actions=[(drain.text, drain.href)] if may_change else [],
+        figures=[
+            figure(human_bytes(found.bytes), "stored"),
+            fullest_disk([found]),
+            figure(f"{found.ledgers:,}", "ledgers"),
+            figure(f"{found.copies:,}", "ledgers to move off or repair"),
+        ],
+        sections=[
+            Section("", ("state", "rack", "address", "metrics address", "version", "disk full in"), [row]),
+            usage_section(usage, DETAIL_ROWS),
+        ],
+        command=command("cluster", "usage", "--bookie", id),
+    )
+
+
+def broker_page(
+    id: str, brokers: Seen[list[BrokerDescription]], details: Seen[BrokerDetails], *, may_change: bool
+) -> Page:
+    listed, found = next((one for one in brokers.value or () if one.id == id), None), details.value
+    if listed is None:
+        return Page(f"Broker {id}", empty(brokers, "No running broker has this id."), missing([brokers]))
+    drain = _drain("/brokers", id, is_draining=listed.state == "DRAINING")
+    figures = [figure(f"{listed.shards:,}", "shards")]
+    if found is not None:
+        figures += [
+            figure(f"{found.messages_per_s:,.0f}", "messages/s"),
+            figure(human_rate(found.bytes_per_s), "in"),
+            figure(human_rate(found.delivered_bytes_per_s), "out"),
+        ]
+    settings = [
+        (Cell(name, is_code=True), Cell(value or "-")) for name, value in (found.settings if found else {}).items()
+    ]
+    return Page(
+        f"Broker {id}",
+        f"{listed.state.capitalize()} at {listed.address}, version {listed.version}",
+        remarks=missing([brokers, details]),
+        actions=[(drain.text, drain.href)] if may_change else [],
+        figures=figures,
+        sections=[
+            _busiest_shards(details),
+            Section(
+                "Settings",
+                ("setting", "value"),
+                settings,
+                empty(details, ""),
+                note="Addresses, paths and URLs are not shown.",
+            ),
+        ],
+        command=command("brokers", "describe", id),
+    )
+
+
+def _busiest_shards(details: Seen[BrokerDetails]) -> Section:
+    shards = details.value.shards if details.value else ()
+    top = max((max(one.bytes_per_s, one.delivered_bytes_per_s) for one in shards), default=0)
+    rows = [
+        (
+            Cell(str(one.shard), href=shard_path(one.topic, one.shard)),
+            Cell(short(one.topic), href=topic_path(one.topic)),
+            *(bar(measured(human_rate(rate)), rate, top) for rate in (one.bytes_per_s, one.delivered_bytes_per_s)),
+        )
+        for one in shards
+    ]
+    return Section(
+        "Busiest shards", ("shard", "topic", "in", "out"), rows, empty(details, "The broker owns no shards.")
+    )

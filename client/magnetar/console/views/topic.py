@@ -1,4 +1,4 @@
-"""The pages of a topic and of a subscription.
+"""The pages of a topic, a shard and a subscription.
 
 Pure: this module does no I/O.
 """
@@ -8,7 +8,9 @@ from __future__ import annotations
 from collections.abc import Sequence
 from itertools import islice
 from typing import TYPE_CHECKING
+from urllib.parse import quote
 
+from magnetar.console.views.segments import segment_map, shard_bytes
 from magnetar.console.views.staleness import empty, missing
 from magnetar.console.views.topic_list import topic_bytes, waiting
 from magnetar.console.widgets.chart import Chart
@@ -19,21 +21,28 @@ from magnetar.console.widgets.page import (
     Piece,
     Remark,
     Section,
+    bookie_path,
+    broker_path,
     change_path,
     command,
+    figure,
     measured,
+    messages_path,
     number,
     pieces,
     remark,
+    shard_path,
     short,
     subscription_path,
     topic_path,
 )
+from magnetar.console.widgets.paging import Paging
 from magnetar.console.widgets.shard_map import shard_map
 from magnetar.text.format import human_bytes, human_seconds, number_of
 
 if TYPE_CHECKING:
     from magnetar.client import (
+        BookieDescription,
         Cause,
         PastCut,
         ShardDescription,
@@ -48,6 +57,7 @@ ROWS_MAX = 200
 
 RESHARDS_MAX = 10
 SLOTS = 65536
+_SHARD_COLUMNS = ("shard", "state", "share of keys", "broker", "messages", "segments", "on bookies")
 
 
 def topic_page(
@@ -56,7 +66,9 @@ def topic_page(
     subscriptions: Seen[list[SubscriptionSummary]],
     actions: Sequence[tuple[str, str]] = (),
     charts: Sequence[Chart] = (),
+    bookies: Sequence[BookieDescription] = (),
 ) -> Page:
+    """Builds the page of a topic. `bookies` is empty if the user may not view servers, which are then not linked."""
     found = topic.value
     shards = () if found is None else found.shards
     return Page(
@@ -74,7 +86,12 @@ def topic_page(
         figures=[] if found is None else _figures(found),
         charts=charts,
         shards=None if found is None else shard_map(found),
-        sections=[_subscriptions(name, subscriptions), _shards(topic), *_cuts(() if found is None else found.cuts)],
+        segments=segment_map(name, shards, bookies),
+        sections=[
+            _subscriptions(name, subscriptions),
+            _shards(name, topic, links=bool(bookies)),
+            *_cuts(() if found is None else found.cuts),
+        ],
         command=command("topics", "describe", short(name)),
     )
 
@@ -104,7 +121,7 @@ def _subscriptions(topic: str, subscriptions: Seen[list[SubscriptionSummary]]) -
         ("subscription", "type", "consumers", "backlog"),
         [
             (
-                Cell(one.subscription, href="" if one.type == "kafka" else subscription_path(topic, one.subscription)),
+                Cell(one.subscription, href=subscription_path(topic, one.subscription)),
                 Cell(one.type or "-"),
                 number(one.consumers, tone="warn" if one.backlog_messages and not one.consumers else ""),
                 waiting(one),
@@ -115,26 +132,84 @@ def _subscriptions(topic: str, subscriptions: Seen[list[SubscriptionSummary]]) -
     )
 
 
-def _shards(topic: Seen[TopicDescription]) -> Section:
+def _shards(name: str, topic: Seen[TopicDescription], *, links: bool) -> Section:
     shards = () if topic.value is None else topic.value.shards
     return Section(
         _counted("Shards", len(shards)),
-        ("shard", "state", "share of keys", "broker", "messages", "segments", "stored"),
-        [_shard(shard) for shard in shards[:ROWS_MAX]],
+        _SHARD_COLUMNS,
+        [_shard(name, shard, links=links) for shard in shards[:ROWS_MAX]],
         empty(topic, ""),
     )
 
 
-def _shard(shard: ShardDescription) -> Sequence[Cell]:
+def _shard(topic: str, shard: ShardDescription, *, links: bool) -> Sequence[Cell]:
     first, last = shard.slots
     return (
-        Cell(str(shard.shard)),
-        Cell(shard.state.lower()),
+        _shard_link(topic, shard.shard),
+        Cell(shard.state.lower(), tone="" if shard.state == "OPEN" else "muted", is_state=True),
         Cell(f"{100 * (last - first + 1) / SLOTS:.3g}", "%", is_number=True),
-        Cell(shard.owner or "-"),
+        Cell(shard.owner or "-", href=broker_path(shard.owner) if shard.owner and links else ""),
         number(shard.end_offset - shard.start_offset),
         number(len(shard.segments)),
-        measured(human_bytes(sum(segment.bytes for segment in shard.segments))),
+        measured(human_bytes(shard_bytes(shard))),
+    )
+
+
+def _shard_link(topic: str, shard: int, note: str = "") -> Cell:
+    return Cell(str(shard), note, shard_path(topic, shard))
+
+
+def shard_page(
+    name: str,
+    id: str,
+    topic: Seen[TopicDescription],
+    bookies: Sequence[BookieDescription],
+    paging: Paging,
+    *,
+    shows_messages: bool,
+) -> Page:
+    title, actions = f"Shard {id} of {short(name)}", [(f"Topic {short(name)}", topic_path(name))]
+    found = topic.value
+    shard = next((one for one in (found.shards if found else ()) if str(one.shard) == id), None)
+    if found is None or shard is None:
+        gone = "The topic has no such shard. A shard that was split or merged is deleted with its last message."
+        return Page(title, empty(topic, gone), missing([topic]), actions=actions)
+    if shows_messages:
+        actions.append(("Messages", f"{messages_path(name)}?shard={id}"))
+    existing = {one.shard for one in found.shards}
+    actions += [(f"Parent shard {one}", shard_path(name, one)) for one in shard.parents if one in existing]
+    actions += [
+        (f"Child shard {one.shard}", shard_path(name, one.shard)) for one in found.shards if shard.shard in one.parents
+    ]
+    rows = [
+        (
+            Cell(str(one.ledger)),
+            Cell(one.state.lower().replace("_", " "), tone="" if one.state == "OPEN" else "muted", is_state=True),
+            number(one.first_offset),
+            number(one.messages),
+            measured(human_bytes(one.bytes)),
+            Cell("", links=[(b or "(missing)", bookie_path(b) if b and bookies else "") for b in one.ensemble]),
+        )
+        for one in paging.of(shard.segments[::-1])
+    ]
+    columns = ("segment", "state", "first offset", "messages", "size", "bookies")
+    note = "If a bookie was replaced while a segment was being written, only its replacement is shown."
+    stalled = [remark("bad", f"The shard cannot store new messages: {shard.stalled_because}")]
+    return Page(
+        title,
+        f"Kafka partition {found.partitions.index(shard.shard)}"
+        if shard.shard in found.partitions
+        else f"Holds the keys whose hash is between {shard.slots[0]} and {shard.slots[1]}",
+        remarks=[*missing([topic]), *(stalled if shard.stalled_because else [])],
+        actions=actions,
+        figures=[figure(f"{shard.start_offset:,}", "start offset"), figure(f"{shard.end_offset:,}", "end offset")],
+        segments=segment_map(name, [shard], bookies),
+        sections=[
+            Section("", _SHARD_COLUMNS, [_shard(name, shard, links=bool(bookies))]),
+            Section("Segments, newest first", columns, rows, "The shard has no segments on bookies.", note=note),
+        ],
+        links=paging.links(len(shard.segments)),
+        command=command("topics", "describe", short(name)),
     )
 
 
@@ -152,7 +227,7 @@ def _cut(cut: PastCut) -> Sequence[Cell]:
 
 
 def subscription_actions(topic: str, name: str) -> list[tuple[str, str]]:
-    path = subscription_path(topic, name)
+    path = f"{topic_path(topic)}/subscriptions/{quote(name, safe='')}"
     return [
         ("Move position", change_path(path, "move")),
         ("Skip messages", change_path(path, "skip")),
@@ -186,9 +261,43 @@ def subscription_page(
         remarks=[*missing([subscription, causes]), *notes],
         figures=[] if found is None else _lag(found),
         charts=charts,
-        sections=[_why(causes), _consumers(subscription), _positions(subscription)],
+        sections=[_why(causes), _consumers(topic, subscription), _positions(topic, subscription)],
         links=[(f"Topic {short(topic)}", topic_path(topic))],
         command=command("subscriptions", "describe", *words),
+    )
+
+
+def group_page(
+    topic: str, group: Seen[SubscriptionDescription], partitions: Sequence[int], charts: Sequence[Chart]
+) -> Page:
+    """Builds the page of a Kafka consumer group in one topic. `partitions` has the shard id of each partition."""
+    found = group.value
+    assert found is not None
+    cursors, members = {one.shard: one for one in found.shards}, {one.shard: one for one in found.consumers}
+    rows = []
+    for shard in sorted(cursors.keys() | members.keys()):
+        cursor, member = cursors.get(shard), members.get(shard)
+        offsets = (cursor.floor, cursor.end_offset, cursor.backlog_messages) if cursor else None
+        rows.append(
+            (
+                Cell(str(partitions.index(shard)) if shard in partitions else "-"),
+                _shard_link(topic, shard),
+                *(map(number, offsets) if offsets else [measured("-")] * 3),
+                Cell(member.consumer if member else "-"),
+                Cell(member.client if member else "-"),
+            )
+        )
+    columns = ("partition", "shard", "committed offset", "end offset", "lag", "member", "client")
+    note = "To reset offsets or delete the group, use a Kafka tool such as kafka-consumer-groups."
+    return Page(
+        found.subscription,
+        f"Kafka consumer group of {short(topic)}",
+        remarks=[*missing([group]), *(remark("warn", text) for text in found.waiting_for)],
+        figures=_lag(found),
+        charts=charts,
+        sections=[Section("Partitions", columns, rows, note=note)],
+        links=[(f"Topic {short(topic)}", topic_path(topic))],
+        command=command("subscriptions", "describe", short(topic), found.subscription),
     )
 
 
@@ -215,7 +324,7 @@ def _sentence(text: str) -> str:
     return text[:1].upper() + text[1:] + ("" if not text or text.endswith("`") else ".")
 
 
-def _consumers(subscription: Seen[SubscriptionDescription]) -> Section:
+def _consumers(topic: str, subscription: Seen[SubscriptionDescription]) -> Section:
     consumers = () if subscription.value is None else subscription.value.consumers
     return Section(
         _counted("Consumers", len(consumers)),
@@ -224,7 +333,7 @@ def _consumers(subscription: Seen[SubscriptionDescription]) -> Section:
             (
                 Cell(one.consumer),
                 Cell(one.client),
-                Cell(str(one.shard) if one.active else f"{one.shard}, on standby"),
+                _shard_link(topic, one.shard, "" if one.active else "on standby"),
                 number(one.unacked_messages),
                 number(one.credit_messages),
             )
@@ -234,14 +343,14 @@ def _consumers(subscription: Seen[SubscriptionDescription]) -> Section:
     )
 
 
-def _positions(subscription: Seen[SubscriptionDescription]) -> Section:
+def _positions(topic: str, subscription: Seen[SubscriptionDescription]) -> Section:
     cursors = () if subscription.value is None else subscription.value.shards
     return Section(
         _counted("Shards", len(cursors)),
         ("shard", "first unacknowledged offset", "end offset", "backlog", "in flight"),
         [
             (
-                Cell(str(one.shard)),
+                _shard_link(topic, one.shard),
                 number(one.floor),
                 number(one.end_offset),
                 number(one.backlog_messages),

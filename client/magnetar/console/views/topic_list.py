@@ -11,19 +11,29 @@ from typing import TYPE_CHECKING
 from urllib.parse import urlencode
 
 from magnetar.console.views.staleness import empty, missing
-from magnetar.console.widgets.page import Cell, Page, Section, command, measured, number, short, topic_path
+from magnetar.console.widgets.page import (
+    Cell,
+    Page,
+    Section,
+    command,
+    measured,
+    number,
+    short,
+    subscription_path,
+    topic_path,
+)
 from magnetar.text.format import human_bytes, number_of
 from magnetar.text.quantities import human_rate
 
 if TYPE_CHECKING:
-    from magnetar.client import ClusterTraffic, SubscriptionSummary, TopicDescription, TopicTraffic
+    from magnetar.client import ClusterTraffic, ClusterUsage, SubscriptionSummary, TopicDescription, TopicTraffic
     from magnetar.console.data.query_cache import Seen
 
 ROWS_MAX = 25
 """Topics per page. Each row costs two queries to the cluster."""
 
 
-ORDERS = {"": "By name", "busiest": "Busiest first", "behind": "Largest backlog first"}
+ORDERS = {"": "By name", "busiest": "Busiest first", "behind": "Largest backlog first", "size": "Most disk space first"}
 """The sort orders, as URL values with their labels."""
 
 
@@ -48,14 +58,19 @@ class TopicRow:
 
 
 def select(
-    names: Sequence[str], query: str, number: int, order: str = "", traffic: ClusterTraffic | None = None
+    names: Sequence[str],
+    query: str,
+    number: int,
+    order: str = "",
+    traffic: ClusterTraffic | None = None,
+    usage: ClusterUsage | None = None,
 ) -> Selection:
     """Selects one page of matching names. A page number beyond the end selects the last page.
 
-    When sorting by traffic or backlog, the topics that have none come last, by name.
+    When sorting by traffic, backlog or size, the topics that are not in the cluster's ranking come last, by name.
     """
     wanted = query.casefold()
-    first = dict.fromkeys(_first(order, traffic))
+    first = dict.fromkeys(_first(order, traffic, usage))
     if first:
         known = frozenset(names)
         names = [*(name for name in first if name in known), *(name for name in names if name not in first)]
@@ -65,7 +80,9 @@ def select(
     return Selection(matches[(number - 1) * ROWS_MAX : number * ROWS_MAX], len(matches), number, order)
 
 
-def _first(order: str, traffic: ClusterTraffic | None) -> Iterable[str]:
+def _first(order: str, traffic: ClusterTraffic | None, usage: ClusterUsage | None) -> Iterable[str]:
+    if order == "size" and usage is not None:
+        return (one.topic for one in usage.topics)
     if traffic is None or order not in ("busiest", "behind"):
         return ()
     if order == "busiest":
@@ -132,7 +149,12 @@ def _row(name: str, row: TopicRow, rates: Mapping[str, TopicTraffic] | None) -> 
     behind = max(subscriptions, key=lambda one: one.backlog_messages, default=None)
     if behind is None:
         return (*first, number(0), Cell("-"), Cell("-", is_number=True))
-    return (*first, number(len(subscriptions)), Cell(behind.subscription), waiting(behind))
+    return (
+        *first,
+        number(len(subscriptions)),
+        Cell(behind.subscription, href=subscription_path(name, behind.subscription)),
+        waiting(behind),
+    )
 
 
 def _rates(name: str, rates: Mapping[str, TopicTraffic] | None) -> tuple[Cell, Cell]:

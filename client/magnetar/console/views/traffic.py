@@ -16,10 +16,10 @@ from magnetar.console.views.staleness import empty, missing
 from magnetar.console.widgets.chart import Chart, chart
 from magnetar.console.widgets.page import (
     Cell,
-    Figure,
     Page,
     Remark,
     Section,
+    figure,
     measured,
     number,
     remark,
@@ -27,7 +27,7 @@ from magnetar.console.widgets.page import (
     subscription_path,
     topic_path,
 )
-from magnetar.text.format import human_bytes, human_seconds, rough_period
+from magnetar.text.format import human_bytes, human_seconds
 from magnetar.text.quantities import human_rate
 
 if TYPE_CHECKING:
@@ -66,7 +66,7 @@ def with_traffic(
         ("in", None if found is None else found.bytes_per_s),
         ("out", None if found is None else found.delivered_bytes_per_s),
     ]
-    figures = [Figure(*_parts("-" if rate is None else human_rate(rate)), label) for label, rate in rates]
+    figures = [figure("-" if rate is None else human_rate(rate), label) for label, rate in rates]
     return replace(
         page,
         remarks=[*problems, *(_largest_backlog(found) if is_filling else ()), *missing([traffic]), *others],
@@ -85,31 +85,36 @@ def _largest_backlog(traffic: ClusterTraffic | None) -> Iterable[Remark]:
 
 def traffic_charts(history: TrafficHistory, key: Hashable, now_s: float, resolution: Resolution) -> list[Chart]:
     received, delivered = history.series(key, now_s, resolution)
-    return _drawn("Traffic", [("in", received), ("out", delivered)], human_rate, resolution)
+    return _drawn("Traffic", [("in", received), ("out", delivered)], human_rate, now_s, resolution)
 
 
 def backlog_charts(
     history: TrafficHistory, topic: str, subscription: str, now_s: float, resolution: Resolution
 ) -> list[Chart]:
     messages, _ = history.series((topic, subscription), now_s, resolution)
-    return _drawn("Backlog", [("messages", messages)], lambda value: f"{value:,.0f}", resolution)
+    return _drawn("Backlog", [("messages", messages)], lambda value: f"{value:,.0f}", now_s, resolution)
 
 
 def _drawn(
-    title: str, series: Sequence[tuple[str, Sequence[float]]], shown: Callable[[float], str], resolution: Resolution
+    title: str,
+    series: Sequence[tuple[str, Sequence[float]]],
+    shown: Callable[[float], str],
+    now_s: float,
+    resolution: Resolution,
 ) -> list[Chart]:
     """Draws a chart that starts at the first known value. The current step is omitted if it has no value yet."""
+    end_s = now_s - now_s % resolution.step_s
     if series[0][1] and isnan(series[0][1][-1]):
+        end_s -= resolution.step_s
         series = [(label, values[:-1]) for label, values in series]
     first = next((index for index, value in enumerate(series[0][1]) if not isnan(value)), 0)
     kept = [(label, values[min(first, len(values) - POINTS_MIN) :]) for label, values in series if values]
     if not kept:
         return []
-    begins = f"{human_seconds(len(kept[0][1]) * resolution.step_s)} ago"
-    drawn = chart(title, kept, shown, begins)
+    drawn = chart(title, kept, shown, end_s, resolution.step_s)
     if drawn is None:
         # Keep the links to the other time spans, because the finest resolution gets points first.
-        drawn = Chart(title, (), "", "", empty=f"The chart will appear within {rough_period(2 * resolution.step_s)}.")
+        drawn = Chart(title, (), empty="There is not enough data for this time span yet.")
     return [replace(drawn, span=resolution.name, spans=[one.name for one in RESOLUTIONS])]
 
 
@@ -186,8 +191,3 @@ def _events(events: Iterable[Event]) -> Section:
     rows = [(Cell(f"{one.time:%Y-%m-%d %H:%M:%S}"), Cell(one.text)) for one in events]
     none = "No server has joined, left or changed its state yet."
     return Section("Recent server events", ("time (UTC)", "event"), rows[: -EVENTS_SHOWN - 1 : -1], none)
-
-
-def _parts(text: str) -> tuple[str, str]:
-    value, _, unit = text.partition(" ")
-    return value, unit

@@ -11,19 +11,29 @@ from __future__ import annotations
 import re
 import shlex
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Literal
 from urllib.parse import quote
 
 from magnetar.console.widgets.chart import Chart
 from magnetar.console.widgets.form import PageForm
+from magnetar.console.widgets.segment_map import SegmentMap
 from magnetar.console.widgets.shard_map import ShardMap
 
 Tone = Literal["", "bad", "warn", "muted"]
 
 _DEFAULT_NAMESPACE = "public/default/"
 _HARMLESS = re.compile(r"[A-Za-z0-9_./:=,@-]+|'[A-Za-z0-9_./:=,@*-]+'", re.ASCII)
+_PLAIN_NAME = re.compile(r"\w[\w.-]*", re.ASCII)
 _SHORTEST_COMMAND = 2
+
+
+@dataclass(frozen=True, slots=True)
+class Bar:
+    """A horizontal bar in a table cell. `percent` is its length, and `target` the position of an optional marker."""
+
+    percent: float
+    target: float | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -34,6 +44,8 @@ class Cell:
         unit: Shown after the text in a muted style.
         is_number: Whether the cell is right-aligned.
         is_code: Whether the text was written by a program and is shown as code.
+        is_state: Whether the text is a state, which is shown with a coloured dot.
+        links: The text and URL of each link in a cell that lists several objects.
     """
 
     text: str
@@ -42,6 +54,9 @@ class Cell:
     tone: Tone = ""
     is_number: bool = False
     is_code: bool = False
+    is_state: bool = False
+    bar: Bar | None = None
+    links: Sequence[tuple[str, str]] = ()
 
 
 @dataclass(frozen=True, slots=True)
@@ -63,13 +78,17 @@ class Remark:
 
 @dataclass(frozen=True, slots=True)
 class Section:
-    """Remarks and a table under a heading. If there are neither, `empty` explains why and what to do."""
+    """Remarks and a table under a heading. If there are neither, `empty` explains why and what to do.
+
+    `note` is shown below a table and explains it.
+    """
 
     title: str
     columns: Sequence[str] = ()
     rows: Sequence[Sequence[Cell]] = ()
     empty: str = ""
     remarks: Sequence[Remark] = ()
+    note: str = ""
 
 
 @dataclass(frozen=True, slots=True)
@@ -91,9 +110,10 @@ class Page:
         links: Links to the previous, next or parent page.
         charts: The charts below the figures.
         shards: A diagram of the topic's shards.
+        segments: A diagram of where the segments are stored.
         form: The form above the sections and below the content.
         confirm: The form below the sections, which applies the change that they preview.
-        content: The content of a message, with its line breaks.
+        content: The content of a message or a schema, with its line breaks.
         query: The text in the search field.
         command: The terminal command that shows the same information.
         is_live: Whether the browser refreshes the page periodically.
@@ -108,6 +128,7 @@ class Page:
     links: Sequence[tuple[str, str]] = ()
     charts: Sequence[Chart] = ()
     shards: ShardMap | None = None
+    segments: SegmentMap | None = None
     form: PageForm | None = None
     confirm: PageForm | None = None
     content: str = ""
@@ -124,6 +145,21 @@ def measured(text: str, *, tone: Tone = "") -> Cell:
     """Returns a cell for a number with its unit, such as `1.5 KiB`."""
     value, _, unit = text.partition(" ")
     return Cell(value, unit, tone=tone, is_number=True)
+
+
+def bar(cell: Cell, value: float, whole: float, target: float | None = None) -> Cell:
+    """Adds a bar to a cell. A value of `whole` fills the bar."""
+
+    def percent(part: float) -> float:
+        return round(min(100.0, 100 * part / whole), 1) if whole else 0.0
+
+    return replace(cell, is_number=False, bar=Bar(percent(value), None if target is None else percent(target)))
+
+
+def figure(text: str, label: str) -> Figure:
+    """Returns a figure for a number with its unit, such as `1.5 KiB`."""
+    value, _, unit = text.partition(" ")
+    return Figure(value, unit, label)
 
 
 def remark(tone: Tone, text: str) -> Remark:
@@ -164,7 +200,28 @@ def topic_path(topic: str) -> str:
 
 
 def subscription_path(topic: str, subscription: str) -> str:
-    return f"{topic_path(topic)}/subscriptions/{quote(subscription, safe='')}"
+    """Returns the URL of a subscription or Kafka consumer group.
+
+    A group can have any name. Names such as `a/b` and `..` would change the path, so they go in the query string.
+    """
+    separator = "/" if _PLAIN_NAME.fullmatch(subscription) else "?name="
+    return f"{topic_path(topic)}/subscriptions{separator}{quote(subscription, safe='')}"
+
+
+def shard_path(topic: str, shard: int) -> str:
+    return f"{topic_path(topic)}/shards/{shard}"
+
+
+def bookie_path(bookie: str) -> str:
+    return f"/bookies/{quote(bookie, safe='')}"
+
+
+def broker_path(broker: str) -> str:
+    return f"/brokers/{quote(broker, safe='')}"
+
+
+def operation_path(operation: str) -> str:
+    return f"/rebalancing/{quote(operation, safe='')}"
 
 
 def change_path(path: str, change: str) -> str:

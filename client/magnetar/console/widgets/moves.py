@@ -1,0 +1,95 @@
+"""The tables of a rebalance: the servers before and after a plan, and the moves with their source and target.
+
+Pure: this module does no I/O.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import TYPE_CHECKING
+
+from magnetar.console.widgets.page import (
+    Cell,
+    Section,
+    bar,
+    bookie_path,
+    broker_path,
+    measured,
+    number,
+)
+from magnetar.text.format import human_bytes
+
+if TYPE_CHECKING:
+    from magnetar.client import RebalanceMove, RebalancePlan
+
+PREVIEWED_MOVES = 10
+
+
+def plan_sections(plan: RebalancePlan) -> list[Section]:
+    """Shows each server before and after a plan, with all bars on the same scale, and the plan's first moves."""
+    shares = _broker_shares(plan) if plan.of_brokers else _bookie_shares(plan)
+    if not plan.moves:
+        return [shares]
+    shown = plan.moves[:PREVIEWED_MOVES]
+    title = "Moves" if shown == plan.moves else f"The first {len(shown)} of {len(plan.moves):,} moves"
+    return [shares, moves_section(title, shown, of_brokers=plan.of_brokers)]
+
+
+def _bookie_shares(plan: RebalancePlan) -> Section:
+    top = max((max(one.before, one.after, one.even) for one in plan.bookies), default=0)
+
+    def amount(value: int) -> str:
+        return human_bytes(value) if plan.goal == "bytes" else f"{value:,}"
+
+    rows = [
+        (
+            server_cell(one.bookie, of_brokers=False),
+            bar(measured(amount(one.before), tone="muted"), one.before, top, one.even),
+            bar(measured(amount(one.after)), one.after, top, one.even),
+            measured(("-" if one.after < one.before else "+") + amount(abs(one.after - one.before))),
+        )
+        for one in plan.bookies
+    ]
+    note = "The vertical line marks the bookie's share in a perfectly balanced cluster."
+    return Section(f"{plan.goal.capitalize()} per bookie", ("bookie", "before", "after", "change"), rows, note=note)
+
+
+def _broker_shares(plan: RebalancePlan) -> Section:
+    rows = [
+        (
+            server_cell(one.broker, of_brokers=True),
+            bar(measured(f"{100 * one.load_before:.0f} %", tone="muted"), one.load_before, 1),
+            bar(measured(f"{100 * one.load_after:.0f} %"), one.load_after, 1),
+            number(one.shards_before),
+            number(one.shards_after),
+        )
+        for one in plan.brokers
+    ]
+    return Section("Load per broker", ("broker", "before", "after", "shards before", "shards after"), rows)
+
+
+def moves_section(
+    title: str, moves: Sequence[RebalanceMove], none: str = "", *, of_brokers: bool, states: bool = False
+) -> Section:
+    rows = [
+        (
+            Cell(str(one.shard or one.ledger)),
+            server_cell(one.source, of_brokers=of_brokers),
+            server_cell(one.target, of_brokers=of_brokers),
+            measured(f"{100 * one.load:.1f} %" if of_brokers else human_bytes(one.bytes)),
+            *([_move_state(one)] if states else []),
+        )
+        for one in moves
+    ]
+    what, amount = ("shard", "share of load") if of_brokers else ("segment", "size")
+    return Section(title, (what, "source", "target", amount, *["state"] * states), rows, none)
+
+
+def _move_state(move: RebalanceMove) -> Cell:
+    if move.state == "SKIPPED":
+        return Cell(f"skipped: {move.reason}", tone="warn", is_state=True)
+    return Cell(move.state.lower(), tone="" if move.state == "DONE" else "muted", is_state=True)
+
+
+def server_cell(id: str, *, of_brokers: bool) -> Cell:
+    return Cell(id, href=broker_path(id) if of_brokers else bookie_path(id))
