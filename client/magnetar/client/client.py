@@ -345,7 +345,7 @@ class Client(OnlyAsync):
     def _redriver(self, topic: str, name: str, subscription: str | None) -> Producer:
         """Creates a producer that republishes dead letters to one subscription, or to all if `subscription` is None."""
         return Producer(
-            self._entered().producing,
+            self._entered().producing.within(None),
             Lifetime("producer", parent=self._lifetime),
             topic,
             name=name,

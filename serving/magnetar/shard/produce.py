@@ -187,8 +187,8 @@ class OpenProducer:
             self._hold_responses(self.window_bytes).add(response)
         if self.resent:
             self._respond_to_resent(last_sequence)
-        if self.failure is not None and self.in_flight == 0:
-            self.end(self.failure)
+        if self.failure is not None:
+            self.end_if_failed()
 
     def end(self, refused: RpcError) -> None:
         if self.state is not OpenProducerState.CLOSED:
@@ -207,8 +207,18 @@ class OpenProducer:
         self.failure = refused
         self.failure_sequence = sequence
         self.state = OpenProducerState.FAILING
-        if self.in_flight == 0:
-            self.end(refused)
+        self.end_if_failed()
+
+    def end_if_failed(self) -> None:
+        """Sends the handle's error, if it has one, once all earlier batches are stored.
+
+        A quota error also waits for the responses that a rate limit delays. The client retries after that error, so
+        releasing those responses early would let it publish as fast as its consumers acknowledge.
+        """
+        if self.failure is None or self.in_flight:
+            return
+        if not (self.held and self.failure.reason == common_pb2.ERROR_REASON_QUOTA_EXCEEDED):
+            self.end(self.failure)
 
     def close(self) -> None:
         self.state = OpenProducerState.CLOSED

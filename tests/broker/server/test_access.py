@@ -731,7 +731,7 @@ async def test_a_producer_may_cancel_its_own_scheduled_message_and_skip_nothing_
         async with connect(broker.tls_address, ca=ca, token=tokens[name]) as client, client.producer("a/b/c") as one:
             sent[name] = await one.send(b"later", key=name, deliver_after=3600)
             await one.send(name.encode(), key=name, deliver_after=0.05)
-            ordinary = await one.send(b"now")
+            ordinary = await one.send(b"now", deliver_after=0)
     later = {"topic": "a/b/c.later", "subscription": "schedule"}
     own = {**later, "shard_id": sent["ann"].shard, "offset": sent["ann"].offset}
     everything = [admin_pb2.OffsetRange(shard_id=sent["bob"].shard, end_offset=9)]
@@ -749,6 +749,7 @@ async def test_a_producer_may_cancel_its_own_scheduled_message_and_skip_nothing_
         ).reason == NOT_AUTHORIZED
     async with connect(broker.tls_address, ca=ca, token=tokens["ann"]) as client:
         assert [await client.admin.subscriptions.skip(**later, id=str(sent["ann"])) for _ in range(2)] == [1, 0]
+        assert await client.admin.subscriptions.skip(**later, id=ordinary) == 0
         await operator.grant("token:ann", "a/b/c", pb.ACTION_CONSUME)
         assert await client.admin.subscriptions.skip(**later, id=sent["bob"]) == 1
         async with client.reader("a/b/c", start=EARLIEST) as reader:

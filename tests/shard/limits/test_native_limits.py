@@ -11,7 +11,7 @@ import pytest
 from prometheus_client import CollectorRegistry
 
 from magnetar.broker.stats import rate_shares
-from magnetar.client import EARLIEST, LATEST, InvalidArgument, OrderRefused, connect
+from magnetar.client import EARLIEST, LATEST, Batching, InvalidArgument, OrderRefused, connect
 from magnetar.client._transport import connection
 from magnetar.metadata.model.limits import Scope
 from magnetar.metadata.store import Put
@@ -97,6 +97,15 @@ async def test_invalid_limits_are_rejected(client) -> None:
             await client.admin.limits.namespace("a/b", **values)
     with pytest.raises(InvalidArgument, match="token:NAME"):
         await client.admin.limits.principal("bob", topics=1)
+    with pytest.raises(InvalidArgument, match="patterns"):
+        await client.admin.limits.principal("token:*", topics=1)
+
+
+async def test_rates_and_sizes_are_accepted_as_the_command_line_prints_them(client) -> None:
+    limits = await client.admin.limits.namespace("a/b", publish_bytes="10MB/s", delivery_messages="5000/s")
+    assert (limits.publish_bytes, limits.delivery_messages) == (10_000_000, 5000)
+    with pytest.raises(InvalidArgument, match=r"publish_bytes.*bits"):
+        await client.admin.limits.namespace("a/b", publish_bytes="10Mb/s")
 
 
 async def test_limits_wait_for_the_feature_level(cluster, client) -> None:
@@ -171,6 +180,22 @@ async def test_held_responses_precede_duplicates_and_errors(client, calls, produ
         await stream.error()
         assert stream.stored[0] == (1, 0, 99, 0)
         assert sorted(stream.stored[1:]) == [(1, 0, 99, 0), (1, 100, 199, 100)]
+
+
+async def test_a_backlog_quota_does_not_lift_the_publish_rate(broker, client) -> None:
+    await client.admin.topics.create("orders")
+    await client.admin.topics.policy("orders", quota_bytes=2000)
+    await client.admin.limits.namespace(NAMESPACE, publish_messages=1)
+    batching = Batching(max_bytes=4000)
+    async with consumer_of(client, "stream") as consumer, client.producer("orders", batching=batching) as producer:
+        receipts = [producer.send_nowait(payload) for payload in PAYLOADS[:60]]
+        received = await consumer.receive_batch(timeout=20)
+        await consumer.ack_up_to(received[-1])
+        early = await consumer.receive_batch(timeout=0.6)
+        await client.admin.limits.namespace(NAMESPACE, publish_messages=0)
+        await client.admin.topics.policy("orders", quota_bytes=0)
+        assert not early
+    assert [(await receipt).offset for receipt in receipts] == list(range(60))
 
 
 async def test_a_split_while_responses_are_held_stores_each_message_once(broker, client) -> None:
@@ -292,6 +317,22 @@ async def test_a_running_consumer_that_reconnects_waits_for_a_free_connection(br
             await eventually(lambda: refusals() > 3)
             await publish(second, payloads=[b"x"])
         assert (await consumer.receive(timeout=20)).payload == b"x"
+
+
+async def test_a_running_producer_waits_for_a_free_connection_after_a_split(broker, client) -> None:
+    def refusals():
+        metric = broker.metrics.limits.refused_connections
+        return sampled(metric, "magnetar_broker_refused_connections_total", scope="namespace", name=NAMESPACE)
+
+    async with client.producer("orders") as producer:
+        first = await producer.send(b"before")
+        async with connect(broker.address) as second, second.reader("other", create=True):
+            await client.admin.limits.namespace(NAMESPACE, connections=1)
+            await client.admin.topics.split("orders", shard=first.shard)
+            sending = asyncio.create_task(producer.send(b"after"))
+            await eventually(lambda: sending.done() or refusals() > 3)
+        await sending
+    assert await read(client) == [b"before", b"after"]
 
 
 async def test_scheduled_messages_need_no_connection_or_topic_of_their_own(client) -> None:

@@ -7,8 +7,10 @@ from dataclasses import dataclass
 from typing import TypedDict, Unpack
 
 from magnetar.client._core.names import checked_namespace
+from magnetar.client._core.text_forms import quantity_of
 from magnetar.client._transport.admin_calls import AdminCalls
 from magnetar.client.errors import InvalidArgument
+from magnetar.runtime.sizes import parse_byte_limit, parse_message_limit
 from magnetar.v1 import limits_pb2
 
 LIMIT_MAX = 1 << 60
@@ -17,10 +19,10 @@ LIMIT_MAX = 1 << 60
 class LimitValues(TypedDict, total=False):
     """The limits to change. LimitsDescription explains each limit. A value of None changes nothing."""
 
-    publish_bytes: int | None
-    publish_messages: int | None
-    delivery_bytes: int | None
-    delivery_messages: int | None
+    publish_bytes: int | str | None
+    publish_messages: int | str | None
+    delivery_bytes: int | str | None
+    delivery_messages: int | str | None
     connections: int | None
     topics: int | None
 
@@ -67,7 +69,7 @@ class Limits(AdminCalls):
             namespace: `tenant/namespace`, or `*` for the limits that each namespace inherits.
             unset: The names of the limits to remove, so that they are inherited again.
             dry_run: Returns the result without changing anything.
-            **values: The limits to set, such as `publish_bytes=10_000_000`. 0 means no limit.
+            **values: The limits to set, such as `publish_bytes=10_000_000` or `"10MB/s"`. 0 means no limit.
 
         Returns:
             The effective limits after the change.
@@ -110,6 +112,8 @@ class Limits(AdminCalls):
         for name, value in values.items():
             if value is None:
                 continue
+            if name.endswith(("_bytes", "_messages")):
+                value = quantity_of(name, value, parse_byte_limit if name.endswith("_bytes") else parse_message_limit)
             if not isinstance(value, int) or isinstance(value, bool) or not 0 <= value <= LIMIT_MAX:
                 raise InvalidArgument(f"{name} must be a whole number from 0 (no limit) to 2**60 ({name}=`{value}`)")
             setattr(request.limits, name, value)

@@ -1,13 +1,15 @@
-"""Converts durations and times from the text forms that the command line prints and accepts.
+"""Converts durations, times and sizes from the text forms that the command line prints and accepts.
 
 Pure: this module does no I/O.
 """
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from datetime import UTC, datetime, timedelta
 from typing import TypeAlias
 
+from magnetar.client.errors import InvalidArgument
 from magnetar.runtime.durations import parse_seconds
 
 Duration: TypeAlias = float | timedelta | str
@@ -21,6 +23,14 @@ def seconds_of(duration: object) -> float | None:
     if isinstance(duration, str):
         return parse_seconds(duration)
     return duration if isinstance(duration, int | float) else None
+
+
+def quantity_of(name: str, value: object, parse: Callable[[str], int]) -> object:
+    """Parses an argument that is a text such as "10MB", and returns other values unchanged. Raises InvalidArgument."""
+    try:
+        return parse(value) if isinstance(value, str) else value
+    except ValueError as error:
+        raise InvalidArgument(f"invalid {name}: {error}") from None
 
 
 def time_of(text: str) -> datetime | None:

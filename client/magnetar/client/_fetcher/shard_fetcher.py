@@ -231,7 +231,8 @@ class ShardFetcher(ShardLink[ConsumeStream]):
     # --- what the broker sends ---
 
     def opened(self, opened: broker_pb2.SubscriptionOpened) -> None:
-        self._is_open = self._was_admitted = True
+        self._is_open = True
+        self._cluster.admitted.set()
         self._is_active = opened.active
         self.layout_epoch = opened.layout_epoch
         void = self._progress.opened(

@@ -199,7 +199,7 @@ class ShardProducer(ShardLink[ProduceStream]):
         if ended:
             self._progressed()
         producer.batches_ended(ended)
-        self._was_admitted = True
+        self._cluster.admitted.set()
         self.was_opened.set()
         self.wake()
 

@@ -25,7 +25,7 @@ import random
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Coroutine
 from contextlib import suppress
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from typing import Any, Generic
 
 from magnetar.client._core.lifetime import checked_timeout
@@ -58,8 +58,9 @@ that pushes it.
 """
 
 LIMIT_REFUSALS_MAX = 3
-"""A link that was never open ends after this many refusals by a connection limit. The retries give the broker time to
-notice that another connection has just closed. A link that was open keeps retrying, so that it survives a failover.
+"""A new producer or consumer fails after this many refusals by a connection limit. The retries give the broker time to
+notice that another connection has just closed. Once any of its links has been open, all of them keep retrying, so that
+it survives a failover, a split and a merge.
 """
 
 BLOCKED_S = 1.0
@@ -79,10 +80,13 @@ class LinkContext(Generic[StreamT]):
     layouts: Layouts
     streams: Streams[StreamT]
     timeout_s: float
+    admitted: asyncio.Event = field(default_factory=asyncio.Event)
+    """Set once a broker has opened any link with this context."""
 
     def within(self, timeout: float | None) -> LinkContext[StreamT]:
-        """Returns a context with this timeout, or this context if it is None. May raise InvalidArgument."""
-        return self if timeout is None else replace(self, timeout_s=checked_timeout(timeout))
+        """Returns the context for a new producer or consumer. None keeps the timeout. May raise InvalidArgument."""
+        timeout_s = self.timeout_s if timeout is None else checked_timeout(timeout)
+        return replace(self, timeout_s=timeout_s, admitted=asyncio.Event())
 
 
 class ShardLink(ABC, Generic[StreamT]):
@@ -105,7 +109,6 @@ class ShardLink(ABC, Generic[StreamT]):
         self._progress_at = 0.0
         self._check_at = 0.0
         self._stopped = False
-        self._was_admitted = False
         self._limit_refusals = 0
         self._unlisten: Callable[[], None] | None = None
         self._known_owner = owner
@@ -181,7 +184,7 @@ class ShardLink(ABC, Generic[StreamT]):
                 if refused.final and not refused.one_batch:
                     break
                 self._limit_refusals += refused.reason == CONNECTION_LIMIT
-                if self._limit_refusals >= LIMIT_REFUSALS_MAX and not self._was_admitted:
+                if self._limit_refusals >= LIMIT_REFUSALS_MAX and not self._cluster.admitted.is_set():
                     break
                 wait_s = self._delays.next_s(at_least_s=refused.retry_after_s, at_once=self._knows_where(refused))
                 if wait_s:

@@ -83,6 +83,8 @@ def _scope(request: pb.ConfigureLimitsRequest) -> Scope:
         raise invalid_argument("limits belong to either a namespace or a principal: specify exactly one of them")
     if request.namespace:
         return Scope(NAMESPACE, EACH if request.namespace == EACH else namespace_name(request.namespace))
+    if request.principal.endswith("*") and request.principal != EACH:
+        raise invalid_argument("limits do not support patterns: name one principal, or use '*' alone for all of them")
     try:
         return Scope(PRINCIPAL, EACH if request.principal == EACH else checked_principal(request.principal))
     except InvalidName as error:

@@ -13,7 +13,7 @@ from magnetar.broker.stats.shard_owners import ShardOwners
 from magnetar.catalog.companion_topics import SCHEDULE_SUBSCRIPTION
 from magnetar.catalog.errors import RETRY_AFTER_MS, checked_name, topic_name
 from magnetar.catalog.topics import TopicCatalog
-from magnetar.metadata.model.records import SubscriptionRecord, SubscriptionType
+from magnetar.metadata.model.records import SubscriptionRecord, SubscriptionType, TopicPurpose
 from magnetar.node.authorization import Resource, Rule
 from magnetar.node.rpc import Context, UnaryHandler, invalid_argument, parse, unavailable
 from magnetar.runtime.bounded import bounded_map
@@ -22,6 +22,7 @@ from magnetar.shard.scheduling.senders import was_sent_by
 from magnetar.shard.shard import ServedShard
 from magnetar.shard.subscriptions.unacknowledged import DeliveryState, Located, divide_by_backlog, end_of, located
 from magnetar.v1 import admin_pb2 as pb
+from magnetar.wire.names import SCHEDULE_SUFFIX
 
 PEEKED_MAX = 1_000
 PEEKED_BYTES_MAX = 4 << 20
@@ -100,6 +101,8 @@ class MessageAdmin:
             shard = await self._owners.find_here(topic, request.shard_id)
             return (await _skip(shard, name, request)).SerializeToString()
         await self._record(topic, name)
+        if await self._was_never_scheduled(topic, request):
+            return pb.SkipMessagesResponse().SerializeToString()
         parts = await self._parts(topic, name, request)
         if not context.allows(Rule.CONSUME, Resource(topic, name)):
             batch = await self._waiting_batch(topic, name, request)
@@ -111,6 +114,13 @@ class MessageAdmin:
         response = pb.SkipMessagesResponse(messages=sum(skipped.messages for skipped in responses))
         response.ranges.extend(found for skipped in responses for found in skipped.ranges)
         return response.SerializeToString()
+
+    async def _was_never_scheduled(self, topic: str, request: pb.SkipMessagesRequest) -> bool:
+        """Returns whether the request cancels a message that went straight to its topic, because it was already due."""
+        if not request.HasField("offset") or (await self._topics.get(topic)).purpose is not TopicPurpose.SCHEDULE:
+            return False
+        source = await self._topics.get(topic.removesuffix(SCHEDULE_SUFFIX))
+        return any(shard.shard_id == request.shard_id for shard in source.shards)
 
     async def _waiting_batch(self, topic: str, name: str, request: pb.SkipMessagesRequest) -> bytes:
         """Returns the batch of the requested message, or b"" if that message is not waiting."""

@@ -40,6 +40,7 @@ class HeldProducer(Protocol):
     window_bytes: int
 
     def respond(self, response: StoredResponse) -> None: ...
+    def end_if_failed(self) -> None: ...
     def report_window(self, window_bytes: int, *, throttled: bool) -> None: ...
 
 
@@ -79,6 +80,10 @@ class HeldResponses:
         waiting, self._waiting, self._timer = self._waiting, deque(), None
         return [response for response, _ in waiting]
 
+    def _end_wait(self) -> None:
+        self._respond_to_paid()
+        self._producer.end_if_failed()
+
     def _respond_to_paid(self) -> None:
         self._timer, now_s = None, self._loop.time()
         while self._waiting:
@@ -87,7 +92,7 @@ class HeldResponses:
             if wait_s and now_s - self._progress_s < self._wait_s_max:
                 self.window_bytes = max(self.window_bytes // 2, THROTTLED_WINDOW_BYTES)
                 self._producer.report_window(self.window_bytes, throttled=True)
-                self._timer = self._loop.call_later(min(wait_s, NOTICE_S), self._respond_to_paid)
+                self._timer = self._loop.call_later(min(wait_s, NOTICE_S), self._end_wait)
                 return
             self._waiting.popleft()
             self._progress_s = now_s
