@@ -311,3 +311,20 @@ def test_an_address_is_not_a_parquet_folder():
 def test_a_key_is_one_or_more_different_names(key):
     with pytest.raises(InvalidArgument, match="key must be a column name"):
         DuckDB("x.duckdb", "t", key)
+
+
+@pytest.mark.parametrize(("stored", "value"), [("a", ""), ("a", "__HIVE_DEFAULT_PARTITION__"), (b"a", b"b")])
+def test_delta_rejects_a_partition_value_that_it_would_read_back_differently(tmp_path, stored, value):
+    write_deltalake(tmp_path / "delta", pa.table({"id": [1], "part": [stored]}), partition_by="part")
+    with pytest.raises(RowsRejected, match="column part "):
+        write(delta_table(tmp_path).sink, id=[2], part=[value])
+
+
+def test_only_the_rows_with_a_value_for_a_generated_column_are_rejected(database):
+    storage = "VIRTUAL" if isinstance(database.sink, DuckDB) else "STORED"
+    database.execute(f"CREATE TABLE orders (id int, twice int GENERATED ALWAYS AS (id * 2) {storage})")
+    with pytest.raises(RowsRejected, match=r"column twice .* is a generated column") as rejected:
+        write(database.sink, id=[1, 2], twice=[None, 9])
+    assert list(rejected.value.reasons) == [1]
+    write(database.sink, id=[1], twice=pa.array([None], pa.int64()))
+    assert database.read() == [{"id": 1, "twice": 2}]

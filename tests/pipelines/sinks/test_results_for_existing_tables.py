@@ -10,6 +10,7 @@ import duckdb
 import pyarrow as pa
 import pytest
 
+from magnetar.client import InvalidArgument
 from magnetar.pipelines._model.functions import StepResult
 from magnetar.pipelines._model.json_values import to_json
 from magnetar.pipelines._model.value_types import BIGINT, VARCHAR
@@ -171,3 +172,15 @@ async def test_a_missing_field_gets_the_write_default_of_an_iceberg_column(targe
     assert not await target.run({"id": 1}, {"id": 2, "state": "paid"}, {"id": 3, "state": None})
     assert target.column("state")[1:] == ["new", "paid", None]
     assert (target.column("day")[1], str(target.column("code")[1])) == (date(2026, 1, 2), str(UUID(int=1)))
+
+
+@pytest.mark.parametrize("target", ["duckdb"], indirect=True)
+@pytest.mark.parametrize("key", ["id"])
+async def test_a_value_for_a_generated_column_does_not_block_other_results(target):
+    target.execute("CREATE TABLE Orders (id int, twice AS (id * 2), size ENUM('s'))")
+    with pytest.raises(InvalidArgument, match=r"column twice .* is a generated column"):
+        await target.run(declared={"id": BIGINT, "twice": BIGINT})
+    first, second = await target.run(*numbered("twice", [None, 9]), {"id": 2}, {"id": 3, "size": "xl"})
+    assert "is a generated column" in first
+    assert second.endswith("column size")
+    assert target.column("twice") == [0, 4]

@@ -42,7 +42,7 @@ from magnetar.pipelines._state.checkpoint import StateRow
 from magnetar.pipelines._state.store import RESULT_COLUMNS, RESULT_KEYS, PipelineState
 from magnetar.pipelines.sinks import JSON_TYPE, MISSING, MIXED, Sink, can_delete, key_columns
 from magnetar.pipelines.sinks.column_types import Column
-from magnetar.pipelines.sinks.fitting import misfit
+from magnetar.pipelines.sinks.fitting import GENERATED, misfit
 
 TABLE_COLUMNS = "table-columns"
 """The state space that lists, for each sink, the columns whose types come from the table instead of from results."""
@@ -123,7 +123,12 @@ class ResultColumns:
         for name, type in columns.items():
             known = arrow_type(types[name]) if name in types else NULL
             found = declared_type(known, type, widens=target not in self._fixed)
-            if (column := self._table_column(target, name)) and NULL not in (type, type_for(column)):
+            column = self._table_column(target, name)
+            if column and column.is_generated:
+                if strict and type != NULL:
+                    raise InvalidArgument(f"column {name} of {target} {GENERATED}")
+                continue
+            if column and NULL not in (type, type_for(column)):
                 if not is_structured(type) and not (may_widen(column) and is_number(type)):
                     found = type_for(column) if known == NULL else known
             elif found is None and strict:
@@ -269,6 +274,8 @@ class ResultColumns:
 
 def _holding_in_table(target: str, column: Column, known: ValueType, value: object) -> ValueType | None:
     """Like `holding`, for a column that the table defines. Raises ValueError if the column rejects the value."""
+    if column.is_generated:
+        raise ValueError(f"column {column.name} of {target} {GENERATED}")
     known = type_for(column) if known == NULL else known
     found = holding(known, value, widens=may_widen(column))
     if known != NULL and found is not None:

@@ -32,6 +32,7 @@ class Column(NamedTuple):
         declared: The database's name for the type.
         default: What the column stores if a result lacks it: an SQL expression in a database, or a value in a lake.
         widens: Whether the sink may widen the column if it is numeric.
+        is_generated: Whether the database computes the column, which therefore accepts no values.
     """
 
     name: str
@@ -41,6 +42,7 @@ class Column(NamedTuple):
     declared: str | None = None
     default: Any = None
     widens: bool = False
+    is_generated: bool = False
 
 
 def columns_of(schema: pa.Schema) -> list[Column]:

@@ -153,16 +153,21 @@ class Delta:
 
 def _columns(table: DeltaTable) -> list[Column]:
     partitions = table.metadata().partition_columns
+    converters = {pa.string(): _partition_text, pa.binary(): _partition_bytes}
     return [
-        column._replace(convert=_partition_text) if column.name in partitions and column.type == pa.string() else column
+        column._replace(convert=converters.get(column.type)) if column.name in partitions else column
         for column in columns_of(pa.schema(table.schema().to_arrow()))
     ]
 
 
 def _partition_text(value: object) -> str:
-    if not (text := to_text(value)):
-        raise ValueError("Delta reads an empty partition value as NULL")
+    if (text := to_text(value)) in ("", "__HIVE_DEFAULT_PARTITION__"):
+        raise ValueError("Delta reads this partition value as NULL")
     return text
+
+
+def _partition_bytes(value: object) -> bytes:
+    raise ValueError("deltalake reads a binary partition value back as its escape sequences")
 
 
 def _marker(writer: str) -> str:

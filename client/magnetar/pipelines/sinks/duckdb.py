@@ -41,6 +41,13 @@ OFFLINE: dict[str, str | bool | int | float | list[str]] = {
 }
 """Settings that stop DuckDB from loading anything from the network."""
 
+_GENERATED = """
+SELECT column_name FROM duckdb_columns()
+WHERE is_generated AND lower(table_name) = lower($2)
+    AND (lower(schema_name) = lower($1) OR (schema_name = 'main' AND lower(database_name) = lower($1)))
+"""
+"""Lists the generated columns of a table. The first part of a table's name is a schema or the database."""
+
 _one_at_a_time = threading.Lock()
 
 
@@ -67,6 +74,7 @@ class DuckDB:
         """
         self._file, self.key = os.fspath(file), checked_key(key)
         self._table = quoted_table(table)
+        self._name_parts = ["main", *table.split(".")][-2:]
         self.name = f"duckdb:{self._file}/{table}"
 
     def __repr__(self) -> str:
@@ -122,8 +130,12 @@ class DuckDB:
 
     def _columns(self, database: duckdb.DuckDBPyConnection, types: dict[str, DuckDBPyType]) -> list[Column]:
         described = database.execute(f"DESCRIBE {self._table}").fetchall() if types else []
+        generated = {name for (name,) in database.execute(_GENERATED, self._name_parts).fetchall()}
         return [
-            column_of(name, types[name], default, nullable=null == "YES") for name, _, null, _, default, _ in described
+            column_of(name, types[name], default, nullable=null == "YES" and name not in generated)._replace(
+                is_generated=name in generated
+            )
+            for name, _, null, _, default, _ in described
         ]
 
     def _prepare_table(
@@ -167,7 +179,8 @@ class DuckDB:
             names = quoted_list(changes.rows.column_names)
             database.execute(f"INSERT INTO {self._table} ({names}) SELECT {selected} FROM ({rows})")
         except (duckdb.DataError, duckdb.IntegrityError, duckdb.InvalidInputException) as error:
-            raise RowsRejected(f"{self.name}: {one_line(error)}") from None
+            reason = one_line(error).partition(" LINE 1: ")[0]  # The rest quotes the sink's own statement.
+            raise RowsRejected(f"{self.name}: {reason}") from None
         database.execute("COMMIT")
 
     @contextmanager

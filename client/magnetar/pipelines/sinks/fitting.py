@@ -19,6 +19,8 @@ from magnetar.pipelines.sinks.values import TIME_TEXT, UNFIT, JsonText, converte
 SHOWN_CHARACTERS_MAX = 60
 """Errors show at most this much of a value."""
 
+GENERATED = "is a generated column, so remove it from the results"
+
 
 class Changes(NamedTuple):
     """What a write does to a table. The deletions apply first.
@@ -77,7 +79,9 @@ def changes_of(
         indices = range(len(rows)) if is_key else kept
         values, source = _taken(values, indices), field or pa.field(column.name, values.type)
         lacking = [] if is_key or column.default is None else _lacking(field, len(rows), kept)
-        if any(lacking):
+        if column.is_generated and not is_key:
+            unfit = {index: GENERATED for index, has_value in enumerate(values.is_valid().to_pylist()) if has_value}
+        elif any(lacking):
             missing[column.name] = pa.array(lacking, pa.bool_())
             arrays[column.name], unfit = _fitted_with_gaps(values, source, column, lacking)
         else:
@@ -86,6 +90,7 @@ def changes_of(
             reasons.setdefault(indices[index], f"column {column.name} of {target} {problem}")
     if reasons:
         raise RowsRejected(reasons[min(reasons)], reasons)
+    columns = [column for column in columns if column.name in arrays]
     if not keys:
         return Changes([], pa.table(arrays, schema=schema_of(columns)), pa.table({}), missing)
     key_table = pa.table({name: arrays[name] for name in keys}, schema_of([_named(columns, name) for name in keys]))

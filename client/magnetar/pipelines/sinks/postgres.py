@@ -67,12 +67,13 @@ SELECT DISTINCT ON (attnum)
     'CAST((' || CASE WHEN attidentity <> ''
         THEN format('nextval(%L)', pg_get_serial_sequence($1, attname))
         ELSE coalesce(pg_get_expr(adbin, adrelid), pg_get_expr(typdefaultbin, 0))
-    END || ') AS ' || format_type(atttypid, -1) || ')'
+    END || ') AS ' || format_type(atttypid, -1) || ')',
+    attgenerated <> ''
 FROM types JOIN pg_attribute USING (attnum) JOIN pg_type ON pg_type.oid = atttypid
     LEFT JOIN pg_attrdef ON (adrelid, adnum) = (attrelid, attnum)
 WHERE attrelid = to_regclass($1) ORDER BY attnum, depth DESC
 """
-"""Lists the name, type and default of each column of a table.
+"""Lists the name, type and default of each column of a table, and whether the column is generated.
 
 A domain is replaced by its base type, also in an array. The type money gets the number of its fractional digits.
 """
@@ -191,7 +192,10 @@ class Postgres:
         PostgreSQL checks NOT NULL itself, because a trigger may fill in the value.
         """
         found = database.execute(_COLUMNS, (self._table,))
-        return [column_of(name, type)._replace(default=default) for name, type, default in found]
+        return [
+            column_of(name, type)._replace(default=default, is_generated=is_generated)
+            for name, type, default, is_generated in found
+        ]
 
     def _alterations(
         self, database: psycopg.Connection[Any], existing: Sequence[Column], rows: pa.Table, numbers: ResultNumbers
