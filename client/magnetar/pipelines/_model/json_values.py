@@ -88,8 +88,19 @@ def to_json(value: Any) -> bytes:
     try:  # This runs for every result, so it avoids the calls of `json_text` and `limited`.
         encoded = _COMPACT.encode(value).encode()
     except (TypeError, ValueError):
-        encoded = _written(value, _COMPACT, "").encode()
+        try:
+            encoded = _written(value, _COMPACT, "").encode()
+        except UnicodeEncodeError:
+            raise _invalid_unicode(value) from None
     return encoded if len(encoded) <= VALUE_BYTES_MAX else limited(encoded)
+
+
+def _invalid_unicode(value: Any) -> ValueError:
+    """Returns the error for a value that contains half of a surrogate pair, such as a truncated emoji."""
+    for name, one in value.items() if isinstance(value, dict) else ():
+        if re.search(r"[\ud800-\udfff]", json_text({name: one})):
+            return ValueError(f"field {name!r} has text that is not valid Unicode: {shown(one)}")
+    return ValueError(f"the value has text that is not valid Unicode: {shown(value)}")
 
 
 def limited(encoded: bytes) -> bytes:

@@ -6,7 +6,7 @@ Pure: this module does no I/O.
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
-from datetime import datetime, timedelta
+from datetime import datetime, time, timedelta
 from functools import lru_cache
 from typing import Any, TypeAlias
 
@@ -60,7 +60,7 @@ def results_of(
         columns: The columns of the table that receives the results.
     """
     keys = [key_text(row[step.key]) for row in rows] if step.key else [None] * len(rows)
-    found = [step_result(to_json(row), key, time) for row, key, time in zip(rows, keys, times_us, strict=True)]
+    found = [step_result(to_json(row), key, at) for row, key, at in zip(rows, keys, times_us, strict=True)]
     if rows:
         columns.check(step.target, rows, defers=bool(step.every_us))
     return found
@@ -101,7 +101,8 @@ def _children(type: DuckDBPyType) -> list[tuple[str, DuckDBPyType]]:
 
 def _column(name: str, column: pa.ChunkedArray, type: str) -> list[Any]:
     try:
-        values: list[Any] = (column.cast(_with_integer_times(column.type)) if "_NS" in type else column).to_pylist()
+        exact = _with_integer_times(column.type) if "TIME" in type else column.type
+        values: list[Any] = (column if exact == column.type else column.cast(exact)).to_pylist()
         convert = _column_converter(type)
         return values if convert is None else list(map(convert, values))
     except (ArithmeticError, TypeError, ValueError) as error:
@@ -109,18 +110,33 @@ def _column(name: str, column: pa.ChunkedArray, type: str) -> list[Any]:
 
 
 def _with_integer_times(type: ValueType) -> ValueType:
-    """Replaces the types with nanoseconds by integers. Arrow would cut off the nanoseconds, or need pandas."""
+    """Replaces times of day and nanosecond timestamps by integers.
+
+    Arrow would convert 24:00:00 to 00:00:00, and would cut off nanoseconds unless pandas is installed.
+    """
     if pa.types.is_struct(type):
         return pa.struct([field.with_type(_with_integer_times(field.type)) for field in type])
     if pa.types.is_map(type):
         return pa.map_(_with_integer_times(type.key_type), _with_integer_times(type.item_type))
     if pa.types.is_list(type) or pa.types.is_fixed_size_list(type):
         return pa.list_(_with_integer_times(type.value_type))
-    return BIGINT if type in (pa.timestamp("ns"), pa.time64("ns")) else type
+    return BIGINT if type == pa.timestamp("ns") or pa.types.is_time64(type) else type
 
 
 def _timestamp(nanoseconds: int) -> datetime:
     return with_nanoseconds(datetime(1970, 1, 1) + timedelta(microseconds=nanoseconds // 1000), nanoseconds % 1000)
+
+
+def _time_of_day(microseconds: int) -> time:
+    since_midnight = timedelta(microseconds=microseconds)
+    if since_midnight.days:
+        raise ValueError("a time of day must be before 24:00:00")
+    return (datetime.min + since_midnight).time()
+
+
+def _nanosecond_time(nanoseconds: int) -> str:
+    found = _timestamp(nanoseconds)
+    return found.isoformat().partition("T")[2] if found.day == 1 else "24:00:00"
 
 
 @lru_cache(4096)
@@ -137,12 +153,16 @@ def _converter(type: DuckDBPyType) -> _Convert | None:
 def _value_converter(type: DuckDBPyType) -> _Convert | None:
     if str(type) == "JSON":
         return from_json
-    if type.id in ("hugeint", "uhugeint"):
+    if type.id == "hugeint":
         return int
+    if type.id == "uhugeint":  # DuckDB exports the 128 bits as a signed number.
+        return lambda value: int(value) % (1 << 128)
+    if type.id == "time":
+        return _time_of_day
     if type.id == "timestamp_ns":
         return _timestamp
     if type.id == "time_ns":
-        return lambda value: _timestamp(value).isoformat().partition("T")[2]
+        return _nanosecond_time
     if type.id == "interval":
         return lambda value: _duration(*value)
     found = [_converter(one) for _, one in _children(type)]

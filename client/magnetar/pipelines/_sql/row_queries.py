@@ -167,7 +167,7 @@ def explained(error: Exception, step: SqlStep, columns: Mapping[str, str]) -> st
         mixed = [name for name, type in columns.items() if "JSON" in type and name.lower() in step.query.lower()]
         text += (
             f" A column of type JSON has values of several kinds{': ' if mixed else ''}{', '.join(mixed)}. Declare the "
-            f'type that you want, such as columns={{f"{[*mixed, "price"][0]}": "DOUBLE"}}, and rows with '
+            f'type that you want, such as columns={{"{[*mixed, "price"][0]}": "DOUBLE"}}, and rows with '
             "values of other types become dead letters"
         )
     elif text.startswith("No function matches") and "VARCHAR" in text:

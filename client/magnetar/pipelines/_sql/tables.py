@@ -6,6 +6,7 @@ The rows are in the pipeline's state, since their topic may delete them. DuckDB 
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
+from contextlib import suppress
 from itertools import islice
 
 import duckdb
@@ -13,11 +14,12 @@ import pyarrow as pa
 
 from magnetar.client.errors import InvalidArgument
 from magnetar.pipelines._model.columns import INDEX, OWN, TIME, TopicColumns, to_rows
+from magnetar.pipelines._model.converters import to_array
 from magnetar.pipelines._model.deletions import named_values
 from magnetar.pipelines._model.functions import InputRow, StepFailed
-from magnetar.pipelines._model.json_values import DELETIONS, key_text
+from magnetar.pipelines._model.json_values import DELETIONS, from_json, key_text
 from magnetar.pipelines._model.steps import TableInput
-from magnetar.pipelines._model.value_types import quoted
+from magnetar.pipelines._model.value_types import ValueType, quoted
 from magnetar.pipelines._state.checkpoint import StateRow
 from magnetar.pipelines._state.store import PipelineState
 
@@ -45,6 +47,7 @@ class Table:
         self._schema: pa.Schema | None = None
         self._has_keys = False
         """Whether the rows in the state are known to be keyed by the current `key` column."""
+        self._has_reported_deletion = False
         self.versions = pa.table({})
         """The rows of the last change, with KEY. INDEX is each row's position among the rows passed to `change`."""
 
@@ -128,7 +131,12 @@ class Table:
             place = places.get(index)
             if place is None and row.payload not in DELETIONS:
                 continue
-            key = self._message_key(row) if values is None or place is None else _key_of(values[place])
+            if values is None:
+                key = self._message_key(row)
+            elif place is None:
+                key = self._deleted_key(row, table[self._of.key].type)
+            else:
+                key = _key_of(values[place])
             if key is None:
                 dead.append((index, f"the row has no {self._of.key or 'key'}, which the table {self._of.name} needs"))
                 continue
@@ -143,6 +151,20 @@ class Table:
             self._delete(list(newest))
             self._insert(table.take(pa.array(kept.values(), pa.int64())), list(kept))
         return dead
+
+    def _deleted_key(self, row: InputRow, type: ValueType) -> str | None:
+        """Returns the key that a deletion removes from a table whose key column has this type."""
+        key, stored = self._message_key(row), self._state.rows(self._space)
+        if key is None or key in stored:
+            return key
+        key = _normalized_key(key, type)
+        if key not in stored and not self._has_reported_deletion:
+            self._has_reported_deletion = True
+            self._report(
+                f"a deletion matches no row of a table: to delete a row, the message key must be the value of its "
+                f"column {self._of.key} (table=`{self._of.name}` {row.described})"
+            )
+        return key
 
     def _message_key(self, row: InputRow) -> str | None:
         if self._of.key is not None and (values := named_values(row.key, [self._of.key])):
@@ -181,6 +203,15 @@ class Table:
 def _key_of(value: object) -> str | None:
     """Returns the key for a value of the key column. An integer keeps the same key when its column becomes DOUBLE."""
     return key_text(int(value) if isinstance(value, float) and value.is_integer() else value)
+
+
+def _normalized_key(text: str, type: ValueType) -> str:
+    """Returns the key of the row whose key column was written as this text, such as `1.50` or a UUID in upper case."""
+    candidates = [text]
+    with suppress(ValueError, RecursionError):
+        candidates.append(from_json(text))
+    keys = map(_key_of, to_array(type, candidates, "")[0].to_pylist())
+    return next((key for key in keys if key is not None), text)
 
 
 def _time(row: StateRow) -> int:
