@@ -60,6 +60,7 @@ class Point:
         ((int, Field(0, serialization_alias="X")), 500, "x: 500 would be read as 0"),
         ((int, Field(0, validation_alias="X")), 500, "x: 500 would be read as 0"),
         (SecretStr, SecretStr("abc"), r"x: SecretStr\('\*+'\) would be read as"),
+        (float, math.inf, "x: .* writes NaN and infinity as null unless"),
         (float | None, math.inf, "x: inf would be read as None"),
         (dict[str, Any], {"at": date(2030, 1, 31)}, "x.at: .* would be read as '2030-01-31'"),
         (dict[tuple[int, int], int], {(1, 2): 3}, "x.1,2"),

@@ -180,6 +180,9 @@ class ModelValues(Values):
         except ValueError as error:
             found: Any = getattr(error, "errors", list)()
             why = "; ".join(str(BadValue(one["msg"], *one["loc"])) for one in found[:FIELDS_SHOWN_MAX])
+            has_null_float = any(one.get("type") == "float_type" and one.get("input") is None for one in found)
+            if has_null_float and validate is self._validate_json:
+                why += '; Pydantic writes NaN and infinity as null unless the model sets ser_json_inf_nan="constants"'
             raise _mismatch(f"a value does not fit {self._name}", why or error) from None
 
 
