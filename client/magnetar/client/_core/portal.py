@@ -11,6 +11,7 @@ from concurrent.futures import CancelledError, Future
 from contextlib import suppress
 from contextvars import ContextVar, copy_context
 from queue import SimpleQueue
+from traceback import walk_tb
 from typing import Any, TypeVar
 
 from magnetar.client._core import forks
@@ -168,8 +169,13 @@ def _report(loop: asyncio.AbstractEventLoop, context: dict[str, Any]) -> None:
     """
     error = context.get("exception")
     is_harmless = isinstance(error, BlockingIOError) or (isinstance(error, RuntimeError) and "is closed" in str(error))
-    if not (is_harmless and "PollerCompletionQueue" in context.get("message", "")):
+    if not (is_harmless and error is not None and _is_from_grpc_poller(error)):
         loop.default_exception_handler(context)
+
+
+def _is_from_grpc_poller(error: BaseException) -> bool:
+    """Checks the traceback, because asyncio's message omits the callback if another thread has just cancelled it."""
+    return any("PollerCompletionQueue" in frame.f_code.co_name for frame, _ in walk_tb(error.__traceback__))
 
 
 async def _cancel_all() -> None:
