@@ -4,8 +4,8 @@ Programs import from the modules that used to define the exported names, and pic
 keep both working:
 
 1. Each old path is registered as another name of the module that replaced it.
-2. Exported classes and the functions that unpickle messages keep their old `__module__`. Otherwise a process that has
-   not been upgraded yet could not load a new pickle.
+2. Exported classes and the functions that unpickle messages keep their old `__module__`. A pickle records that path,
+   and a process that has not been upgraded yet can import only the old one.
 
 A result class can gain fields at its end. When an older pickle is loaded, those fields get their defaults.
 """

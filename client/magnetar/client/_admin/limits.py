@@ -36,7 +36,7 @@ class LimitsDescription:
 
     Attributes:
         scope: `namespace` or `principal`.
-        name: The namespace or the principal, or `*` for the limits that each of them inherits.
+        name: The namespace or the principal, or `*` for the limits that every namespace or principal inherits.
         publish_bytes: The bytes per second that producers may publish, in the whole cluster.
         publish_messages: The messages per second that producers may publish, in the whole cluster.
         delivery_bytes: The bytes per second that consumers and readers may receive, in the whole cluster.

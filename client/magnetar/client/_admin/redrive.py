@@ -1,8 +1,8 @@
 """Republishes dead letters.
 
 1. The dead letters are read in order from the stream subscription that retains them.
-2. Each dead letter is published to the topic where it failed, and only the subscription that failed receives it. With
-   `to`, it is published to that topic instead.
+2. Each dead letter is published to the topic where it failed, and only the subscription in which it failed receives it.
+   With `to`, it is published to that topic instead.
 3. A named producer uses the dead letters' offsets as sequence numbers. Brokers discard a sequence number that they have
    already stored, so each dead letter is stored once in each target, even if the redrive is interrupted and restarted.
 4. A dead letter is acknowledged once it is stored in the target. The first failure stops the redrive, and no later dead

@@ -185,7 +185,7 @@ class ConsumerCore(ConsumerStatus, ABC):
     def check_usable(self, *, outages: bool = True) -> None:
         """Raises an error if this object is unusable, or if a request that nobody awaited has failed.
 
-        Each failed request is raised only once.
+        The error of each failed request is raised only once.
 
         Args:
             outages: Whether to raise for an unreachable shard too. Callers pass False for requests that can stay queued

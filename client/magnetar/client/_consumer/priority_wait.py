@@ -1,9 +1,10 @@
 """Limits how long a consumer's other topics wait for a higher-priority topic.
 
 The broker reports when it has delivered everything, which ends the wait. It sends no such report while it holds
-messages that only other consumers can receive, so each wait also has a timeout. Because a high-priority topic may
-deliver single messages at intervals shorter than that timeout, the total waiting time is limited too. Once that limit
-is reached, the other topics are delivered without waiting, for a period equal to the total time that they waited.
+messages that only other consumers can receive, so each wait also has a timeout. Each delivery restarts that timeout, so
+a high-priority topic that keeps delivering single messages could block the other topics forever. The total waiting time
+is therefore limited too. Once that limit is reached, the other topics are delivered without waiting, for a period equal
+to the total time that they waited.
 
 Pure: this module does no I/O.
 """

@@ -48,8 +48,8 @@ class ReceiveQueue:
     Attributes:
         messages: The next message objects. Callers take from this iterator and call `load` when it is exhausted. It is
             emptied before it is replaced, so an old reference to it never yields a dropped message.
-        fetched: The messages that a blocking consumer has taken ahead of the application, because thread switches are
-            slow. This is the only part of the queue that the application's threads use.
+        fetched: The messages that a blocking consumer has taken ahead of the application, to avoid a slow thread switch
+            for each message. This is the only part of the queue that the application's threads use.
         has_schemas: Returns whether the values of a batch can be decoded now. If not, the batch stays queued and
             `is_waiting` is set.
     """

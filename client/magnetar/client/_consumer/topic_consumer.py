@@ -287,7 +287,7 @@ class TopicConsumer:
                 and not self._ancestors.is_followed(shard_id)
             ):
                 position = fetcher.position
-                # The end of a sealed shard is not the end of its keys, because the shard's children may have messages.
+                # After the end of a sealed shard, the shard's children may have more messages with the same keys.
                 at_end = position.at_end and (fetcher.finished or not self._ancestors.has_end(shard_id))
                 found[shard_id] = position._replace(at_end=at_end)
         for message in reversed(self.core.created_messages()):
@@ -295,7 +295,7 @@ class TopicConsumer:
         return found
 
     def received(self) -> dict[int, ReceivedShard]:
-        """Returns how far the application of a stream consumer has received each shard."""
+        """Returns the position in each shard up to which a stream consumer's application has received messages."""
         waiting = {message.batch.shard for message in self.core.created_messages()}
         found: dict[int, ReceivedShard] = {}
         for shard in self._layout.shards:
@@ -331,8 +331,8 @@ class TopicConsumer:
     async def _discover_children(self, ended: int) -> None:
         """Refreshes the layout until it contains the children of the shard that ended.
 
-        A broker may respond with a stale layout, and brokers do not push layouts to a client that uses very many
-        topics.
+        One refresh may not be enough, because a broker may respond with a stale layout. Waiting for an update is not
+        enough either, because brokers do not push layouts to a client that uses very many topics.
         """
         delays = ExponentialBackoff(random.random)
         with suppress(TimeoutError):
@@ -373,7 +373,7 @@ class TopicConsumer:
         return self._ancestors.all_taken(shard_id)
 
     def is_current(self, shard_id: int) -> bool:
-        """Returns whether the application has received all messages of the shard's ancestors, but not of the shard."""
+        """Returns whether the application has finished receiving the shard's ancestors, but not the shard itself."""
         return self.is_next(shard_id) and not self._ancestors.has_end(shard_id)
 
     def activity_changed(self, fetcher: ShardFetcher) -> None:

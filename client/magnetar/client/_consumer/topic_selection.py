@@ -3,7 +3,8 @@
 1. Named topics are read right away. Patterns add other topics as a broker reports them.
 2. A topic that is newer than the consumer group is read from its first message, because no consumer in the group has
    seen it. The group consists of all consumers with the same subscription name, and its age is that of the oldest
-   subscription with that name. Ages are measured in revisions of the metadata store, because clocks differ.
+   subscription with that name. Ages are measured in revisions of the metadata store, because the clocks of different
+   machines can disagree.
 3. Any other topic is read from the consumer's start position, even if another consumer started a moment ago and has not
    yet subscribed to it.
 4. A topic that is deleted and created again counts as a different topic.
@@ -42,7 +43,7 @@ class WantedTopics:
         return ended + again, found
 
     def changed(self, topics: Mapping[str, int], deleted: Iterable[str]) -> tuple[list[str], list[FoundTopic]]:
-        """Applies an incremental update. Returns the same as `listed`."""
+        """Applies an incremental update. Returns the topics to stop reading and the topics to start."""
         ended = [topic for topic in deleted if self._reported.pop(topic, None) is not None]
         again, found = self._report(topics, 0)
         return ended + again, found
