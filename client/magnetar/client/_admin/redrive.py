@@ -105,7 +105,7 @@ class Redriving:
                         self._check_standby(came_at)
         finally:
             for producer in self._producers.values():
-                with suppress(MagnetarError):  # The outcome of every message is already known.
+                with suppress(MagnetarError):  # Any failed send has already been reported.
                     await producer.close()
         targets = tuple(RedriveTarget(*target, messages) for target, messages in self._sent.items())
         return Redriven(self._topic, self._sent.total(), targets)

@@ -225,7 +225,7 @@ class SeveralTopics(ConsumerCore):
         while left := len(self._openings):
             await asyncio.wait(self._openings.values(), timeout=self.topic_settings.cluster.timeout_s)
             if len(self._openings) >= left:
-                break  # The remaining topics are unreachable.
+                break  # No topic opened within the timeout, so the rest are treated as unreachable.
         if not self.parts:
             log.warning("no topic matches yet, waiting for the first one (topics=`%s`)", self.topic)
         self._report_passed()
@@ -310,8 +310,8 @@ class SeveralTopics(ConsumerCore):
                 try:
                     return await self._open_part(part)
                 except (RetriableError, TopicNotFound) as error:
-                    # The broker may have stale metadata. If the topic really was deleted, the topic watch reports the
-                    # deletion, which cancels this task.
+                    # Retry even if the topic was not found, because the broker may have stale metadata. If the topic
+                    # really was deleted, the topic watch reports the deletion, which cancels this task.
                     log.warning(
                         "a topic is unreachable; the consumer continues with its other topics (topic=`%s` error=`%s`)",
                         topic,
@@ -394,7 +394,10 @@ class SeveralTopics(ConsumerCore):
     # --- priorities ---
 
     def restart_wait(self, topic: str) -> None:
-        """Records that the topic has delivered messages, which restarts the wait of lower-priority topics."""
+        """Records that the topic has delivered messages.
+
+        Lower-priority topics then get a new timeout to wait for it.
+        """
         if (wait := self._waits.get(topic)) is not None:
             wait.delivered(asyncio.get_running_loop().time())
 

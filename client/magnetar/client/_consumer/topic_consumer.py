@@ -262,7 +262,7 @@ class TopicConsumer:
                 self.core.assignment.lose(shard_id)
         if retired:
             self._continue_with(self.fetchers)
-        # A reader may have waited for a shard that was deleted.
+        # Wake the application, because a reader may be waiting for a shard that has now been deleted.
         self.status.changed.set()
 
     def _is_read(self, shard_id: int) -> bool:

@@ -77,7 +77,8 @@ class WorkerTask:
         self._context = copy_context()
         """Each handler runs in a copy of this context.
 
-        Otherwise it would inherit the context variables of the previous handler of its key.
+        A handler's task may be started by the previous task of the same key, and would otherwise inherit that task's
+        context variables.
         """
         self._in_threads: set[asyncio.Task[Any] | None] = set()
         """Tasks whose handlers are running in a thread, where they cannot be cancelled."""

@@ -4,7 +4,8 @@ A consumer must regularly yield to the event loop's other tasks (see `TimeSlice`
 application does hardly any work per message, reading the clock for each message takes a seventh of the total time.
 While messages are handled that quickly, the consumer therefore returns several of them between two clock readings. The
 number of these messages is the *yield budget*. The budget starts at one message and doubles each time it is used up
-quickly. Otherwise it falls back to one, so a handler that is slow on every few messages never gets a large budget.
+quickly. If it is used up slowly, it falls back to one, so a handler that is slow on every few messages never gets a
+large budget.
 
 Pure: this module does no I/O.
 """
@@ -28,7 +29,8 @@ _NONE: Iterator[Any] = iter(())
 class YieldBudget(Generic[T]):
     """A run of messages that are received without any check.
 
-    Because nothing is checked, the budget is revoked when its time slice ends, and when something fails or is closed.
+    Without checks, the consumer would not notice that its time slice has ended, or that one of the client's objects has
+    failed or been closed. Each of these events therefore revokes the budget.
 
     Attributes:
         messages: The messages that may be received before the next `begin`. This is an iterator because a counter would

@@ -46,7 +46,7 @@ class AckGroup(Completion):
         offsets: Individually acknowledged offsets, in call order.
         ranges: Individually acknowledged offset ranges, ascending and disjoint.
         rest: The group that holds the acknowledgements that did not fit into this group. Callers that wait for either
-            group wait on that one.
+            group wait for `rest`, which is confirmed last.
     """
 
     __slots__ = ("_earlier", "announced", "floor", "offsets", "ranges", "rest")
@@ -338,8 +338,9 @@ class AdaptiveBudget(CreditBudget):
     The budget starts at one message and at most doubles with each grant. Slow jobs therefore do not queue up at one
     consumer while other consumers are idle, and fast jobs are delivered in batches.
 
-    The budget never falls below the number of messages that the application takes at a time. Otherwise, batches that
-    take longer than a second to process regardless of their size would shrink to single messages.
+    The budget never falls below the number of messages that the application takes at a time. This matters if the
+    application needs over a second for a batch of any size. It then takes less than one batch per second, so the budget
+    would keep shrinking until each batch had one message.
     """
 
     __slots__ = ("_granted_s", "_messages_max")

@@ -33,7 +33,8 @@ attempt.
 AGAIN_S_MAX = 1800.0
 """The cap on the retry backoff.
 
-Retries must come within an hour. After that the shard no longer remembers the first copy, and would store a duplicate.
+Retries must come within an hour. After that the dead letter topic's shard no longer remembers the producer of the first
+copy, and would store a duplicate.
 """
 
 REASON_CHARACTERS_MAX = 500

@@ -1,9 +1,9 @@
 """Detects whether gRPC works in this process. A fork or gevent can break it.
 
 gRPC's threads exist only in the process that started them. A forked child can use gRPC if gRPC was not in use at the
-time of the fork, because it then starts afresh. Otherwise every call would hang beyond its timeout or crash the child.
-Closing a client therefore frees all its gRPC objects, and a child that was forked while gRPC was in use gets an error
-that says what to do.
+time of the fork, because gRPC then starts new threads in the child. If gRPC was in use, every call would hang beyond
+its timeout or crash the child. Closing a client therefore frees all its gRPC objects, and a child that was forked while
+gRPC was in use gets an error that says what to do.
 
 If gevent has patched threads or `select`, gRPC's thread and the event loop would deadlock.
 """

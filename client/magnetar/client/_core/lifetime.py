@@ -158,7 +158,7 @@ class Lifetime:
         return self._state in (_State.CLOSING, _State.CLOSED)
 
     def check_open(self) -> None:
-        """Raises the reason if the object cannot be used."""
+        """If the object cannot be used, raises the error that says why."""
         if self.over is not None:
             raise self.over.again()
 

@@ -109,7 +109,7 @@ class Portal:
             raise
 
     def _result(self, future: Future[T]) -> T:
-        """Raises ClientClosed if another thread has stopped the loop meanwhile."""
+        """Returns the future's result. Raises ClientClosed if another thread has stopped the loop meanwhile."""
         try:
             return future.result()
         except CancelledError:

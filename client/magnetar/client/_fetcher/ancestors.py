@@ -8,10 +8,11 @@ acknowledged them.
 
 - A reader reads a child once the application has taken all ancestors to their ends.
 - The broker delivers a child to a stream consumer once all ancestors are fully consumed. With that rule alone, an
-  application that acknowledges only after receiving further messages would wait forever. So when the application has
-  taken all ancestors to their ends, the client reopens the child as *followed*, which asks the broker to deliver
-  without waiting for the acknowledgements. The client does this only if all ancestors report the same number of seeks.
-  A seek reaches the shards one after another, so an ancestor with a lower number is about to be repositioned.
+  application that acknowledges only after receiving further messages would wait forever: those messages are in the
+  child, which the broker withholds until the acknowledgement arrives. So when the application has taken all ancestors
+  to their ends, the client reopens the child as *followed*, which asks the broker to deliver without waiting for the
+  acknowledgements. The client does this only if all ancestors report the same number of seeks. A seek reaches the
+  shards one after another, so an ancestor with a lower number is about to be repositioned.
 - The client reopens the child as not followed when an ancestor that is not fully consumed is repositioned by a seek,
   gets another active consumer, or becomes unreachable. Otherwise another consumer could receive old messages of a key
   while this consumer handles newer ones.
@@ -149,7 +150,8 @@ class Ancestors:
     def is_fully_consumed(self, shard_id: int) -> bool:
         """Returns whether the shard is known to be fully consumed.
 
-        This is also known if a broker has delivered a child that was not opened as followed.
+        A delivery from a child that was not opened as followed also proves this, because a broker delivers such a child
+        only after its ancestors are fully consumed.
         """
         end = self._ends.get(shard_id)
         return (end is not None and end.fully_consumed) or not self._clear.isdisjoint(self._children.get(shard_id, ()))

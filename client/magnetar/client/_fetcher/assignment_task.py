@@ -3,8 +3,8 @@
 The callback runs before the first message of a gained shard, and before a released shard moves to another consumer,
 including when the consumer is closed.
 
-The calls are made while the application asks for messages, so the application has either finished the earlier messages
-or knows which tasks are working on them. No message is received until the callback has returned.
+The callback runs only while the application asks for more messages. At that point, the application has either finished
+the earlier messages or knows which tasks are working on them. No message is received until the callback has returned.
 """
 
 from __future__ import annotations

@@ -249,9 +249,9 @@ class DeadLetters:
         """Stores a copy of the message, or of its compressed Kafka record batch if the message cannot be copied."""
         if batch.has_undecodable_records:
             # A record batch may contain very many messages, so only the dead letter of the delivery's first message
-            # contains the batch. If storing that dead letter fails, the message stays unacknowledged. The lowest
-            # unacknowledged message of a batch always comes first in its next delivery, so the batch cannot be fully
-            # acknowledged before a copy of it is stored.
+            # contains the batch. No data is lost that way: if storing that dead letter fails, the message stays
+            # unacknowledged. The lowest unacknowledged message of a batch always comes first in its next delivery, so
+            # the batch cannot be fully acknowledged before a copy of it is stored.
             await self._store(_undecoded(batch, index, with_records=index == 0), attempt, reason, deliveries)
             return
         try:

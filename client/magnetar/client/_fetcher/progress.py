@@ -303,7 +303,11 @@ class StreamPosition(SubscriptionProgress):
         return self._on_seek_response(seek, cursor_epoch, times_sought)
 
     def seek_failed(self, seek: Seek) -> None:
-        """Records a failed seek. The position is unknown, and the shard must be reopened as deliveries were dropped."""
+        """Records a failed seek.
+
+        The position is now unknown. The shard must be reopened, so that the deliveries that were dropped for the seek
+        arrive again.
+        """
         self.seeks.remove(seek)
         self.next = self.received = self.floor
 
@@ -357,7 +361,7 @@ class StreamPosition(SubscriptionProgress):
         return self.ack(batch, len(batch) - 1)
 
     def held(self) -> list[OffsetRange]:
-        """Returns no ranges, because the broker does not need them for a stream."""
+        """Returns no ranges, because the broker does not need to know which messages a stream consumer holds."""
         return []
 
 
@@ -429,7 +433,7 @@ class QueueHoldings(SubscriptionProgress):
         return self._on_seek_response(seek, cursor_epoch, times_sought)
 
     def seek_failed(self, seek: Seek) -> None:
-        """Records a failed seek. The shard must be reopened, because deliveries were dropped."""
+        """Records a failed seek. The shard must be reopened, so that deliveries dropped for the seek arrive again."""
         self.seeks.remove(seek)
 
     def acked(self, group: AckGroup) -> None:

@@ -101,7 +101,8 @@ class QueueFetcher(SubscriptionFetcher):
     def _nack_later(self, batch: MessageBatch, delay_s: float) -> Completion:
         """Keeps the messages in the client for the delay and then nacks them. Used if the broker cannot delay them.
 
-        In key-ordered mode they are nacked immediately, because later messages of their keys would overtake them.
+        In key-ordered mode they are nacked immediately, because later messages of their keys would overtake them during
+        the delay.
         """
         if self._core.key_ordered or self._kept_back >= KEPT_BACK_MAX:
             return self._return(batch, 0.0, counted=True)
@@ -290,7 +291,7 @@ class QueueFetcher(SubscriptionFetcher):
 
     def _forget(self, void: Void) -> None:
         if void is Void.ALL:
-            # If the nacks were sent now, they would apply to messages that are delivered after the seek.
+            # Discard the nacks. If they were sent now, they would apply to messages that are delivered after the seek.
             self._end_nacks()
         super()._forget(void)
 

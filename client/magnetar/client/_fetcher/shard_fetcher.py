@@ -470,7 +470,7 @@ class ShardFetcher(ShardLink[ConsumeStream]):
         """Does nothing. Only queue consumers can release messages."""
 
     def interrupted(self, batch: MessageBatch, index: int) -> None:
-        """Does nothing, like `release`."""
+        """Does nothing, because only queue consumers return interrupted messages to the broker."""
 
     def extend(self, batch: MessageBatch, index: int, seconds: float) -> None:
         raise InvalidArgument(
@@ -533,8 +533,9 @@ class ReaderFetcher(ShardFetcher):
 
     def ended(self, refused: BrokerError, sequence: int = -1) -> None:
         if self._progress.next is not None and refused.reason == INVALID_ARGUMENT:
-            # The broker says that the position is beyond the end of its log, but the position was valid before. This
-            # broker must therefore be a former owner that has not noticed its replacement, so retry.
+            # The broker says that the position is beyond the end of its log, but the position was valid before. A log
+            # never gets shorter, so this broker must be a former owner that has not noticed its replacement. Retry in
+            # order to reach the current owner.
             refused = unavailable(f"the broker is no longer the shard's owner: {refused.message}")
         super().ended(refused, sequence)
 

@@ -107,7 +107,8 @@ class SubscriptionFetcher(ShardFetcher):
             # durably acknowledged while older ones are not.
             for group in self._acks.take_all():
                 self._end(group, first.error)
-        # All ancestors are retried together. Retrying after each timeout would multiply the waits in an outage.
+        # The acknowledgements of all ancestors are retried together. A separate retry after each one's timeout would
+        # multiply the waits in an outage.
         if self._is_ancestor_late and not self._sent_first:
             self._is_ancestor_late = False
             if self._acks:

@@ -259,9 +259,9 @@ def covered_by_parents(batch: Batch, parents: Iterable[ParentRange], epoch: int)
     Checking one of its slots is enough, because a batch is stored atomically.
 
     Args:
-        epoch: This producer's epoch. What another epoch stored does not count, because an earlier producer with the
-            same name may have used the same sequence numbers for other messages, unless the application supplied the
-            numbers.
+        epoch: This producer's epoch. Messages stored under another epoch count only if the application supplied the
+            sequence numbers. If the library assigned them, an earlier producer with the same name may have used the
+            same numbers for other messages.
     """
     if batch.parent_last == NO_SEQUENCE:
         return False
