@@ -25,6 +25,7 @@ ADMIN = [
     "topics",
     "namespaces",
     "limits",
+    "tier",
     "subscriptions",
     "access",
     "ledgers",

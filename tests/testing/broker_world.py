@@ -55,6 +55,7 @@ class Cluster(BookieCluster):
         registry: CollectorRegistry | None = None,
         authorizer: Authorizer | None = None,
         encrypted: ServerCertificate | None = None,
+        tier_settings: Any = None,
         **settings: Any,
     ) -> Broker:
         from magnetar.broker.broker import Broker
@@ -75,6 +76,7 @@ class Cluster(BookieCluster):
             now_us=self.now_us,
             authorizer=authorizer,
             schedule_target=schedule_client,
+            tier_settings=tier_settings,
             encrypted=encrypted,
             kafka=KafkaServer(self.store, KEYSPACE, None, encrypted and encrypted.context)
             if "kafka_listen" in settings

@@ -26,6 +26,7 @@ class Entry:
     entry_id: int
     payload: memoryview
     lac: int
+    envelope: bytes
 
 
 class ReaderTask:
@@ -147,4 +148,4 @@ class ReaderTask:
 
 
 def _entry(entry_id: int, data: bytes) -> Entry:
-    return Entry(entry_id, envelope.payload(data), envelope.peek(data).lac)
+    return Entry(entry_id, envelope.payload(data), envelope.peek(data).lac, data)

@@ -35,6 +35,7 @@ _SUBCOMMANDS = {
 _GROUPS = {
     "topics": "Manage topics and their shards.",
     "namespaces": "Manage namespaces, which are groups of topics that share policies.",
+    "tier": "Move older messages to an object store, and manage that store.",
     "limits": "Limit the rates, connections and topics of namespaces and principals.",
     "subscriptions": "Manage subscriptions, which store the progress of consumers.",
     "brokers": "List and drain brokers, the servers that clients connect to.",

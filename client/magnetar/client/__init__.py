@@ -43,6 +43,7 @@ from magnetar.client._admin.results import (
     Redriven,
     RepairStatus,
     SegmentDescription,
+    ShardArchive,
     ShardDescription,
     SubscriptionDeletion,
     SubscriptionDescription,
@@ -70,6 +71,7 @@ from magnetar.client.errors import (
     NotAuthorized,
     OperationRefused,
     OrderRefused,
+    ArchiveDamaged,
     ProducerFenced,
     QueueFull,
     QuotaExceeded,
@@ -84,6 +86,7 @@ from magnetar.client.message import Message, MessageBatch
 from magnetar.client.message_id import MessageId
 from magnetar.client._admin.peek import PeekedMessage
 from magnetar.client._admin.limits import LimitsDescription
+from magnetar.client._admin.tier import OffloadProgress, TierStatus
 from magnetar.client._admin.policies import PolicyDescription
 from magnetar.client._fetcher.nacks import Backoff
 from magnetar.client.positions import EARLIEST, LATEST, After, Edge, Position, ShardPosition, Start
@@ -124,6 +127,7 @@ __all__ = [
     "Admin",
     "After",
     "AlreadyExists",
+    "ArchiveDamaged",
     "Backoff",
     "Batching",
     "BookieDescription",
@@ -172,6 +176,7 @@ __all__ = [
     "NewToken",
     "NotAuthenticated",
     "NotAuthorized",
+    "OffloadProgress",
     "OperationRefused",
     "OrderRefused",
     "PastCut",
@@ -198,6 +203,7 @@ __all__ = [
     "SchemaMismatch",
     "SchemaSubject",
     "SegmentDescription",
+    "ShardArchive",
     "ShardDescription",
     "ShardPosition",
     "ShardTraffic",
@@ -211,6 +217,7 @@ __all__ = [
     "SubscriptionMatches",
     "SubscriptionNotFound",
     "SubscriptionSummary",
+    "TierStatus",
     "TopicDeletion",
     "TopicDescription",
     "TopicNotFound",

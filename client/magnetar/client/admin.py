@@ -66,6 +66,7 @@ from magnetar.client._admin.results import PastCut as PastCut
 from magnetar.client._admin.results import SegmentDescription as SegmentDescription
 from magnetar.client._admin.results import ShardDescription as ShardDescription
 from magnetar.client._admin.rollout import rollout_blockers
+from magnetar.client._admin.tier import Tier
 from magnetar.client._admin.traffic import ClusterTraffic, cluster_traffic
 from magnetar.client._core.lifetime import Lifetime
 from magnetar.client._core.names import checked_name, checked_namespace, full_topic
@@ -865,6 +866,7 @@ class Admin:
         self.topics = Topics(brokers, lifetime, client)
         self.namespaces = Namespaces(brokers, lifetime)
         self.limits = Limits(brokers, lifetime)
+        self.tier = Tier(brokers, lifetime)
         self.subscriptions = Subscriptions(brokers, lifetime)
         self.access = AccessControl(brokers, lifetime)
         self.schemas = Schemas(brokers, lifetime)

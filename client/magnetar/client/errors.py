@@ -15,6 +15,7 @@
     │   └── NotAuthenticated      the client's token or certificate is invalid or has expired
     ├── OrderRefused              an admin request is not possible now: the message says why, and what to change
     ├── SchemaMismatch            a value or a schema is incompatible: the message names the field
+    ├── ArchiveDamaged            an archived object is missing or damaged: the message names it
     ├── ProducerFenced            a newer producer has the same name: stop this producer
     ├── EndOfTopic                a reader with stop=LATEST has delivered all messages
     ├── ConsumerStopped           `stop` was called
@@ -110,6 +111,10 @@ OperationRefused = OrderRefused
 
 class SchemaMismatch(MagnetarError):
     """A value does not match its schema, or a schema is incompatible with the topic's earlier schemas."""
+
+
+class ArchiveDamaged(MagnetarError):
+    """An object in the topic's archive is missing or damaged. No message is skipped until an operator decides so."""
 
 
 class ProducerFenced(MagnetarError):

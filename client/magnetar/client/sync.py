@@ -33,6 +33,7 @@ from magnetar.client import producer as aio_producer
 from magnetar.client._admin import access as aio_access
 from magnetar.client._admin import limits as aio_limits
 from magnetar.client._admin import rebalance
+from magnetar.client._admin import tier as aio_tier
 from magnetar.client._consumer.stop_signals import STOP_SIGNALS, calling_on
 from magnetar.client._consumer.worker_task import WorkerTask
 from magnetar.client._core import forks
@@ -88,6 +89,7 @@ __all__ = [
     "Schemas",
     "StreamConsumer",
     "Subscriptions",
+    "Tier",
     "Topics",
     "connect",
 ]
@@ -151,6 +153,16 @@ class Namespaces(_Facade[aio_admin.Namespaces]):
     __doc__ = aio_admin.Namespaces.__doc__
 
     policy = _blocking(aio_admin.Namespaces.policy)
+
+
+class Tier(_Facade[aio_tier.Tier]):
+    __doc__ = aio_tier.Tier.__doc__
+
+    set = _blocking(aio_tier.Tier.set)
+    status = _blocking(aio_tier.Tier.status)
+    pause = _blocking(aio_tier.Tier.pause)
+    resume = _blocking(aio_tier.Tier.resume)
+    offload = _blocking(aio_tier.Tier.offload)
 
 
 class Limits(_Facade[aio_limits.Limits]):
@@ -274,6 +286,7 @@ class Admin:
         self.topics = Topics(portal, inner.topics)
         self.namespaces = Namespaces(portal, inner.namespaces)
         self.limits = Limits(portal, inner.limits)
+        self.tier = Tier(portal, inner.tier)
         self.subscriptions = Subscriptions(portal, inner.subscriptions)
         self.access = AccessControl(portal, inner.access)
         self.schemas = Schemas(portal, inner.schemas)

@@ -2,6 +2,7 @@ from magnetar.v1 import limits_pb2 as _limits_pb2
 from magnetar.v1 import metadata_pb2 as _metadata_pb2
 from magnetar.v1 import rebalance_pb2 as _rebalance_pb2
 from magnetar.v1 import repair_pb2 as _repair_pb2
+from magnetar.v1 import tier_pb2 as _tier_pb2
 from google.protobuf.internal import containers as _containers
 from google.protobuf.internal import enum_type_wrapper as _enum_type_wrapper
 from google.protobuf import descriptor as _descriptor
@@ -114,7 +115,7 @@ class PastCut(_message.Message):
     def __init__(self, time_us: _Optional[int] = ..., kind: _Optional[_Union[_metadata_pb2.CutKind, str]] = ..., reason: _Optional[str] = ..., parents: _Optional[_Iterable[_Union[CutPart, _Mapping]]] = ..., children: _Optional[_Iterable[_Union[CutPart, _Mapping]]] = ...) -> None: ...
 
 class ShardDescription(_message.Message):
-    __slots__ = ("shard_id", "first_slot", "last_slot", "state", "parents", "owner", "start_offset", "end_offset", "segments", "stalled_because")
+    __slots__ = ("shard_id", "first_slot", "last_slot", "state", "parents", "owner", "start_offset", "end_offset", "segments", "stalled_because", "archive", "evicted_bytes", "local_since_us")
     SHARD_ID_FIELD_NUMBER: _ClassVar[int]
     FIRST_SLOT_FIELD_NUMBER: _ClassVar[int]
     LAST_SLOT_FIELD_NUMBER: _ClassVar[int]
@@ -125,6 +126,9 @@ class ShardDescription(_message.Message):
     END_OFFSET_FIELD_NUMBER: _ClassVar[int]
     SEGMENTS_FIELD_NUMBER: _ClassVar[int]
     STALLED_BECAUSE_FIELD_NUMBER: _ClassVar[int]
+    ARCHIVE_FIELD_NUMBER: _ClassVar[int]
+    EVICTED_BYTES_FIELD_NUMBER: _ClassVar[int]
+    LOCAL_SINCE_US_FIELD_NUMBER: _ClassVar[int]
     shard_id: int
     first_slot: int
     last_slot: int
@@ -135,7 +139,10 @@ class ShardDescription(_message.Message):
     end_offset: int
     segments: _containers.RepeatedCompositeFieldContainer[SegmentDescription]
     stalled_because: str
-    def __init__(self, shard_id: _Optional[int] = ..., first_slot: _Optional[int] = ..., last_slot: _Optional[int] = ..., state: _Optional[_Union[_metadata_pb2.ShardState, str]] = ..., parents: _Optional[_Iterable[int]] = ..., owner: _Optional[str] = ..., start_offset: _Optional[int] = ..., end_offset: _Optional[int] = ..., segments: _Optional[_Iterable[_Union[SegmentDescription, _Mapping]]] = ..., stalled_because: _Optional[str] = ...) -> None: ...
+    archive: _metadata_pb2.ArchiveRange
+    evicted_bytes: int
+    local_since_us: int
+    def __init__(self, shard_id: _Optional[int] = ..., first_slot: _Optional[int] = ..., last_slot: _Optional[int] = ..., state: _Optional[_Union[_metadata_pb2.ShardState, str]] = ..., parents: _Optional[_Iterable[int]] = ..., owner: _Optional[str] = ..., start_offset: _Optional[int] = ..., end_offset: _Optional[int] = ..., segments: _Optional[_Iterable[_Union[SegmentDescription, _Mapping]]] = ..., stalled_because: _Optional[str] = ..., archive: _Optional[_Union[_metadata_pb2.ArchiveRange, _Mapping]] = ..., evicted_bytes: _Optional[int] = ..., local_since_us: _Optional[int] = ...) -> None: ...
 
 class SegmentDescription(_message.Message):
     __slots__ = ("ledger_id", "first_offset", "messages", "bytes", "state", "ensemble")
@@ -172,13 +179,14 @@ class DeleteTopicResponse(_message.Message):
     def __init__(self, shards: _Optional[int] = ..., messages: _Optional[int] = ..., bytes: _Optional[int] = ...) -> None: ...
 
 class ConfigurePolicyRequest(_message.Message):
-    __slots__ = ("topic", "namespace", "scaling", "unset", "dry_run", "keeping", "placement")
+    __slots__ = ("topic", "namespace", "scaling", "unset", "dry_run", "keeping", "tiering", "placement")
     TOPIC_FIELD_NUMBER: _ClassVar[int]
     NAMESPACE_FIELD_NUMBER: _ClassVar[int]
     SCALING_FIELD_NUMBER: _ClassVar[int]
     UNSET_FIELD_NUMBER: _ClassVar[int]
     DRY_RUN_FIELD_NUMBER: _ClassVar[int]
     KEEPING_FIELD_NUMBER: _ClassVar[int]
+    TIERING_FIELD_NUMBER: _ClassVar[int]
     PLACEMENT_FIELD_NUMBER: _ClassVar[int]
     topic: str
     namespace: str
@@ -186,11 +194,12 @@ class ConfigurePolicyRequest(_message.Message):
     unset: _containers.RepeatedScalarFieldContainer[str]
     dry_run: bool
     keeping: _metadata_pb2.KeepingPolicy
+    tiering: _metadata_pb2.TieringPolicy
     placement: _metadata_pb2.PlacementPolicy
-    def __init__(self, topic: _Optional[str] = ..., namespace: _Optional[str] = ..., scaling: _Optional[_Union[_metadata_pb2.ScalingPolicy, _Mapping]] = ..., unset: _Optional[_Iterable[str]] = ..., dry_run: bool = ..., keeping: _Optional[_Union[_metadata_pb2.KeepingPolicy, _Mapping]] = ..., placement: _Optional[_Union[_metadata_pb2.PlacementPolicy, _Mapping]] = ...) -> None: ...
+    def __init__(self, topic: _Optional[str] = ..., namespace: _Optional[str] = ..., scaling: _Optional[_Union[_metadata_pb2.ScalingPolicy, _Mapping]] = ..., unset: _Optional[_Iterable[str]] = ..., dry_run: bool = ..., keeping: _Optional[_Union[_metadata_pb2.KeepingPolicy, _Mapping]] = ..., tiering: _Optional[_Union[_metadata_pb2.TieringPolicy, _Mapping]] = ..., placement: _Optional[_Union[_metadata_pb2.PlacementPolicy, _Mapping]] = ...) -> None: ...
 
 class ConfigurePolicyResponse(_message.Message):
-    __slots__ = ("scaling", "sources", "keeping", "placement")
+    __slots__ = ("scaling", "sources", "keeping", "tiering", "placement")
     class SourcesEntry(_message.Message):
         __slots__ = ("key", "value")
         KEY_FIELD_NUMBER: _ClassVar[int]
@@ -201,12 +210,14 @@ class ConfigurePolicyResponse(_message.Message):
     SCALING_FIELD_NUMBER: _ClassVar[int]
     SOURCES_FIELD_NUMBER: _ClassVar[int]
     KEEPING_FIELD_NUMBER: _ClassVar[int]
+    TIERING_FIELD_NUMBER: _ClassVar[int]
     PLACEMENT_FIELD_NUMBER: _ClassVar[int]
     scaling: _metadata_pb2.ScalingPolicy
     sources: _containers.ScalarMap[str, str]
     keeping: _metadata_pb2.KeepingPolicy
+    tiering: _metadata_pb2.TieringPolicy
     placement: _metadata_pb2.PlacementPolicy
-    def __init__(self, scaling: _Optional[_Union[_metadata_pb2.ScalingPolicy, _Mapping]] = ..., sources: _Optional[_Mapping[str, str]] = ..., keeping: _Optional[_Union[_metadata_pb2.KeepingPolicy, _Mapping]] = ..., placement: _Optional[_Union[_metadata_pb2.PlacementPolicy, _Mapping]] = ...) -> None: ...
+    def __init__(self, scaling: _Optional[_Union[_metadata_pb2.ScalingPolicy, _Mapping]] = ..., sources: _Optional[_Mapping[str, str]] = ..., keeping: _Optional[_Union[_metadata_pb2.KeepingPolicy, _Mapping]] = ..., tiering: _Optional[_Union[_metadata_pb2.TieringPolicy, _Mapping]] = ..., placement: _Optional[_Union[_metadata_pb2.PlacementPolicy, _Mapping]] = ...) -> None: ...
 
 class CreateSubscriptionRequest(_message.Message):
     __slots__ = ("topic", "subscription", "type", "start", "mark")

@@ -43,6 +43,7 @@ from magnetar.broker.stats.rate_shares import RateShares
 from magnetar.broker.stats.reports import BrokerReports
 from magnetar.broker.stats.shard_owners import ShardOwners
 from magnetar.broker.stats.stored_lags import StoredLags
+from magnetar.broker.tier.service import TierService
 from magnetar.broker.topics.delay_limit import DelayLimit
 from magnetar.broker.topics.deletion import TopicDeletions
 from magnetar.broker.topics.lookup import Resolver
@@ -56,6 +57,7 @@ from magnetar.ledger.transport.bookie_rpc import Bookies
 from magnetar.managed_log.owned_shard import LogParts
 from magnetar.managed_log.segments.cache import ReadCache
 from magnetar.managed_log.settings import LogSettings
+from magnetar.managed_log.tier_access import TierSettings
 from magnetar.metadata.cluster.cluster_records import ClusterRecords
 from magnetar.metadata.cluster.ids import IdBlocks
 from magnetar.metadata.cluster.shards import ShardNotFound
@@ -139,11 +141,13 @@ class Broker:
         authorizer: Authorizer | None = None,
         kafka: ProtocolHandler | None = None,
         identity_provider: Authenticate | None = None,
+        tier_settings: TierSettings | None = None,
     ) -> Self:
         """Starts a broker, which is serving when this method returns.
 
         Args:
             log_settings: Derived from `settings` unless given.
+            tier_settings: Likewise.
             schedule_target: Given the broker's connections, creates the target that publishes scheduled messages when
                 they are due.
             encrypted: The certificate that `tls_listen` needs.
@@ -168,6 +172,7 @@ class Broker:
             kafka=kafka,
             authorizer=authorizer,
             identity_provider=identity_provider,
+            tier_settings=tier_settings,
         )
         try:
             await broker._start(http_address, schedule_target)
@@ -193,6 +198,7 @@ class Broker:
         kafka: ProtocolHandler | None,
         authorizer: Authorizer | None,
         identity_provider: Authenticate | None,
+        tier_settings: TierSettings | None,
     ) -> None:
         self.settings = settings
         self.max_message_bytes = settings.max_message_bytes
@@ -227,10 +233,37 @@ class Broker:
         )
         self._follow_rules(store, keyspace, now_us, registry, identity_provider)
         self.authorizer: Authorizer = authorizer or self.access.authorizer
+        self.tier = TierService(
+            settings=settings,
+            tier_settings=tier_settings,
+            metadata=store,
+            keyspace=keyspace,
+            topics=self.topics,
+            owners=self._owners,
+            view=self.view,
+            registry=registry,
+            now_us=self.clock.now_us,
+            rng=rng,
+        )
+        parts = self._log_parts(bookies, log_settings, registry, now_us, rng)
+        self._make_shard_components(store, keyspace, parts, now_us, rng)
+        self._make_placement_and_admin(store, keyspace, bookies, now_us, rng)
+        self.changes: ChangeFanOut = self._change_fan_out()
+        self._openings = itertools.count(1)
+
+    def _log_parts(
+        self,
+        bookies: Bookies,
+        log_settings: LogSettings,
+        registry: CollectorRegistry,
+        now_us: Callable[[], int],
+        rng: random.Random,
+    ) -> LogParts:
+        settings = self.settings
         ledgers = LedgerClient(bookies, now_us=now_us, rng=rng, settings=_ledger_settings(settings), registry=registry)
         cache = ReadCache(settings.cache_bytes)
         self.metrics.watch(read_cache_hits=lambda: cache.hits, read_cache_misses=lambda: cache.misses)
-        parts = LogParts(
+        return LogParts(
             ledgers,
             self.ids,
             cache,
@@ -239,11 +272,8 @@ class Broker:
             lambda: DELIVERY in self.features,
             self.clock.is_trusted,
             lambda: TIMESTAMP_BOUNDS in self.features,
+            self.tier.parts,
         )
-        self._make_shard_components(store, keyspace, parts, now_us, rng)
-        self._make_placement_and_admin(store, keyspace, bookies, now_us, rng)
-        self.changes: ChangeFanOut = self._change_fan_out()
-        self._openings = itertools.count(1)
 
     def _follow_rules(
         self,
@@ -400,6 +430,7 @@ class Broker:
             (self.placement.drainer.run, "drain"),
             (self.placement.balance_task.measure, "measure loads"),
             (self.placement.balance_task.lead, "balance"),
+            (self.tier.run, "manage the object store"),
         ):
             self._background.spawn(work, name)
         log.info("broker is ready", broker=self.settings.id, address=self.address)

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from magnetar.catalog.internal_topics import KAFKA_GROUPS
 from magnetar.ledger.errors import LedgerError
-from magnetar.managed_log.errors import LogError, LogReleased, OffsetTrimmed
+from magnetar.managed_log.errors import ArchiveDamaged, LogError, LogReleased, OffsetTrimmed
 from magnetar.metadata.cluster.shards import ClaimLost, OutcomeUnknown, OwnershipLost, StaleChange
 from magnetar.metadata.store import MetadataError
 from magnetar.node.rpc import RpcError, invalid_argument, unavailable
@@ -111,6 +111,8 @@ def rpc_error_of(error: Exception) -> RpcError | None:
         return error
     if isinstance(error, OffsetTrimmed):
         return RpcError(common_pb2.ERROR_REASON_OFFSET_TRIMMED, f"{error}: continue at the start of the log")
+    if isinstance(error, ArchiveDamaged):
+        return RpcError(common_pb2.ERROR_REASON_ARCHIVE_DAMAGED, str(error))
     if isinstance(error, LogReleased):
         return RpcError(
             common_pb2.ERROR_REASON_NOT_OWNER, f"{error}: resolve the topic again", retry_after_ms=RETRY_AFTER_MS

@@ -14,7 +14,7 @@ from __future__ import annotations
 from dataclasses import dataclass, field, replace
 
 from magnetar.catalog.layout import even_ranges, open_shards
-from magnetar.metadata.model.records import AutoScaling, RetentionPolicy, ShardState, TopicRecord
+from magnetar.metadata.model.records import AutoScaling, RetentionPolicy, ShardState, TieringPolicy, TopicRecord
 
 
 class CannotPartition(Exception):
@@ -27,11 +27,12 @@ class Partitions:
 
     keeping: RetentionPolicy = field(default_factory=RetentionPolicy)
     settings: tuple[tuple[str, str], ...] = ()
+    tiering: TieringPolicy = field(default_factory=TieringPolicy)
 
 
 def with_partitions(record: TopicRecord, partitions: Partitions) -> TopicRecord:
     """The record of a new topic with a partition for each shard."""
-    policy = replace(record.policy, keeping=partitions.keeping)
+    policy = replace(record.policy, keeping=partitions.keeping, tiering=partitions.tiering)
     return replace(
         record,
         partitions=len(record.shards),

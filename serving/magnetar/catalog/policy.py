@@ -14,9 +14,11 @@ from dataclasses import fields, replace
 from functools import lru_cache
 from typing import Any
 
+from magnetar.catalog.internal_topics import is_internal
 from magnetar.catalog.layout import OPEN_SHARDS_MAX
-from magnetar.managed_log.segments.retention import DEFAULT_RULES, RetentionRules
+from magnetar.managed_log.segments.retention import DEFAULT_RULES, LOCAL_RETENTION_US, RetentionRules
 from magnetar.metadata.model.records import (
+    NEVER_OFFLOAD,
     AutoScaling,
     PlacementPolicy,
     Policy,
@@ -24,6 +26,7 @@ from magnetar.metadata.model.records import (
     RackMode,
     RetentionPolicy,
     ScalingPolicy,
+    TieringPolicy,
     TopicPurpose,
     TopicRecord,
 )
@@ -39,6 +42,7 @@ DEFAULT = Policy(
         expire_subscriptions_us=0,
     ),
     placement=PlacementPolicy(racks=RackMode.PREFER),
+    tiering=TieringPolicy(NEVER_OFFLOAD, LOCAL_RETENTION_US, local_bytes=0),
 )
 """The default policy. The split threshold of 16 MB/s is about a third of one broker's write throughput."""
 
@@ -88,10 +92,21 @@ def policy_of(record: TopicRecord, policies: Mapping[str, Policy]) -> Policy:
     if record.policy == _UNSET and wider == (None, None):
         return default_of(record)
     applied = _applied(record.policy, *(policy or _UNSET for policy in wider), default_of(record))
+    if applied.tiering.offload_after_us != NEVER_OFFLOAD and why_never_offloaded(record):
+        applied = replace(applied, tiering=replace(applied.tiering, offload_after_us=NEVER_OFFLOAD))
     if record.purpose is TopicPurpose.SCHEDULE:
         # Retention must not drop scheduled messages before they are published.
         return replace(applied, keeping=DEFAULT.keeping)
     return applied
+
+
+def why_never_offloaded(record: TopicRecord) -> str:
+    """Returns why the topic is not uploaded to the object store under any policy, or "" if it can be."""
+    if record.purpose is TopicPurpose.SCHEDULE or is_internal(record.topic):
+        return "scheduled messages and internal topics are never offloaded: choose another topic"
+    if "compact" in dict(record.kafka_settings).get("cleanup.policy", ""):
+        return "a compacted topic is never offloaded: set cleanup.policy=delete first"
+    return ""
 
 
 @lru_cache(CACHED_MAX)
@@ -127,7 +142,8 @@ def check(applied: Policy, before: Policy = DEFAULT) -> None:
             "change both"
         )
     for name, (_, field) in FIELDS.items():
-        if field.endswith("_us") and not 0 <= _value(applied, name) <= TIME_MAX_US:
+        least = NEVER_OFFLOAD if name == "offload_after" else 0
+        if field.endswith("_us") and not least <= _value(applied, name) <= TIME_MAX_US:
             raise InvalidPolicy(f"{name} must be a duration from 0 to 100 years")
     if 0 < (applied.keeping.expire_subscriptions_us or 0) < DAY_US:
         raise InvalidPolicy(
@@ -151,7 +167,7 @@ def rules_of(record: TopicRecord, policies: Mapping[str, Policy]) -> RetentionRu
 @lru_cache(CACHED_MAX)
 def retention_rules(applied: Policy, exact_retention: bool = False) -> RetentionRules:
     """Converts a policy to the retention rules used by a shard's log. Returns DEFAULT_RULES itself if none is set."""
-    keeping = applied.keeping
+    keeping, tiering = applied.keeping, applied.tiering
     rules = RetentionRules(
         retention_us=keeping.retention_us or 0,
         retention_bytes=keeping.retention_bytes or 0,
@@ -160,6 +176,9 @@ def retention_rules(applied: Policy, exact_retention: bool = False) -> Retention
         drops_oldest=keeping.quota_action is QuotaAction.DROP_OLDEST,
         expire_subscriptions_us=keeping.expire_subscriptions_us or 0,
         exact_retention=exact_retention,
+        offload_after_us=None if tiering.offload_after_us == NEVER_OFFLOAD else tiering.offload_after_us,
+        local_retention_us=LOCAL_RETENTION_US if tiering.local_retention_us is None else tiering.local_retention_us,
+        local_bytes=tiering.local_bytes or 0,
     )
     return DEFAULT_RULES if rules == DEFAULT_RULES else rules
 

@@ -148,7 +148,9 @@ class Appender:
         self._events = events
         self._next_offset = end_offset
         last = shard.record.segments[-1] if shard.record.segments else None
-        self._last_time_us = max(shard.record.floor_time_us, last.first_time_us if last else 0)
+        self._last_time_us = max(
+            shard.record.floor_time_us, shard.record.archive.end_time_us, last.first_time_us if last else 0
+        )
         self._last_time_known = last is None and shard.record.pages == 0
         self._queue: deque[PendingBatch] = deque()
         self._in_flight: deque[AppendedEntry] = deque()

@@ -49,6 +49,21 @@ class ReadFailed(LogError):
     """The entries cannot be read at the moment. Try again."""
 
 
+class TierUnavailable(ReadFailed):
+    """The entries are only in the object store, which cannot be read at the moment."""
+
+    def __init__(self, cause: str) -> None:
+        super().__init__(f"archived messages cannot be read: check the object store (cause=`{cause}`)")
+
+
+class ArchiveDamaged(ReadFailed):
+    """An object of the archive is missing or damaged. A retry succeeds only after an operator has replaced it."""
+
+
+class UploadBlocked(LogError):
+    """An upload to the object store has to wait. The message says for what."""
+
+
 class LogDamaged(LogError):
     """The stored entries contradict the records. Must never happen."""
 

@@ -3,6 +3,7 @@
 - Appends pass through Appender and WriterTask to the bookies. Queued batches are grouped into one entry, and entries
   are confirmed in order.
 - Reads pass from the bookies through SegmentReads and ReadCache. They return only confirmed entries.
+- With tiered storage, Offloader moves older segments to an object store, and TieredReads reads them from there.
 - Acknowledgements pass through CursorTable and CursorLedger to the bookies. They take effect in memory immediately and
   become durable in groups.
 
@@ -35,6 +36,8 @@ from magnetar.managed_log.errors import (
     ReadFailed,
     Released,
 )
+from magnetar.managed_log.offloading import evicted_part
+from magnetar.managed_log.offloading_task import Offloader
 from magnetar.managed_log.owned_shard import LogParts, OwnedShard, PlacementSource
 from magnetar.managed_log.recovery import Inheritance, TakenOver, end_ledgers, inherit, take_over
 from magnetar.managed_log.replay import ReplayLimit
@@ -42,6 +45,7 @@ from magnetar.managed_log.segment_reads import SegmentReads
 from magnetar.managed_log.segments.cache import ReadCache, StoredEntry
 from magnetar.managed_log.segments.chain import Chain
 from magnetar.managed_log.segments.retention import ClosedLog, RetentionRules, look_again_us
+from magnetar.managed_log.tiered_reads import TieredReads
 from magnetar.managed_log.trimming import Trimmer
 from magnetar.metadata.cluster.shards import OutcomeUnknown, OwnershipLost, ShardMetadata
 from magnetar.metadata.model.records import (
@@ -89,7 +93,9 @@ class ManagedLog:
         self._appender = Appender(shard, self._chain, taken.end_offset, self)
         self._reads = SegmentReads(shard, self._chain, cache, lambda: self._appender.end_offset)
         self._cursors = CursorLedger(shard, taken.replay, self._unchanged_producers, self._cursors_stored)
-        self._trimmer = Trimmer(shard, self._chain, self._appender, self._cursors, self._reads, self.age_time_us)
+        self._trimmer = Trimmer(shard, self._chain, self._appender, self._cursors, self._reads, self.expiry_time_us)
+        self._offloader: Offloader | None = None
+        self._source = TieredReads(shard, self._reads, lambda: self._archive().reads)
         self._loop = asyncio.get_running_loop()
         self._replay = ReplayLimit(shard.settings.replay_bytes, shard.settings.replay_pause_s)
         self._closing = ClosingTask(shard, self._appender, self._cursors)
@@ -192,7 +198,7 @@ class ManagedLog:
     @property
     def start_offset(self) -> int:
         """The first offset that is not trimmed."""
-        return self._chain.start_offset
+        return self._chain.log_start
 
     @property
     def kept_from(self) -> int:
@@ -224,14 +230,21 @@ class ManagedLog:
 
     def backlog_bytes(self, floor: int) -> int:
         """Returns the approximate number of bytes that the log holds at or above the offset `floor`."""
-        return self._chain.bytes_above(floor, self._appender.open_bytes, self.end_offset)
+        chain, ends = self._chain, (self._appender.open_bytes, self.end_offset)
+        local_bytes = chain.bytes_above(floor, *ends)
+        if floor >= chain.start_offset or not self.has_evicted:
+            return local_bytes
+        archive = self.record.archive
+        evicted_bytes = max(0, archive.size_bytes + chain.bytes_above(archive.end_offset, *ends) - local_bytes)
+        above = chain.start_offset - max(floor, archive.start_offset)
+        return local_bytes + evicted_bytes * above // (chain.start_offset - archive.start_offset)
 
     async def segment_at(self, offset: int) -> Segment:
         """Returns the segment that holds the offset, which must be below the end offset.
 
         The open segment is described as if it ended at its last confirmed entry. Raises OffsetTrimmed or ReadFailed.
         """
-        segment = await self._reads.segment_at(offset)
+        segment = await self._source.segment_at(offset)
         if segment is None:
             raise OffsetTrimmed(offset, self.start_offset)
         return segment if segment.messages else self._appender.confirmed_part(segment)
@@ -251,7 +264,7 @@ class ManagedLog:
 
         The estimate is usually too early, by less than the age of a segment.
         """
-        return self._reads.published_about_us(offset)
+        return self._source.published_about_us(offset)
 
     def is_younger(self, offset: int, time_us: int) -> bool:
         """Returns whether the message is known, without reading it, to have been published at or after this time."""
@@ -299,7 +312,7 @@ class ManagedLog:
             found_us = await self._reads.last_time_us()
         except OffsetTrimmed:
             found_us = 0  # The last message was trimmed meanwhile, and the trim stored its time in the record.
-        return max(found_us, self._shard.record.floor_time_us)
+        return max(found_us, self.record.floor_time_us, self.record.archive.end_time_us)
 
     # --- reading ---
 
@@ -316,9 +329,9 @@ class ManagedLog:
             raise OffsetTrimmed(offset, self.start_offset)
         entries = self._cache.get(self.shard_id, offset, max_bytes)
         if not entries:
-            entries = _first_bytes(await self._reads.read(offset), max_bytes)
+            entries = _first_bytes(await self._source.read(offset), max_bytes)
         if not tail:
-            self._reads.read_ahead(entries[-1].end_offset)
+            self._source.read_ahead(entries[-1].end_offset)
         return entries
 
     async def read_entry(self, offset: int) -> StoredEntry:
@@ -331,7 +344,7 @@ class ManagedLog:
             raise IndexError(f"offset is beyond the end (offset=`{offset}` end_offset=`{self.end_offset}`)")
         if offset < self.start_offset:
             raise OffsetTrimmed(offset, self.start_offset)
-        return (self._cache.get(self.shard_id, offset, 1) or await self._reads.read(offset, max_bytes=1))[0]
+        return (self._cache.get(self.shard_id, offset, 1) or await self._source.read(offset, max_bytes=1))[0]
 
     async def offset_at(self, time_us: int) -> int:
         """Returns the first offset published at or after the time, or the end offset if there is none yet.
@@ -340,7 +353,7 @@ class ManagedLog:
         """
         self._shard.check_served()
         try:
-            found = await self._reads.offset_at(time_us)
+            found = await self._source.offset_at(time_us)
         except OffsetTrimmed:
             # The last segment that began before `time_us` was trimmed meanwhile, so all remaining messages are newer.
             found = 0
@@ -429,6 +442,14 @@ class ManagedLog:
         """
         return min(self._shard.now_us(), self.time_us()) if self._shard.trusts_clock() else 0
 
+    def expiry_time_us(self) -> int:
+        """Like `age_time_us`, but no later than the object store's clock if the log has an archive.
+
+        A wrong clock on the cluster's own hosts can therefore not expire years of archived messages.
+        """
+        tier, now_us = self._shard.tier, self.age_time_us()
+        return min(now_us, tier.access.store_time_us()) if tier is not None and self.record.archive else now_us
+
     def redeliver(self, name: str, change: CursorRedelivery) -> asyncio.Future[None]:
         """Records the delivery counts and delays of messages to be redelivered.
 
@@ -513,7 +534,12 @@ class ManagedLog:
         self._end_incomplete()
         self._end_lacking_racks()
         self._end_outdated()
-        return await self._trimmer.trim()
+        try:
+            return await self._trimmer.trim()
+        finally:
+            is_tiered = self._offloader is not None or self.keeping.offload_after_us is not None or self.record.archive
+            if is_tiered and self.released is None:
+                self._archive().tick()
 
     async def delete_below(self, offset: int) -> None:
         """Marks the messages below the offset for deletion once no subscription needs them. Durable on return.
@@ -540,7 +566,8 @@ class ManagedLog:
         """Returns the time at which the log, once closed, should be reopened for a retention check."""
         floor = self._cursors.table.safe_floor()
         unacked_time_us = 0 if floor is None or floor >= self.end_offset else self.published_about_us(floor)
-        closed = ClosedLog(self.record.segments, floor, self._appender.known_last_time_us, unacked_time_us)
+        segments, evicted = self.record.segments, evicted_part(self.record, ())
+        closed = ClosedLog(segments, floor, self._appender.known_last_time_us, unacked_time_us, evicted)
         unsubscribed_us = self._shard.settings.retention_unsubscribed_us
         return look_again_us(closed, self.keeping, unsubscribed_us, self._shard.now_us())
 
@@ -626,6 +653,59 @@ class ManagedLog:
         except ReadFailed:
             return  # The next call of trim() raises this error.
 
+    # --- the archive ---
+
+    def _archive(self) -> Offloader:
+        if self._offloader is None:
+            assert self._shard.tier is not None
+            self._offloader = Offloader(self._shard, self._shard.tier, self._cache, self._reads, self._trimmer)
+        return self._offloader
+
+    @property
+    def has_evicted(self) -> bool:
+        """Whether some messages are only in the object store."""
+        return self._chain.log_start < self._chain.start_offset
+
+    @property
+    def is_offloading(self) -> bool:
+        """Whether an upload is in progress or was requested."""
+        return self._offloader is not None and self._offloader.is_busy
+
+    @property
+    def awaited_cursors(self) -> set[str]:
+        """The subscriptions whose start is being looked up in the archive. Nothing is trimmed while there are any."""
+        return self._trimmer.awaited_cursors
+
+    def offload_below(self, offset: int) -> str:
+        """Starts to upload the messages below the offset. Returns why the last upload failed, or ""."""
+        self._shard.check_served()
+        offloader, last = self._archive(), self._chain.listed_at(offset - 1)
+        if last is not None and not last.messages:
+            self._appender.end_segment()
+        offloader.requested_below = max(offloader.requested_below, offset)
+        offloader.tick()
+        return offloader.problem
+
+    def is_cold(self, offset: int) -> bool:
+        """Returns whether a read of the offset has to wait for the object store."""
+        return self._chain.start_offset > offset >= self.start_offset and not self._cache.has(self.shard_id, offset)
+
+    def is_cold_time(self, time_us: int) -> bool:
+        """Returns whether `offset_at` may have to wait for the object store."""
+        archive = self.record.archive
+        is_archived = self.has_evicted and archive.start_time_us < time_us <= archive.end_time_us
+        return is_archived and not isinstance(self._chain.segment_before(time_us), Segment)
+
+    def fetch_cold(self, offset: int) -> asyncio.Future[list[StoredEntry]]:
+        """Reads a cold offset in the background. Call this again for the result once the future is done."""
+        return self._archive().reads.fetch(offset)
+
+    async def skip_archived(self, offset: int, timestamp_ms: int) -> int:
+        """Returns the offset after the evicted messages that are known to have smaller timestamps. Raises as `read`."""
+        if self._chain.start_offset > offset >= self.start_offset:
+            return await self._archive().reads.skip_older(offset, timestamp_ms)
+        return offset
+
     # --- ending the log (`closing` lists all the ways) ---
 
     async def close(self) -> None:
@@ -683,7 +763,7 @@ class ManagedLog:
     @property
     def is_empty(self) -> bool:
         """Whether the log holds no messages and has no open data ledger."""
-        return not self._shard.record.segments and not self._shard.record.pages
+        return not (self.record.segments or self.record.pages or self.record.archive)
 
     def retiring(self) -> AbstractAsyncContextManager[ShardTxn]:
         """Returns a context manager that yields the transaction part that deletes this sealed, empty shard.

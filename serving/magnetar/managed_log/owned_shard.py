@@ -26,6 +26,7 @@ from magnetar.ledger.writer_task import WriterTask
 from magnetar.managed_log.errors import LogReleased, Released
 from magnetar.managed_log.segments.cache import ReadCache
 from magnetar.managed_log.settings import LogSettings
+from magnetar.managed_log.tier_access import TierAccess
 from magnetar.metadata.cluster.ids import IdBlocks
 from magnetar.metadata.cluster.shards import OwnershipLost, SessionEnded, ShardChange, ShardMetadata
 from magnetar.metadata.model.keyspace import COUNTER_LEDGER
@@ -40,6 +41,7 @@ from magnetar.metadata.model.records import (
 from magnetar.metadata.store import MetadataUnavailable
 from magnetar.metadata.txns.shards import ShardTxn
 from magnetar.runtime.tasks import is_cancelled
+from magnetar.tier.names import TopicFolder
 
 log = structlog.get_logger(__name__)
 
@@ -49,6 +51,14 @@ PlacementSource = Callable[[], PlacementPolicy]
 """Returns the current placement policy of the shard's topic."""
 Build = Callable[[ShardRecord], ShardChange | None]
 Link = Callable[[LedgerRecord, ShardRecord], ShardChange | None]
+
+
+@dataclass(frozen=True, slots=True)
+class TierParts:
+    """What logs need for tiered storage. `prepare` does step 1 of `offloading_task.py`, or raises UploadBlocked."""
+
+    access: TierAccess
+    prepare: Callable[[ShardRecord], Awaitable[TopicFolder]]
 
 
 @dataclass(frozen=True, slots=True)
@@ -63,6 +73,7 @@ class LogParts:
     stores_returned: Callable[[], bool] = lambda: True
     trusts_clock: Callable[[], bool] = lambda: True
     stores_timestamps: Callable[[], bool] = lambda: True
+    tier: TierParts | None = None
 
 
 class Retry:
@@ -93,6 +104,7 @@ class OwnedShard:
         self.client = parts.ledgers
         self.settings = parts.settings
         self.now_us = parts.now_us
+        self.tier = parts.tier
         self.trusts_clock = parts.trusts_clock
         self.stores_timestamps = parts.stores_timestamps
         self.stores_returned = parts.stores_returned

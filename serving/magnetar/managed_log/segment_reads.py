@@ -8,7 +8,8 @@ from __future__ import annotations
 
 import asyncio
 from collections import OrderedDict
-from collections.abc import Callable
+from collections.abc import AsyncIterator, Callable
+from typing import Protocol
 
 from magnetar.ledger.errors import ReadError
 from magnetar.ledger.reader_task import Entry, ReaderTask
@@ -34,6 +35,28 @@ A bookie can then serve one read while the broker parses the result of another.
 """
 FILLED = 0.9
 """The fraction of `read_bytes` to aim for when estimating how many entries to request."""
+
+
+class SegmentSource(Protocol):
+    """Reads a log's segments from one place: the bookies, the archive, or both (`tiered_reads.py`).
+
+    The asynchronous methods raise ReadFailed, or OffsetTrimmed for messages that this source no longer has.
+    """
+
+    async def read(self, offset: int, *, max_bytes: int | None = None) -> list[StoredEntry]:
+        """Returns at least one entry, starting with the entry that holds the offset, and puts them into the cache."""
+
+    def read_ahead(self, offset: int) -> None:
+        """Prefetches the entries at the offset into the cache."""
+
+    async def segment_at(self, offset: int) -> Segment | None:
+        """Returns the segment that holds the offset, or None if the source no longer has it."""
+
+    async def offset_at(self, time_us: int) -> int:
+        """Returns the source's first offset that was published at or after the time, or its end."""
+
+    def published_about_us(self, offset: int) -> int:
+        """Estimates the publish time of a message without a read. Returns 0 if the time is not known."""
 
 
 class _Source:
@@ -135,6 +158,15 @@ class SegmentReads:
             return
         capacity = self._cache.ahead_bytes // self._shard.settings.read_bytes
         self._begin(offset, max(1, min(capacity, READS_AHEAD_MAX)))
+
+    async def ledger_entries(self, offset: int) -> AsyncIterator[Entry]:
+        """Yields the entries of a closed segment, from the one that holds the offset on, without caching them."""
+        source = await self._source_at(offset)
+        entry_id = await self._find_offset(source, offset)
+        while entry_id < source.end_entry:
+            for entry in await self._entries(source, entry_id, source.end_entry - 1, self._shard.settings.read_bytes):
+                entry_id += 1
+                yield entry
 
     def _begin(self, offset: int, reads: int = 1, max_bytes: int | None = None) -> asyncio.Future[list[StoredEntry]]:
         reading = asyncio.ensure_future(self._read(offset, reads, max_bytes or self._shard.settings.read_bytes))

@@ -12,6 +12,8 @@
 5. The open segment is also deleted once it is fully acknowledged. It is ended for this purpose if it is large enough or
    if bookies are short of space. In the second case, producers may be waiting on entries that no bookie accepts, and
    the segment is ended before those entries.
+6. An eviction unlinks segments in the same way, whatever the cursors say, because the archive has their messages. The
+   start of the log then stays where it is. Nothing in this module waits for the object store (`archive_trimming.py`).
 """
 
 from __future__ import annotations
@@ -24,12 +26,13 @@ from magnetar.managed_log.appender import Appender
 from magnetar.managed_log.cursor_ledger import CursorLedger
 from magnetar.managed_log.deletion import fitting
 from magnetar.managed_log.errors import ReadFailed
+from magnetar.managed_log.offloading import Header, after_trim, beginning_with, emptied, evictable_below
 from magnetar.managed_log.owned_shard import OwnedShard
 from magnetar.managed_log.segment_reads import SegmentReads
 from magnetar.managed_log.segments.chain import Chain, PageNeeded, Trimmed, drop_oldest, trimmable_below
 from magnetar.managed_log.segments.retention import DEFAULT_RULES, OldestSegments, RetentionRules, droppable_below
 from magnetar.metadata.cluster.shards import ShardChange
-from magnetar.metadata.model.records import LedgerRecord, Segment, ShardRecord, ShardState
+from magnetar.metadata.model.records import Archive, LedgerRecord, Segment, ShardRecord, ShardState
 from magnetar.metadata.store import MetadataUnavailable
 
 
@@ -39,6 +42,7 @@ class Trimmer:
     Attributes:
         start_offset: The offset at which the log begins, or will begin once the transaction in progress is applied.
         is_held: Whether trimming is suspended because cursors may be missing.
+        awaited_cursors: The subscriptions whose start is being looked up in the archive. They suspend trimming too.
         rules: The retention rules from the topic's policy.
         knows_rules: Whether `rules` has been set. Nothing is deleted until then.
     """
@@ -57,16 +61,27 @@ class Trimmer:
         self._appender = appender
         self._cursors = cursors
         self._reads = reads
-        self._time_us = time_us
+        self.time_us = time_us
         self._busy = False
         self.is_held = True
         self.rules = DEFAULT_RULES
         self.knows_rules = False
-        self.start_offset = shard.record.start_offset
+        self.start_offset = shard.record.log_start
+        self.awaited_cursors: set[str] = set()
+
+    @property
+    def may_trim(self) -> bool:
+        """Whether the rules and all cursors are known."""
+        return self.knows_rules and not self.is_held and not self.awaited_cursors
+
+    @property
+    def floor(self) -> int | None:
+        """The offset below which no subscription needs messages, or None if there is no subscription."""
+        return self._cursors.table.safe_floor()
 
     @property
     def _may_not_begin(self) -> bool:
-        return self._busy or self.is_held or not self.knows_rules
+        return self._busy or not self.may_trim
 
     def due(self) -> bool:
         """Cheaply checks whether the cursors have advanced far enough for `trim` to delete something."""
@@ -117,7 +132,51 @@ class Trimmer:
     async def _trim_some(self) -> int:
         rules = self.rules
         oldest = await self._oldest()
-        boundary = await self._boundary(oldest)
+        return await self._unlink(oldest, await self._boundary(oldest), rules, evicts=False)
+
+    async def evictable(self) -> tuple[Segment, ...]:
+        """Returns the oldest segments if they are archived and due for eviction. Raises ReadFailed."""
+        shard, rules, oldest = self._shard, self.rules, await self._oldest()
+        archive = shard.record.archive
+        if not self.knows_rules or not trimmable_below(oldest, shard.record.archived_below):
+            return ()
+        if shard.client.lacks_space(shard.placement):
+            rules = replace(rules, local_retention_us=0)
+        if rules.local_bytes:
+            await self._reads.learn_sizes(self._chain.start_offset)
+        next_time_us = await self._next_time_us(oldest) if shard.record.pages else archive.end_time_us
+        found = OldestSegments(oldest, next_time_us, self.spare_bytes(self._chain.start_offset, None))
+        return oldest[: trimmable_below(oldest, evictable_below(found, archive, rules, shard.now_us()))]
+
+    async def evict(self, boundary: int) -> int:
+        """Removes archived segments below the offset from the bookies, and returns their number. Raises as `trim`."""
+        if self._busy:
+            return 0
+        self._busy = True
+        try:
+            return await self._unlink(await self._oldest(), boundary, self.rules, evicts=True)
+        finally:
+            self._busy = False
+
+    async def trim_archive(self, archive: Archive, kept: Header | None, rules: RetentionRules) -> None:
+        """Drops the objects of this archive that precede `kept`, or all of them, if the conditions still hold."""
+
+        def build(record: ShardRecord) -> ShardChange | None:
+            if record.archive.first != archive.first or (kept is None and record.archive != archive):
+                return None
+            after = emptied(archive) if kept is None else beginning_with(record.archive, kept)
+            if after.start_offset > record.start_offset or not self._may_drop(after.start_offset, rules):
+                return None
+            self.start_offset = after.start_offset
+            return ShardChange(replace(record, archive=after))
+
+        await self._shard.change(build)
+
+    def _may_drop(self, boundary: int, rules: RetentionRules) -> bool:
+        floor = self.floor
+        return self.rules == rules and not self.awaited_cursors and (floor is None or floor >= boundary)
+
+    async def _unlink(self, oldest: tuple[Segment, ...], boundary: int, rules: RetentionRules, *, evicts: bool) -> int:
         if trimmable_below(oldest, boundary) > trimmable_below(oldest, self._covered_offset()):
             # Shielded because acknowledgements await the same future.
             await asyncio.shield(self._cursors.store_snapshot())
@@ -129,7 +188,7 @@ class Trimmer:
         floor_time_us = 0
         if self._is_all(oldest, count):
             floor_time_us = await self._appender.learn_last_time()
-        return await self._drop(oldest, count, ledgers[:count], floor_time_us, rules)
+        return await self._drop(oldest, count, ledgers[:count], floor_time_us, rules, evicts)
 
     def _covered_offset(self) -> int:
         """Returns the offset below which no message is needed to rebuild the producer table."""
@@ -149,9 +208,11 @@ class Trimmer:
         next_time_us = await self._next_time_us(oldest)
         if self.rules.retention_bytes:
             await self._reads.learn_sizes(self._chain.start_offset if floor is None else floor)
-        found = OldestSegments(oldest, next_time_us, self._spare_bytes(floor), self._shard.record.kept_from)
+        found = OldestSegments(
+            oldest, next_time_us, self.spare_bytes(self._chain.start_offset, floor), self._shard.record.kept_from
+        )
         unsubscribed_us = self._shard.settings.retention_unsubscribed_us
-        return droppable_below(found, floor, self.rules, unsubscribed_us, self._time_us())
+        return droppable_below(found, floor, self.rules, unsubscribed_us, self.time_us())
 
     async def _next_time_us(self, oldest: tuple[Segment, ...]) -> int:
         """Returns an upper bound on the time of the last write to these segments, or 0 if it is not known."""
@@ -162,11 +223,11 @@ class Trimmer:
             return await self._appender.learn_last_time()
         return self._chain.first_time_us(following) or self._appender.last_time_us
 
-    def _spare_bytes(self, floor: int | None) -> int:
-        """Returns the approximate number of bytes that no subscription needs."""
+    def spare_bytes(self, offset: int, floor: int | None) -> int:
+        """Returns the approximate number of bytes on bookies, from the offset on, that no subscription needs."""
         log = self._appender.open_bytes, self._appender.end_offset
         needed = 0 if floor is None else self._chain.bytes_above(floor, *log)
-        return self._chain.bytes_above(self._chain.start_offset, *log) - needed
+        return self._chain.bytes_above(offset, *log) - needed
 
     async def _ledgers(self, segments: tuple[Segment, ...]) -> list[LedgerRecord]:
         ids = [segment.ledger_id for segment in segments]
@@ -189,6 +250,7 @@ class Trimmer:
         ledgers: list[LedgerRecord],
         floor_time_us: int,
         rules: RetentionRules,
+        evicts: bool,
     ) -> int:
         """Deletes the oldest `count` segments in one transaction, and returns their number.
 
@@ -199,14 +261,14 @@ class Trimmer:
         def build(record: ShardRecord) -> ShardChange | None:
             nonlocal dropped
             current = record.segments if record.pages == 0 else self._chain.oldest()
-            if isinstance(current, PageNeeded) or current[:count] != oldest[:count] or self.rules != rules:
+            if isinstance(current, PageNeeded) or current[:count] != oldest[:count]:
                 return None
-            floor = self._cursors.table.safe_floor()
-            if floor is not None and floor < oldest[count - 1].end_offset:
+            boundary = oldest[count - 1].end_offset
+            if not (boundary <= record.archived_below if evicts else self._may_drop(boundary, rules)):
                 return None
             dropped = drop_oldest(record, current, count)
-            after = dropped.record
-            self.start_offset = after.start_offset
+            after = dropped.record if evicts else replace(dropped.record, archive=after_trim(record, boundary, rules))
+            self.start_offset = after.log_start
             if not after.segments and not after.pages:
                 # No remaining segment holds the last publish time, and later messages must not get an earlier time.
                 last_us = max(after.floor_time_us, floor_time_us, self._appender.last_time_us)

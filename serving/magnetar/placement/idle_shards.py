@@ -142,7 +142,7 @@ class IdleShards:
         if record.owner is None or record.owner != self._ownership.session:
             return
         may_expire = closed is not None and bool(closed.cursors and closed.keeping.expire_subscriptions_us)
-        if not record.segments and record.state is not ShardState.SEALED and not may_expire:
+        if not (record.segments or record.archive) and record.state is not ShardState.SEALED and not may_expire:
             revisit_us = NEVER_US
         elif closed is not None:
             revisit_us = closed.look_again_us()

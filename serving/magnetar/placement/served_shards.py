@@ -145,6 +145,7 @@ class ServedShards(ShardTable):
         self._opening_slots = asyncio.Semaphore(OPENINGS_MAX)
         self._opening_again_slots = asyncio.Semaphore(OPENINGS_AGAIN_MAX)
         self._failed: set[int] = set()
+        self._applying: dict[ServedShard, asyncio.Task[None]] = {}
         self._reads_topics_at = asyncio.get_running_loop().time() + READ_TOPICS_S
         self.is_stopping = False
 
@@ -278,7 +279,8 @@ class ServedShards(ShardTable):
                 await shard.adopt()
                 if is_unused:
                     shard.expect_no_consumers()
-                    await shard.expire()
+                    if not shard_log.has_evicted:  # Opening must not wait for the object store.
+                        await shard.expire()
             else:
                 producers.continue_from(arrived.parents)
                 if arrived.consumers is not None:
@@ -340,7 +342,10 @@ class ServedShards(ShardTable):
                 with suppress(MetadataError):  # Until the policy is known, the last one applies.
                     await shard.follow_policy()
                 await shard.log.trim()
-                await shard.apply_policy()
+                if shard.log.record.archive or shard in self._applying:
+                    self._apply_in_background(shard)
+                else:
+                    await shard.apply_policy()
             except LogReleased:
                 return  # Its new owner trims it.
             except LogError as error:
@@ -348,6 +353,12 @@ class ServedShards(ShardTable):
                 log.warning("trimming failed", shard=shard.shard_id, problem=str(error))
 
         await self.for_each(one)
+
+    def _apply_in_background(self, shard: ServedShard) -> None:
+        """Applies the policy of a shard for which that may need the object store, without delaying other shards."""
+        if shard not in self._applying:
+            task = self._applying[shard] = asyncio.create_task(self.for_each(ServedShard.apply_policy, [shard]))
+            task.add_done_callback(lambda _: self._applying.pop(shard))
 
     async def _read_topics(self) -> None:
         """Periodically rereads topic and subscription records, once per topic because a record may be large."""
@@ -404,6 +415,8 @@ class ServedShards(ShardTable):
     def begin_stop(self) -> None:
         """Prevents any further shard from being opened."""
         self.is_stopping = True
+        for task in self._applying.values():
+            task.cancel()
 
     async def close(self, hand_off: Callable[[ServedShard], Awaitable[bool]]) -> None:
         """Hands off or closes every shard, after its accepted messages have been stored and acknowledged.

@@ -174,7 +174,7 @@ def keep_private(data_dir: Path) -> None:
     """Makes existing and future data files private, so that other users of this machine cannot read messages."""
     os.umask(0o077)
     for path in data_dir.glob("*"):
-        if path.name.startswith(("bookie", "metadata.sqlite")) and path.stat().st_mode & 0o077:
+        if path.name.startswith(("bookie", "metadata.sqlite", "tier")) and path.stat().st_mode & 0o077:
             path.chmod(path.stat().st_mode & 0o700)
 
 
@@ -321,6 +321,7 @@ def _broker_settings(standalone: Standalone, bookies: int, security: StandaloneS
             "write_quorum": write_quorum,
             "ack_quorum": write_quorum // 2 + 1,
             "pending_bytes": PENDING_BYTES,
+            "tier_dir": str(standalone.data_dir / "tier"),
             "lease_s": STANDALONE_LEASE_S,
         },
         "--host, --port, --kafka-port or --advertise",

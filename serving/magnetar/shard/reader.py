@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 
 from magnetar.catalog.errors import RETRY_AFTER_MS, not_owner
-from magnetar.managed_log.errors import LogReleased, OffsetTrimmed, ReadFailed
+from magnetar.managed_log.errors import ArchiveDamaged, LogReleased, OffsetTrimmed, ReadFailed
 from magnetar.metadata.model.records import StartPosition
 from magnetar.node.rpc import RpcError, invalid_argument, unavailable
 from magnetar.shard.dispatch.dispatcher import CaughtUp, Deliver, EndReached, Notice
@@ -71,6 +71,8 @@ class ShardReader:
             offset = await offset_of(log, start)
         except LogReleased as error:
             raise not_owner(shard.shard_id, why=str(error)) from None
+        except ArchiveDamaged as error:
+            raise RpcError(common_pb2.ERROR_REASON_ARCHIVE_DAMAGED, str(error)) from None
         except ReadFailed as error:
             raise unavailable(str(error), retry_after_ms=RETRY_AFTER_MS) from None
         if offset < log.start_offset:

@@ -302,6 +302,7 @@ class ServedShard(SubscribedShard):
             self._open_producers
             or self.readers
             or self.is_resharding
+            or self.log.is_offloading
             or self.pending.used_bytes
             or self._subscription_changes.locked()
             or any(subscription.consumers for subscription in self.subscriptions.values())
@@ -412,7 +413,7 @@ async def rebuild_producers(shard_log: ManagedLog) -> ProducerTable:
     """
     if shard_log.record.state is ShardState.SEALED:
         return ProducerTable(shard_log.end_offset)
-    table = ProducerTable(max(shard_log.producers_covered_offset, shard_log.start_offset))
+    table = ProducerTable(max(shard_log.producers_covered_offset, shard_log.record.start_offset))
     for chunk in shard_log.producer_chunks:
         table.restore(decode_states([chunk]))
         await asyncio.sleep(0)  # With many producers, decoding all the chunks takes seconds.

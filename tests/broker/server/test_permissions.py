@@ -46,19 +46,20 @@ WHO_MAY: dict[frozenset[str], str] = {
     frozenset({ADMIN, OPERATE, OPERATOR}): "ChangeGrant ListGrants CheckAccess",
     frozenset({VIEW, OPERATE, OPERATOR}): """
         ClusterHealth DescribeTraffic DescribeUsage DescribeBroker ListBrokers ListBookies ConfigureRepair
-        ListRebalances DescribeRebalance ListRebalanceMoves ConfigureLimits ListLimits
+        ListRebalances DescribeRebalance ListRebalanceMoves ConfigureLimits ListLimits ConfigureTier
         """,
     frozenset({*CLIENTS, *CERTIFICATES}): "WhoAmI",
     frozenset({OPERATE, OPERATOR}): """
         DrainBroker UndrainBroker DrainBookie UndrainBookie
         DecommissionBookie PlanRebalance ApplyRebalance RollBackRebalance ChangeRebalance ForgetDisk
-        DescribeLedger VerifyLedger RecoverLedger
+        DescribeLedger VerifyLedger RecoverLedger OffloadTopic
         ConfigureAccess CreateToken ListTokens RevokeToken ImportSchema
         """,
     frozenset({OPERATE, OPERATOR, BROKER}): "MoveShard",
     frozenset({BROKER}): """
         DescribeShard SettleSubscription ReceiveShard TakeShard AskHandOff ReportLoads ReportUnattended
         ReportOpenLedgers ReportStorage ReportGroups ReportSettings ReportDemand AddEntries ReadLac
+        OffloadShard ReportTier
         """,
     frozenset({BROKER, BOOKIE}): "ReadEntries",
     frozenset({BROKER, BOOKIE, OPERATOR}): """

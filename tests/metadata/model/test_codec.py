@@ -157,7 +157,8 @@ PLACEMENT_POLICIES = st.builds(
     st.none() | st.builds(records.Replicas, U32, U32, U32),
     st.none() | st.sampled_from(records.RackMode),
 )
-POLICIES = st.builds(Policy, SCALING_POLICIES, KEEPING_POLICIES, PLACEMENT_POLICIES)
+TIERING_POLICIES = st.builds(records.TieringPolicy, st.none() | I64, st.none() | I64, st.none() | U64)
+POLICIES = st.builds(Policy, SCALING_POLICIES, KEEPING_POLICIES, PLACEMENT_POLICIES, TIERING_POLICIES)
 
 MOVES = st.builds(CopyMove, ID, TEXT, TEXT, U64, st.sampled_from(MoveState), TEXT) | st.builds(
     ShardMove, ID, TEXT, TEXT, st.sampled_from(MoveState), TEXT

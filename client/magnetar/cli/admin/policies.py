@@ -114,6 +114,17 @@ VALUES = {
         str, {"metavar": "E/W/A", "help": "Ensemble size, write quorum and ack quorum of new segments, such as 3/3/2."}
     ),
     "racks": Value(Racks, {"help": "strict: confirm a message only when two racks have stored it."}),
+    "offload_after": Value(
+        str,
+        {
+            "parser": lambda text: text if text == "never" else parse_period(text),
+            "metavar": "PERIOD",
+            "help": "Upload closed segments to the object store at this age: 0, a period, or never.",
+        },
+        lambda period: "never" if period is None else _shown_period(period) if period else "at once",
+    ),
+    "local_retention": _period("Remove archived segments from the bookies at this age.", "none"),
+    "local_bytes": _size("Remove archived segments earlier while a shard has more on the bookies.", "no limit"),
 }
 """The policy values by their field names in PolicyDescription, which are also the names of the options."""
 

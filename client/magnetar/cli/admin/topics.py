@@ -126,6 +126,9 @@ def show(description: TopicDescription, segments: bool) -> None:
         ["shard", "slots", "state", "owner", place, "first offset", "end offset", "segments", "bytes"],
         _shard_rows(description),
     )
+    if tiers := [row for shard in description.shards for row in _tier_rows(shard)]:
+        print()
+        emit_table(["shard", "tier", "first offset", "end offset", "bytes", "oldest"], tiers)
     if description.cuts:
         print()
         emit_table(["time", "change", "reason"], [_reshard_row(cut) for cut in description.cuts[-RESHARDS_SHOWN:]])
@@ -145,6 +148,17 @@ def show(description: TopicDescription, segments: bool) -> None:
                 for segment in shard.segments
             ],
         )  # fmt: skip
+
+
+def _tier_rows(shard: ShardDescription) -> list[tuple[object, ...]]:
+    if (archive := shard.archive) is None:
+        return []
+    local_start = shard.segments[0].first_offset if shard.segments else shard.end_offset
+    local_bytes = sum(segment.bytes for segment in shard.segments)
+    return [
+        (str(shard.shard), "archive", archive.start_offset, archive.end_offset, Size(archive.bytes), archive.oldest),
+        (str(shard.shard), "bookies", local_start, shard.end_offset, Size(local_bytes), archive.oldest_local),
+    ]
 
 
 def _reshard_row(cut: PastCut) -> tuple[object, ...]:
@@ -228,7 +242,7 @@ def _shard_row(shard: ShardDescription, place: str) -> tuple[object, ...]:
         shard.start_offset,
         shard.end_offset,
         len(shard.segments),
-        Size(sum(segment.bytes for segment in shard.segments)),
+        Size(sum(segment.bytes for segment in shard.segments) + (shard.archive.evicted_bytes if shard.archive else 0)),
     )
 
 

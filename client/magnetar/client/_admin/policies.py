@@ -28,6 +28,7 @@ QUOTA_ACTIONS = {
     "drop-oldest": metadata_pb2.QUOTA_ACTION_DROP_OLDEST,
 }
 RACK_MODES = {"prefer": metadata_pb2.RACK_MODE_PREFER, "strict": metadata_pb2.RACK_MODE_STRICT}
+NEVER_US = -1
 NUMBER_MAX = 1 << 31
 RATE_MAX = 1 << 60
 SIZE_MAX = 1 << 60
@@ -50,6 +51,9 @@ class PolicyValues(TypedDict, total=False):
     expire_subscriptions: float | timedelta | None
     replicas: str | None
     racks: str | None
+    offload_after: float | timedelta | str | None
+    local_retention: float | timedelta | None
+    local_bytes: int | None
 
 
 @dataclass(frozen=True, slots=True)
@@ -112,6 +116,15 @@ def _time(part: str, wire_name: str) -> dict[str, _Sent]:
     return {"sent": _Sent(part, wire_name, encode, lambda time_us: timedelta(microseconds=time_us))}
 
 
+def _time_or_never(part: str, wire_name: str) -> dict[str, _Sent]:
+    time = _time(part, wire_name)["sent"]
+
+    def encode(name: str, value: float | timedelta | str) -> int | metadata_pb2.Replicas:
+        return NEVER_US if value == "never" else time.encode(name, value)
+
+    return {"sent": _Sent(part, wire_name, encode, lambda time_us: None if time_us < 0 else time.decode(time_us))}
+
+
 @dataclass(frozen=True, slots=True)
 class PolicyDescription:
     """The effective policy of a topic, or the policy that topics inherit if they have none of their own.
@@ -136,6 +149,11 @@ class PolicyDescription:
             from the broker's settings. Empty if the broker is too old to report it.
         racks: `prefer` spreads the replicas over the available racks. `strict` confirms a message only when two racks
             have stored it.
+        offload_after: The age at which a closed segment is uploaded to the object store. None means never; to set that,
+            pass `"never"`.
+        local_retention: The age at which an archived segment is removed from the bookies.
+        local_bytes: Archived segments are removed earlier while a shard has more than this on bookies; 0 means no
+            limit.
     """
 
     auto: str = field(metadata=_choice("scaling", "auto", AUTO_SCALING))
@@ -151,6 +169,9 @@ class PolicyDescription:
     expire_subscriptions: timedelta = field(default=timedelta(0), metadata=_time("keeping", "expire_subscriptions_us"))
     replicas: str = field(default="", metadata=_replicas("placement", "replicas"))
     racks: str = field(default="prefer", metadata=_choice("placement", "racks", RACK_MODES))
+    offload_after: timedelta | None = field(default=None, metadata=_time_or_never("tiering", "offload_after_us"))
+    local_retention: timedelta = field(default=timedelta(hours=4), metadata=_time("tiering", "local_retention_us"))
+    local_bytes: int = field(default=0, metadata=_number("tiering", "local_bytes", 0, SIZE_MAX))
 
 
 _SENT: Mapping[str, _Sent] = {one.name: one.metadata["sent"] for one in fields(PolicyDescription) if one.metadata}
@@ -184,6 +205,10 @@ class PolicyCalls(AdminCalls):
             )
         if request.HasField("placement") and not response.HasField("placement"):
             raise OrderRefused("the broker runs an older version, which cannot set replicas or racks: upgrade it")
+        if not response.HasField("tiering"):
+            if request.HasField("tiering"):
+                raise OrderRefused("the broker runs an older version, which has no tiered storage: upgrade it")
+            response.tiering.offload_after_us = NEVER_US
         return _description(response)
 
 

@@ -36,6 +36,25 @@ class SegmentDescription:
 
 
 @dataclass(frozen=True, slots=True)
+class ShardArchive:
+    """The messages of a shard that are in the object store. The newest of them may also be on bookies.
+
+    Attributes:
+        evicted_bytes: The part of `bytes` that is no longer on bookies.
+        oldest: The publish time of the first archived message.
+        oldest_local: The publish time of the first message on bookies. None if there is none, or it is not known.
+    """
+
+    start_offset: int
+    end_offset: int
+    objects: int
+    bytes: int
+    evicted_bytes: int
+    oldest: datetime
+    oldest_local: datetime | None
+
+
+@dataclass(frozen=True, slots=True)
 class ShardDescription:
     """A shard and its range of offsets.
 
@@ -43,6 +62,8 @@ class ShardDescription:
         slots: The first and last slot, inclusive.
         state: OPEN, SEALED or DELETING.
         stalled_because: Why published messages cannot be stored. None if they can.
+        segments: The segments on bookies.
+        archive: The messages in the object store. None if there are none.
     """
 
     shard: int
@@ -54,6 +75,7 @@ class ShardDescription:
     end_offset: int
     segments: tuple[SegmentDescription, ...]
     stalled_because: str | None = None
+    archive: ShardArchive | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -493,6 +515,20 @@ def _shard_description(shard: admin_pb2.ShardDescription) -> ShardDescription:
         shard.end_offset,
         tuple(segments),
         shard.stalled_because or None,
+        _shard_archive(shard) if shard.HasField("archive") else None,
+    )
+
+
+def _shard_archive(shard: admin_pb2.ShardDescription) -> ShardArchive:
+    archive = shard.archive
+    return ShardArchive(
+        archive.start_offset,
+        archive.end_offset,
+        archive.next - archive.first,
+        archive.end_bytes - archive.start_bytes,
+        shard.evicted_bytes,
+        from_microseconds(archive.start_time_us),
+        from_microseconds(shard.local_since_us) if shard.local_since_us else None,
     )
 
 

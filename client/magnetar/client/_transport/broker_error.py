@@ -6,6 +6,7 @@ from collections.abc import Mapping
 
 from magnetar.client.errors import (
     AlreadyExists,
+    ArchiveDamaged,
     ClientClosed,
     ClusterUnavailable,
     ConsumerBusy,
@@ -53,6 +54,7 @@ _PUBLIC: Mapping[int, type[MagnetarError]] = {
     common_pb2.ERROR_REASON_OFFSET_TRIMMED: InvalidArgument,
     common_pb2.ERROR_REASON_REFUSED: OrderRefused,
     common_pb2.ERROR_REASON_SCHEMA_MISMATCH: SchemaMismatch,
+    common_pb2.ERROR_REASON_ARCHIVE_DAMAGED: ArchiveDamaged,
 }
 """The reasons that are not retried. For any other reason the client reconnects, looks up the owner, or waits."""
 

@@ -69,6 +69,7 @@ from magnetar.metadata.model.records import (
     StartPosition,
     SubscriptionRecord,
     SubscriptionType,
+    TieringPolicy,
     TimestampBounds,
     TopicPurpose,
     TopicRecord,
@@ -493,6 +494,7 @@ def encode_topic(record: TopicRecord) -> bytes:
         policy=None if record.policy.scaling == ScalingPolicy() else scaling_policy_to_message(record.policy.scaling),
         keeping=_stored_retention(record.policy),
         placement=_stored_placement(record.policy),
+        tiering=_stored_tiering(record.policy),
         purpose=cast("pb.TopicPurpose", 0 if record.purpose is None else record.purpose.value),
         source=record.source,
         partitions=record.partitions,
@@ -519,6 +521,7 @@ def decode_topic(data: bytes) -> TopicRecord:
             scaling_policy_from_message(message.policy),
             retention_policy_from_message(message.keeping),
             placement_policy_from_message(message.placement),
+            tiering_policy_from_message(message.tiering),
         ),
         purpose=_enum(TopicPurpose, message.purpose) if message.purpose else None,
         source=message.source,
@@ -617,11 +620,24 @@ def _stored_placement(policy: Policy) -> pb.PlacementPolicy | None:
     return None if policy.placement == PlacementPolicy() else placement_policy_to_message(policy.placement)
 
 
+def tiering_policy_to_message(policy: TieringPolicy) -> pb.TieringPolicy:
+    return pb.TieringPolicy(**asdict(policy))
+
+
+def tiering_policy_from_message(message: pb.TieringPolicy) -> TieringPolicy:
+    return TieringPolicy(**{field.name: value for field, value in message.ListFields()})
+
+
+def _stored_tiering(policy: Policy) -> pb.TieringPolicy | None:
+    return None if policy.tiering == TieringPolicy() else tiering_policy_to_message(policy.tiering)
+
+
 def encode_policy(policy: Policy) -> bytes:
     message = pb.Policy(
         scaling=scaling_policy_to_message(policy.scaling),
         keeping=_stored_retention(policy),
         placement=_stored_placement(policy),
+        tiering=_stored_tiering(policy),
     )
     return message.SerializeToString(deterministic=True)
 
@@ -632,6 +648,7 @@ def decode_policy(data: bytes) -> Policy:
         scaling_policy_from_message(message.scaling),
         retention_policy_from_message(message.keeping),
         placement_policy_from_message(message.placement),
+        tiering_policy_from_message(message.tiering),
     )
 
 

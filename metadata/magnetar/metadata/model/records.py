@@ -489,6 +489,7 @@ class Policy:
     scaling: ScalingPolicy = ScalingPolicy()
     keeping: RetentionPolicy = RetentionPolicy()
     placement: PlacementPolicy = PlacementPolicy()
+    tiering: TieringPolicy = TieringPolicy()
 
 
 @dataclass(frozen=True, slots=True)

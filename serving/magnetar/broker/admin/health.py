@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable, Mapping
 
+from magnetar.broker.admin.tier import TierAdmin
 from magnetar.broker.health.checks import Finding, Findings, commands_in, without_kafka_port
 from magnetar.broker.health.held_shards import HeldShards, SealedShards
 from magnetar.broker.health.plaintext import plain_links, plain_metadata_ports, plain_ports
@@ -48,8 +49,10 @@ class HealthAdmin:
         storage: StorageReports,
         held_shards: HeldShards,
         is_enforced: Callable[[], bool],
+        tier: TierAdmin,
     ) -> None:
         self._store = store
+        self._tier = tier
         self._keyspace = keyspace
         self._records = records
         self._bookies = bookies
@@ -69,7 +72,9 @@ class HealthAdmin:
             findings = await self._read()
             if findings.lost_bookies.keys().isdisjoint(bookie.bookie_id for bookie in self._bookies.registered()):
                 break  # Repeat only if a bookie that was counted as lost has started meanwhile.
-        await asyncio.gather(self._add_unattended(findings), self._storage.add_to(findings))
+        await asyncio.gather(
+            self._add_unattended(findings), self._storage.add_to(findings), self._tier.add_to(findings)
+        )
         ensemble_size = findings.replications.of_cluster.replicas.ensemble_size
         problems, notices = findings.problems(ensemble_size), findings.notices()
         return pb.ClusterHealthResponse(

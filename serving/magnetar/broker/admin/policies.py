@@ -5,9 +5,10 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping
 from dataclasses import replace
 
+from magnetar.broker.tier.service import TierService
 from magnetar.catalog.errors import checked_name, operation_refused, topic_name
 from magnetar.catalog.placement import bookies_needed, check_placement
-from magnetar.catalog.policy import DEFAULT, InvalidPolicy, changed, check, default_of, resolved
+from magnetar.catalog.policy import DEFAULT, InvalidPolicy, changed, check, default_of, resolved, why_never_offloaded
 from magnetar.catalog.topics import TopicCatalog
 from magnetar.ledger.ensemble import members_possible
 from magnetar.ledger.replication import Replication
@@ -21,10 +22,21 @@ from magnetar.metadata.model.codec import (
     retention_policy_to_message,
     scaling_policy_from_message,
     scaling_policy_to_message,
+    tiering_policy_from_message,
+    tiering_policy_to_message,
 )
 from magnetar.metadata.model.keyspace import Keyspace
 from magnetar.metadata.model.levels import DELIVERY, PLACEMENT
-from magnetar.metadata.model.records import AutoScaling, BookieState, PlacementPolicy, Policy, Replicas, TopicRecord
+from magnetar.metadata.model.records import (
+    NEVER_OFFLOAD,
+    AutoScaling,
+    BookieState,
+    PlacementPolicy,
+    Policy,
+    Replicas,
+    TieringPolicy,
+    TopicRecord,
+)
 from magnetar.metadata.store import MetadataStore
 from magnetar.node.rpc import Context, UnaryHandler, invalid_argument, parse
 from magnetar.v1 import admin_pb2 as pb
@@ -32,7 +44,13 @@ from magnetar.v1 import admin_pb2 as pb
 
 class PolicyAdmin:
     def __init__(
-        self, topics: TopicCatalog, store: MetadataStore, keyspace: Keyspace, bookies: Bookies, replicas: Replicas
+        self,
+        topics: TopicCatalog,
+        store: MetadataStore,
+        keyspace: Keyspace,
+        bookies: Bookies,
+        replicas: Replicas,
+        tier: TierService,
     ) -> None:
         self._topics = topics
         self._policies = topics.policies
@@ -40,6 +58,7 @@ class PolicyAdmin:
         self._keyspace = keyspace
         self._bookies = bookies
         self._replicas = replicas
+        self._tier = tier
 
     def methods(self) -> Mapping[str, UnaryHandler]:
         return {"ConfigurePolicy": self.configure}
@@ -59,6 +78,7 @@ class PolicyAdmin:
                 scaling_policy_from_message(request.scaling),
                 retention_policy_from_message(request.keeping),
                 placement_policy_from_message(request.placement),
+                tiering_policy_from_message(request.tiering),
             )
             before, scopes[scope] = scopes[scope], changed(scopes[scope], values, request.unset)
             applied, sources = resolved(scopes, default)
@@ -71,6 +91,8 @@ class PolicyAdmin:
                     raise operation_refused(f"the topic has partitions, which never split or merge (topic=`{topic}`)")
                 if before.keeping != scopes[scope].keeping:
                     await self._check_level()
+                if before.tiering != scopes[scope].tiering:
+                    await self._check_tiering(values.tiering, record, request.dry_run)
                 if not request.dry_run:
                     await self._change(topic, namespace, values, request.unset)
         except (DamagedRecord, InvalidPolicy) as error:
@@ -80,6 +102,7 @@ class PolicyAdmin:
             scaling=scaling_policy_to_message(applied.scaling),
             keeping=retention_policy_to_message(applied.keeping),
             placement=placement_policy_to_message(replace(applied.placement, replicas=replicas)),
+            tiering=tiering_policy_to_message(applied.tiering),
             sources=sources,
         ).SerializeToString()
 
@@ -87,6 +110,13 @@ class PolicyAdmin:
         """Checks the feature level. Older brokers would drop the retention fields and then delete messages early."""
         if blocker := await feature_blocker(self._store, self._keyspace, DELIVERY):
             raise operation_refused(f"retention policies cannot be set yet: {blocker}")
+
+    async def _check_tiering(self, values: TieringPolicy, record: TopicRecord | None, dry_run: bool) -> None:
+        await self._tier.check_level()
+        if values.offload_after_us not in (None, NEVER_OFFLOAD):
+            if record is not None and (reason := why_never_offloaded(record)):
+                raise operation_refused(f"{reason} (topic=`{record.topic}`)")
+            await self._tier.ensure_store(dry_run=dry_run)
 
     async def _check_placement(self, applied: PlacementPolicy, before: PlacementPolicy) -> None:
         """Refuses a placement that older servers would ignore, or for which the cluster has too few bookies.

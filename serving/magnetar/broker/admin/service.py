@@ -26,6 +26,7 @@ from magnetar.broker.admin.rebalance import RebalanceAdmin
 from magnetar.broker.admin.repair import RepairAdmin
 from magnetar.broker.admin.reshard import ReshardAdmin
 from magnetar.broker.admin.subscriptions import SubscriptionAdmin
+from magnetar.broker.admin.tier import TierAdmin
 from magnetar.broker.admin.topics import TopicAdmin
 from magnetar.broker.admin.traffic import TrafficAdmin
 from magnetar.broker.admin.unused_topics import UnusedTopics
@@ -41,6 +42,7 @@ from magnetar.broker.stats.open_ledgers import OpenLedgers
 from magnetar.broker.stats.overview import OverviewAdmin
 from magnetar.broker.stats.reports import BrokerReports
 from magnetar.broker.stats.shard_owners import OwningBroker, ShardOwners
+from magnetar.broker.tier.service import TierService
 from magnetar.catalog.topics import TopicCatalog
 from magnetar.ledger.transport.bookie_rpc import Bookies
 from magnetar.metadata.cluster.cluster_records import ClusterRecords
@@ -70,6 +72,7 @@ class AdministeredBroker(OwningBroker, Protocol):
     policy_notices: PolicyNotices
     placement: Placement
     clock: ClockTask
+    tier: TierService
     idle_shards: IdleShards
     features: EnabledFeatures
     group_reports: GroupReports
@@ -101,8 +104,10 @@ def admin_parts(
     replicas = Replicas(settings.ensemble_size, settings.write_quorum, settings.ack_quorum)
     groups, own_loads = broker.group_reports, broker.placement.balance_task.load_report
     storage = StorageReports(lambda: broker.served, bookies, store, reports, notices, broker.clock)
+    tier = TierAdmin(broker.tier, topics, store, keyspace, reports, now_us, rng)
     return (
         owners,
+        tier,
         open_ledgers,
         storage,
         groups,
@@ -115,7 +120,7 @@ def admin_parts(
             broker.access.seen_namespace,
         ),
         reshards,
-        PolicyAdmin(topics, store, keyspace, bookies, replicas),
+        PolicyAdmin(topics, store, keyspace, bookies, replicas, broker.tier),
         LimitAdmin(topics.limits, store, keyspace),
         SubscriptionAdmin(topics, owners, groups, lambda: ELASTIC in broker.features),
         ExplainAdmin(topics, owners, groups),
@@ -141,5 +146,6 @@ def admin_parts(
             storage,
             HeldShards(topics, store, keyspace, now_us),
             lambda: broker.access.mode is AccessMode.ENFORCE,
+            tier,
         ),
     )

@@ -139,8 +139,8 @@ class TopicAdmin:
         segments = [segment for shard in shards for segment in shard.segments]
         return pb.DeleteTopicResponse(
             shards=len(shards),
-            messages=sum(segment.messages for segment in segments),
-            bytes=sum(segment.bytes for segment in segments),
+            messages=sum(shard.end_offset - shard.start_offset for shard in shards),
+            bytes=sum(segment.bytes for segment in segments) + sum(shard.evicted_bytes for shard in shards),
         ).SerializeToString()
 
     async def _description(self, record: TopicRecord, *, open_only: bool = False) -> pb.TopicDescription:

@@ -131,6 +131,8 @@ class Findings:
     of_bookies: list[str] = field(default_factory=list)
     of_brokers: list[str] = field(default_factory=list)
     """Notices that brokers report about themselves."""
+    of_tier: list[Finding] = field(default_factory=list)
+    """Problems of tiered storage."""
     wrong_clocks: list[Finding] = field(default_factory=list)
     """Brokers whose clocks differ from the bookies' clocks."""
     overloads: list[str] = field(default_factory=list)
@@ -218,6 +220,7 @@ class Findings:
             *self._bookie_problems(ensemble_size),
             *_limited(_about("cluster", self._rack_findings.problems()), "scope"),
             *_limited(sorted(self.wrong_clocks), "broker"),
+            *_limited(self.of_tier, "object"),
             *_limited([_cut_off(*names, why) for names, why in sorted(self.cut_off.items())], "bookie"),
             *([Finding(REPAIR_IS_OFF)] if self.under_replicated and not self.repairs else []),
             *self._of_shards(_unreadable(shard, ledgers) for shard, ledgers in sorted(self.unreadable.items())),

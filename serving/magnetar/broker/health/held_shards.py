@@ -35,7 +35,7 @@ class SealedShards:
         self._children: dict[int, ShardRecord] = {}
 
     def shard(self, record: ShardRecord) -> None:
-        if record.state is ShardState.SEALED and (record.segments or record.pages):
+        if record.state is ShardState.SEALED and (record.segments or record.pages or record.archive):
             self._with_messages[record.shard_id] = record.topic
         for parent in record.parents:
             self._children[parent] = record

@@ -2,19 +2,23 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 
-from magnetar.managed_log.errors import OffsetTrimmed
+from magnetar.managed_log.errors import OffsetTrimmed, ReadFailed
 from magnetar.managed_log.log import ManagedLog
+from magnetar.managed_log.offloading import evicted_part
 from magnetar.metadata.cluster.cluster_records import segments
 from magnetar.metadata.cluster.shards import ShardMetadata
-from magnetar.metadata.model.codec import encode_ledger
+from magnetar.metadata.model.codec import archive_to_message, encode_ledger
 from magnetar.metadata.model.records import LedgerRecord, LedgerState, Reshard, ReshardedShard, Segment
 from magnetar.shard.dispatch.dispatcher import WaitReason
 from magnetar.shard.shard import ServedShard
 from magnetar.shard.subscriptions.explain import Blocker, sentence
 from magnetar.v1 import admin_pb2, metadata_pb2
+
+COLD_READ_S = 0.5
 
 
 async def describe_shard(metadata: ShardMetadata, served: ServedShard | None) -> admin_pb2.ShardDescription:
@@ -25,9 +29,11 @@ async def describe_shard(metadata: ShardMetadata, served: ServedShard | None) ->
     chain = await segments(metadata)
     closed = await metadata.closed_ledgers(segment.ledger_id for segment in chain)
     ledgers = {**closed, **metadata.ledgers}
-    start_offset = chain[0].first_offset if chain else record.start_offset
+    start_offset = chain[0].first_offset if chain and not record.archive else record.log_start
     end_offset = chain[-1].end_offset if chain else record.start_offset
+    local_since_us = chain[0].first_time_us if chain else 0
     if served is not None:
+        local_since_us = local_since_us or served.log.published_about_us(record.start_offset)
         start_offset, end_offset = served.log.start_offset, served.log.end_offset
     return admin_pb2.ShardDescription(
         shard_id=record.shard_id,
@@ -40,6 +46,9 @@ async def describe_shard(metadata: ShardMetadata, served: ServedShard | None) ->
         end_offset=end_offset,
         segments=[_segment(segment, ledgers.get(segment.ledger_id), served) for segment in chain],
         stalled_because="" if served is None else served.log.stalled_because() or served.quota.problem,
+        archive=archive_to_message(record.archive) if record.archive else None,
+        evicted_bytes=sum(part.bytes for part in evicted_part(record, chain)),
+        local_since_us=local_since_us,
     )
 
 
@@ -122,8 +131,18 @@ async def _age_s(shard_log: ManagedLog, first: Callable[[], int], now_us: int) -
     """Returns the age of the first message at or after the offset `first()`, or 0 at the end of the log."""
     while (oldest := max(first(), shard_log.start_offset)) < shard_log.end_offset:
         with suppress(OffsetTrimmed):  # If it was trimmed meanwhile, another message is now the oldest.
-            return max(0.0, (now_us - await shard_log.publish_time_of(oldest)) / 1e6)
+            return max(0.0, (now_us - await _publish_time_us(shard_log, oldest)) / 1e6)
     return 0.0
+
+
+async def _publish_time_us(shard_log: ManagedLog, offset: int) -> int:
+    """Returns the publish time of a message, or an estimate if the object store does not return it quickly."""
+    if not shard_log.is_cold(offset):
+        return await shard_log.publish_time_of(offset)
+    with suppress(TimeoutError, ReadFailed):
+        async with asyncio.timeout(COLD_READ_S):
+            return await shard_log.publish_time_of(offset)
+    return shard_log.published_about_us(offset)
 
 
 async def describe_position(

@@ -13,6 +13,7 @@ from magnetar.broker.stats.describe import describe_shard
 from magnetar.catalog.companion_topics import SCHEDULE_SUBSCRIPTION
 from magnetar.managed_log.cursors.codec import DamagedCursorEntry, replay_entry
 from magnetar.managed_log.cursors.cursor import Cursor, CursorReplay
+from magnetar.managed_log.offloading import evicted_part
 from magnetar.metadata.cluster.cluster_records import segments
 from magnetar.metadata.cluster.shards import ShardMetadata
 from magnetar.metadata.model.records import Segment, ShardRecord
@@ -31,6 +32,7 @@ async def describe_idle(metadata: ShardMetadata, request: pb.DescribeShardReques
     if request.segments:
         response.shard.CopyFrom(shard)
     chain = await segments(metadata)
+    chain[:0] = evicted_part(metadata.record, chain)
     cursors = None if metadata.ledgers else inline_cursors(metadata.record)
     for name in request.subscriptions:
         described = response.subscriptions.add(subscription=name)

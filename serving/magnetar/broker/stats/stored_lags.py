@@ -20,6 +20,7 @@ from magnetar.broker.stats.idle_description import bytes_above, inline_cursors
 from magnetar.broker.stats.lag import Lags, SubscriptionLag
 from magnetar.catalog.internal_topics import is_internal
 from magnetar.catalog.topics import TopicCatalog
+from magnetar.managed_log.offloading import evicted_part
 from magnetar.metadata.cluster.cluster_records import ClusterRecords, segments
 from magnetar.metadata.cluster.shards import ShardNotFound
 from magnetar.metadata.model.records import Segment, ShardRecord, TopicRecord
@@ -167,11 +168,12 @@ class StoredLags:
         except RpcError:
             return False  # The topic is being deleted.
         floor = min(cursor.floor for cursor in (inline_cursors(record) or {}).values())
+        chain = (*evicted_part(record, chain), *chain)
         return 0 < NEAR_QUOTA * quota_bytes <= sum(segment.bytes for segment in chain if segment.end_offset > floor)
 
     def _keep(self, record: ShardRecord, chain: Sequence[Segment]) -> None:
         self.forget(record.shard_id)
-        lags = {}
+        lags, chain = {}, (*evicted_part(record, chain), *chain)
         for name, cursor in (inline_cursors(record) or {}).items():
             unread = [segment for segment in chain if segment.messages and segment.end_offset > cursor.floor]
             if unread and (messages := cursor.backlog(unread[-1].end_offset)):
@@ -185,4 +187,8 @@ class StoredLags:
 def _may_lag(record: ShardRecord) -> bool:
     """Returns whether the shard has messages and cursors. Schedules and internal topics never count as lagging."""
     is_counted = not is_internal(record.topic) and not record.topic.endswith(SCHEDULE_SUFFIX)
-    return is_counted and bool(record.segments or record.pages) and bool(record.inline_cursors or record.cursor_ledger)
+    return (
+        is_counted
+        and bool(record.segments or record.pages or record.archive)
+        and bool(record.inline_cursors or record.cursor_ledger)
+    )

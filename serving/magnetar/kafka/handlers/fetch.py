@@ -8,6 +8,7 @@
 4. A response contains at least one available batch, however large. Beyond that, `network/response_memory.py` limits its
    size, and clients fetch the rest with further requests.
 5. Under a rate limit, the response contains no records until they are paid for, and tells the client how long to wait.
+6. A partition whose messages are only in the object store is read in the background, and never delays the others.
 
 Fetch sessions, which let clients avoid repeating all partitions in each request, are not supported.
 """
@@ -207,6 +208,13 @@ def _pay(reservations: Reservations, reads: list[PartitionRead]) -> float:
 async def _changed(reads: list[PartitionRead], until_s: float) -> bool:
     """Waits until a shard has data to read or is released. Returns False on timeout."""
     changed = asyncio.Event()
+    cold_reads = [read.cold_read for read in reads if read.cold_read is not None]
+
+    def wake(_: object) -> None:
+        changed.set()
+
+    for cold_read in cold_reads:
+        cold_read.add_done_callback(wake)
     shards = {read.shard for read in reads if read.shard is not None}
     for shard in shards:
         shard.log.on_end.append(changed.set)
@@ -221,6 +229,8 @@ async def _changed(reads: list[PartitionRead], until_s: float) -> bool:
                 return True
         return False
     finally:
+        for cold_read in cold_reads:
+            cold_read.remove_done_callback(wake)
         for shard in shards:
             shard.log.on_end.remove(changed.set)
             shard.on_released.remove(changed.set)

@@ -53,7 +53,7 @@ class LogDirs:
     async def _bytes(self, shard_id: int) -> int:
         shard = self._broker.served.get(shard_id)
         if shard is not None:
-            return shard.log.backlog_bytes(shard.log.kept_from)
+            return shard.log.backlog_bytes(max(shard.log.kept_from, shard.log.record.start_offset))
         closed = await self._records.shard(shard_id)
         return 0 if closed is None else sum(segment.bytes for segment in await segments(closed))
 

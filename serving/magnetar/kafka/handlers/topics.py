@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 from collections import Counter
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
 from dataclasses import replace
 from typing import TYPE_CHECKING
 
@@ -18,6 +18,7 @@ from magnetar.catalog.partitions import Partitions, partition_shards, with_parti
 from magnetar.catalog.policy import policy_of
 from magnetar.kafka.handlers.metadata import MetadataHandler
 from magnetar.kafka.partitions.configs import (
+    TIERING_SETTINGS,
     InvalidSetting,
     SettingChange,
     ShownSetting,
@@ -28,12 +29,14 @@ from magnetar.kafka.partitions.configs import (
     retention_of,
     shown_broker,
     shown_topic,
+    tiering_after,
 )
 from magnetar.kafka.protocol.apis import RULES, ApiKey, Handlers, KafkaRequest, Message, Response
 from magnetar.kafka.protocol.errors import ErrorCode
 from magnetar.kafka.protocol.slices import in_slices
-from magnetar.metadata.model.records import TopicPurpose, TopicRecord
+from magnetar.metadata.model.records import TieringPolicy, TopicPurpose, TopicRecord
 from magnetar.node.authorization import Rule
+from magnetar.node.rpc import RpcError
 from magnetar.v1 import common_pb2
 from magnetar.wire.names import InvalidName, check_name
 
@@ -109,6 +112,8 @@ class TopicRequests:
         settings = checked((one["name"], one["value"]) for one in asked["configs"])
         check_batch_size(settings, self._broker.max_message_bytes)
         partitions = Partitions(retention_of(settings), tuple(sorted(settings.items())))
+        if not request.body["validate_only"] and await self._has_store(settings, settings):
+            partitions = replace(partitions, tiering=tiering_after(TieringPolicy(), settings, settings))
         if request.body["validate_only"]:
             await self._topics.check_creatable(topic, count, partitions, caller=request.connection.caller)
             record, topic_id = with_partitions(TopicRecord(topic, 0, ()), partitions), NO_ID
@@ -207,11 +212,29 @@ class TopicRequests:
             check_batch_size(changed, self._broker.max_message_bytes)
             await self._topics.check_kafka_allowed(record.topic)
             if not request.body["validate_only"]:
-                await self._topics.change(record.topic, lambda found: change(found, asked["configs"]))
+                named |= dict(record.kafka_settings).keys() - dict(after.kafka_settings).keys()
+                tiered = named if await self._has_store(dict(after.kafka_settings), named) else set()
+                await self._topics.change(record.topic, lambda found: _tiered(change(found, asked["configs"]), tiered))
             return {}
 
         found = await _each(request, request.body["resources"], alter, ("resource_type", "resource_name"))
         return {"responses": found}
+
+    async def _has_store(self, settings: Mapping[str, str], changed: Collection[str]) -> bool:
+        """Returns whether the changed settings for tiered storage take effect, and sets up the default store if needed.
+
+        Without a store they are accepted and have no effect, because programs set them on any cluster.
+        """
+        if TIERING_SETTINGS.isdisjoint(changed):
+            return False
+        enables = tiering_after(TieringPolicy(), settings, changed).offload_after_us == 0
+        try:
+            await self._broker.tier.ensure_store(dry_run=not enables)
+        except RpcError as refused:
+            if refused.reason != common_pb2.ERROR_REASON_REFUSED:
+                raise
+            return False
+        return True
 
     # --- finding a topic ---
 
@@ -318,6 +341,11 @@ def _altered(record: TopicRecord, changes: Sequence[tuple[str, int, str | None]]
     if keeping == record.policy.keeping:
         return after
     return replace(after, policy=replace(record.policy, keeping=keeping), exact_retention=True)
+
+
+def _tiered(record: TopicRecord, changed: Collection[str]) -> TopicRecord:
+    tiering = tiering_after(record.policy.tiering, dict(record.kafka_settings), changed)
+    return replace(record, policy=replace(record.policy, tiering=tiering))
 
 
 def _setting(shown: ShownSetting, asked: Message | None = None) -> Message:

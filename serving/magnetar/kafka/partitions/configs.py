@@ -5,7 +5,8 @@
 2. Values that a client sets are validated, and are stored and returned verbatim.
 3. `retention.ms`, `retention.bytes` and `cleanup.policy` are translated into the topic's policy. The policy can also be
    changed outside the Kafka protocol, in which case clients see the policy's values. `max.message.bytes` and
-   `message.timestamp.type` take effect when messages are published. All other settings have no effect.
+   `message.timestamp.type` take effect when messages are published. The settings for tiered storage change the policy
+   if the cluster has an object store when they are set. All other settings have no effect.
 4. A topic with `cleanup.policy=compact` keeps all of its messages.
 
 Pure: this module does no I/O.
@@ -19,13 +20,18 @@ from enum import IntEnum
 from typing import NamedTuple
 
 from magnetar.catalog.policy import KAFKA_RETENTION_US, TIME_MAX_US
-from magnetar.metadata.model.records import RetentionPolicy
+from magnetar.metadata.model.records import NEVER_OFFLOAD, RetentionPolicy, TieringPolicy
 
 CLEANUP = "cleanup.policy"
 MESSAGE_BYTES = "max.message.bytes"
 TIMESTAMP_TYPE = "message.timestamp.type"
 RETENTION_MS = "retention.ms"
 RETENTION_BYTES = "retention.bytes"
+REMOTE_ENABLE = "remote.storage.enable"
+REMOTE_COPY_DISABLE = "remote.log.copy.disable"
+LOCAL_MS = "local.retention.ms"
+LOCAL_BYTES = "local.retention.bytes"
+TIERING_SETTINGS = frozenset({REMOTE_ENABLE, REMOTE_COPY_DISABLE, LOCAL_MS, LOCAL_BYTES})
 
 VALUE_LENGTH_MAX = 4096
 INT_MAX = (1 << 31) - 1
@@ -187,6 +193,19 @@ def retention_after(
         policy = replace(policy, retention_us=wanted.retention_us)
     if RETENTION_BYTES in changed or was.retention_bytes != wanted.retention_bytes:
         policy = replace(policy, retention_bytes=wanted.retention_bytes)
+    return policy
+
+
+def tiering_after(policy: TieringPolicy, settings: Mapping[str, str], changed: Collection[str]) -> TieringPolicy:
+    """Returns the topic's policy after a client has changed these settings. A negative limit means no local limit."""
+    given = {name: value.strip().lower() for name, value in settings.items()}
+    if REMOTE_ENABLE in changed or REMOTE_COPY_DISABLE in changed:
+        enabled = "false" if given.get(REMOTE_COPY_DISABLE) == "true" else given.get(REMOTE_ENABLE, "")
+        policy = replace(policy, offload_after_us={"true": 0, "false": NEVER_OFFLOAD}.get(enabled))
+    if LOCAL_MS in changed:
+        policy = replace(policy, local_retention_us=_kept_us(int(given[LOCAL_MS])) if LOCAL_MS in given else None)
+    if LOCAL_BYTES in changed:
+        policy = replace(policy, local_bytes=max(0, int(given[LOCAL_BYTES]) or 1) if LOCAL_BYTES in given else None)
     return policy
 
 

@@ -10,7 +10,7 @@ import structlog
 from magnetar.kafka.partitions.conversion import ConvertedBatches
 from magnetar.kafka.protocol.apis import Message
 from magnetar.kafka.protocol.errors import ErrorCode
-from magnetar.managed_log.errors import LogError, OffsetTrimmed
+from magnetar.managed_log.errors import ArchiveDamaged, LogError, OffsetTrimmed, TierUnavailable
 from magnetar.managed_log.segments.cache import StoredEntry
 from magnetar.metadata.store import MetadataError
 from magnetar.node.rpc import RpcError
@@ -36,6 +36,7 @@ class PartitionRead:
         error: The error to return instead of records.
         is_full: Whether more data is available than fits.
         messages_max: No further batch is added once this many messages have been read.
+        cold_read: The read from the object store that this partition waits for. It outlives the request.
     """
 
     def __init__(self, number: int, shard: ServedShard | ErrorCode, offset: int, size_bytes_max: int) -> None:
@@ -51,6 +52,7 @@ class PartitionRead:
         else:
             self.shard = shard
         self.is_full = False
+        self.cold_read: asyncio.Future[list[StoredEntry]] | None = None
         self._size_bytes_max = size_bytes_max
         self._limit_bytes = 0
         self._batches = self._joined = 0
@@ -60,6 +62,8 @@ class PartitionRead:
     def has_more(self) -> bool:
         """Whether a read would immediately return records or detect an error."""
         if self.shard is None or self.is_full or self.error is not ErrorCode.NONE:
+            return False
+        if self.cold_read is not None and not self.cold_read.done():
             return False
         return self.shard.released.is_set() or self.next_offset != self.shard.log.end_offset
 
@@ -79,12 +83,19 @@ class PartitionRead:
                 return
             capacity_bytes = min(capacity_bytes, self._size_bytes_max - self.size_bytes)
             self._limit_bytes, self._needs_one = self.size_bytes + capacity_bytes, needs_one
-            for entry in await shard.log.read(self.next_offset, max_bytes=max(capacity_bytes, 1)):
+            if shard.log.is_cold(self.next_offset):
+                self.cold_read = shard.log.fetch_cold(self.next_offset)
+                entries = self.cold_read.result() if self.cold_read.done() else []
+            else:
+                entries = await shard.log.read(self.next_offset, max_bytes=max(capacity_bytes, 1))
+            for entry in entries:
                 if not await self._add_entry(shard, entry, converted):
                     self.is_full = True
                     return
         except OffsetTrimmed:
             self.fail(ErrorCode.OFFSET_OUT_OF_RANGE)
+        except (TierUnavailable, ArchiveDamaged):
+            self.fail(ErrorCode.KAFKA_STORAGE_ERROR)
         except LogError:
             self.fail(ErrorCode.NOT_LEADER_OR_FOLLOWER)
         except MalformedBatch as error:

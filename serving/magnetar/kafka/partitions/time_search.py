@@ -3,7 +3,7 @@
 Producers choose timestamps freely, and the log is in publish order. The search therefore visits the segments from the
 oldest on, and uses their timestamp bounds (`managed_log/segments/timestamps.py`):
 
-1. A segment whose largest timestamp is too small is skipped.
+1. A segment whose largest timestamp is too small is skipped. In the archive, many objects are skipped at once.
 2. In any other segment with bounds, the search starts at the first message that was published late enough to match.
 3. A segment without bounds is read. Its messages that were published before the time are searched last, newest first,
    because they match only if their producer's clock was ahead.
@@ -18,7 +18,6 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Sequence
-from contextlib import suppress
 from math import inf
 from typing import NamedTuple
 
@@ -26,13 +25,10 @@ import structlog
 
 from magnetar.kafka.partitions.time_index import TimeIndex, TimeSpan
 from magnetar.managed_log.segments.cache import StoredEntry
+from magnetar.managed_log.segments.timestamps import batch_timestamps
 from magnetar.metadata.model.records import Segment
 from magnetar.shard.shard import ServedShard
-from magnetar.wire.batch import BODY_BYTES_MAX, BatchBody, MalformedBatch, kafka_records_of, parse_header
-from magnetar.wire.entry import EntryBatch
-from magnetar.wire.kafka_compression import decompress_records
-from magnetar.wire.kafka_records import NO_TIMESTAMP, RECORDS_HEADER_SIZE, MalformedRecords, parse_records_header
-from magnetar.wire.kafka_validation import largest_timestamp_delta, timestamp_deltas
+from magnetar.wire.kafka_records import NO_TIMESTAMP
 
 EARLIER_BYTES_MIN = 4 << 20
 AHEAD_MS = (1_000, 60_000, 3_600_000, 1 << 63)
@@ -69,7 +65,7 @@ class TimeSearch:
         published, end = await self._published_at(self._timestamp), shard_log.end_offset
         offset = shard_log.kept_from
         unbounded: list[Segment] = []
-        while found is None and offset < end:
+        while found is None and (offset := await shard_log.skip_archived(offset, self._timestamp)) < end:
             segment = await shard_log.segment_at(offset)
             if (bounds := segment.timestamps) is None:
                 if offset < published:
@@ -133,36 +129,9 @@ def _search(entries: Sequence[StoredEntry], start: int, timestamp: int) -> tuple
             if batch.end_offset <= start:
                 continue
             begin = max(start, batch.first_offset)
-            times = _timestamps(batch, entry.publish_time_us // 1000, timestamp)[begin - batch.first_offset :]
+            times = batch_timestamps(batch, entry.publish_time_us // 1000, timestamp)[begin - batch.first_offset :]
             if (batch_largest := max(times)) >= timestamp:
                 found = next(FoundOffset(offset, time) for offset, time in enumerate(times, begin) if time >= timestamp)
                 return found, TimeSpan(start, begin, largest)
             largest = max(largest, batch_largest)
     return None, TimeSpan(start, entries[-1].end_offset, largest)
-
-
-def _timestamps(batch: EntryBatch, publish_time_ms: int, wanted: int) -> list[int]:
-    """Returns the timestamps that Kafka clients see in a batch, or an upper bound for each if none reaches `wanted`.
-
-    The maximum timestamp in a Kafka header is used only if the records cannot be decoded, because earlier releases
-    stored whatever the client put there.
-    """
-    fallback = publish_time_ms
-    try:
-        if (records := kafka_records_of(batch.batch)) is not None:
-            header = parse_records_header(records, check=False)
-            fallback = header.max_timestamp
-            if header.has_append_time:
-                return [header.max_timestamp] * batch.count
-            with suppress(MalformedRecords):  # Earlier releases stored records that only native clients can decode.
-                data = decompress_records(header.codec, records[RECORDS_HEADER_SIZE:], BODY_BYTES_MAX)
-                if (largest := header.first_timestamp + largest_timestamp_delta(data, header.count)) < wanted:
-                    return [largest] * batch.count
-                # Event times cannot be used here, because they omit timestamps that are not valid dates.
-                return [header.first_timestamp + delta for delta in timestamp_deltas(data, header.count)]
-        times = BatchBody(batch.batch, parse_header(batch.batch, check=False), selection=batch.selection).event_times
-    except MalformedBatch:
-        return [fallback] * batch.count  # The consumer that fetches the batch will get the error.
-    if times is None:
-        return [publish_time_ms] * batch.count
-    return [publish_time_ms if time_us is None else time_us // 1000 for time_us in times]

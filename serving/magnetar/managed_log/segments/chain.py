@@ -7,8 +7,9 @@ Rules:
 2. The shard record lists the newest segments. When SEGMENTS_PER_PAGE closed segments precede the last two, they are
    moved into a *page*, a separate metadata record that only trimming changes. The last two segments stay in the shard
    record, and at least one of them is closed, so the end of the log can be determined without reading a page.
-3. The log begins at the record's `start_offset`, which is the first offset of the oldest segment. If there is no
-   segment, this is also the end of the log.
+3. The chain begins at the record's `start_offset`, which is the first offset of the oldest segment. If there is no
+   segment, this is also the end of the log. The log itself begins earlier if it has segments that are only in
+   the object store.
 
 Pure: this module does no I/O.
 """
@@ -52,6 +53,7 @@ class Chain:
 
     def __init__(self, record: ShardRecord) -> None:
         self._record = record
+        self.log_start = record.log_start
         self._pages: OrderedDict[int, tuple[Segment, ...]] = OrderedDict()
         self._page_heads: dict[int, Segment] = {}
         self._page_bytes: dict[int, int] = {}
@@ -59,7 +61,7 @@ class Chain:
 
     def update(self, record: ShardRecord) -> None:
         """Adopts a changed record and forgets the pages that it no longer refers to."""
-        self._record = record
+        self._record, self.log_start = record, record.log_start
         for page in [p for p in self._page_heads if not record.first_page <= p < record.first_page + record.pages]:
             self.drop_page(page)
 

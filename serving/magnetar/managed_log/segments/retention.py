@@ -34,12 +34,16 @@ message that has not expired yet.
 """
 
 
+LOCAL_RETENTION_US = 4 * 3600 * 1_000_000
+
+
 @dataclass(frozen=True, slots=True)
 class RetentionRules:
     """The retention settings of a topic. A value of 0 disables a rule. See `RetentionPolicy`.
 
     Attributes:
         exact_retention: Whether `retention_us` limits the age of messages even if there is no subscription.
+        offload_after_us: See `TieringPolicy`, also for the fields that follow. None means never.
     """
 
     retention_us: int = 0
@@ -49,6 +53,9 @@ class RetentionRules:
     drops_oldest: bool = False
     expire_subscriptions_us: int = 0
     exact_retention: bool = False
+    offload_after_us: int | None = None
+    local_retention_us: int = LOCAL_RETENTION_US
+    local_bytes: int = 0
 
     @property
     def keeps_acknowledged(self) -> bool:
@@ -123,12 +130,14 @@ class ClosedLog:
         last_time_us: The publish time of the last message, or 0 if it is not known.
         unacked_time_us: The approximate publish time of the first message that a subscription has not acknowledged, or
             0 if there is none.
+        evicted: The messages that are only in the archive, as one segment, if there are any.
     """
 
     segments: Sequence[Segment]
     floor: int | None = None
     last_time_us: int = 0
     unacked_time_us: int = 0
+    evicted: Sequence[Segment] = ()
 
 
 def look_again_us(closed: ClosedLog, rules: RetentionRules, unsubscribed_us: int, now_us: int) -> int:
@@ -140,6 +149,10 @@ def look_again_us(closed: ClosedLog, rules: RetentionRules, unsubscribed_us: int
         kept_us = rules.kept_us(unsubscribed_us, subscribed=closed.floor is not None)
         if kept_us is not None and (closed.floor is None or (kept_us and closed.floor >= oldest.end_offset)):
             due_us.append(until_us + kept_us)
+    for evicted in closed.evicted:
+        kept_us = rules.kept_us(unsubscribed_us, subscribed=closed.floor is not None)
+        if kept_us is not None and (closed.floor is None or (kept_us and closed.floor >= evicted.end_offset)):
+            due_us.append(max(evicted.first_time_us + kept_us, now_us + LOOK_AGAIN_LEAST_US))
     if rules.ttl_us and closed.unacked_time_us:
         due_us.append(max(closed.unacked_time_us + rules.ttl_us, now_us + LOOK_AGAIN_LEAST_US))
     return min(due_us)

@@ -9,10 +9,17 @@ Pure: this module does no I/O.
 
 from __future__ import annotations
 
-from magnetar.metadata.model.records import TimestampBounds
-from magnetar.wire.batch import BatchBody, MalformedBatch, kafka_records_of, parse_header
-from magnetar.wire.kafka_records import NO_TIMESTAMP, parse_records_header
+from collections.abc import Iterable
+from contextlib import suppress
 
+from magnetar.metadata.model.records import TimestampBounds
+from magnetar.wire.batch import BODY_BYTES_MAX, BatchBody, MalformedBatch, kafka_records_of, parse_header
+from magnetar.wire.entry import EntryBatch, split_entry
+from magnetar.wire.kafka_compression import decompress_records
+from magnetar.wire.kafka_records import NO_TIMESTAMP, RECORDS_HEADER_SIZE, MalformedRecords, parse_records_header
+from magnetar.wire.kafka_validation import largest_timestamp_delta, timestamp_deltas
+
+TIMESTAMP_MAX = (1 << 63) - 1
 DECODED_BYTES_MAX = 8 << 20
 """The largest uncompressed size of a native batch that is decoded. A larger one would block the event loop."""
 
@@ -50,3 +57,41 @@ class TimestampTracker:
 def _largest_native_ms(batch: bytes, publish_time_ms: int) -> int:
     times = BatchBody(batch, parse_header(batch, check=False), max_body_bytes=DECODED_BYTES_MAX).event_times
     return max([publish_time_ms if time_us is None else time_us // 1000 for time_us in times or [None]])
+
+
+def bounds_of_entries(payloads: Iterable[memoryview]) -> TimestampBounds:
+    """Decodes the entries of a segment that has no bounds, and returns their bounds. Raises MalformedEntry."""
+    max_ms, ahead_ms = NO_TIMESTAMP, 0
+    for info, batches in map(split_entry, payloads):
+        publish_time_ms = info.publish_time_us // 1000
+        for batch in batches:
+            largest_ms = min(max(batch_timestamps(batch, publish_time_ms, TIMESTAMP_MAX)), TIMESTAMP_MAX)
+            max_ms, ahead_ms = max(max_ms, largest_ms), max(ahead_ms, largest_ms - publish_time_ms)
+    return TimestampBounds(max_ms, ahead_ms)
+
+
+def batch_timestamps(batch: EntryBatch, publish_time_ms: int, wanted: int) -> list[int]:
+    """Returns the timestamps that Kafka clients see in a batch, or an upper bound for each if none reaches `wanted`.
+
+    The maximum timestamp in a Kafka header is used only if the records cannot be decoded, because earlier releases
+    stored whatever the client put there.
+    """
+    fallback = publish_time_ms
+    try:
+        if (records := kafka_records_of(batch.batch)) is not None:
+            header = parse_records_header(records, check=False)
+            fallback = header.max_timestamp
+            if header.has_append_time:
+                return [header.max_timestamp] * batch.count
+            with suppress(MalformedRecords):  # Earlier releases stored records that only native clients can decode.
+                data = decompress_records(header.codec, records[RECORDS_HEADER_SIZE:], BODY_BYTES_MAX)
+                if (largest := header.first_timestamp + largest_timestamp_delta(data, header.count)) < wanted:
+                    return [largest] * batch.count
+                # Event times cannot be used here, because they omit timestamps that are not valid dates.
+                return [header.first_timestamp + delta for delta in timestamp_deltas(data, header.count)]
+        times = BatchBody(batch.batch, parse_header(batch.batch, check=False), selection=batch.selection).event_times
+    except MalformedBatch:
+        return [fallback] * batch.count  # The consumer that fetches the batch will get the error.
+    if times is None:
+        return [publish_time_ms] * batch.count
+    return [publish_time_ms if time_us is None else time_us // 1000 for time_us in times]

@@ -182,7 +182,8 @@ def decide(
         if isinstance(split, SplitDecision):
             return split
         overload = split
-    if len(shards) <= policy.min_shards or len(record.shards) - len(shards) >= layout.SEALED_SHARDS_MAX:
+    # With a long retention, sealed shards stay for years. Merges stop early, so that splits remain possible.
+    if len(shards) <= policy.min_shards or len(record.shards) - len(shards) >= layout.SEALED_SHARDS_MAX // 2:
         return overload
     pairs = [pair for pair in pairwise(shards) if (pair[0].shard_id, pair[1].shard_id) not in left_out]
     return _merge(pairs, loads, quiet, now_us - layout.quiet_s(scaling, now_us) * 1_000_000) or overload

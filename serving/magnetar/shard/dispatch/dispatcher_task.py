@@ -11,7 +11,7 @@ from collections.abc import Callable
 
 import structlog
 
-from magnetar.managed_log.errors import LogReleased, OffsetTrimmed, ReadFailed
+from magnetar.managed_log.errors import ArchiveDamaged, LogReleased, OffsetTrimmed, ReadFailed
 from magnetar.managed_log.log import ManagedLog
 from magnetar.managed_log.segments.cache import StoredEntry
 from magnetar.metadata.model.records import ShardState
@@ -91,7 +91,7 @@ class DispatchTask:
                 self._woken.clear()
                 delivered, read = (False, None) if self.suspended else self._run_pass()
                 if read is not None:
-                    await self._read(read)
+                    await self._read(read, is_last_try=pause_s >= RETRY_MAX_S)
                     if self.problem:
                         await asyncio.sleep(pause_s)
                         pause_s = min(2 * pause_s, RETRY_MAX_S)
@@ -122,7 +122,7 @@ class DispatchTask:
                 self._carry_out(notice)
         return delivered, read
 
-    async def _read(self, read: Read) -> None:
+    async def _read(self, read: Read, *, is_last_try: bool) -> None:
         core = self.core
         try:
             entries = await self._log.read(read.offset, max_bytes=READ_BYTES_MAX, tail=read.tail)
@@ -138,6 +138,8 @@ class DispatchTask:
             core.read_failed(read)
             self.problem = str(error)
             log.warning("read failed", shard=self._log.shard_id, offset=read.offset, problem=self.problem)
+            if is_last_try and isinstance(error, ArchiveDamaged):  # Damage in transit would have passed by now.
+                self._failed(RpcError(common_pb2.ERROR_REASON_ARCHIVE_DAMAGED, self.problem))
         else:
             self.problem = ""
             # A cached read does not suspend, so yield to other tasks here. They may fill the buffer that this read was

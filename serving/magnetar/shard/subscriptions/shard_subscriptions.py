@@ -25,6 +25,7 @@ from magnetar.metadata.model.records import (
     Anchor,
     AtOffset,
     AtOffsets,
+    AtTime,
     ShardState,
     StartPosition,
     SubscriptionRecord,
@@ -185,7 +186,11 @@ class SubscribedShard:
             for name in [name for name in self.log.cursors if name not in records]:
                 await self._drop_subscription(name)
             for record in records.values():
-                await self._ensure_cursor(record, was_lost=self.log.has_lost_cursors)
+                is_lost = self.log.has_lost_cursors and record.name not in self.log.cursors
+                if not is_lost and self._cold_start_us(record) is not None:
+                    self.log.awaited_cursors.add(record.name)  # Opening the shard must not wait for the object store.
+                else:
+                    await self._ensure_cursor(record, was_lost=self.log.has_lost_cursors)
             await self.follow_policy()
             self.log.hold_trimming(False)
 
@@ -207,6 +212,8 @@ class SubscribedShard:
         if self.log.keeping is not DEFAULT_RULES or self.quota.is_reached or self._unused.has_notes:
             await self.expire()
             await self._delete_unused()
+        for name in sorted(self.log.awaited_cursors):
+            await self.subscription_changed(name)
 
     async def expire(self) -> None:
         """Drops the messages that exceed the policy's TTL or quota from all subscriptions. Raises LogReleased."""
@@ -237,13 +244,34 @@ class SubscribedShard:
             reported: The record that a watch reported.
         """
         async with self._subscription_changes:
-            await self._follow(name, await self._topics.subscriptions.current(self.topic, name, reported))
+            record = await self._topics.subscriptions.current(self.topic, name, reported)
+            if record is None or (time_us := self._cold_start_us(record)) is None:
+                await self._follow(name, record)
+                return
+            self.log.awaited_cursors.add(name)
+        await self.log.offset_at(time_us)  # If the object store hangs, this does not block the other subscriptions.
+        async with self._subscription_changes:
+            await self._follow(name, await self._topics.subscriptions.current(self.topic, name))
+
+    def _cold_start_us(self, record: SubscriptionRecord) -> int | None:
+        """Returns the time that `_ensure_cursor` may have to look up in the object store, if there is one."""
+        cursor = self.log.cursors.get(record.name)
+        if cursor is not None and cursor.subscription_id == record.subscription_id and cursor.seeks >= record.seeks:
+            return None
+        if isinstance(record.start, AtTime):
+            time_us = record.start.time_us
+        elif record.start is Anchor.LATEST:
+            time_us = (record.begun_us or record.created_us) + int(LATEST_BEFORE_S * 1e6)
+        else:
+            return None
+        return time_us if self.log.is_cold_time(time_us) else None
 
     async def _follow(self, name: str, record: SubscriptionRecord | None) -> None:
         if record is None:
             await self._drop_subscription(name)
         else:
             await self._ensure_cursor(record)
+        self.log.awaited_cursors.discard(name)
 
     async def position(self, start: StartPosition) -> int:
         """Resolves a position to its current offset in this shard, clamped to the start and end of the log."""

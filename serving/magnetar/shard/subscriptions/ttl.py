@@ -44,7 +44,7 @@ class Expiry:
         rules = self._log.keeping
         cursors = self._log.cursors.values()
         floor = min((cursor.floor for cursor in cursors), default=self._log.end_offset)
-        before_us = self._log.age_time_us() - rules.ttl_us
+        before_us = self._log.expiry_time_us() - rules.ttl_us
         if not rules.ttl_us or floor >= self._log.end_offset or self._log.is_younger(floor, before_us):
             return set()
         with suppress(ReadFailed):  # The next round tries again.

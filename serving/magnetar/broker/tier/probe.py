@@ -1,0 +1,48 @@
+"""Tests an object store before the cluster starts to use it."""
+
+from __future__ import annotations
+
+from magnetar.metadata.cluster.cluster_records import ClusterRecords
+from magnetar.metadata.model.records import ShardRecord
+from magnetar.tier.descriptions import description_numbers
+from magnetar.tier.names import NameKind, TopicFolder, cluster_name, parse_name
+from magnetar.tier.store import ObjectMissing, ObjectStore, StoreUnavailable
+
+PROBE_DATA = b"a test of this store"
+
+
+async def probe_store(store: ObjectStore, folder: str, own_name: str) -> None:
+    """Uses every kind of request in a folder in which a broker has created the object `shared`. Raises StoreError."""
+    shared, own = f"{folder}/shared", f"{folder}/{own_name}"
+    try:
+        if await store.read(shared, 2, 4) != PROBE_DATA[2:6]:
+            raise StoreUnavailable("the store returns wrong data for a range")
+    except ObjectMissing:
+        raise StoreUnavailable("the brokers do not see each other's objects, so the store is not shared") from None
+    if await store.create(shared, PROBE_DATA):
+        raise StoreUnavailable("the store overwrites objects instead of honouring If-None-Match")
+    await store.create(own, PROBE_DATA)
+    listed = {found.name async for found in store.list(f"{folder}/")}
+    await store.delete(own)
+    if not {shared, own} <= listed:
+        raise StoreUnavailable("the store does not list new objects")
+
+
+async def check_complete(store: ObjectStore, store_id: str, records: ClusterRecords) -> None:
+    """Checks that a store has all objects that the shards' records name. Raises StoreError."""
+    has_objects = False
+    async for record in records.shards():
+        if not isinstance(record, ShardRecord) or not (archive := record.archive):
+            continue
+        has_objects, number = True, archive.first
+        folder = TopicFolder(store_id, record.topic, archive.topic_created_us)
+        async for found in store.list(folder.shard_prefix(record.shard_id)):
+            name = parse_name(found.name)
+            if name is not None and name.kind is NameKind.OBJECT and name.number == number < archive.next:
+                number += 1
+        if number < archive.next:
+            raise ObjectMissing(folder.object(record.shard_id, number))
+        if not await description_numbers(store, folder):
+            raise ObjectMissing(folder.descriptions_prefix)
+    if has_objects:
+        await store.read(cluster_name(store_id), 0, 1)

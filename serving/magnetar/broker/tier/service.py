@@ -1,0 +1,222 @@
+"""Runs a broker's share of the cluster-wide work of tiered storage.
+
+Every broker follows the tier record and renews the claim when it is due. The broker with the lowest id also surveys
+the shards and sweeps the store. This needs no election, because it is safe for two brokers to do so at once.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import random
+from collections.abc import Awaitable, Callable
+from contextlib import suppress
+from copy import copy
+from pathlib import Path
+
+import structlog
+from prometheus_client import CollectorRegistry, Gauge
+
+from magnetar.broker.stats.shard_owners import ShardOwners
+from magnetar.broker.tier.claims import claim
+from magnetar.broker.tier.descriptions import UploadPreparation
+from magnetar.broker.tier.survey import Survey, take_survey
+from magnetar.broker.tier.sweep_task import Sweeper
+from magnetar.catalog.errors import operation_refused, too_many_changes
+from magnetar.catalog.topics import TopicCatalog
+from magnetar.managed_log.owned_shard import TierParts
+from magnetar.managed_log.tier_access import TierAccess, TierSettings
+from magnetar.metadata.cluster.cluster_records import ClusterRecords
+from magnetar.metadata.cluster.feature_level import feature_blocker
+from magnetar.metadata.model.keyspace import Keyspace
+from magnetar.metadata.model.levels import TIERING
+from magnetar.metadata.store import Compare, MetadataError, MetadataStore
+from magnetar.node.rpc import RpcError
+from magnetar.node.settings import BrokerSettings
+from magnetar.placement.cluster_view import ClusterView
+from magnetar.runtime.bounded import bounded_map
+from magnetar.shard.shard import ServedShard
+from magnetar.tier.descriptions import encode_cluster
+from magnetar.tier.names import cluster_name
+from magnetar.tier.store import ObjectStore, StoreError
+from magnetar.v1 import tier_pb2 as pb
+
+log = structlog.get_logger("magnetar.tier")
+
+
+class TierService:
+    """The tiered storage of one broker. Its logs use `parts`."""
+
+    def __init__(
+        self,
+        *,
+        settings: BrokerSettings,
+        tier_settings: TierSettings | None,
+        metadata: MetadataStore,
+        keyspace: Keyspace,
+        topics: TopicCatalog,
+        owners: ShardOwners,
+        view: ClusterView,
+        registry: CollectorRegistry,
+        now_us: Callable[[], int],
+        rng: random.Random,
+    ) -> None:
+        self._limits = tier_settings or TierSettings(
+            settings.tier_dir, settings.tier_read_rate, settings.tier_upload_rate, settings.tier_keep_deleted_s
+        )
+        self.access = TierAccess(metadata, keyspace, self._limits, registry)
+        preparation = UploadPreparation(self.access, metadata, keyspace, settings.kafka_namespace)
+        self.parts = TierParts(self.access, preparation.prepare)
+        self.sweeper = Sweeper(self.access, metadata, keyspace)
+        self._settings = settings
+        self._metadata = metadata
+        self._keyspace = keyspace
+        self._topics = topics
+        self._owners = owners
+        self._view = view
+        self._now_us = now_us
+        self._rng = rng
+        self._survey = Survey()
+        self._errors: dict[str, str] = {}
+        self._add_gauges(registry)
+        if self._limits.default_folder and Path(self._limits.default_folder).exists():
+            self.access.wanted.set()
+
+    def _add_gauges(self, registry: CollectorRegistry) -> None:
+        def add(name: str, text: str, value: Callable[[], float]) -> None:
+            Gauge(f"magnetar_tier_{name}", text, registry=registry).set_function(value)
+
+        one = "One broker reports it for the cluster."
+        add("archived_bytes", f"The size of all archives. {one}", lambda: self._survey.archived_bytes)
+        add("waiting_bytes", f"The size of the segments due for upload. {one}", lambda: self._survey.waiting_bytes)
+        add("upload_lag_seconds", f"How long an upload has been due. {one}", lambda: self._survey.upload_lag_s)
+        add("damaged_objects", "Objects found missing or damaged in the last hour.", lambda: len(self.access.damage()))
+        add(
+            "conflict",
+            "1 while tiering is stopped because a copy of the cluster has used the object store.",
+            lambda: self.access.record.state == pb.TIER_STATE_CONFLICT,
+        )
+
+    @property
+    def store_error(self) -> str:
+        """A current problem with the store, or ""."""
+        return self.access.store_error or next(iter(self._errors.values()), "")
+
+    # --- setting up ---
+
+    async def check_level(self) -> None:
+        """Raises RpcError(REFUSED) while older brokers could drop the archive from a shard's record."""
+        if blocker := await feature_blocker(self._metadata, self._keyspace, TIERING):
+            raise operation_refused(f"tiered storage cannot be used yet: {blocker}")
+
+    async def ensure_store(self, *, dry_run: bool = False) -> None:
+        """Sets up the default store if the cluster has no store. Raises RpcError(REFUSED) if there is no default."""
+        record, same = await self.access.confirm()
+        if record.store_id:
+            return
+        await self.check_level()
+        if not self.access.location.url:
+            raise operation_refused("the cluster has no object store: choose one with `magnetar tier set URL`")
+        if not dry_run:
+            try:
+                await self.set_up(self.access, pb.TierRecord(location=self.access.location, is_default=True), same)
+            except StoreError as error:
+                raise operation_refused(
+                    f"the folder in the setting tier_dir cannot be used (cause=`{error}`)"
+                ) from None
+
+    async def set_up(self, store: ObjectStore, record: pb.TierRecord, same: Compare) -> None:
+        """Gives the cluster its first store. Raises StoreError, MetadataError or RpcError."""
+        record.store_id, record.state = self._rng.randbytes(8).hex(), pb.TIER_STATE_ACTIVE
+        await store.create(cluster_name(record.store_id), encode_cluster(self._keyspace.cluster, record.store_id))
+        if not await self.access.change(record, same):
+            current, _ = await self.access.confirm()
+            if current.store_id != record.store_id:
+                await store.delete(cluster_name(record.store_id))
+            if current.location != record.location:
+                raise too_many_changes("store", record.location.url)
+
+    # --- in the background ---
+
+    async def run(self) -> None:
+        """Runs until it is cancelled. Without a store, it only reads one key in each claim interval."""
+        while not self.access.wanted.is_set():
+            with suppress(TimeoutError):
+                async with asyncio.timeout(self._limits.claim_s):
+                    await self.access.wanted.wait()
+            await self._attempt("reading the tier record", self.access.refresh)
+        async with asyncio.TaskGroup() as group:
+            group.create_task(self._repeat("the claim", self._renew_claim, self._limits.poll_s))
+            group.create_task(self._repeat("the survey", self._wake_due, self._limits.survey_s))
+            group.create_task(self._repeat("the sweep", self._sweep_if_due, self._limits.survey_s))
+
+    async def _repeat(self, name: str, work: Callable[[], Awaitable[None]], interval_s: float) -> None:
+        while True:
+            await self._attempt(name, work)
+            await asyncio.sleep(interval_s)
+
+    async def _attempt(self, name: str, work: Callable[[], Awaitable[None]]) -> None:
+        try:
+            await work()
+            self._errors.pop(name, None)
+        except (StoreError, MetadataError) as error:
+            if name not in self._errors:
+                log.warning(f"{name} failed and will be retried", problem=str(error))
+            self._errors[name] = f"{name} failed: {error}"
+        except Exception:
+            log.exception(f"{name} failed and will be retried")
+
+    async def _renew_claim(self) -> None:
+        access = self.access
+        await access.refresh()
+        if access.record.state == pb.TIER_STATE_ACTIVE and access.claim_age_s >= self._limits.claim_s:
+            await claim(access, self._rng)
+
+    @property
+    def _is_in_charge(self) -> bool:
+        staying = (broker.owner.broker_id for broker in self._view.brokers() if not broker.leaving)
+        return bool(self.access.record.store_id) and min(staying, default="") == self._settings.id
+
+    async def survey(self) -> Survey:
+        """Surveys all shards. Raises MetadataUnavailable."""
+        records = ClusterRecords(self._metadata, self._keyspace)
+        return await take_survey(self._topics, records, self._now_us(), self._settings.segment_s)
+
+    async def _wake_due(self) -> None:
+        async def wake(due: tuple[str, int]) -> None:
+            with suppress(RpcError):  # The next survey finds the shard again.
+                await self.offload_shard(pb.OffloadShardRequest(topic=due[0], shard_id=due[1]))
+
+        self._survey = await self.survey() if self._is_in_charge else Survey()
+        if self.access.may_write:
+            await bounded_map(wake, self._survey.due)
+
+    async def _sweep_if_due(self) -> None:
+        before = self.access.record
+        if self._is_in_charge and self.access.may_write and before.held_us >= before.sweep_due_us:
+            await self.sweeper.sweep()
+            record, same = await self.access.confirm()
+            if record.sweep_due_us == before.sweep_due_us:
+                after = copy(record)
+                # The extra claim interval makes the markers of this sweep old enough for the next one.
+                wait_s = min(self._limits.sweep_s, self._limits.keep_deleted_s) + self._limits.claim_s
+                after.sweep_due_us = self.access.store_time_us() + int(wait_s * 1e6)
+                await self.access.change(after, same)
+
+    # --- single shards ---
+
+    async def offload_shard(self, request: pb.OffloadShardRequest) -> pb.OffloadShardResponse:
+        """Has the shard's owner open the shard and start the requested upload. Raises RpcError."""
+
+        async def here(shard: ServedShard) -> pb.OffloadShardResponse:
+            if request.end_offset > shard.log.end_offset:
+                await shard.check_end()
+            end, done = min(request.end_offset, shard.log.end_offset), shard.log.record.archived_below
+            if done >= end:
+                return pb.OffloadShardResponse()
+            waiting_bytes = max(0, shard.log.backlog_bytes(done) - shard.log.backlog_bytes(end))
+            problem = "" if request.dry_run else shard.log.offload_below(end)
+            return pb.OffloadShardResponse(end_offset=end, waiting_bytes=waiting_bytes, problem=problem)
+
+        if request.passed_on:
+            return await here(await self._owners.find_here(request.topic, request.shard_id))
+        return await self._owners.ask_owner(request.shard_id, "OffloadShard", request, here, pb.OffloadShardResponse)

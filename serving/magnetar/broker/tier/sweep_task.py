@@ -1,0 +1,130 @@
+"""Sweeps the object store: deletes the objects of trimmed messages and deleted topics, by the rules in `sweep.py`.
+
+A shard's objects are listed first, and its record is read afterwards and confirmed by a compare. A shard has a record
+before it has objects, so a listed shard without a record was deleted. Shard ids and object numbers are never reused.
+A deletion is therefore still right if it is delayed, or if two brokers sweep at once. Unknown names are left alone.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator
+from dataclasses import dataclass, field
+from math import inf
+
+from magnetar.broker.tier.sweep import Marker, outdated_descriptions, plan_sweep
+from magnetar.managed_log.tier_access import CONFIRM_ATTEMPTS, TierAccess
+from magnetar.metadata.cluster.linearizable import compare_with_present
+from magnetar.metadata.model.codec import decode_shard, decode_topic
+from magnetar.metadata.model.keyspace import Keyspace
+from magnetar.metadata.store import MetadataStore, MetadataUnavailable, absent, unchanged
+from magnetar.tier.names import NameKind, TopicFolder, parse_name, topics_prefix
+from magnetar.tier.store import ObjectInfo, StoreUnavailable
+
+
+@dataclass(slots=True)
+class _Listed:
+    """The contents of a shard's folder or, if `shard_id` is 0, of a topic's folder of descriptions."""
+
+    folder: TopicFolder
+    shard_id: int
+    objects: list[int] = field(default_factory=list)
+    markers: list[Marker] = field(default_factory=list)
+    descriptions: list[ObjectInfo] = field(default_factory=list)
+
+
+class Sweeper:
+    """Sweeps the objects of one cluster."""
+
+    def __init__(self, tier: TierAccess, metadata: MetadataStore, keyspace: Keyspace) -> None:
+        self._tier = tier
+        self._metadata = metadata
+        self._keyspace = keyspace
+
+    async def sweep(self) -> None:
+        """Sweeps all topics once. Raises StoreError, MetadataError or DamagedRecord."""
+        # A marker must have been old enough when a claim held. The present time would let a cluster that was suspended
+        # for a day delete objects before its next claim shows the conflict.
+        old_us = self._tier.record.held_us - int(self._tier.settings.keep_deleted_s * 1e6)
+        with_objects = None
+        async for listed in self._folders():
+            if not listed.shard_id:  # Descriptions sort after the topic's shards.
+                await self._sweep_descriptions(listed, old_us, has_objects=with_objects == listed.folder)
+            elif await self._sweep_shard(listed, old_us):
+                with_objects = listed.folder
+
+    async def _folders(self) -> AsyncIterator[_Listed]:
+        listed = None
+        async for found in self._tier.list(topics_prefix(self._tier.record.store_id)):
+            await asyncio.sleep(0)
+            if (name := parse_name(found.name)) is None:
+                continue
+            if listed is None or (listed.folder, listed.shard_id) != (name.folder, name.shard_id):
+                if listed is not None:
+                    yield listed
+                listed = _Listed(name.folder, name.shard_id)
+            if name.kind is NameKind.OBJECT:
+                listed.objects.append(name.number)
+            elif name.kind is NameKind.DESCRIPTION:
+                listed.descriptions.append(found)
+            else:
+                below = inf if name.kind is NameKind.DELETED else name.number
+                listed.markers.append(Marker(below, found.created_us, found.name))
+        if listed is not None:
+            yield listed
+
+    async def _sweep_shard(self, listed: _Listed, old_us: int) -> bool:
+        """Sweeps a shard's folder, and returns whether objects remain in it."""
+        folder, shard_id = listed.folder, listed.shard_id
+        stored, is_restored = await self._read(self._keyspace.shard(shard_id))
+        if stored is None:
+            first, marker = inf, folder.deleted_marker(shard_id)
+        else:
+            record = decode_shard(stored)
+            first, marker = record.archive.first, folder.below_marker(shard_id, record.archive.first, record.log_start)
+            if record.topic != folder.topic:
+                return True  # A copy of this cluster has used the same shard id.
+        plan = plan_sweep(listed.objects, listed.markers, first, old_us, is_restored=is_restored)
+        for contradicted in plan.contradicted:
+            await self._delete(contradicted.name)
+        if plan.marks:
+            self._check_writable()
+            await self._tier.create(marker, b"")
+        for number in plan.objects:
+            await self._delete(folder.object(shard_id, number))
+        for finished in plan.finished:
+            await self._delete(finished.name)
+        return len(plan.objects) < len(listed.objects)
+
+    async def _sweep_descriptions(self, listed: _Listed, old_us: int, *, has_objects: bool) -> None:
+        stored, is_restored = await self._read(self._keyspace.topic(listed.folder.topic))
+        exists = stored is not None and decode_topic(stored).created_us == listed.folder.created_us
+        times = [found.created_us for found in listed.descriptions]
+        count = 0 if is_restored else outdated_descriptions(times, old_us, is_needed=exists or has_objects)
+        for found in listed.descriptions[:count]:
+            await self._delete(found.name)
+
+    async def _read(self, key: str) -> tuple[bytes | None, bool]:
+        """Returns the current value of a key, and whether the metadata is marked as restored.
+
+        The compare of the tier record fails if the metadata store was emptied or replaced while this broker ran.
+        """
+        metadata, keyspace = self._metadata, self._keyspace
+        for _ in range(CONFIRM_ATTEMPTS):
+            _, same_tier = await self._tier.confirm()
+            is_restored = await metadata.get(keyspace.restored()) is not None
+            found = await metadata.get(key)
+            compares = [same_tier, unchanged(key, 0 if found is None else found.mod_revision)]
+            if not is_restored:
+                compares.append(absent(keyspace.restored()))
+            if (await compare_with_present(metadata, keyspace, *compares)).succeeded:
+                return None if found is None else found.value, is_restored
+        raise MetadataUnavailable(f"a record kept changing during the sweep (key=`{key}`)")
+
+    def _check_writable(self) -> None:
+        if not self._tier.may_write:
+            raise StoreUnavailable("tiering was paused, or the claim on the store has run out")
+
+    async def _delete(self, name: str) -> None:
+        self._check_writable()
+        await self._tier.delete(name)

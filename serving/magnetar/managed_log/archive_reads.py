@@ -1,0 +1,332 @@
+"""Reads a log from its archive in the object store.
+
+The shard's record holds only a range of object numbers. An offset or a time is found by a binary search over the
+headers of the objects, and a sequential reader continues with the next number.
+
+A missing object is never taken for a trimmed one, because consumers would then skip its messages. Only the shard's
+record says what was trimmed.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from bisect import bisect_left, bisect_right
+from collections import deque
+from collections.abc import AsyncIterator, Callable
+from contextlib import asynccontextmanager
+from itertools import chain, islice
+from typing import NamedTuple
+
+from magnetar.managed_log.errors import ArchiveDamaged, OffsetTrimmed, Released, TierUnavailable
+from magnetar.managed_log.offloading import BLOCK_LEVELS
+from magnetar.managed_log.owned_shard import OwnedShard
+from magnetar.managed_log.segments.cache import ENTRY_BYTES_OVERHEAD, ReadCache, StoredEntry
+from magnetar.managed_log.tier_access import TierAccess
+from magnetar.metadata.model.records import Archive, Segment, TimestampBounds
+from magnetar.metadata.store import MetadataError
+from magnetar.tier.names import TopicFolder
+from magnetar.tier.objects import HEAD_BYTES_MAX, DamagedObject, ObjectHead, decode_blocks, decode_head
+from magnetar.tier.store import ObjectMissing, StoreUnavailable
+from magnetar.v1.tier_pb2 import ArchiveHeader
+from magnetar.wire.entry import MalformedEntry, split_entry
+
+READ_BYTES_MAX = 4 << 20
+READS_AHEAD = 2
+PARSED_BYTES_MAX = 1 << 20
+"""How much is parsed before other tasks get a turn."""
+RANGES_KEPT = 32
+PROBES_MAX = 16
+"""The number of neighbouring objects that a search tries on each side of a damaged object."""
+READS_MAX = 256
+"""The maximum number of different offsets that are being read in one log."""
+FETCHED_KEPT_S = 10.0
+
+Entries = asyncio.Future[list[StoredEntry]]
+HeaderTest = Callable[[ArchiveHeader], bool]
+
+
+class _Range(NamedTuple):
+    """The offsets of a recent read, its first publish time, and the number of the object that continues it."""
+
+    first_offset: int
+    end_offset: int
+    time_us: int
+    following: int
+
+
+class ArchiveReads:
+    """The `SegmentSource` for the archive of one log. Each object counts as a segment.
+
+    The methods raise OffsetTrimmed, TierUnavailable, ArchiveDamaged or LogReleased.
+    """
+
+    def __init__(self, shard: OwnedShard, tier: TierAccess, cache: ReadCache) -> None:
+        self._shard = shard
+        self._tier = tier
+        self._cache = cache
+        self._reading: dict[int, Entries] = {}
+        self._fetched: dict[int, Entries] = {}
+        self._ranges = deque[_Range](maxlen=RANGES_KEPT)
+        shard.on_lost.append(self._stop)
+
+    @property
+    def _archive(self) -> Archive:
+        return self._shard.record.archive
+
+    def _stop(self, _: Released) -> None:
+        for reading in self._reading.values():
+            reading.cancel()
+
+    # --- reading ---
+
+    async def read(self, offset: int, *, max_bytes: int | None = None) -> list[StoredEntry]:
+        self._shard.check_served()
+        reading = self._reading.get(offset) or self._begin(offset, max_bytes)
+        try:
+            return await asyncio.shield(reading)
+        except asyncio.CancelledError:
+            if reading.cancelled():
+                self._shard.check_served()
+            raise
+
+    def read_ahead(self, offset: int) -> None:
+        for _ in range(READS_AHEAD + 1):
+            if offset >= self._shard.record.start_offset or len(self._reading) >= self._shard.settings.read_ahead_max:
+                return
+            if offset not in self._reading and not self._cache.has(self._shard.shard_id, offset):
+                self._begin(offset, None)
+                return
+            known = next((one for one in self._ranges if one.first_offset <= offset < one.end_offset), None)
+            if known is None:
+                return
+            offset = known.end_offset
+
+    def fetch(self, offset: int) -> Entries:
+        """Starts a read into the cache for a caller that cannot wait and calls again later.
+
+        The future has the first entry and is kept for a while, so that the caller makes progress even if the cache has
+        dropped that entry again.
+        """
+
+        async def first_entry() -> list[StoredEntry]:
+            return (await self.read(offset))[:1]
+
+        def forget(fetched: Entries) -> None:
+            if self._fetched.get(offset) is fetched:
+                del self._fetched[offset]
+
+        def done(fetched: Entries) -> None:
+            if not fetched.cancelled():
+                fetched.exception()
+            fetched.get_loop().call_later(FETCHED_KEPT_S, forget, fetched)
+
+        if offset not in self._fetched:
+            if len(self._fetched) >= READS_MAX:
+                del self._fetched[next(iter(self._fetched))]
+            self._fetched[offset] = asyncio.ensure_future(first_entry())
+            self._fetched[offset].add_done_callback(done)
+        return self._fetched.pop(offset) if self._fetched[offset].done() else self._fetched[offset]
+
+    def _begin(self, offset: int, max_bytes: int | None) -> Entries:
+        if len(self._reading) >= READS_MAX:
+            raise TierUnavailable("too many reads of this shard are waiting for the store")
+        size_bytes = max_bytes or min(READ_BYTES_MAX, self._cache.ahead_bytes // (READS_AHEAD + 1))
+        reading = self._reading[offset] = asyncio.ensure_future(self._read(offset, size_bytes))
+
+        def done(_: Entries) -> None:
+            del self._reading[offset]
+            if not reading.cancelled():
+                reading.exception()  # No task awaits a read ahead. The reader of its offset tries again.
+
+        reading.add_done_callback(done)
+        return reading
+
+    async def _read(self, offset: int, size_bytes: int) -> list[StoredEntry]:
+        head = await self.head_at(offset)
+        rows = head.header.index
+        first = bisect_right(rows, offset, key=lambda row: row.offset) - 1
+        costs = [row.position + row.entry_id * ENTRY_BYTES_OVERHEAD for row in rows]
+        end = bisect_left(costs, costs[first] + size_bytes, lo=first + 1)
+        end_offset = head.row(end).offset
+        following = head.header.number + (end_offset == head.header.end_offset)
+        self._ranges.appendleft(_Range(rows[first].offset, end_offset, rows[first].time_us, following))
+        try:
+            found = await self._blocks(head, first, end)
+        except ArchiveDamaged:
+            if end == first + 1:
+                raise
+            found = await self._blocks(head, first, first + 1)  # The damage may be in a later block.
+        self._shard.check_served()
+        entries = [entry for entry in found if entry.end_offset > offset]
+        for entry in entries:
+            self._cache.put_read(self._shard.shard_id, entry)
+        return entries
+
+    async def _blocks(self, head: ObjectHead, first: int, end: int) -> list[StoredEntry]:
+        """Returns the entries of these blocks that have offsets."""
+        entries, parsed_bytes = [], 0
+        start, length = head.byte_range(first, end)
+        async with self._using(head.header.number, start) as name:
+            for entry in decode_blocks(head, await self._tier.read_archived(name, start, length), first, end):
+                # Without the copy, one cached entry would keep the whole response in memory.
+                info, batches = split_entry(bytes(entry.payload))
+                if info.message_count:
+                    entries.append(StoredEntry(info.first_offset, info.end_offset, info.publish_time_us, batches))
+                parsed_bytes += len(entry.envelope) + ENTRY_BYTES_OVERHEAD * (1 + len(batches))
+                if parsed_bytes >= PARSED_BYTES_MAX:
+                    parsed_bytes = 0
+                    await asyncio.sleep(0)
+        return entries
+
+    async def head(self, number: int) -> ObjectHead:
+        """Returns the header of an object."""
+        if self._tier.record.store_id and (head := self._tier.headers.get(self._name(number))) is not None:
+            return head
+        async with self._using(number, 0) as name:
+            head = decode_head(await self._tier.read_archived(name, 0, HEAD_BYTES_MAX))
+            if (head.header.shard_id, head.header.number) != (self._shard.shard_id, number):
+                raise DamagedObject("the header belongs to another object")
+        self._tier.headers.put(name, head)
+        return head
+
+    async def check_stored(self, offset: int, end_offset: int) -> None:
+        """Checks that the store still has the objects for these offsets, with their full size."""
+        head = await self.head_at(offset)
+        while True:
+            last = head.body_at + head.header.body_bytes - 1
+            async with self._using(head.header.number, last) as name:
+                if not await self._tier.read(name, last, 1):
+                    raise DamagedObject("the object is truncated")
+            if head.header.end_offset >= end_offset:
+                return
+            head = await self.head(head.header.number + 1)
+
+    def _name(self, number: int) -> str:
+        folder = TopicFolder(self._tier.record.store_id, self._shard.record.topic, self._archive.topic_created_us)
+        return folder.object(self._shard.shard_id, number)
+
+    @asynccontextmanager
+    async def _using(self, number: int, position: int) -> AsyncIterator[str]:
+        """Yields the name of an object, and translates the errors that occur while it is read."""
+        try:
+            if not self._tier.record.store_id:
+                await self._tier.confirm()
+            if not self._tier.record.store_id:
+                raise StoreUnavailable("the cluster has no record of its store")
+            name = self._name(number)
+            try:
+                yield name
+            except (ObjectMissing, DamagedObject, MalformedEntry) as error:
+                self._tier.headers.forget(name)
+                await self._shard.check_owned()  # A newer owner may have trimmed the object.
+                if number < self._archive.first:
+                    raise OffsetTrimmed(self._shard.record.log_start - 1, self._shard.record.log_start) from None
+                cause = "it does not exist" if isinstance(error, ObjectMissing) else str(error)
+                raise self._damaged(name, position, cause) from error
+            self._tier.set_damage(name, position, "")
+        except (StoreUnavailable, MetadataError) as error:
+            raise TierUnavailable(str(error)) from error
+
+    def _damaged(self, name: str, position: int, cause: str) -> ArchiveDamaged:
+        problem = (
+            f"an object in the archive of {self._shard.record.topic} is damaged: put back a copy of the object "
+            f"(object=`{name}` cause=`{cause}`)"
+        )
+        self._tier.set_damage(name, position, problem)
+        return ArchiveDamaged(problem)
+
+    # --- finding ---
+
+    async def first_where(self, holds: HeaderTest, is_first: HeaderTest, guess: int = -1) -> ObjectHead | None:
+        """Returns the first object that meets a condition, which must also hold for all later objects.
+
+        Args:
+            is_first: Whether a header that meets the condition proves that no earlier object does. The search then
+                succeeds even if the preceding object is damaged.
+            guess: The object to try first.
+        """
+        low, high, found = self._archive.first, self._archive.next, None
+        while (low := max(low, self._archive.first)) < high:
+            try:
+                head = await self._readable_head(low, guess if low <= guess < high else (low + high) // 2, high)
+            except OffsetTrimmed:
+                continue
+            if not holds(head.header):
+                low = head.header.number + 1
+            elif is_first(head.header):
+                return head
+            else:
+                high, found = head.header.number, head
+        return found
+
+    async def _readable_head(self, low: int, middle: int, high: int) -> ObjectHead:
+        """Returns the header of `middle` or, if that is damaged, of another object from `low` up to `high`."""
+        errors = []
+        above, below = range(middle, high), range(middle - 1, low - 1, -1)
+        for number in dict.fromkeys(chain(islice(above, PROBES_MAX), islice(below, PROBES_MAX), (high - 1, low))):
+            try:
+                return await self.head(number)
+            except ArchiveDamaged as error:
+                errors.append(str(error))
+        raise ArchiveDamaged(errors[0])
+
+    async def head_at(self, offset: int) -> ObjectHead:
+        """Returns the header of the object that holds the offset, which must be below the end of the archive."""
+        guess = self._archive.first if offset <= self._archive.start_offset else -1
+        guess = next((one.following for one in self._ranges if one.end_offset == offset), guess)
+        head = await self.first_where(
+            lambda one: one.end_offset > offset, lambda one: one.first_offset <= offset, guess
+        )
+        if offset < self._shard.record.log_start:
+            raise OffsetTrimmed(offset, self._shard.record.log_start)
+        if head is None or head.header.first_offset > offset:
+            number = self._archive.next - 1 if head is None else head.header.number
+            raise self._damaged(self._name(number), 0, f"no object holds offset {offset}")
+        return head
+
+    async def segment_at(self, offset: int) -> Segment | None:
+        header = (await self.head_at(offset)).header
+        bounds = TimestampBounds(header.timestamps.max_ms, header.timestamps.ahead_ms)
+        return Segment(
+            header.ledger_id,
+            header.first_offset,
+            header.first_time_us,
+            header.end_offset - header.first_offset,
+            header.payload_bytes,
+            bounds if header.HasField("timestamps") else None,
+        )
+
+    async def offset_at(self, time_us: int) -> int:
+        archive = self._archive
+        if time_us <= archive.start_time_us:
+            return archive.start_offset
+        if time_us > archive.end_time_us:
+            return archive.end_offset
+        head = await self.first_where(lambda one: one.last_time_us >= time_us, lambda one: one.first_time_us < time_us)
+        if head is None:
+            return archive.end_offset
+        block = bisect_left(head.header.index, time_us, key=lambda row: row.time_us)
+        entries = await self._blocks(head, block - 1, block) if block else []
+        return next((one.first_offset for one in entries if one.publish_time_us >= time_us), head.row(block).offset)
+
+    async def skip_older(self, offset: int, timestamp_ms: int) -> int:
+        """Returns the offset after the objects, from `offset` on, whose Kafka timestamps are all too small.
+
+        The last header of each aligned block of 2^level objects has a bound for the whole block. The search skips the
+        largest block that it can, so the number of headers that it reads grows with the logarithm of the archive.
+        """
+        number, end, level_max = (await self.head_at(offset)).header.number, self._archive.next, BLOCK_LEVELS - 1
+        while number < end and level_max >= 0:
+            level = next(level for level in range(level_max, -1, -1) if number % (1 << level) == 0)
+            try:
+                last = (await self.head(min(number + (1 << level), end) - 1)).header
+            except ArchiveDamaged:
+                last = ArchiveHeader()  # The match may precede the damaged object.
+            if level < len(last.block_max_ms) and last.block_max_ms[level] < timestamp_ms:
+                number, offset = last.number + 1, last.end_offset
+            else:
+                level_max = level - 1
+        return offset
+
+    def published_about_us(self, offset: int) -> int:
+        return max([self._archive.start_time_us, *(one.time_us for one in self._ranges if one.first_offset <= offset)])

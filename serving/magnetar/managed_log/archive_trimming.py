@@ -1,0 +1,86 @@
+"""Evicts archived segments from the bookies, and trims the archive.
+
+This module does the parts that need the object store. `Trimmer` commits the changes, and checks their conditions again
+when it does. A trim changes only the shard's record. The sweeper deletes the objects later (`broker/tier/sweep.py`).
+"""
+
+from __future__ import annotations
+
+from magnetar.managed_log.archive_reads import ArchiveReads
+from magnetar.managed_log.owned_shard import OwnedShard
+from magnetar.managed_log.segment_reads import SegmentReads
+from magnetar.managed_log.segments.retention import OldestSegments, droppable_below
+from magnetar.managed_log.tier_access import TierAccess
+from magnetar.managed_log.trimming import Trimmer
+from magnetar.metadata.model.records import Archive, Segment
+
+
+class ArchiveTrimmer:
+    """Evicts and trims in one log. The methods raise LogError or MetadataError."""
+
+    def __init__(
+        self,
+        shard: OwnedShard,
+        tier: TierAccess,
+        local: SegmentReads,
+        reads: ArchiveReads,
+        trimmer: Trimmer,
+    ) -> None:
+        self._shard = shard
+        self._tier = tier
+        self._local = local
+        self._reads = reads
+        self._trimmer = trimmer
+
+    async def evict(self) -> None:
+        """Evicts the segments that are due, after checking that their objects still exist.
+
+        Hours may have passed since the upload. A lifecycle rule may have removed an object, or an operator may have
+        moved the archive to another store without it.
+        """
+        while self._tier.may_write and (segments := await self._trimmer.evictable()):
+            await self._tier.confirm()
+            if not self._tier.may_write:
+                return
+            await self._reads.check_stored(segments[0].first_offset, segments[-1].end_offset)
+            if not await self._trimmer.evict(segments[-1].end_offset):
+                return
+
+    async def trim(self) -> None:
+        """Drops the oldest objects, as far as retention allows and their segments have left the bookies."""
+        record, rules, floor = self._shard.record, self._trimmer.rules, self._trimmer.floor
+        archive, now_us = record.archive, self._trimmer.time_us()
+        if record.log_start == record.start_offset or not self._trimmer.may_trim:
+            return
+        spare_bytes = await self._spare_bytes(archive, floor) if rules.retention_bytes else 0
+
+        def may_drop(offset: int, end_bytes: int, last_time_us: int) -> bool:
+            """Applies the retention rules to all messages below the offset, as if they were one segment."""
+            start = archive.start_offset
+            below = Segment(0, start, archive.start_time_us, offset - start, end_bytes - archive.start_bytes)
+            oldest = OldestSegments([below], last_time_us, spare_bytes, record.kept_from)
+            boundary = droppable_below(oldest, floor, rules, self._shard.settings.retention_unsubscribed_us, now_us)
+            return offset <= min(boundary, record.start_offset)
+
+        if may_drop(archive.end_offset, archive.end_bytes, archive.end_time_us):
+            await self._trimmer.trim_archive(archive, None, rules)
+        elif may_drop(archive.start_offset + 1, archive.start_bytes + 1, archive.start_time_us):
+            kept = await self._reads.first_where(
+                lambda one: not may_drop(one.end_offset, one.bytes_before + one.payload_bytes, one.last_time_us),
+                lambda one: may_drop(one.first_offset, one.bytes_before, one.first_time_us),
+                archive.first,
+            )
+            if kept is not None and kept.header.number > archive.first:
+                await self._trimmer.trim_archive(archive, kept.header, rules)
+
+    async def _spare_bytes(self, archive: Archive, floor: int | None) -> int:
+        """Returns the bytes in both tiers that no subscription needs. A partly needed object is not counted."""
+        if floor is not None and floor < archive.end_offset:
+            if floor <= archive.start_offset:
+                return 0
+            return (await self._reads.head_at(floor)).header.bytes_before - archive.start_bytes
+        await self._local.learn_sizes(archive.end_offset)
+        segment, offset = await self._local.segment_at(archive.end_offset), archive.end_offset
+        if segment is not None and segment.first_offset < offset:
+            offset = segment.end_offset  # The size of the rest of a partly uploaded segment is not known.
+        return archive.size_bytes + max(0, self._trimmer.spare_bytes(offset, floor))

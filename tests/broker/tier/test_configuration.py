@@ -1,0 +1,122 @@
+"""Choosing, pausing and moving the store, and the policies and Kafka settings that use it."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from datetime import timedelta
+
+import pytest
+from aiokafka.admin import AIOKafkaAdminClient, NewTopic
+from aiokafka.admin.config_resource import ConfigResource
+
+from magnetar.client import InvalidArgument, OrderRefused
+from magnetar.metadata.model.codec import encode_counter
+from magnetar.metadata.store import Put
+from magnetar.tier.store import StoreUnavailable
+from testing.broker_world import KEYSPACE, TOPIC, eventually
+from testing.tier_world import DAY_US, URL, Bucket
+
+
+async def test_bad_locations_and_policies_are_refused(without_store):
+    tier = without_store.client.admin.tier
+    for url in (
+        "",
+        "bucket",
+        "file://relative",
+        "s3://key:secret@b",
+        "s3://key:secret/x@b",
+        "s3://b?secret",
+        "s3://b/\0",
+    ):
+        with pytest.raises(InvalidArgument) as refused:
+            await tier.set(url, endpoint="http://127.0.0.1:1", allow_http=True)
+        assert "secret" not in str(refused.value)
+    with pytest.raises(InvalidArgument, match="--allow-http"):
+        await tier.set("s3://b", endpoint="http://127.0.0.1:1")
+    for values in ({"offload_after": -1}, {"offload_after": "soon"}, {"local_retention": -1}, {"local_bytes": -1}):
+        with pytest.raises(InvalidArgument):
+            await without_store.policy(**values)
+    await tier.set(URL, dry_run=True)
+    for call in (without_store.policy(offload_after=0), tier.offload(TOPIC), tier.pause()):
+        with pytest.raises(OrderRefused, match="magnetar tier set"):
+            await call
+    await without_store.store.txn([], [Put(KEYSPACE.level(), encode_counter(6))])
+    for call in (tier.set(URL), without_store.policy(local_bytes=1)):
+        with pytest.raises(OrderRefused, match="level"):
+            await call
+    assert ((await tier.status()).state, without_store.bucket.objects) == ("unset", {})
+
+
+async def test_a_store_that_overwrites_or_is_not_shared_is_refused(without_store):
+    class Overwriting(Bucket):
+        async def create(self, name, data):
+            await self.delete(name)
+            return await super().create(name, data)
+
+    cluster = without_store
+    cluster.buckets["file:///overwriting"] = Overwriting()
+    with pytest.raises(OrderRefused, match="overwrites"):
+        await cluster.client.admin.tier.set("file:///overwriting")
+    await cluster.start_broker("broker1", tier_settings=replace(cluster.settings, open_store=lambda _: Bucket()))
+    await eventually(lambda: len(cluster.broker.view.brokers()) == 2)
+    with pytest.raises(OrderRefused, match=r"broker1.*not shared"):
+        await cluster.client.admin.tier.set(URL)
+
+
+async def test_the_store_can_be_replaced_only_by_a_complete_copy_during_a_pause(tiered):
+    tier, new = tiered.client.admin.tier, tiered.buckets.setdefault("file:///new", Bucket())
+    await tiered.publish(3)
+    await tiered.evicted()
+    with pytest.raises(OrderRefused, match="tier pause"):
+        await tier.set("file:///new")
+    assert (await tier.pause()).state == "paused"
+    new.objects.update(tiered.bucket.objects)
+    await tiered.publish()
+    await tiered.rounds()
+    assert new.objects == tiered.bucket.objects
+    await new.delete(missing := new.names()[1])
+    with pytest.raises(OrderRefused, match=missing):
+        await tier.set("file:///new")
+    new.objects, tiered.bucket.objects = tiered.bucket.objects, {}
+    assert (await tier.set("file:///new")).waiting_bytes
+    await tier.resume()
+    await tiered.evicted()
+    assert await tiered.read() == tiered.sent
+
+
+async def test_health_reports_a_long_lag_with_the_error_of_the_store(tiered):
+    def deny(name):
+        raise StoreUnavailable("access denied")
+
+    tiered.bucket.on_created = deny
+    await tiered.publish()
+    await eventually(lambda: tiered.broker.tier.store_error)
+    assert (await tiered.client.admin.cluster.health()).healthy
+    tiered.ahead_us += DAY_US
+    [problem] = (await tiered.client.admin.cluster.health()).problems
+    assert "23.0 hours behind" in problem
+    assert "access denied" in problem
+
+
+async def test_kafka_settings_take_effect_if_there_is_a_store_when_they_are_set(without_store):
+    native, settings = without_store.client.admin, {"remote.storage.enable": "true", "local.retention.ms": "60000"}
+
+    async def applied(topic):
+        policy = await native.topics.policy(topic)
+        return policy.offload_after, policy.local_retention
+
+    admin = AIOKafkaAdminClient(bootstrap_servers=f"127.0.0.1:{without_store.broker._kafka.port}")
+    await admin.start()
+    try:
+        await admin.create_topics([NewTopic("early", 1, 1, topic_configs=settings)])
+        await native.tier.set(URL)
+        await admin.create_topics([NewTopic("late", 1, 1, topic_configs=settings)])
+        off, on = (None, timedelta(hours=4)), (timedelta(0), timedelta(minutes=1))
+        assert [await applied("early"), await applied("late")] == [off, on]
+        await admin.alter_configs([ConfigResource("TOPIC", "early", settings)])
+        await admin.alter_configs([ConfigResource("TOPIC", "late", {"cleanup.policy": "compact"})])
+        assert [await applied("early"), await applied("late")] == [on, off]
+    finally:
+        await admin.close()
+    with pytest.raises(OrderRefused, match="compacted"):
+        await native.tier.offload("late")

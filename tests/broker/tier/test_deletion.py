@@ -1,0 +1,120 @@
+"""Retention trims the archive, and the sweeper deletes only what this cluster gave up a day ago."""
+
+from __future__ import annotations
+
+import pytest
+
+from magnetar.client import OrderRefused
+from magnetar.metadata.store import Delete, DeletePrefix, MetadataUnavailable, Put
+from magnetar.tier.names import parse_name
+from magnetar.v1.tier_pb2 import TIER_STATE_CONFLICT
+from testing.broker_world import KEYSPACE, TOPIC, eventually
+from testing.tier_world import DAY_US, tiered_cluster
+
+
+async def test_acknowledged_objects_are_deleted_a_day_after_their_marker(tiered):
+    await tiered.client.admin.subscriptions.create(TOPIC, "s")
+    await tiered.policy(retention=0)
+    await tiered.publish(5)
+    log, names = await tiered.evicted(), tiered.bucket.names()
+    await log.ack("s", floor=5)
+    await eventually(lambda: log.start_offset == 4)
+    await tiered.sweep()
+    await tiered.sweep()
+    assert tiered.bucket.names() == names
+    await log.ack("s", floor=6)
+    await eventually(lambda: log.start_offset == 6)
+    await tiered.sweep(days_later=1)
+    assert tiered.bucket.names() == names[2:]
+    await tiered.sweep(days_later=1)
+    assert [parse_name(name)[3:] for name in tiered.bucket.names("below")] == [(3, 6)]
+    assert await tiered.read() == tiered.sent[6:]
+    tiered.bucket.running.clear()
+    await tiered.publish()
+    await log.ack("s", floor=12)
+    await eventually(lambda: log.is_empty)
+
+
+@pytest.mark.parametrize("local_bytes", [1, 25_000, 0])
+async def test_retention_by_size_counts_each_message_once(tiered, local_bytes):
+    await tiered.policy(local_retention=3600, local_bytes=local_bytes)
+    await tiered.publish(8, 1, 10_000)
+    await tiered.client.admin.tier.offload(TOPIC, wait=True)
+    await tiered.policy(retention_bytes=45_000)
+    log = await tiered.log()
+    await eventually(lambda: log.start_offset)
+    await tiered.rounds()
+    assert await tiered.read() == tiered.sent[3:]
+
+
+async def test_archived_messages_expire_only_when_the_clock_of_the_store_agrees(tiered):
+    await tiered.client.admin.subscriptions.create(TOPIC, "s")
+    await tiered.policy(ttl=30 * 86_400)
+    await tiered.publish(2)
+    tiered.ahead_us += 20 * DAY_US
+    await tiered.publish(2)
+    await tiered.evicted()
+    tiered.ahead_us += 20 * DAY_US
+    await tiered.new_broker()
+    log = await tiered.log()
+    tiered.broker.served.get(log.shard_id).expect_no_consumers()
+    await tiered.claim()
+    await tiered.rounds()
+    assert (log.start_offset, log.cursors["s"].floor) == (0, 0)
+    await tiered.claim(days_later=40)
+    await eventually(lambda: log.start_offset)
+    assert await tiered.read() == tiered.sent[4:]
+
+
+async def test_a_deleted_topic_leaves_nothing_and_its_successor_is_untouched(tiered):
+    await tiered.publish(2)
+    await tiered.evicted()
+    old = tiered.bucket.names("/topics/")
+    await tiered.bucket.create(old[0] + ".copy", b"an operator's file")
+    await tiered.client.admin.topics.delete(TOPIC)
+    await tiered.sweep()
+    assert set(old) < set(tiered.bucket.objects)
+    await tiered.publish()
+    await tiered.policy(offload_after=0, local_retention=0)
+    await tiered.evicted()
+    tiered.bucket.ahead_us += DAY_US
+    await tiered.new_broker(survey_s=0.02)
+    await tiered.log()
+    await eventually(lambda: tiered.bucket.names(parse_name(old[0]).folder.prefix) == [old[0] + ".copy"])
+    assert len(tiered.bucket.names("/claims/")) == len(tiered.bucket.names("/about/")) == 1
+    assert await tiered.read() == tiered.sent[4:]
+
+
+async def test_an_emptied_metadata_store_is_not_taken_for_deleted_topics(tiered):
+    await tiered.publish()
+    await tiered.evicted()
+    await tiered.store.txn([], [DeletePrefix(KEYSPACE.shards_prefix()), Delete(KEYSPACE.tier())])
+    with pytest.raises(MetadataUnavailable):
+        await tiered.broker.tier.sweeper.sweep()
+    assert not tiered.bucket.names("deleted")
+
+
+async def test_a_copy_of_the_cluster_stops_both_until_one_takes_over(tiered, tmp_path):
+    await tiered.publish()
+    await tiered.evicted()
+    async with tiered_cluster(tmp_path / "copy", with_store=False) as copy:
+        await copy.client.admin.topics.delete(TOPIC)
+        copy.buckets, copy.bucket = tiered.buckets, tiered.bucket
+        await copy.store.txn([], [Put(KEYSPACE.tier(), (await tiered.store.get(KEYSPACE.tier())).value)])
+        await copy.client.admin.tier.status()
+        await copy.sweep()
+        assert tiered.bucket.names("deleted")
+        await tiered.claim()
+        await copy.claim(days_later=2)
+        assert tiered.broker.tier.access.record.state == copy.broker.tier.access.record.state == TIER_STATE_CONFLICT
+    assert any("--take-over" in problem for problem in (await tiered.client.admin.cluster.health()).problems)
+    with pytest.raises(OrderRefused, match="--take-over"):
+        await tiered.client.admin.tier.resume()
+    assert (await tiered.client.admin.tier.resume(take_over=True)).state == "active"
+    await tiered.sweep()
+    assert not tiered.bucket.names("deleted")
+    assert await tiered.read() == tiered.sent
+    await tiered.client.admin.topics.delete(TOPIC)
+    await tiered.sweep()
+    await tiered.sweep(days_later=2)
+    assert tiered.bucket.names(), "the other cluster may have had shards that this one does not know"
