@@ -60,7 +60,9 @@ def evictable_below(oldest: OldestSegments, archive: Archive, rules: RetentionRu
     """Returns the offset below which segments may be evicted. `oldest.spare_bytes` is the size on bookies."""
     if not archive:
         return 0
-    local = RetentionRules(rules.local_retention_us, rules.local_bytes if rules.local_retention_us else 0)
+    if not rules.local_retention_us or archive.end_time_us + rules.local_retention_us < now_us:
+        return archive.end_offset
+    local = RetentionRules(rules.local_retention_us, rules.local_bytes)
     return droppable_below(oldest, archive.end_offset, local, 0, now_us)
 
 

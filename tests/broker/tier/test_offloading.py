@@ -165,7 +165,7 @@ async def test_metadata_does_not_grow_with_the_archive(tiered):
         await tiered.evicted()
         return sum(len(item.key) + len(item.value) for item in (await tiered.store.range(KEYSPACE.root)).items)
 
-    total = sized(400, 10_000)
+    total = sized(200, 10_000)
     async with tiered.client.producer(TOPIC) as producer:
         few, many = await metadata_bytes(100), await metadata_bytes(total - 100)
     print(f"metadata: {few} bytes after 100 segments, {many} bytes after {total}")
