@@ -190,7 +190,7 @@ class Topics(PolicyCalls):
             topic: The topic name.
             shard: The shard to split. If None, the shard that contains the slots of `at` or `key`, or else the busiest
                 shard.
-            at: The first slot of each new shard, starting with the second.
+            at: The first slot of each new shard except the first shard.
             parts: The number of new shards, which get equal traffic. Cannot be combined with `at` or `key`.
             key: A key whose slot gets a shard of its own.
             dry_run: If true, nothing is changed.
@@ -269,7 +269,10 @@ class Topics(PolicyCalls):
     async def redrive(
         self, dead_topic: str, *, to: str | None = None, count: int | None = None, dry_run: bool = False
     ) -> Redriven:
-        """Republishes dead letters to the topics where they failed. Only the subscription that failed receives them.
+        """Republishes dead letters to the topics where they failed.
+
+        Each message is delivered only to the subscription in which it failed, and not to the topic's other
+        subscriptions.
 
         Each message is published to a target once, even if the call is interrupted and repeated. The redrive stops at
         the first message that cannot be published.
@@ -285,7 +288,7 @@ class Topics(PolicyCalls):
 
         Raises:
             TopicNotFound: A topic does not exist.
-            SubscriptionNotFound: The subscription that failed no longer exists.
+            SubscriptionNotFound: The subscription in which a message failed no longer exists.
             MessageTooLarge: A message is too large to publish.
         """
         return await Redriving(self._client, dead_topic, to, count, dry_run=dry_run).run()
@@ -722,7 +725,8 @@ class BookieServers(AdminCalls):
         try:
             await self._call("DecommissionBookie", request, repair_pb2.DecommissionBookieResponse)
         except OrderRefused:
-            # The bookie existed during the dry run, so a first attempt may have succeeded and its response been lost.
+            # The bookie existed during the dry run. If it is gone now, an earlier attempt of this request may have
+            # removed it, and that attempt's response was lost.
             if any(one.id == bookie for one in await self.list()):
                 raise
 

@@ -248,8 +248,8 @@ class Client(OnlyAsync):
                 time, up to 60 s.
             dead_letter: After how many deliveries a message that keeps failing moves to a dead letter topic. None
                 disables dead lettering.
-            ack_timeout: Seconds that the application has to acknowledge a message before it is redelivered. If None, an
-                unacknowledged message is redelivered only if its consumer is lost.
+            ack_timeout: Seconds that the application has to acknowledge a message before the message is redelivered. If
+                None, an unacknowledged message is redelivered only if its consumer is lost.
             prefetch: The approximate number of messages to buffer in the client, at least one per shard. If None, the
                 client buffers as many as the application takes in one second, up to 1,000.
             start: See `stream_consumer`.

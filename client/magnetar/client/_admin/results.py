@@ -220,7 +220,7 @@ class SubscriptionDescription:
 
     Attributes:
         waiting_for: Why nothing is being delivered now. Empty if everything is delivered.
-        uncounted_shards: The number of shards whose messages are missing from the backlog.
+        uncounted_shards: The number of shards whose messages are not included in the backlog figures.
     """
 
     subscription: str

@@ -382,7 +382,7 @@ class SubscriptionFetcher(ShardFetcher):
     def _open(self, stream: ConsumeStream) -> int:
         self._stores_delays = DELIVERY in stream.features
         if not self._stores_delays and self._consumer.start_of(self).HasField("shards"):
-            # Older brokers would start the subscription at the end of the shard.
+            # Older brokers do not understand a start offset per shard, and would start at the shard's end instead.
             raise BrokerError(
                 REFUSED,
                 "a subscription cannot start at a message id while the cluster can still be downgraded: run "

@@ -42,8 +42,8 @@ from magnetar.wire.slots import SLOTS, slot_of
 RESPONSES_S_MAX = 0.3
 """How long to wait for a split or merged shard to respond to the batches that were sent to it.
 
-After that its batches move to the new shards. Batches that it did store are recognized there, but their offsets are
-unknown.
+After that its batches move to the new shards. The new shards recognize the batches that the old shard did store, but
+their offsets are unknown.
 """
 
 
@@ -116,7 +116,10 @@ class Router:
         self._unlisten: Callable[[], None] | None = None
         self._fatal_error: MagnetarError | None = None
         self._has_ended = False
-        """Whether nothing more is sent. A producer that is only closing still sends its pending messages."""
+        """Whether the producer has stopped sending for good.
+
+        A producer that is only closing still sends its pending messages.
+        """
         self._queue: deque[tuple[asyncio.Future[None], int]] = deque()
         """The senders that wait for capacity, each with the number of bytes that it needs."""
 
@@ -350,7 +353,10 @@ class Router:
         return not self.waiting and self._fits(cost)
 
     def _fits(self, cost: int) -> bool:
-        """Returns whether the cost fits the budget. A larger message is allowed if nothing else is unconfirmed."""
+        """Returns whether the cost fits the budget.
+
+        A message that is larger than the whole budget is allowed if nothing else is unconfirmed.
+        """
         return self.pending + cost <= self.max_pending or self.pending == 0
 
     def check_capacity(self, cost: int) -> None:
@@ -474,7 +480,8 @@ class Router:
 def _rows_of_slots(last_slots: tuple[int, ...]) -> array[int]:
     """Returns a table from slot to shard index, given the last slot of each shard.
 
-    The table must not be modified. It takes 128 KiB, so all producers whose topics have the same slot ranges share it.
+    The table must not be modified, because all producers whose topics have the same slot ranges share it. Sharing saves
+    128 KiB per producer.
     """
     rows = array("H")
     for row, last_slot in enumerate(last_slots):

@@ -285,7 +285,7 @@ class ShardProducer(ShardLink[ProduceStream]):
         super()._progressed()
 
     def _timed_out(self, refused: BrokerError) -> None:
-        """Fails all batches for this shard. If only the first batch failed, later batches would overtake it."""
+        """Fails all batches for this shard. Failing only the first batch would let later batches overtake it."""
         in_flight = bool(self.chain)
         outcome = (
             "the outcome is unknown: messages may or may not be stored" if in_flight else "the messages are not stored"

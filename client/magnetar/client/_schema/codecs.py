@@ -53,7 +53,8 @@ class WriterSchema:
             fastavro, known = _library("fastavro"), dict[str, Any]()
             readers = fastavro.read.LOGICAL_READERS
             for used in (*self._named.values(), self._schema):
-                # Some libraries allow a field default of the wrong type. Reading does not need the writer's defaults.
+                # Some libraries allow a field default of the wrong type. Reading does not need the writer's defaults,
+                # so such errors are ignored.
                 self._parsed = fastavro.parse_schema(
                     with_limits(used.text, readers), named_schemas=known, _ignore_default_error=True
                 )
@@ -116,7 +117,8 @@ class Values(ABC):
 class ModelValues(Values):
     """Encodes and decodes Pydantic models, dataclasses, unions of these, and the values of a `TypeAdapter`.
 
-    Aliases, validators and serializers can change a value in any way, so each encoded value is decoded and compared.
+    Aliases, validators and serializers can change a value in any way, so each encoded value is decoded again and
+    compared with the original.
     """
 
     def __init__(self, model: Any) -> None:

@@ -6,7 +6,7 @@ builds the next frame when gRPC has accepted the previous frame. Frames are ther
 few and full under load. Two rules limit the number of small frames:
 
 - Batches that arrive one by one would each get a frame of their own. So if batches arrive while a small frame awaits
-  its response, the next frame is sent GATHER_S after that frame.
+  its response, the next frame is held back until GATHER_S after the small frame was sent.
 - Many producers with small batches could fill the broker's queues. While UNANSWERED_MAX producers await a response, the
   other producers wait and their batches grow.
 

@@ -60,7 +60,7 @@ that pushes it.
 LIMIT_REFUSALS_MAX = 3
 """A new producer or consumer fails after this many refusals by a connection limit. The retries give the broker time to
 notice that another connection has just closed. Once any of its links has been open, all of them keep retrying, so that
-it survives a failover, a split and a merge.
+the producer or consumer survives a failover, a split and a merge.
 """
 
 BLOCKED_S = 1.0
@@ -373,7 +373,7 @@ class ShardLink(ABC, Generic[StreamT]):
             self._timed_out(self._cause())
             self._progress_at, remaining_s = now, self._cluster.timeout_s
         elif now - self._progress_at >= SILENCE_S:
-            # A hung broker does not close its connections. Other brokers know whether the shard has a new owner.
+            # A hung broker does not close its connections. So ask the other brokers whether the shard has a new owner.
             self._cluster.layouts.suspect(self.topic)
         if self._waiting() and not self._stopped:
             self._check_in(remaining_s)

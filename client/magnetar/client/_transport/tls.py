@@ -1,6 +1,7 @@
 """Loads the client's trusted CAs, and diagnoses TLS connection failures.
 
-gRPC reports only that a handshake failed or that the connection was closed. Python's `ssl` module reports the cause.
+gRPC reports only that a handshake failed or that the connection was closed. This module therefore repeats the handshake
+with Python's `ssl` module, which reports the cause.
 """
 
 from __future__ import annotations
@@ -50,7 +51,7 @@ def _no_certificate(file: NamedFile) -> InvalidArgument:
 def system_roots() -> bytes:
     """Returns the CA certificates that the system trusts. Raises InvalidArgument if there are none.
 
-    gRPC has its own list, which lacks the CAs that a company adds to its hosts.
+    gRPC's built-in list is not used, because it lacks the CAs that a company adds to its hosts.
     """
     paths = ssl.get_default_verify_paths()
     files = [Path(paths.cafile)] if paths.cafile else sorted(Path(paths.capath or "/nowhere").glob("*.0"))
