@@ -74,9 +74,9 @@ CLOSED_PER_COLLECTION = 50
 """Minimum number of closed shards that triggers a garbage collection.
 
 A closed shard leaves about 60 KiB of old objects in reference cycles, which the garbage collector examines only once in
-several hours. The broker therefore runs it explicitly, but only once at least as many shards have been closed as are
-open. A collection takes longer the more shards are open: about a second for a few hundred shards, during which no
-request is served.
+several hours. The broker therefore runs the collector explicitly, but only once at least as many shards have been
+closed as are open. A collection takes longer the more shards are open: about a second for a few hundred shards, during
+which no request is served.
 """
 
 READ_TOPICS_S = 300.0

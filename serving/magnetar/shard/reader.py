@@ -66,7 +66,8 @@ class ShardReader:
         shard.check_served()
         log = shard.log
         try:
-            # The client is told the end offset of the log and may stop reading there.
+            # The client is told the end offset of the log and may stop reading there, so that offset must not come from
+            # a broker that has been replaced.
             await shard.check_end()
             offset = await offset_of(log, start)
         except LogReleased as error:

@@ -10,7 +10,7 @@ A shard's load is its traffic as a multiple of the maximum that a shard should h
 4. A rejected split or merge is skipped for a while (`FailedReshards`), so that other shards are considered and
    producers are rarely paused for nothing.
 
-After a merge that a split soon had to undo, the topic must be quiet for longer before the next merge
+If a merged shard had to be split again soon afterwards, the topic must be quiet for longer before the next merge
 (`layout.quiet_s`). This keeps an intermittent load from splitting and merging shards forever.
 
 Pure: this module does no I/O.

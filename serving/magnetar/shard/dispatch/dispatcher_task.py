@@ -102,7 +102,7 @@ class DispatchTask:
                     await self._woken.wait()
                 await asyncio.sleep(0)
         except LogReleased:
-            return  # The release of the shard notifies its consumers.
+            return  # Nothing has to be reported here, because a released shard notifies its consumers itself.
         except Exception:
             log.exception("dispatch failed", shard=self._log.shard_id)
             reason = common_pb2.ERROR_REASON_INTERNAL

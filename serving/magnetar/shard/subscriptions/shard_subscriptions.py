@@ -164,7 +164,7 @@ class SubscribedShard:
         except RpcError as refused:
             if start is None or refused.reason != common_pb2.ERROR_REASON_SUBSCRIPTION_NOT_FOUND:
                 raise
-            # After a restore from a backup the record may be missing without a deletion.
+            # After a restore from a backup the record may be missing even though nobody deleted the subscription.
             is_known = not is_from_before_restore(former, await self._topics.get(self.topic))
             if is_known and await subscriptions.is_deleted(self.topic, name, former):
                 raise
@@ -337,7 +337,7 @@ class SubscribedShard:
                 try:
                     await self._move_cursor(name, floor)
                 except Exception:
-                    self._seek_marks.remove(mark)  # No other seek was made meanwhile.
+                    self._seek_marks.remove(mark)  # The move failed, so a retry must not be skipped.
                     raise
 
     async def skip(self, name: str, first: int, end: int) -> int:
@@ -379,14 +379,15 @@ class SubscribedShard:
         ID).
 
         In a topic that was never resharded, each shard moves its cursor independently, without the metadata store.
-        Otherwise the subscription's record is changed and every shard follows it, including shards that the consumer
-        does not know about. If the first reshard happens during the seek, a shard may move independently and then move
-        again when its owner learns of the reshard. Apart from that case, all shards must use the same method. A shard
-        that moved independently would later follow the record written by the other shards, and skip the messages
-        published after the seek.
+        In a resharded topic, the seek is written to the subscription's record, and every shard applies that record,
+        including shards that the consumer does not know about. If the first reshard happens during the seek, a shard
+        may move independently and then move again when its owner learns of the reshard. Apart from that case, all
+        shards must use the same method. A shard that moved independently would later follow the record written by the
+        other shards, and skip the messages published after the seek.
 
-        A seek of this shard alone first applies the current record. An earlier seek of the whole subscription does not
-        wait for sealed shards, and would undo this seek if it were applied afterwards.
+        A seek of this shard alone first applies the current record. A seek of the whole subscription returns without
+        waiting for sealed shards, so this shard may not have applied it yet. Applying it afterwards would undo this
+        seek.
 
         Raises:
             RpcError: NOT_OWNER, SUBSCRIPTION_NOT_FOUND or UNAVAILABLE.
@@ -416,7 +417,7 @@ class SubscribedShard:
         """Makes the descendants of a sealed shard wait again, before a seek. The caller must hold `_cursor_moves`."""
         cursor = self.log.cursors.get(name)
         if self.is_sealed and cursor is not None:
-            self._drained.note(name)  # The check runs after the seek, which may move to the end or fail.
+            self._drained.note(name)  # Recheck after the seek, because the shard may still be fully consumed then.
             left = left_in(slots_of(self), cursor.seeks)
             await self._topics.drained.write(self.log, cursor.subscription_id, left, again=True)
 
@@ -468,7 +469,7 @@ class SubscribedShard:
             layout = await self._topics.layout_with(self.topic, self.shard_id)
             shard = shard_of(layout, self.shard_id)
             if shard is None:
-                # Beginning at the end could skip messages.
+                # A layout without this shard cannot show where to begin, and guessing the end could skip messages.
                 raise unavailable(
                     f"the metadata store returned stale data: try again (shard=`{self.shard_id}`)",
                     retry_after_ms=RETRY_AFTER_MS,
@@ -528,8 +529,8 @@ class SubscribedShard:
     async def _drop_subscription(self, name: str) -> bool:
         """Closes a deleted subscription and deletes its cursor.
 
-        Returns False, and does nothing, if the cursor's subscription still exists or its topic does not. See
-        `SubscriptionRecords.is_deleted`.
+        Returns False, and does nothing, if the cursor's subscription still exists, or if its topic no longer exists.
+        See `SubscriptionRecords.is_deleted`.
         """
         cursor = self.log.cursors.get(name)
         if cursor is not None and not await self._topics.subscriptions.is_deleted(
