@@ -469,8 +469,9 @@ class QueueConsumer(Consumer[ValueT_co]):
     """
 
     _has_yield_budget = False
-    """Disables the yield budget, so that acknowledgements never wait behind several slow jobs. After a crash, all of
-    those jobs would run again.
+    """Disables the yield budget, so that acknowledgements never wait behind several slow jobs.
+
+    If the process crashed while their acknowledgements were waiting, all of those jobs would run again.
     """
 
     async def run(
@@ -487,7 +488,7 @@ class QueueConsumer(Consumer[ValueT_co]):
         message is redelivered.
 
         When this method returns, the acknowledgements are durable. If the cluster does not confirm them within the
-        client's timeout, closing the consumer waits again and then raises.
+        client's timeout, closing the consumer waits for them again and then raises an error.
 
         Args:
             handle: The handler. An `async def` runs in this event loop, and a plain `def` runs in a thread.

@@ -79,8 +79,8 @@ def to_microseconds(time: datetime | str) -> int:
 def from_microseconds(time_us: int) -> datetime:
     """Converts microseconds since 1970 to a UTC datetime.
 
-    Values outside the range of datetime are clamped. Clients in other languages may send them, and they must not block
-    consumers.
+    Values outside the range of datetime are clamped. Clients in other languages may send such values, and raising an
+    error for them would block consumers.
     """
     return _EPOCH + timedelta(microseconds=min(max(time_us, _FIRST_US), _LAST_US))
 

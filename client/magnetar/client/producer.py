@@ -4,7 +4,8 @@ Design rules:
 
 1. The work per message is two list appends and a receipt. All other work is done per batch, when the connection sends
    the batch.
-2. Messages with the same key go through one shard producer, in call order. So do the keyless messages of one batch.
+2. Messages with the same key go through one shard producer, in call order. The same holds for the keyless messages of
+   one batch.
 """
 
 from __future__ import annotations

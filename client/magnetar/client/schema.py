@@ -124,7 +124,7 @@ class Schema:
         describe = source.model_json_schema if is_model(model) else adapter_of(model).json_schema
         try:
             return cls("JSON", json.dumps(_described(describe), ensure_ascii=False))
-        except Exception as error:  # Pydantic's errors have no common base class that can be named without it.
+        except Exception as error:  # Pydantic's errors have no common base class that is usable without importing it.
             raise InvalidArgument(f"the model has no JSON schema: {_first_line(error)}") from None
 
 

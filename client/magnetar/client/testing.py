@@ -106,7 +106,8 @@ class StandaloneServer:
         assert self._temporary is not None, "use `with StandaloneServer() as server`"
         log = Path(self._temporary.name, "log")
         started: Future[subprocess.Popen[str]] = Future()
-        # The kernel terminates the server when the thread that started it exits, so a dedicated thread starts it.
+        # The kernel terminates the server when the thread that started it exits, and the caller's thread may be
+        # short-lived. A dedicated thread therefore starts the server.
         self._keeper = threading.Thread(target=self._run, args=(log, started), name="magnetar-standalone", daemon=True)
         self._keeper.start()
         self._process = started.result()

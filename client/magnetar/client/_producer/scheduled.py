@@ -91,7 +91,10 @@ class ScheduledSends:
         self._waiting = 0
         """Calls that wait for the schedule to open, or have not resumed since. No other call overtakes them."""
         self._numbering = Numbering()
-        """Also tracks messages that never reached the schedule's producer because it could not be opened."""
+        """Validates sequence numbers.
+
+        It also tracks the messages that were never sent because the schedule's producer could not be opened.
+        """
 
     async def send(
         self,

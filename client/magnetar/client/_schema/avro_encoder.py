@@ -263,7 +263,7 @@ def _floating(layout: struct.Struct, remedy: str) -> Write:
         except _CONVERSION_ERRORS:
             raise _expected(f"a {layout.size * 8}-bit floating-point number", value) from None
         [stored] = layout.unpack(data)
-        # NumPy would convert its integers to floats before comparing them.
+        # Compare as a Python int. NumPy would convert its integers to floats first, which would hide any rounding.
         if stored == stored and stored != (int(value) if isinstance(value, Integral) else value):
             raise changed(value, stored, remedy)
         out += data

@@ -154,7 +154,7 @@ class ModelValues(Values):
     def _dump(self, value: Any, **options: Any) -> bytes:
         if self._model is None:
             return bytes(self._adapter.dump_json(value, by_alias=True, warnings=False, **options))
-        if hasattr(value, "__pydantic_extra__"):  # Other classes that implement `Model` may lack this argument.
+        if hasattr(value, "__pydantic_extra__"):  # Other classes that implement `Model` may not accept `warnings`.
             options["warnings"] = False
         return str(value.model_dump_json(by_alias=True, **options)).encode()
 
@@ -259,7 +259,8 @@ class JsonValues(Values):
     def encoded(self, value: Any) -> bytes:
         try:
             data = _json_bytes(value)
-            # Validate what consumers will get. The validator would not look inside a tuple, for example.
+            # Validate the parsed JSON that consumers will get, not the original value. In the original, the validator
+            # would not look inside a tuple, for example.
             received = json.loads(data)
             if not is_equal(value, received):
                 check_unchanged(value, received)
@@ -314,7 +315,7 @@ class ProtobufValues(Values):
             raise SchemaMismatch(f"the value is not a {self._names} (type=`{type(value).__name__}`)")
         try:
             data: bytes = value.SerializeToString()
-            value.FromString(data)  # The library writes messages that are nested more deeply than it can read.
+            value.FromString(data)  # Check by parsing: the library can write deeper nesting than it can read.
         except Exception as error:
             raise _mismatch(f"a value does not fit {value.DESCRIPTOR.full_name}", error) from None
         return prefix + data

@@ -185,7 +185,8 @@ class BrokerStream(ABC, Generic[HandleT]):
             self._ready.set_result(None)
             await self._talk(stream)
         except BrokerError as error:
-            # A token may expire while its stream is open. The next layout request checks for a newer token.
+            # A token may expire while its stream is open, so treat that error as retriable. The next layout request
+            # checks for a newer token.
             refused = unavailable(error.message) if error.reason == UNAUTHENTICATED else error
         except DecodeError:
             refused = BrokerError(
@@ -385,7 +386,8 @@ class ProduceStream(BrokerStream[ProducerHandle]):
     def _receive(self, frame: bytes) -> None:
         response = broker_pb2.ProduceResponse.FromString(frame)
         handles = self._handles
-        # Slice the repeated fields: in protobuf, ending an iteration costs as much as reading ten values.
+        # Slice the repeated fields into lists instead of iterating over them directly. In protobuf, reaching the end of
+        # such an iteration costs as much as reading ten values.
         errors = response.errors[:]
         for opened in response.opened[:]:
             if (handle := handles.get(opened.handle)) is not None:

@@ -27,7 +27,9 @@ from magnetar.runtime.backoff import ExponentialBackoff
 from magnetar.v1 import broker_pb2, metadata_pb2
 
 WATCHES_MAX = 100
-"""The maximum number of topics with pushed layouts, since a connection carries 256 concurrent calls. For further
+"""The maximum number of topics with pushed layouts.
+
+Each topic needs its own call, and a connection carries at most 256 concurrent calls. For further
 topics, the client requests the layout when something fails.
 """
 

@@ -201,7 +201,8 @@ class ShardLink(ABC, Generic[StreamT]):
             address = self._connecting_to = self._owner or await self._resolve()
             self._owner = ""
             self._owner_changed.clear()
-            # Connecting takes several event loop iterations, each of which takes milliseconds in a busy program.
+            # Use a ready stream directly, because `_connect` takes several event loop iterations, each of which takes
+            # milliseconds in a busy program.
             stream = self._cluster.streams.ready_at(address) or await self._connect(address)
             self._number = self._open(stream)
         except BrokerError as error:

@@ -1,7 +1,7 @@
 """Deletions: results that remove a key from their target, and the rule for passing on the deletions of an input topic.
 
-A deletion in an input topic names only its message key. A step passes it on only while the step's results have the keys
-of their input messages. Otherwise, if a step read orders and wrote customers, the deletion of order 7 would remove
+A deletion in an input topic contains only its message key. A step passes it on only while the step's results have the
+keys of their input messages. Otherwise, if a step read orders and wrote customers, the deletion of order 7 would remove
 customer 7 from the target.
 
 Pure: this module does no I/O.

@@ -87,7 +87,11 @@ class Targets(Protocol):
 
 
 def step_result(payload: bytes, key: str | bytes | None, event_time_us: int | None) -> StepResult:
-    """Builds a result. Raises ValueError if it is too large: once committed, it would make every run fail."""
+    """Builds a result.
+
+    Raises ValueError if the result is too large to publish. Once such a result was committed, every later run would try
+    to publish it and fail.
+    """
     if size_with_key(payload, key) > MESSAGE_BYTES_MAX:
         raise ValueError("a result with its key is larger than 5 MiB")
     return StepResult(payload, key, event_time_us)
@@ -100,7 +104,8 @@ def size_with_key(payload: bytes, key: str | bytes | None) -> int:
 class FunctionState(MutableMapping[StateKey, Any]):
     """The `state` of a function, used as a dict. Keys are strings or integers.
 
-    Every value that the function reads is compared after the call, so changes made in place are stored too.
+    Every value that the function reads is compared with the stored value after the call, so changes made in place are
+    stored too.
     """
 
     def __init__(self, stored: Mapping[str, bytes]) -> None:
@@ -217,7 +222,7 @@ def _copied(value: Any) -> Any:
 def _as_text(value: Any) -> Any:
     """Replaces the values that JSON lacks by text.
 
-    Decimals stay numbers, because a function that multiplied such text by 3 would silently repeat it.
+    Decimals stay numbers. If they became text, `price * 3` in a function would silently repeat the text.
     """
     if isinstance(value, dict):
         return {key: _as_text(one) for key, one in value.items()}

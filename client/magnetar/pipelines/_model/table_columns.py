@@ -31,7 +31,8 @@ _SUBSTITUTES = {str(pa.float32()): DOUBLE, str(INTERVAL): VARCHAR}
 def type_for(column: Column) -> ValueType:
     """Returns the type of the results for a column, or NULL if the first value has to decide.
 
-    Stored results hold bytes as hexadecimal text, so only this type tells them from text. A binary column takes both.
+    Stored results hold bytes as hexadecimal text, so only the returned type distinguishes bytes from real text. A
+    binary column accepts both bytes and text.
     """
     type = pa.list_(BLOB) if column.declared == "bytea[]" else stored_type(column.type, _SUBSTITUTES)
     if pa.types.is_nested(type):

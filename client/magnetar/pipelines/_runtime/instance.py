@@ -47,8 +47,8 @@ IDLE_S = 1.0
 ACK_S = 1.0
 """Interval between acknowledgements.
 
-They can be infrequent, because a restart takes its positions from the last commit, and each acknowledgement costs the
-cluster a write.
+They are infrequent because each one costs the cluster a write. This is safe, because a restart takes its positions from
+the last commit and not from the subscription.
 """
 
 TRIM_S = 30.0
@@ -285,8 +285,8 @@ class PipelineInstance:
             await self._store()
         drop_steps(self._pipeline, self._state, drop)
         self._publishing.check_targets(drop)
-        # Apply --drop only once. Otherwise a restart after an outage would also delete results that were produced
-        # since.
+        # Apply --drop only once. Otherwise a restart after an outage would apply it again, and delete the results
+        # produced in the meantime.
         if drop:
             if self._state.has_changed:
                 await self._store()
