@@ -232,7 +232,7 @@ class Receiver(OnlyAsync, Generic[ValueT_co]):
         except TimeoutError:
             return []
         if first is None:
-            await asyncio.sleep(0)  # Otherwise a loop around this call would starve all other tasks.
+            await asyncio.sleep(0)  # Nothing above has waited. Yield, or a calling loop would starve other tasks.
             return []
         return self._receive_queue.take(max_messages, [first])
 

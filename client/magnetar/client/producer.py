@@ -373,7 +373,8 @@ class Producer(OnlyAsync, Generic[ValueT_contra]):
         """
         if deliver_at is not None or deliver_after is not None:
             due_us = due_time_us(deliver_at, deliver_after)
-            # A message with a sequence may be resent after its due time, and the schedule topic must deduplicate it.
+            # A message with a sequence goes to the schedule topic even if it is already due. It may be a resend, and
+            # only the topic that stored the original can recognize the duplicate.
             if due_us > wall_clock_us() or sequence is not None:
                 self._raise_failure()
                 if sequence is not None:

@@ -69,8 +69,8 @@ def rows(topic: str, *, name: str | None = None, start: Start | None = None, **c
     """Creates a dlt resource with the rows of a topic that earlier runs have not loaded, up to the topic's current end.
 
     Each row has the columns `_shard` and `_offset`. dlt merges on these columns, so loading a row again changes
-    nothing. `_key` holds the message key. If a message is not a JSON object, or has a value that dlt cannot store, its
-    text is put in `_payload`.
+    nothing. `_key` holds the message key. If a message is not a JSON object, or has a value that dlt cannot store, the
+    message's text is put in `_payload`.
 
     Args:
         topic: The topic to read.

@@ -271,7 +271,7 @@ def to_rows(
 
 
 def is_bulk(table: pa.Table) -> bool:
-    """Returns whether `to_rows` parsed all rows in bulk. No integer column then had a number such as 10.0."""
+    """Returns whether `to_rows` parsed all rows in bulk. If so, no integer was written in a form such as 10.0."""
     return bool(table.schema.metadata == _BULK)
 
 

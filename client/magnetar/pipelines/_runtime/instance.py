@@ -247,7 +247,8 @@ class PipelineInstance:
             if changes := await self._receive(tables[0], timeout_s=TABLE_S):
                 await self._work_on(changes)
             else:
-                # The ack floor moves past deleted rows only once the rows before them are acknowledged.
+                # The expected rows may have been deleted. Commit before checking, because the ack floor moves past
+                # deleted rows only once the rows before them are acknowledged.
                 await self._commit()
                 ends = await self._sources.still_expected(ends)
 
@@ -264,7 +265,8 @@ class PipelineInstance:
             self._state.put(PIPELINE, "life", StateRow(secrets.token_hex(4).encode()))
             self._state.put(PIPELINE, "generation", StateRow(b"1"))
         elif self._options.start is not None and not self._statistics.starts:
-            # Not an error: a process that is restarted or on standby has the same arguments as at the first start.
+            # An unused --from is not an error, because a process that is restarted or on standby has the same arguments
+            # as at the first start.
             self._options.report(
                 f"{self._pipeline.name} resumes where it stopped, because --from applies only to newly added topics: "
                 f"to change the position in all topics, run `magnetar pipelines reset {self._pipeline.name} --from "
@@ -341,7 +343,8 @@ class PipelineInstance:
         """Closes the windows that are due. All received messages must have been processed."""
         if self._options.stopping or not self._steps.has_windows:
             return
-        # Do not use the current time, because a shard that was at its end may have received rows while slow steps ran.
+        # Use the time at which the shards were last checked, not the current time. A shard that was at its end then may
+        # have received rows while slow steps ran.
         self._steps.received(self._sources.looked_at)
         self._report_clock()
         while not self._options.stopping and await self._in_thread(
@@ -351,7 +354,10 @@ class PipelineInstance:
             await self._publishing.publish()
 
     async def _close_last_windows(self) -> None:
-        """Closes the windows that only idle shards hold open. A run that does not wait ends before shards time out."""
+        """Closes the windows that only idle shards hold open.
+
+        This is needed with `wait=False`, because such a run ends before the idle timeout of the shards expires.
+        """
         if self._steps.has_open_windows:
             ends = await self._sources.confirmed_ends(self._pipeline.topics)
             self._steps.input_ended(ends.keys(), (await self._sources.still_expected(ends)).keys())

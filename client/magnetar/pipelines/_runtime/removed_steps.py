@@ -61,7 +61,8 @@ def report_needless_drops(
 async def drop_topics(client: Client, pipeline: Pipeline, state: PipelineState, drop: Collection[str]) -> None:
     """Deletes the subscriptions and then the state of the topics in `drop` that no step reads.
 
-    With this order, a crash between the two deletions loses no rows of a table that is added back later.
+    In the opposite order, a crash between the two deletions would leave a subscription without its state. A table that
+    is added back later would then resume at the subscription's position, and lack all earlier rows.
     """
     spaces = [space for space in state.spaces if space.startswith((POSITIONS, TABLES, VERSIONS))]
     held = {*topics_in(state), *map(_topic_of, spaces)}
@@ -123,7 +124,8 @@ def drop_steps(pipeline: Pipeline, state: PipelineState, drop: Collection[str]) 
     """Deletes the state of removed steps.
 
     Raises:
-        InvalidArgument: A removed function has state and is not named in `drop`. It may only have been renamed.
+        InvalidArgument: A removed function has state and is not named in `drop`. Its state is not deleted
+            automatically, because the function may just have been renamed.
     """
     names = {step.name for step in pipeline.steps}
     histories = {f"{step.name}/{table.topic}" for step in pipeline.queries for table in step.histories}

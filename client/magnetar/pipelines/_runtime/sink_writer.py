@@ -2,7 +2,8 @@
 
 1. Each result has a sequence number, and the sink stores the number of its last result. A result is committed to the
    pipeline's state with its number before it is written, so a number identifies the same row for all instances.
-2. The sink writes only if its stored number is the one that the writer expects, so a replaced instance does no harm.
+2. The sink writes only if its stored number is the one that the writer expects, so an instance that was replaced cannot
+   write the same results again.
 3. After an error, it is unknown whether the rows were stored. If they were, the next write raises Conflict.
 4. A result that the target rejects is replaced by a placeholder in the same commit that adds its dead letter. Only then
    does the target's number move past it.

@@ -146,7 +146,8 @@ class PipelineSources:
     def unreached(self, ends: Mapping[TopicShard, int]) -> dict[TopicShard, int]:
         """Returns the end offsets below which messages may still arrive.
 
-        Only offsets decide. A consumer also appears to be at the end of a shard while messages are on their way to it.
+        Only offsets are compared. A consumer's report that it is at the end of a shard is not reliable, because it also
+        appears to be there while messages are on their way to it.
         """
         return {
             shard: end

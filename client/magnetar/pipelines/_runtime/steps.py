@@ -128,9 +128,9 @@ class StepsOfRun:
     def passed(self) -> list[tuple[str, MessageId]]:
         """Returns the messages up to which shards can be acknowledged, once the positions are committed.
 
-        Each message is returned only once. The rows of a closed window are included only once its closing is committed,
-        which is delayed if the window had no results. Until then, the next run would reopen that window and need its
-        rows.
+        Each message is returned only once. The rows of a closed window are included only after a commit has recorded
+        that the window is closed. That commit is delayed if the window had no results. Until then, the next run would
+        reopen that window and need its rows.
         """
         found = []
         for (topic, shard), taken in self._taken.items():

@@ -1,4 +1,4 @@
-"""Decides from which window onwards a step counts the rows of each topic.
+"""Decides on the first window in which a step counts the rows of each topic.
 
 1. A step of a new pipeline counts all rows.
 2. A step that is added later starts with the first window that is complete in all shards. Rows that the pipeline has

@@ -3,7 +3,8 @@
 SQL cannot tell a missing field from a null, and reads 10 as 10.0 once another row has had a fraction. Two rules undo
 that. Neither changes a value, and neither applies to columns that a declaration or a schema defines.
 
-1. A whole number in a message is an integer if the query would return an integer there, had no input had a fraction.
+1. A whole number in a result message is written as an integer if its type is fractional only because some input row had
+   a fraction.
 2. A field that a row-by-row query passes on from its stream has the form that it had in the row. A field that only a
    `*` selects is left out if the row lacks it.
 

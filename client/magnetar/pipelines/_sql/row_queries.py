@@ -1,7 +1,7 @@
 """Runs a query without windows, and explains why a query does not fit its columns.
 
-DuckDB processes a group of rows at once, because each statement takes some milliseconds. The INDEX column identifies
-the row behind each result, so results stay in input order and an error can name its row.
+DuckDB processes a group of rows at once, because each statement has an overhead of some milliseconds. The INDEX column
+identifies the row behind each result, so results stay in input order and an error can name its row.
 """
 
 from __future__ import annotations
@@ -28,8 +28,9 @@ from magnetar.pipelines._sql.result_forms import ResultForms
 from magnetar.pipelines._state.result_columns import ResultColumns
 
 _NOT_OF_A_ROW = (duckdb.OperationalError, duckdb.FatalException, duckdb.BinderException)
-"""Errors that no single row causes: memory or disk is full, or the query does not fit the columns. Dead-lettering them
-would affect every row.
+"""Errors that no single row causes: memory or disk is full, or the query does not fit the columns.
+
+If such errors produced dead letters, every row would become one.
 """
 
 
@@ -126,8 +127,8 @@ def check_columns(
 
     Args:
         strict: See `ResultColumns.declare`.
-        nested_as_json: Whether a sink gets nested values as JSON. Their inferred types can change with any row, and
-            the nested types of a table cannot.
+        nested_as_json: Whether a sink gets nested values as JSON. This is needed because their inferred types can
+            change with any row, whereas the nested types of a table cannot change.
     """
     names, types = [name for name, _ in columns], {}
     for name, type in columns:

@@ -24,8 +24,9 @@ The query can join it with *surrounding* streams, whose rows it sees from shortl
 7. A row without a value in its time column has the time of its message, which says nothing about the age of the other
    rows. It therefore neither advances the watermark nor keeps its shard from being idle. If it is more than a day ahead
    of the watermark, as in an import of old rows, no window accepts it.
-8. A run that does not wait ends before rule 3 applies, so at its end, publish times decide which shards are idle. Such
-   a shard follows the newest watermark of its stream. Rule 4 does not apply: the next run may continue an import.
+8. A run with `wait=False` ends before any shard has been silent long enough for rule 3. At the end of such a run,
+   publish times therefore decide which shards are idle. An idle shard is assumed to have the newest watermark of its
+   stream. Rule 4 does not apply, because the next run may continue an import of old rows, which would then be late.
 
 Example:
     marks = StepWatermarks(WindowSize(MINUTE, MINUTE), {"clicks": StreamTime()})
@@ -191,8 +192,8 @@ class StepWatermarks:
     def _counting(self, shards: Mapping[int, ShardTime]) -> list[ShardTime]:
         """Returns the shards that may still deliver rows and whose ancestors have finished.
 
-        A finished shard counts until all its children have started. A child may have a second parent and so start
-        later, with the watermark of this shard.
+        A finished shard counts until all its children have started. A child with a second parent starts only when that
+        parent has finished too, and may then inherit this shard's watermark.
         """
         continued = {parent for shard in shards.values() for parent in shard.parents}
         continued -= {parent for shard in shards.values() if not _begins(shard, shards) for parent in shard.parents}

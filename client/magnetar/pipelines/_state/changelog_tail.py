@@ -1,4 +1,7 @@
-"""Reads the tail of a pipeline's changelog for commands. A state can be gigabytes, but each commit has a summary."""
+"""Reads the tail of a pipeline's changelog for commands.
+
+A state can take gigabytes, so commands read only the summary that each commit carries.
+"""
 
 from __future__ import annotations
 

@@ -141,11 +141,14 @@ class ResultColumns:
         self._keep(target, types)
 
     def check(self, target: str, results: Sequence[Mapping[str, Any]], *, defers: bool = False) -> None:
-        """Adds and widens columns for these results. If a result does not fit, raises ValueError and changes none.
+        """Adds and widens columns for these results.
+
+        If a result does not fit, raises ValueError and leaves all columns unchanged.
 
         Args:
-            defers: Whether to pass on a value that the sink will reject. The result of a window has no input row that
-                could become a dead letter, whereas the sink writer makes a dead letter of the result itself.
+            defers: Whether to pass on a value that the sink will reject. This is used for the result of a window, which
+                has no single input row that could become a dead letter. The sink writer then makes a dead letter of the
+                result itself.
         """
         sink = self._sinks.get(target)
         if sink is None:

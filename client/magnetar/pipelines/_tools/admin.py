@@ -40,7 +40,7 @@ from magnetar.pipelines._state.summary import StateSummary
 
 LOOKS = 4
 CHECK_S = 0.5
-"""Interval between checks. An instance that has just exited is still listed for a moment."""
+"""Interval between checks. Several are needed, because an instance stays listed for a moment after it exits."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -65,11 +65,12 @@ class Sink(Protocol):
     """A table or folder that receives the results of a pipeline. All methods block.
 
     A sink may also have a method `columns(writer)`, which returns a `Column` for each column of its table and raises
-    like `last`. Results are then checked against these columns, and their fields may be marked as MIXED or MISSING.
+    the same errors as `last`. Results are then checked against these columns, and their fields may be marked as MIXED
+    or MISSING.
 
     Attributes:
-        name: Identifies the target in the pipeline's state and in errors. It contains no secrets, and no host name so
-            that a database can move.
+        name: Identifies the target in the pipeline's state and in errors. It contains no secrets. It also omits the
+            host name, so that it stays the same if the database moves to another host.
         key: The column or columns by which a row replaces an earlier row, or None if rows are appended. `key_columns`
             returns them as a tuple.
         pause_s: The minimum time between two writes, in seconds.
