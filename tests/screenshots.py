@@ -1,4 +1,4 @@
-"""`make screenshots`: takes the pictures of the console for the README and the manual. It takes three minutes.
+"""`make screenshots`: takes the pictures of the console for the README and the manual. It takes four minutes.
 
 They show a healthy cluster, a topic whose shards were split and merged while it was in use, the segments of a topic,
 and a rebalance plan. The cluster runs in this process, on free ports and in a temporary directory. Needs `chromium`.
@@ -7,6 +7,7 @@ and a rebalance plan. The cluster runs in this process, on free ports and in a t
 from __future__ import annotations
 
 import asyncio
+import itertools
 import math
 import shutil
 import tempfile
@@ -22,6 +23,8 @@ from testing.console_world import fill
 PICTURES = Path(__file__).resolve().parents[1] / "docs/images"
 TOPICS = {"arrivals": 2_400, "delays": 180}
 SEGMENT_BYTES = 256 << 10
+WARM_UP_S = 25
+"""The console starts this late, so that the burst that fills the topics is not in its charts."""
 SECONDS = 150
 SPLIT_AT, SPLIT_AGAIN_AT, MERGE_AT = 30, 60, 100
 """Seconds after the first message."""
@@ -38,6 +41,8 @@ async def prepare(cluster: Cluster, client: Client) -> None:
     await fill(client, "radar", 100, SEGMENT_BYTES // 4)
     await add_bookies(cluster)
     await fill(client, "radar", 100, SEGMENT_BYTES // 4)
+    await client.admin.tier.set((cluster.folder / "archive").as_uri())
+    await client.admin.topics.policy("radar", offload_after=0, local_bytes=13 * SEGMENT_BYTES)
     for topic, count in TOPICS.items():
         await client.admin.topics.create(topic, shards=2)
         async with client.producer(topic) as producer:
@@ -45,7 +50,7 @@ async def prepare(cluster: Cluster, client: Client) -> None:
                 producer.send_nowait(b"flight %d" % number, key=f"gate-{number % 40}")
     await client.admin.topics.create("departures")
     await client.admin.subscriptions.create("departures", "board", type="queue", start=EARLIEST)
-    await client.admin.subscriptions.create("departures", "archive", type="stream", start=EARLIEST)
+    await client.admin.subscriptions.create("departures", "analytics", type="stream", start=EARLIEST)
 
 
 async def handle_departures(client: Client) -> None:
@@ -57,9 +62,9 @@ async def handle_departures(client: Client) -> None:
 
 
 async def publish_departures(client: Client) -> None:
-    """Publishes at a varying rate while shards are split and merged."""
+    """Publishes at a varying rate until the task is cancelled, and splits and merges shards meanwhile."""
     async with client.producer("departures") as producer:
-        for second in range(SECONDS):
+        for second in itertools.count():
             for number in range(int(300 + 250 * math.sin(second / 12))):
                 producer.send_nowait(b"flight %d is boarding" % number, key=f"gate-{number % 97}")
             if second in (SPLIT_AT, SPLIT_AGAIN_AT):
@@ -95,19 +100,23 @@ async def main() -> None:
             server = f"127.0.0.1:{(await cluster.start_broker(segment_bytes=SEGMENT_BYTES)).port}"
             async with connect(server) as client:
                 await prepare(cluster, client)
+                handling = asyncio.create_task(handle_departures(client))
+                publishing = asyncio.create_task(publish_departures(client))
+                await asyncio.sleep(WARM_UP_S)
                 console = ConsoleServer(server, 0)
                 address = console.start()
-                handling = asyncio.create_task(handle_departures(client))
-                await publish_departures(client)
+                await asyncio.sleep(SECONDS)
                 problems = (await client.admin.cluster.health()).problems
                 assert not problems, problems
-                await take_picture(address, "console.png", "light", "Busiest topics")
+                await take_picture(address, "console.png", "light", "Busiest topics", 800)
                 topic = f"{address}/topics/public/default/departures"
-                await take_picture(topic, "console-topic.png", "dark", "Shards over time", 1250)
+                await take_picture(topic, "console-topic.png", "dark", "Shards over time", 1230)
                 radar, plan = f"{address}/topics/public/default/radar", f"{address}/cluster/change/rebalance"
                 await take_picture(radar, "console-segments.png", "light", "rack eu-1a", height=None)
                 await take_picture(plan, "console-rebalance.png", "light", "Bytes per bookie", height=None)
                 handling.cancel()
+                publishing.cancel()
+                await asyncio.gather(handling, publishing, return_exceptions=True)
                 await asyncio.to_thread(console.stop)
 
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import re
 from html import unescape
+from pathlib import Path
 
 import httpx
 import pytest
@@ -93,6 +94,28 @@ async def test_a_rebalance_shows_its_plan_and_its_moves(
     assert "throttle 1.0 kB/s" in page
     await change(browser, f"{path}/change/throttle", throttle="2MB/s")
     assert (await rebalance.status()).throttle == 2_000_000
+
+
+@pytest.mark.slow
+async def test_archived_messages_are_drawn_counted_and_readable(
+    browser: httpx.AsyncClient, client: Client, broker: Broker, tmp_path: Path
+) -> None:
+    topic = "/topics/public/default/orders"
+    await fill(client, "orders", 4, SEGMENT_BYTES)
+    await client.admin.tier.set((tmp_path / "archive").as_uri())
+    assert "archive after never default" in await text_of(browser, f"{topic}/change/policy")
+    _, done = await change(browser, f"{topic}/change/policy", offload_after="0", local_retention="0")
+    assert "archive after immediately topic" in done
+    await client.admin.tier.offload("orders", wait=True)
+    async with asyncio.timeout(PATIENCE_S):
+        while any(one.messages for one in (await client.admin.topics.describe("orders")).shards[0].segments):
+            await broker.served.trim()
+    page = await text_of(browser, topic)
+    assert "messages stored 4 size before replication 256." in page
+    assert "only in the archive: 256." in page
+    assert "bookies 0 B - archive 256." in page
+    assert "/archive active 256." in await text_of(browser, "/storage")
+    assert len(links_on(await browser.get(f"{topic}/messages"), "/messages/1:")) == 4
 
 
 async def test_kafka_groups_of_any_name_are_listed_and_have_a_page(

@@ -4,10 +4,12 @@ from __future__ import annotations
 
 import random
 from collections.abc import Sequence
+from dataclasses import replace
+from datetime import UTC, datetime
 
 from starlette.requests import Request
 
-from magnetar.client import BookieDescription, SegmentDescription, ShardDescription, TopicDescription
+from magnetar.client import BookieDescription, SegmentDescription, ShardArchive, ShardDescription, TopicDescription
 from magnetar.console.data.query_cache import Seen
 from magnetar.console.rendering import rendered
 from magnetar.console.views.segments import segment_map
@@ -38,6 +40,16 @@ def test_replicas_are_drawn_by_rack_and_unavailable_ones_stand_out() -> None:
         ("other", "no bookie", {8: "missing"}),
     ]
     assert segment_map("t/n/t", [shard(1, [])], bookies) is None
+
+
+def test_the_archive_has_the_evicted_and_the_uploaded_segments() -> None:
+    whole = shard(1, ["a"] * 5)
+    archive = ShardArchive(0, 3, 3, 300, 200, datetime(2026, 1, 1, tzinfo=UTC), None)
+    local, archived = segment_map("t/n/t", [replace(whole, segments=whole.segments[2:], archive=archive)]).rows
+    assert [round(block.x) for block in local.blocks] == [25, 33, 42]
+    assert [(round(block.x), round(block.width)) for block in archived.blocks] == [(0, 24), (25, 7)]
+    [only] = segment_map("t/n/t", [replace(whole, segments=(), archive=archive)]).rows
+    assert (only.label, len(only.blocks), only.total) == ("archive", 1, "300 B")
 
 
 def test_a_huge_topic_has_a_bounded_page_that_counts_every_drawn_replica() -> None:

@@ -51,9 +51,15 @@ _POLICY = (
         choices=("", "prefer", "strict"),
         hint="strict: two racks must store each message",
     ),
+    FormField("offload_after", "archive after", hint="age at which a segment is uploaded, such as 1h, or never"),
+    FormField("local_retention", "local retention time", hint="for archived segments on bookies, such as 4h"),
+    FormField("local_bytes", "local retention size", hint="on bookies per shard, such as 10GB"),
 )
 _PARSERS: Mapping[str, Callable[[str], object]] = {
     **dict.fromkeys(("auto", "quota_action", "replicas", "racks"), str.strip),
+    "offload_after": lambda text: "never" if text.strip() == "never" else parse_period(text),
+    "local_retention": parse_period,
+    "local_bytes": parse_size,
     "quota_bytes": parse_size,
     "split_above": parse_traffic,
     "retention": parse_period,
@@ -251,6 +257,8 @@ def _policy_value(name: str, values: Values) -> Any:
 
 
 def _shown(name: str, value: object) -> str:
+    if name == "offload_after" and not value:
+        return "never" if value is None else "immediately"
     if not value:
         return "none"
     if isinstance(value, timedelta):

@@ -173,6 +173,8 @@ def from_message(whole: Left, id: MessageId) -> Left:
 def message_bytes(shard: ShardDescription) -> int:
     """The approximate size of a message of this shard."""
     messages = sum(segment.messages for segment in shard.segments)
+    if not messages and shard.archive is not None:
+        return shard.archive.bytes // max(1, shard.archive.end_offset - shard.archive.start_offset)
     return sum(segment.bytes for segment in shard.segments) // max(1, messages)
 
 

@@ -57,7 +57,7 @@ NAMES_S = 30.0
 """Interval between queries for the names of all topics, or for the state of all ledgers."""
 
 LISTS_S = 10.0
-"""Interval between queries for the lists of consumer groups, schemas, grants and tokens."""
+"""Interval between queries for the lists of consumer groups, schemas, grants and tokens, and for the archive."""
 
 LARGEST = 1_000
 """The number of topics that are ranked by size."""
@@ -232,8 +232,9 @@ class LivePages:
         bookies = get("bookies", admin.bookies.list)
         repair = get("repair", lambda: admin.cluster.repair(dry_run=True))
         moves = get("rebalancing", admin.rebalance.list)
+        tier = get("tier", admin.tier.status, LISTS_S)
         return storage_page(
-            *await asyncio.gather(bookies, repair, moves, self._traffic(), self._usage()),
+            *await asyncio.gather(bookies, repair, moves, self._traffic(), self._usage(), tier),
             may_change=self._may_change_servers,
         )
 

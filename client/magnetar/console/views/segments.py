@@ -36,7 +36,10 @@ FILLED = 0.88
 VACANT = ""
 """Stands in a segment's list of bookies for a replica that no bookie has."""
 
-KINDS = {"closed": "closed", "writing": "being written", "missing": "replica unavailable"}
+EVICTED_COLUMNS = 3
+"""The width of the block for the messages that are only in the archive, however many there are."""
+
+KINDS = {"closed": "closed", "writing": "being written", "missing": "replica unavailable", "archived": "archived"}
 
 
 @dataclass(frozen=True, slots=True)
@@ -53,6 +56,11 @@ def shard_bytes(shard: ShardDescription) -> int:
     return sum(segment.bytes for segment in shard.segments)
 
 
+def total_bytes(shard: ShardDescription) -> int:
+    """Returns the size of the shard's messages. A message that is both on bookies and archived counts once."""
+    return shard_bytes(shard) + (shard.archive.evicted_bytes if shard.archive else 0)
+
+
 def segment_map(
     topic: str, shards: Sequence[ShardDescription], bookies: Sequence[BookieDescription] = ()
 ) -> SegmentMap | None:
@@ -60,25 +68,34 @@ def segment_map(
 
     `bookies` provides the racks, states and links. It is empty for a user who may not view the cluster.
     """
-    stored = [shard for shard in shards if shard.segments]
+    stored = [shard for shard in shards if shard.segments or shard.archive]
     if not stored:
         return None
-    drawn = sorted(nlargest(SHARDS_MAX, stored, key=shard_bytes), key=lambda shard: shard.shard)
+    drawn = sorted(nlargest(SHARDS_MAX, stored, key=total_bytes), key=lambda shard: shard.shard)
     per_column = max(1, -(-sum(len(shard.segments) for shard in drawn) // COLUMNS_MAX))
-    counts = [-(-len(shard.segments) // per_column) for shard in drawn]
+    counts = [-(-len(shard.segments) // per_column) + _evicted_columns(shard) for shard in drawn]
     width = 100 / max(COLUMNS_MIN, sum(counts) + SHARD_GAP * (len(drawn) - 1))
-    x, spans, columns = 0.0, [], []
+    x, spans, columns, archived = 0.0, [], [], []
     for shard, count in zip(drawn, counts, strict=True):
         span = round((count - 1 + FILLED) * width, 2)
         spans.append(ShardSpan(shard.shard, shard_path(topic, shard.shard), round(x, 2), span))
+        if _evicted_columns(shard):
+            archived.append(_evicted_block(x, width, shard))
+            x += EVICTED_COLUMNS * width
         for start in range(0, len(shard.segments), per_column):
             columns.append(_column(x, width, shard, shard.segments[start : start + per_column]))
+            archived += _archived_blocks(columns[-1], shard)
             x += width
         x += SHARD_GAP * width
     rows = _bookie_rows(columns, {one.id: one for one in bookies})
+    if archives := [shard.archive for shard in drawn if shard.archive]:
+        rows.append(MapRow("object store", "archive", "", archived, human_bytes(sum(one.bytes for one in archives))))
+    note = _note(per_column, len(stored))
+    if any(map(_evicted_columns, drawn)):
+        note += " A wide block stands for all older segments, which are only in the archive."
     kinds = {block.kind for row in rows for block in row.blocks}
     legend = [(kind, text) for kind, text in KINDS.items() if kind in kinds]
-    return SegmentMap(spans, rows, legend, _note(per_column, len(stored)))
+    return SegmentMap(spans, rows, legend, note)
 
 
 def _column(x: float, width: float, shard: ShardDescription, segments: Sequence[SegmentDescription]) -> _Column:
@@ -87,6 +104,28 @@ def _column(x: float, width: float, shard: ShardDescription, segments: Sequence[
     title = f"Shard {shard.shard}, {name}: {size} from offset {segments[0].first_offset:,}"
     replicas = Counter(bookie for one in segments for bookie in one.ensemble)
     return _Column(round(x, 2), round(FILLED * width, 2), segments, title, replicas)
+
+
+def _local_start(shard: ShardDescription) -> int:
+    return shard.segments[0].first_offset if shard.segments else shard.end_offset
+
+
+def _evicted_columns(shard: ShardDescription) -> int:
+    return EVICTED_COLUMNS if shard.archive and shard.archive.start_offset < _local_start(shard) else 0
+
+
+def _evicted_block(x: float, width: float, shard: ShardDescription) -> Block:
+    assert shard.archive is not None
+    size, start = human_bytes(shard.archive.evicted_bytes), shard.archive.start_offset
+    title = f"Shard {shard.shard}, only in the archive: {size} from offset {start:,}"
+    return Block("archived", round(x, 2), round((EVICTED_COLUMNS - 1 + FILLED) * width, 2), 100, title)
+
+
+def _archived_blocks(column: _Column, shard: ShardDescription) -> list[Block]:
+    """Returns a block for the column's segments that are completely uploaded, if there are any."""
+    end = shard.archive.end_offset if shard.archive else 0
+    held = sum(one.first_offset < one.first_offset + one.messages <= end for one in column.segments)
+    return [_block("archived", column, held)] if held else []
 
 
 def _bookie_rows(columns: Sequence[_Column], known: Mapping[str, BookieDescription]) -> list[MapRow]:

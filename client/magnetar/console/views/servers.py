@@ -31,7 +31,7 @@ from magnetar.console.widgets.page import (
     short,
     topic_path,
 )
-from magnetar.text.format import human_bytes, number_of, rough_period
+from magnetar.text.format import human_bytes, human_seconds, number_of, rough_period
 from magnetar.text.quantities import human_rate
 
 if TYPE_CHECKING:
@@ -43,6 +43,7 @@ if TYPE_CHECKING:
         ClusterUsage,
         RebalanceOperation,
         RepairStatus,
+        TierStatus,
     )
     from magnetar.console.data.query_cache import Seen
 
@@ -104,6 +105,7 @@ def storage_page(
     moves: Seen[list[RebalanceOperation]],
     traffic: Seen[ClusterTraffic],
     usage: Seen[ClusterUsage],
+    tier: Seen[TierStatus],
     *,
     may_change: bool = False,
 ) -> Page:
@@ -114,9 +116,10 @@ def storage_page(
         if found
         else "",
         actions=[("Rebalance", "/cluster/change/rebalance")] if may_change else [],
-        remarks=missing([bookies, repair, moves, traffic, usage]),
+        remarks=missing([bookies, repair, moves, traffic, usage, tier]),
         sections=[
             bookies_section(bookies, "", may_change=may_change),
+            *_archive(tier.value),
             usage_section(usage, LARGEST_SHOWN),
             kept_section(traffic),
             _repair(repair),
@@ -213,6 +216,21 @@ def fullest_disk(bookies: Sequence[BookieDescription]) -> Figure:
     return Figure(str(percent), "%", f"fullest disk: {bookie}" if len(used) > 1 else "of the disk is used")
 
 
+def _archive(tier: TierStatus | None) -> list[Section]:
+    if tier is None or tier.state == "unset":
+        return []
+    row = (
+        Cell(tier.url, is_code=True),
+        Cell(tier.state, tone="" if tier.state == "active" else "warn", is_state=True),
+        measured(human_bytes(tier.archived_bytes)),
+        number(tier.objects),
+        measured(human_bytes(tier.waiting_bytes)),
+        measured(human_seconds(tier.upload_lag_s)),
+    )
+    columns = ("object store", "state", "archived", "objects", "waiting for upload", "upload lag")
+    return [Section("Archive", columns, [row], remarks=[remark("bad", problem) for problem in tier.problems])]
+
+
 def _repair(repair: Seen[RepairStatus]) -> Section:
     found = repair.value
     if found is None:
@@ -246,7 +264,7 @@ def usage_section(usage: Seen[ClusterUsage], rows_max: int) -> Section:
         ],
         "No data is stored.",
         [remark("warn", f"Broker {id} did not report, so its newest data is not counted") for id in found.silent],
-        "Sizes include replicas. Data stays while a subscription needs it or the topic's retention policy keeps it.",
+        "Sizes count all replicas on bookies. Data stays while a subscription or the retention policy needs it.",
     )
 
 

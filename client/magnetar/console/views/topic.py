@@ -10,7 +10,7 @@ from itertools import islice
 from typing import TYPE_CHECKING
 from urllib.parse import quote
 
-from magnetar.console.views.segments import segment_map, shard_bytes
+from magnetar.console.views.segments import segment_map, shard_bytes, total_bytes
 from magnetar.console.views.staleness import empty, missing
 from magnetar.console.views.topic_list import topic_bytes, waiting
 from magnetar.console.widgets.chart import Chart
@@ -21,6 +21,7 @@ from magnetar.console.widgets.page import (
     Piece,
     Remark,
     Section,
+    bar,
     bookie_path,
     broker_path,
     change_path,
@@ -88,6 +89,7 @@ def topic_page(
         shards=None if found is None else shard_map(found),
         segments=segment_map(name, shards, bookies),
         sections=[
+            *_tiers(shards),
             _subscriptions(name, subscriptions),
             _shards(name, topic, links=bool(bookies)),
             *_cuts(() if found is None else found.cuts),
@@ -113,6 +115,30 @@ def _figures(topic: TopicDescription) -> list[Figure]:
     size, _, unit = human_bytes(topic_bytes(topic)).partition(" ")
     messages = sum(shard.end_offset - shard.start_offset for shard in topic.shards)
     return [Figure(f"{messages:,}", "", "messages stored"), Figure(size, unit, "size before replication")]
+
+
+def _tiers(shards: Sequence[ShardDescription]) -> list[Section]:
+    """Returns the size and the oldest message of each storage tier, or nothing if no message is archived."""
+    archives = [shard.archive for shard in shards if shard.archive]
+    if not archives:
+        return []
+    # A shard without an archive does not report the time of its oldest message, so the minimum is then unknown.
+    local = [shard.archive.oldest_local if shard.archive else None for shard in shards if shard_bytes(shard)]
+    tiers = (
+        ("bookies", sum(map(shard_bytes, shards)), min(filter(None, local)) if local and all(local) else None),
+        ("archive", sum(one.bytes for one in archives), min(one.oldest for one in archives)),
+    )
+    total = sum(map(total_bytes, shards))
+    rows = [
+        (
+            Cell(tier),
+            bar(measured(human_bytes(size)), size, total),
+            Cell(f"{oldest:%Y-%m-%d %H:%M:%S}" if oldest else "-"),
+        )
+        for tier, size, oldest in tiers
+    ]
+    note = "Sizes are before replication. Recently archived messages are in both tiers."
+    return [Section("Storage tiers", ("tier", "size", "oldest message (UTC)"), rows, note=note)]
 
 
 def _subscriptions(topic: str, subscriptions: Seen[list[SubscriptionSummary]]) -> Section:
@@ -206,6 +232,7 @@ def shard_page(
         segments=segment_map(name, [shard], bookies),
         sections=[
             Section("", _SHARD_COLUMNS, [_shard(name, shard, links=bool(bookies))]),
+            *_tiers([shard]),
             Section("Segments, newest first", columns, rows, "The shard has no segments on bookies.", note=note),
         ],
         links=paging.links(len(shard.segments)),

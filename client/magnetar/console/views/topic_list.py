@@ -10,6 +10,7 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING
 from urllib.parse import urlencode
 
+from magnetar.console.views.segments import total_bytes
 from magnetar.console.views.staleness import empty, missing
 from magnetar.console.widgets.page import (
     Cell,
@@ -166,7 +167,7 @@ def _rates(name: str, rates: Mapping[str, TopicTraffic] | None) -> tuple[Cell, C
 
 
 def topic_bytes(topic: TopicDescription) -> int:
-    return sum(segment.bytes for shard in topic.shards for segment in shard.segments)
+    return sum(map(total_bytes, topic.shards))
 
 
 def waiting(subscription: SubscriptionSummary) -> Cell:
