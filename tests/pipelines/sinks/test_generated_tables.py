@@ -143,7 +143,9 @@ def new_table(request, tmp_path, monkeypatch):
         if kind == "iceberg":
             from pyiceberg.catalog import load_catalog
 
-            return load_catalog().load_table(f"shop.{name}").scan().to_arrow().to_pylist()
+            scan = load_catalog().load_table(f"shop.{name}").scan()
+            # pyiceberg cannot build an empty Arrow table that has a nested UUID.
+            return scan.to_arrow().to_pylist() if list(scan.plan_files()) else []
         if kind == "postgres":
             import psycopg
 
