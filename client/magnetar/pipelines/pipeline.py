@@ -119,7 +119,7 @@ class Pipeline:
         if isinstance(to, str) or not hasattr(to, "write"):
             return full_topic(to)  # type: ignore[arg-type]  # It raises InvalidArgument if `to` is not a str.
         for other in self.sinks.keys() - {to.name}:
-            # Each sink would mistake the other's result numbers for its own, and lose results.
+            # With two sinks for one table, each would mistake the other's result numbers for its own, and lose results.
             if _place(other) == _place(to.name):
                 raise InvalidArgument(
                     f"two targets refer to the same table: use the same path for both: {other}, {to.name}"

@@ -3,7 +3,7 @@
 1. Probe the disk and gRPC.
 2. Make the load ready, and warm up.
 3. For each run: read the counters of the kernel and the servers, run, read them again.
-4. Probe again. The better result is the limit, because other work on the machine can only lower it.
+4. Probe again. The better result is the limit, because other work on the machine can only make a probe slower.
 """
 
 from __future__ import annotations

@@ -171,7 +171,7 @@ class Printer:
     async def print(self, messages: Sequence[Message]) -> None:
         """Prints the messages.
 
-        Raises BrokenPipeError if the reader has gone. Messages that it may not have used are not acknowledged.
+        Raises BrokenPipeError if the reader has gone. Messages that the reader may not have used are not acknowledged.
         """
         if messages:
             await self._stdout.write(as_text(messages, self._shape, name_topics=self._name_topics))

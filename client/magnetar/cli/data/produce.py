@@ -43,7 +43,7 @@ GROUPS_IN_FLIGHT_MAX = 4
 PENDING_BYTES_MAX = 1 << 40
 """Effectively disables the producer's own limit.
 
-If a group had to wait for capacity, the next group could overtake it.
+With a limit, a group might have to wait for capacity, and the next group could overtake it.
 """
 
 
@@ -118,7 +118,7 @@ def produce(
     async def send(client: Client) -> None:
         producer = client.producer(topic, compression=compression.value, max_pending_bytes=PENDING_BYTES_MAX)
         groups = with_schema(client, topic, messages()) if schema else messages()
-        # Read before the producer is opened, so that input that cannot be read creates no topic.
+        # Start reading before the producer is opened, so that no topic is created if the input is unreadable.
         if (first := await anext(groups, None)) is not None:
             if not schema:
                 await warn_if_schema_is_unused(client, topic, first[0][0])

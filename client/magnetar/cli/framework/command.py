@@ -84,7 +84,7 @@ def not_empty(text: str) -> str:
 
 
 def directory(text: str) -> Path:
-    """Parses an option that names a directory. An empty name would be the current directory."""
+    """Parses an option that names a directory. Rejects an empty name, which would mean the current directory."""
     return Path(not_empty(text))
 
 

@@ -115,7 +115,8 @@ class Header:
     """The header of a CSV file.
 
     Attributes:
-        row: The raw header row. None if there is only one column, because a value may then equal the column name.
+        row: The raw header row. None if there is only one column, because a data row may then equal the header and must
+            not be skipped as a repeated header.
     """
 
     line: int

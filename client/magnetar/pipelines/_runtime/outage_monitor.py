@@ -84,7 +84,7 @@ class OutageMonitor:
                 if not self._is_reported:
                     self._is_reported = True
                     self._report(f"the cluster is not responding: waiting until {self.what}")
-                if is_ending():  # Cancel repeatedly, because each consumer and producer would wait while closing.
+                if is_ending():  # Cancel repeatedly: closing each consumer or producer waits for the cluster again.
                     was_cancelled = task.cancel()
         except asyncio.CancelledError:
             task.cancel()

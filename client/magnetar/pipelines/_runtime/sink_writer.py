@@ -257,7 +257,7 @@ class SinkWriter:
                 self.sink.write(self._writer, has, results[-1][0], rows, deleted=deleted)
             else:
                 self.sink.write(self._writer, has, results[-1][0], rows)
-        except SinkRejected as error:  # Every restart would fail with the same error.
+        except SinkRejected as error:  # A restart would fail in the same way, so suggest a remedy.
             is_about_rows = isinstance(error, RowsRejected) and bool(pending)
             if is_about_rows and self.dead_letters is not None:
                 raise

@@ -166,7 +166,7 @@ class Queries:
         results: dict[str, list[StepResult]] = {}
         dead: list[tuple[int, str]] = []
         group, places = RowGroup.of(rows), range(len(rows)) if topic not in self._tables else _new_places(rows)
-        if len(places) < len(group):  # A table skips rows that are read again, because they would undo later changes.
+        if len(places) < len(group):  # A table skips reread rows, because applying them again would undo later changes.
             group = RowGroup([group[index] for index in places])
         for part in self._growing[topic].parts(self._columns[topic], group):
             self._grow(topic, part.columns)

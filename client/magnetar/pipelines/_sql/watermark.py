@@ -236,7 +236,7 @@ class StepWatermarks:
             known.end_since, known.published_us = None, max(published)
             self._first_published_us = min(self._first_published_us, published[timed])
             self._see(stream, min(times[timed], published[timed]), known.watermark)
-        if time.versions:  # Table versions are kept in the state.
+        if time.versions:  # Table versions are kept in the state, so no row has to be read again after a restart.
             return bounds
         if NEVER in published:
             self._around = times[0] if self._around == NEVER else self._around

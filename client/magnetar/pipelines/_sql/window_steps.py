@@ -170,7 +170,10 @@ class WindowStep:
             history.load(table.append_column(AFTER, pa.array(after, pa.int64())))
 
     def _begin_history(self, topic: str, columns: TopicColumns) -> None:
-        """Seeds the history with each key's newest row. The pipeline may have read the table before this step."""
+        """Seeds the history with each key's newest row.
+
+        This is needed if the pipeline read the table before this step was added, because those rows are not read again.
+        """
         newest = iter(self._state.rows(f"table/{topic}").items())
         while some := list(islice(newest, LOADED_ROWS)):
             table, _ = to_rows(

@@ -163,7 +163,7 @@ class ResultColumns:
                 type = types.get(name)
                 if value is None:
                     if type is None and (column := self._table_column(target, name)) and column.nullable:
-                        # If the value were omitted, the column would get its default.
+                        # Add the column so that NULL is written. If it were omitted, it would get its default.
                         types[name] = type_name(type_for(column))
                 elif not _is_plain(type, value):
                     try:

@@ -135,7 +135,7 @@ async def reset_pipeline(client: Client, name: str, start: Position) -> None:
             with suppress(TopicNotFound):  # The next run creates the topic and the subscription.
                 await _place(client, topic, subscription, EARLIEST if topic in tables else start)
         await _store_reset(producer, newest, summary)
-        # The previous reset may have been interrupted at this point.
+        # Cover two generations, because the previous reset may have been interrupted before this deletion.
         await _delete_subscriptions(client, state, name, range(generation - 2, generation))
 
 

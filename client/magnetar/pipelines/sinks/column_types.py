@@ -67,7 +67,10 @@ def is_list(type: pa.DataType) -> bool:
 
 
 def matching_names(names: Collection[str], known: Collection[str]) -> dict[str, str]:
-    """Maps names to the known names that they refer to. A name matches in another case only if that is unambiguous."""
+    """Maps names to the known names that they refer to.
+
+    A name that differs in upper and lower case matches only if that is unambiguous.
+    """
     found = {name: name for name in names if name in known}
     for name in names:
         if name not in found:

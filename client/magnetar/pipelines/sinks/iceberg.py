@@ -286,7 +286,7 @@ def _delete(table: Table, transaction: Transaction, changes: Changes) -> None:
 
 
 def _candidates(keys: pa.Table) -> BooleanExpression:
-    """Returns a filter by which the statistics of files rule out most files that contain none of the keys."""
+    """Returns a filter that lets a scan use file statistics to skip most files that contain none of the keys."""
     from pyiceberg.expressions import AlwaysTrue, GreaterThanOrEqual, In, LessThanOrEqual, Reference
 
     found: BooleanExpression = AlwaysTrue()

@@ -1,7 +1,8 @@
 """Sink for a PostgreSQL table. The last result number is stored in `_magnetar_results`, in the same schema.
 
-The number is keyed by the target's name in the pipeline, not by the table. A DSN can be written in many ways, and
-targets with different names number their results separately even if they refer to the same table.
+The number is keyed by the target's name in the pipeline, not by the table. A DSN can be written in many ways, so
+targets with different names may refer to the same table. Such targets number their results separately, and each needs
+its own stored number.
 """
 
 from __future__ import annotations
@@ -112,8 +113,8 @@ class Postgres:
             key: The column or columns by which rows are replaced and deleted. The table must have a primary key or a
                 unique index on them. By default, rows are appended.
             name: A name for the database within this pipeline. Needed if the pipeline writes to two databases that have
-                the same name on different servers. Stored results are counted under this name, so keep it when the
-                database moves.
+                the same name on different servers. Stored results are counted under this name, so keep the name when
+                the database moves.
 
         Raises:
             InvalidArgument: `dsn` is not a string, or `table`, `key` or `name` is not valid.
@@ -189,7 +190,7 @@ class Postgres:
     def _columns(self, database: psycopg.Connection[Any]) -> list[Column]:
         """Returns the table's columns, or an empty list if the table does not exist.
 
-        PostgreSQL checks NOT NULL itself, because a trigger may fill in the value.
+        The NOT NULL check is left to PostgreSQL, because a trigger may fill in a missing value.
         """
         found = database.execute(_COLUMNS, (self._table,))
         return [

@@ -88,7 +88,10 @@ def column_of(name: str, declared: str, *, nullable: bool = True) -> Column:
 
 
 def unlimited_type(column: Column) -> str | None:
-    """Returns a column's type without its limits, if PostgreSQL rounds text to them that no converter has parsed."""
+    """Returns a column's type without its limits, if PostgreSQL may round values to those limits unnoticed.
+
+    This is the case for values that are passed as text, which no converter has parsed and checked.
+    """
     declared = column.declared or ""
     if column.type != pa.string() or not _ROUNDS.fullmatch(declared):
         return None

@@ -1,8 +1,9 @@
 """Converts single values to the type of a table's column, exactly or not at all.
 
 A value may change its form, but never its meaning: 3.0 becomes the integer 3, and a date becomes ISO 8601 text. A
-64-bit float stands for the shortest decimal number that identifies it, so 19.99 converts in both directions. A 32-bit
-float does not, because readers widen it to 19.989999771118164. A timestamp without a time zone is taken as UTC.
+64-bit float stands for the shortest decimal number that identifies it, so 19.99 converts in both directions. This does
+not hold for a 32-bit float, because readers widen its 19.99 to 19.989999771118164. A timestamp without a time zone is
+taken as UTC.
 
 Pure: this module does no I/O.
 """
@@ -241,7 +242,10 @@ def _in_microseconds(text: str) -> str:
 
 
 def to_time_text(value: Any) -> str | None:
-    """Converts a value to text that a database parses as an interval or a time. It would round off nanoseconds."""
+    """Converts a value to text that a database parses as an interval or a time.
+
+    A value with nanoseconds is rejected, because the database would round them off.
+    """
     if (value := parsed(value)) is None:
         return None
     if "\0" in (text := to_text(value)) or _TIME_BELOW_MICROSECONDS.search(text):
