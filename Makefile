@@ -13,7 +13,7 @@ PYTEST := $(BIN)/python -m pytest -n 5 --dist worksteal
 PROTO_FILES := $(wildcard proto/magnetar/v1/*.proto proto/magnetar/etcd/*.proto)
 
 .DEFAULT_GOAL := help
-.PHONY: help docs demo screenshots test test-integration test-system test-all test-fast test-delayed test-other-python cluster-test kafka-clients kubernetes packaging lake-engines full-size sim sim-pipelines soak takeover tls-cost hand-off cuts repair rebalance bench bench-check bench-released bench-peers bench-pipelines bench-backlog allocations
+.PHONY: help docs demo screenshots test test-integration test-system test-all test-fast test-delayed test-other-python cluster-test kafka-clients kubernetes packaging lake-engines full-size sim sim-pipelines sim-tiers soak takeover tls-cost hand-off cuts repair rebalance bench bench-check bench-released bench-peers bench-pipelines bench-backlog allocations
 .PHONY: test-lowest fuzz check tiers-check helm minio proto proto-check kafka-tables deploy-check clean
 
 help: ## List the targets
@@ -77,6 +77,9 @@ sim: $(VENV)/.dev ## Simulate clusters with faults; SEEDS=n runs n seeds, FIRST=
 fuzz: $(VENV)/.dev ## Fuzz the decoders of batches, Kafka requests and Kafka records with atheris; FUZZ_S=300 sets the seconds per decoder
 	$(BIN)/python -m pip install -q 'atheris>=3,<4'
 	for target in $(or $(ONLY),batch requests records); do $(BIN)/python tests/fuzz/run.py $$target $(or $(FUZZ_S),300) || exit; done
+
+sim-tiers: $(VENV)/.dev ## Simulate clusters with tiered storage and a faulty object store; SEEDS=n, or SEED=x to repeat one
+	$(BIN)/python tests/simulation/tiers.py $(if $(SEED),--seed $(SEED),--seeds $(or $(SEEDS),100) $(if $(FIRST),--first $(FIRST)))
 
 sim-pipelines: $(VENV)/.dev ## Simulate pipelines whose instances are killed, paused and replaced; SEEDS=n runs n seeds, SEED=x repeats one seed
 	$(BIN)/python tests/simulation/pipelines.py $(if $(SEED),--seed $(SEED),--seeds $(or $(SEEDS),100) $(if $(FIRST),--first $(FIRST)))

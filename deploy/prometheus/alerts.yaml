@@ -220,6 +220,27 @@ groups:
         annotations:
           summary: "no bookie has checked for missing copies for 15 minutes"
           description: The bookies cannot reach the metadata store, or it has an unreadable record. See their logs.
+      - alert: MagnetarUploadsLag
+        expr: magnetar_tier_upload_lag_seconds > 3600
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: "uploads to the object store are more than an hour behind, so the bookies keep more"
+          description: Fix the cause that `magnetar tier status` shows before the bookies fill up.
+      - alert: MagnetarArchiveDamaged
+        expr: magnetar_tier_damaged_objects > 0
+        for: 5m
+        labels: {severity: critical}
+        annotations:
+          summary: "an object in the archive is missing or damaged"
+          description: Run `magnetar tier status`, which names the object and the remedy.
+      - alert: MagnetarTierConflict
+        expr: magnetar_tier_conflict == 1
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: "tiering has stopped, because a copy of the cluster has used the same object store"
+          description: Stop the copy, then run `magnetar tier resume --take-over`.
       - alert: MagnetarExpiryPaused
         expr: magnetar_broker_expiry_paused == 1
         for: 5m

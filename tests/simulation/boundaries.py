@@ -69,6 +69,8 @@ class Boundaries:
         """Hears of each shard whose epoch grew."""
         self.on_drained: Callable[[str, int, int, Drained], None] = lambda by, shard, subscription, record: None
         """Hears who recorded how far a subscription is in a sealed shard."""
+        self.on_shard: Callable[[ShardRecord], None] = lambda record: None
+        """Called with each shard record that is written."""
         self.copies = Copies(fail, keyspace)
         self.lineages = Lineages(fail)
         self.strict: StrictRacks | None = None
@@ -204,6 +206,7 @@ class Boundaries:
         before = self._shards.get(record.shard_id)
         self._shards[record.shard_id] = record
         self.lineages.put(record)
+        self.on_shard(record)
         if before is not None and record.epoch < before.epoch:
             self._fail(f"epoch: a shard's epoch fell: {before} {record}")
         owner, old = record.owner, None if before is None else before.owner

@@ -21,6 +21,8 @@ CHANGES = (*RECORDS.values(), *FIELDS)
 """What a transaction may write: a record of some kind, or a field of a shard's record."""
 OF_CUTS = ("state", "drained")
 """What those write that split or merge shards, and that say how far a subscription is in the old ones."""
+OF_TIERS = ("create object", "read object", "archive", "delete object")
+"""The steps of an upload, and the changes that trim an archive and sweep its objects."""
 
 
 class Moments:
@@ -56,9 +58,12 @@ class Moments:
         """This process asks for these changes, or they are applied now."""
         if self._awaited and by.startswith("broker"):
             for change in self._changes(operations):
-                awaited = self._awaited.pop((change, applied), None)
-                if awaited is not None:
-                    awaited.set_result(by)
+                self.passed(by, change, applied=applied)
+
+    def passed(self, by: str, change: str, *, applied: bool) -> None:
+        """Like `reached`, but for a single change, which may also be a request to the object store."""
+        if by.startswith("broker") and (awaited := self._awaited.pop((change, applied), None)) is not None:
+            awaited.set_result(by)
 
     def _changes(self, operations: Sequence[Operation]) -> Iterator[str]:
         for operation in operations:
@@ -72,4 +77,8 @@ class Moments:
             elif kind is KeyKind.SHARD:
                 after = decode_shard(operation.value)
                 before = self._boundaries.shard(after.shard_id)
-                yield from (name for name in (*FIELDS, "state") if getattr(before, name, None) != getattr(after, name))
+                yield from (
+                    name
+                    for name in (*FIELDS, "state", "archive")
+                    if getattr(before, name, None) != getattr(after, name)
+                )

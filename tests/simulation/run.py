@@ -162,7 +162,7 @@ class Simulation:
         world = self.world
         world.transcript.note("seed", self.seed, "faults", ", ".join(self.faults.kinds), self.workload.scene)
         await world.start()
-        await self.workload.prepare()
+        await self._prepare()
         if not self.is_calm:
             self.faults.start()
         kept = await self.workload.shards_of(KEPT)
@@ -196,7 +196,13 @@ class Simulation:
             await self.rebalancing.stop()
         if scheduling is not None and (problem := await scheduling.finish(HEALED_S)):
             self._fail(problem)
-        await verify(world, self.workload, self.beginnings)
+        await self._verify()
+
+    async def _prepare(self) -> None:
+        await self.workload.prepare()
+
+    async def _verify(self) -> None:
+        await verify(self.world, self.workload, self.beginnings)
 
     def _fail(self, words: str) -> NoReturn:
         violation = Violation(words)

@@ -40,3 +40,9 @@ def test_an_unknown_bug_to_plant_is_answered_with_the_known_ones() -> None:
     assert result.returncode == 2
     assert "--plant must be all or one of: " in result.stderr
     assert "Traceback" not in result.stderr
+
+
+def test_seeds_with_tiered_storage_violate_nothing() -> None:
+    command = [sys.executable, str(RUN.with_name("tiers.py")), "--seeds", "2", "--first", "1"]
+    result = subprocess.run(command, capture_output=True, text=True)
+    assert result.returncode == 0, result.stdout[-4000:] + result.stderr

@@ -36,6 +36,7 @@ from magnetar.client.client import Client
 from magnetar.ledger.transport.bookie_directory import BookieDirectory
 from magnetar.managed_log.cursors.cursor import Cursor
 from magnetar.managed_log.settings import LogSettings
+from magnetar.managed_log.tier_access import TierSettings
 from magnetar.metadata.cluster.instance import join_cluster
 from magnetar.metadata.model.keyspace import Keyspace
 from magnetar.metadata.model.records import BookieRegistration, Drained, PlacementPolicy, Policy, RackMode
@@ -119,6 +120,7 @@ class World:
         """Starts what a bookie's process does beside storing; what it returns is stopped in its stead."""
         self.on_served: Callable[[int, Mapping[str, Cursor]], None] = lambda shard, cursors: None
         """Hears of each shard that has a new owner, and of the cursors that it found."""
+        self.tier_settings: Callable[[Process], TierSettings | None] = lambda process: None
         self._broker_offsets_us = {0}
         self._replaced_at: dict[int, float] = {}
         self._dead: list[Any] = []
@@ -430,6 +432,7 @@ class World:
                 cursor_ledger_snapshots=0,
                 lacking_rack_s=LACKING_RACK_S,
             ),
+            tier_settings=self.tier_settings(process),
             schedule_target=lambda *_: ScheduleClient(self.client(process, SCHEDULE_TIMEOUT_S)),
         )
         self._observe_its_own_hand_offs(broker)

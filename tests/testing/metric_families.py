@@ -9,6 +9,7 @@ from magnetar.bookie.metrics import BookieMetrics
 from magnetar.broker.health.clock_task import ClockMetrics
 from magnetar.kafka.network.metrics import KafkaMetrics
 from magnetar.ledger.metrics import LedgerMetrics
+from magnetar.managed_log.tier_metrics import TierMetrics
 from magnetar.metadata.server.metrics import ServerMetrics
 from magnetar.node.audit import AuditLog
 from magnetar.node.certificates import new_authority
@@ -25,6 +26,7 @@ def registry_of_all_roles() -> CollectorRegistry:
     BookieMetrics(registry, "bookie0")
     BrokerMetrics(registry)
     ClockMetrics(registry)
+    TierMetrics(registry)
     LedgerMetrics.of(registry)
     ServerMetrics(registry)
     RepairMetrics.of(registry)

@@ -127,14 +127,16 @@ class Offloader:
             while (segment := await self._due_segment()) is not None:
                 self._check_writable()
                 self._is_uploading = True
-                size_bytes = part_bytes(segment.bytes, self._tier.settings.part_bytes)
-                async with self._tier.uploads.transfer(size_bytes):
-                    self._check_writable()
-                    if folder is None or segment.end_offset > prepared_below:
+                if folder is None or segment.end_offset > prepared_below:
+                    async with self._tier.uploads.transfer(0):  # A shard that has to wait uses none of the rate.
+                        self._check_writable()
                         # Messages that are published after this point may use schemas that the description lacks.
                         record = self._shard.record
                         prepared_below = max((one.end_offset for one in record.segments), default=0)
                         folder = await self._prepare(record)
+                size_bytes = part_bytes(segment.bytes, self._tier.settings.part_bytes)
+                async with self._tier.uploads.transfer(size_bytes):
+                    self._check_writable()
                     await self._upload_part(folder, segment, size_bytes)
         finally:
             self._is_uploading = False

@@ -15,8 +15,9 @@ from math import inf
 from pathlib import Path
 from typing import TypeVar
 
-from prometheus_client import CollectorRegistry, Counter, Histogram
+from prometheus_client import CollectorRegistry
 
+from magnetar.managed_log.tier_metrics import TierMetrics
 from magnetar.metadata.cluster.linearizable import compare_with_present
 from magnetar.metadata.model.codec import parse_record
 from magnetar.metadata.model.keyspace import Keyspace
@@ -31,6 +32,7 @@ READS_MAX = 8
 UPLOADS_MAX = 2
 CONFIRM_ATTEMPTS = 8
 HEADERS_BYTES_MAX = 32 << 20
+ERROR_REPORTED_S = 300.0
 DAMAGE_REPORTS_MAX = 100
 DAMAGE_REPORTED_S = 3600.0
 """How long damage is reported after it was last seen. The object may have been replaced or trimmed since."""
@@ -142,14 +144,9 @@ class TierAccess:
         self._revision = 0
         self._claim_seen_at = -inf
         self._stores: dict[bool, ObjectStore] = {}
-        self._errors: dict[str, str] = {}
+        self._errors: dict[str, tuple[str, float]] = {}
         self._damage: dict[tuple[str, int], tuple[str, float]] = {}
-        self._requests = Counter(
-            "magnetar_tier_requests", "Requests to the object store.", ["operation", "result"], registry=registry
-        )
-        self._request_seconds = Histogram(
-            "magnetar_tier_request_seconds", "The duration of requests to the object store.", registry=registry
-        )
+        self.metrics = TierMetrics(registry)
 
     # --- the record ---
 
@@ -250,18 +247,19 @@ class TierAccess:
             result = "missing"
             raise
         except StoreUnavailable as error:
-            result, self._errors[operation] = "error", str(error)
+            result, self._errors[operation] = "error", (str(error), self._loop.time())
             raise
         finally:
-            self._requests.labels(operation, result).inc()
-            self._request_seconds.observe(self._loop.time() - began)
+            self.metrics.requests.labels(operation, result).inc()
+            self.metrics.request_seconds.observe(self._loop.time() - began)
 
     # --- problems ---
 
     @property
     def store_error(self) -> str:
-        """An error of the store after which no request of the same kind has succeeded, or ""."""
-        return next(reversed(self._errors.values()), "")
+        """A recent error of the store after which no request of the same kind has succeeded, or ""."""
+        since = self._loop.time() - ERROR_REPORTED_S
+        return next((text for text, seen_at in self._errors.values() if seen_at > since), "")
 
     def set_damage(self, name: str, position: int, problem: str) -> None:
         """Reports damage at a position in an object. An empty `problem` withdraws the report."""
@@ -274,7 +272,8 @@ class TierAccess:
     def damage(self) -> tuple[str, ...]:
         """Returns one message for each object in which damage was recently seen."""
         since = self._loop.time() - DAMAGE_REPORTED_S
-        return tuple({name: text for (name, _), (text, seen_at) in self._damage.items() if seen_at > since}.values())
+        reports = self._damage.copy()  # Another thread may be collecting metrics.
+        return tuple({name: text for (name, _), (text, seen_at) in reports.items() if seen_at > since}.values())
 
 
 async def _in_time(request: Awaitable[T], timeout_s: float) -> T:

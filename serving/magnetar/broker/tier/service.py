@@ -14,7 +14,7 @@ from copy import copy
 from pathlib import Path
 
 import structlog
-from prometheus_client import CollectorRegistry, Gauge
+from prometheus_client import CollectorRegistry
 
 from magnetar.broker.stats.shard_owners import ShardOwners
 from magnetar.broker.tier.claims import claim
@@ -77,24 +77,17 @@ class TierService:
         self._rng = rng
         self._survey = Survey()
         self._errors: dict[str, str] = {}
-        self._add_gauges(registry)
+        self._watch_gauges()
         if self._limits.default_folder and Path(self._limits.default_folder).exists():
             self.access.wanted.set()
 
-    def _add_gauges(self, registry: CollectorRegistry) -> None:
-        def add(name: str, text: str, value: Callable[[], float]) -> None:
-            Gauge(f"magnetar_tier_{name}", text, registry=registry).set_function(value)
-
-        one = "One broker reports it for the cluster."
-        add("archived_bytes", f"The size of all archives. {one}", lambda: self._survey.archived_bytes)
-        add("waiting_bytes", f"The size of the segments due for upload. {one}", lambda: self._survey.waiting_bytes)
-        add("upload_lag_seconds", f"How long an upload has been due. {one}", lambda: self._survey.upload_lag_s)
-        add("damaged_objects", "Objects found missing or damaged in the last hour.", lambda: len(self.access.damage()))
-        add(
-            "conflict",
-            "1 while tiering is stopped because a copy of the cluster has used the object store.",
-            lambda: self.access.record.state == pb.TIER_STATE_CONFLICT,
-        )
+    def _watch_gauges(self) -> None:
+        metrics = self.access.metrics
+        metrics.archived_bytes.set_function(lambda: self._survey.archived_bytes)
+        metrics.waiting_bytes.set_function(lambda: self._survey.waiting_bytes)
+        metrics.upload_lag.set_function(lambda: self._survey.upload_lag_s)
+        metrics.damaged_objects.set_function(lambda: len(self.access.damage()))
+        metrics.conflict.set_function(lambda: self.access.record.state == pb.TIER_STATE_CONFLICT)
 
     @property
     def store_error(self) -> str:

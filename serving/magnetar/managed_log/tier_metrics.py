@@ -1,0 +1,24 @@
+"""The metrics of tiered storage."""
+
+from __future__ import annotations
+
+from prometheus_client import CollectorRegistry, Counter, Gauge, Histogram
+
+
+class TierMetrics:
+    def __init__(self, registry: CollectorRegistry) -> None:
+        def gauge(name: str, text: str) -> Gauge:
+            return Gauge(f"magnetar_tier_{name}", text, registry=registry)
+
+        one = "One broker reports it for the whole cluster."
+        self.archived_bytes = gauge("archived_bytes", f"The size of all archives. {one}")
+        self.waiting_bytes = gauge("waiting_bytes", f"The size of the segments that are due for upload. {one}")
+        self.upload_lag = gauge("upload_lag_seconds", f"How long the oldest waiting segment has been due. {one}")
+        self.damaged_objects = gauge("damaged_objects", "Objects that were found missing or damaged in the last hour.")
+        self.conflict = gauge("conflict", "1 while tiering is stopped because a copy of the cluster used the store.")
+        self.requests = Counter(
+            "magnetar_tier_requests", "Requests to the object store.", ["operation", "result"], registry=registry
+        )
+        self.request_seconds = Histogram(
+            "magnetar_tier_request_seconds", "The duration of requests to the object store.", registry=registry
+        )
