@@ -102,5 +102,5 @@ async def _echo(channel: Any, frame: bytes, count: int, window: int) -> float:
     await reader
     elapsed = time.perf_counter() - begin
     await call.done_writing()
-    await call.code()  # An interrupted handler would log an error on stderr.
+    await call.code()  # Let the server's handler finish. If it were interrupted, it would log an error on stderr.
     return elapsed

@@ -83,7 +83,8 @@ class Publish(Load):
             new_topics(client, self.topics) as topics,
             new_producers(client, topics, compression=self.compression.value, batching=batching) as producers,
         ):
-            # A topic's first message creates a ledger. With thousands of topics this would dominate the measurement.
+            # Send each topic's first message in advance, because it creates a ledger. With thousands of topics,
+            # creating the ledgers would dominate the measurement.
             await in_groups(producers, lambda producer: producer.send(b""))
             if self.backlog:
                 await self._fill(producers)

@@ -177,7 +177,7 @@ def _marker(writer: str) -> str:
 
 def _last_restore(table: DeltaTable, writer: str) -> Mapping[str, Any] | None:
     """Returns the newest restore in the history, unless the writer is known to have committed after it."""
-    for limit in (1, 30, HISTORY_MAX):  # Each commit is a file to read, and the newest is usually the writer's.
+    for limit in (1, 30, HISTORY_MAX):  # Start small: each commit is a file, and the newest is usually the writer's.
         history = list(table.history(limit))
         for commit in history:
             if commit["version"] > table.version():

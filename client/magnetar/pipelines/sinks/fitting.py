@@ -187,7 +187,7 @@ def _fitted(values: pa.ChunkedArray, field: pa.Field, column: Column, *, is_key:
     for index, value in enumerate(_python_values(values)):
         try:
             found = convert(value if value is None or tag is None else tag(value))
-            if is_float_key and found != found:  # NaN equals no stored key.
+            if is_float_key and found != found:  # NaN cannot be a key, because it would never match a stored key.
                 raise ValueError
             converted.append(found + 0.0 if is_float_key else found)  # Adding 0.0 turns -0.0 into 0.0.
         except UNFIT:

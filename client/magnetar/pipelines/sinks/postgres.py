@@ -296,7 +296,7 @@ class Postgres:
         try:
             given = {name: str(value) for name, value in conninfo_to_dict(self._dsn).items()}
             options = make_conninfo(**{**DEFAULTS, **given})
-        except psycopg.Error:  # The error message may contain part of the password.
+        except psycopg.Error:  # Omit the error's own message, which may contain part of the password.
             raise SinkRejected(f"{self.name}: the dsn is not a valid libpq connection string") from None
         try:
             with psycopg.connect(

@@ -31,7 +31,8 @@ from magnetar.runtime.tasks import TaskSet
 RECEIVE_BYTES_MAX = 16 << 20
 """The maximum response size.
 
-A key with its value, a page, or a watch fragment is at most about 2 MiB, unless values grow between two pages.
+A response holds one key with its value, one page, or one watch fragment. Each of these is at most about 2 MiB, unless
+values grow between two pages.
 """
 SEND_BYTES_MAX = 4 << 20
 REASON_CHARS_MAX = 200

@@ -1,7 +1,7 @@
 """Tracks the leases of the SQLite engine and decides when they expire.
 
 A lease whose holder is in this process is *held*: it lives until it is revoked or the store closes. It needs no
-deadline, because the holder cannot crash or be suspended unless the store is too. A lease whose holder is in another
+deadline, because the holder and the store can only crash or be suspended together. A lease whose holder is in another
 process has a deadline that only `keep_alive` extends. The engine checks for expired leases every TICK_S. If a check is
 more than LATE_S late, this process was suspended and holders could not reach it, so every lease is reset to its full
 TTL.

@@ -54,7 +54,7 @@ class SqliteStore:
 
         Args:
             drop_leases: Whether to delete every leased key. Use this if all lease holders exited with the previous
-                process. Otherwise each lease is reset to its full TTL.
+                process. If false, each lease is reset to its full TTL.
 
         Raises:
             MetadataError: The database cannot be used. The one-line message tells the operator what to change.

@@ -117,7 +117,7 @@ class SqliteEngine:
 
         Args:
             drop_leases: Whether to delete every leased key. Use this if all lease holders exited with the previous
-                process. Otherwise each lease is reset to its full TTL.
+                process. If false, each lease is reset to its full TTL.
             serving: Whether a metadata server opens the database, which increments `DatabaseFacts.term`.
 
         Raises:

@@ -392,8 +392,8 @@ class ShardMetadata:
     async def part_of_txn(self, change: ShardChange) -> ShardTxn:
         """Returns this change as part of a larger transaction. Call this only inside `held`.
 
-        Call `adopt_part` once the transaction has been applied. Raises MetadataUnavailable, or ValueError as `commit`
-        does.
+        Call `adopt_part` once the transaction has been applied. Raises MetadataUnavailable, and raises ValueError in
+        the same cases as `commit`.
         """
         outside = await self._read_outside(change)
         return commit_txn(self._keyspace, self._snapshot, change, outside, self._mark)
@@ -499,7 +499,7 @@ class ShardMetadata:
         return {record.ledger_id: record for record in records}
 
     async def page(self, number: int) -> tuple[Segment, ...]:
-        """Raises PageNotFound."""
+        """Reads one page of older segments. Raises PageNotFound."""
         found = await self._store.get(self._keyspace.page(self.shard_id, number))
         if found is None:
             raise PageNotFound(f"no such page of segments: shard=`{self.shard_id}` page=`{number}`")

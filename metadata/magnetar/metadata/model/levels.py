@@ -77,7 +77,10 @@ FEATURE_LEVELS = {
 
 FEATURES = tuple(FEATURE_LEVELS)
 BOOKIE_FEATURES = (PLACEMENT,)
-"""The features that bookies must support, too. Repair rewrites ledger records, and would drop unknown fields."""
+"""The features that bookies must support, too.
+
+Bookies rewrite ledger records during repair, and an older bookie would drop the fields that it does not know.
+"""
 NEWEST_LEVEL = max(FEATURE_LEVELS.values())
 """The newest level that this version knows."""
 

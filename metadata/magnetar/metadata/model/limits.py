@@ -15,7 +15,7 @@ from magnetar.v1 import limits_pb2
 NAMESPACE = "namespace"
 PRINCIPAL = "principal"
 EACH = "*"
-"""The name under which the limits that each namespace, or each principal, inherits are stored."""
+"""The name under which the default limits are stored. Every namespace or principal inherits them."""
 
 LIMIT_NAMES = tuple(field.name for field in limits_pb2.LimitPolicy.DESCRIPTOR.fields)
 
