@@ -86,7 +86,10 @@ class Compare:
 
 
 def unchanged(key: str, mod_revision: int) -> Compare:
-    """Returns a compare that holds if the key was last changed at `mod_revision`, or for 0, does not exist."""
+    """Returns a compare that holds if the key was last changed at `mod_revision`.
+
+    If `mod_revision` is 0, the compare holds if the key does not exist.
+    """
     return Compare(key, CompareTarget.MOD, mod_revision)
 
 

@@ -38,7 +38,7 @@ class HostLimit:
         """Applies the limit periodically until cancelled."""
         while True:
             await asyncio.sleep(CHECK_S)
-            with suppress(OSError):  # The process is out of file descriptors. The next check tries again.
+            with suppress(OSError):  # The process is out of file descriptors. The limit is applied at the next check.
                 for host, count in (await asyncio.to_thread(self._close_excess)).items():
                     log.warning(
                         "closed the connections of a host beyond connections_per_host",
@@ -59,7 +59,8 @@ class HostLimit:
                 kept[host] += 1
                 self._admitted.add(connection)
                 continue
-            # gRPC may close the descriptor, and its number may be reused. A duplicate keeps referring to one socket.
+            # gRPC may close the descriptor, and its number may be reused. Work on a duplicate, which keeps referring to
+            # the same socket.
             with suppress(OSError), _duplicated(connection.descriptor) as duplicate:
                 if self._peer(duplicate) == connection.peer:
                     duplicate.shutdown(socket.SHUT_RDWR)

@@ -28,7 +28,10 @@ REPEAT_WINDOW_S = 10.0
 EVENTS_MAX = 1_000
 """The maximum number of distinct events that are counted in one window. Further events are always written."""
 UNLIMITED_EVENTS = frozenset({"access"})
-"""Events that are never omitted. The audit log must record every change, and limits repeated rejections itself."""
+"""Events that are never omitted.
+
+The audit log must record every change, and has its own limit on repeated rejections.
+"""
 
 log = structlog.get_logger("magnetar.logs")
 

@@ -257,7 +257,7 @@ class ServerStream(Context):
     def _end_with(self, reason: common_pb2.ErrorReason, message: str) -> None:
         """Ends the stream once the handler's pending write finishes.
 
-        gRPC could not send the reason after a cancelled write.
+        The write is not cancelled, because gRPC would then be unable to send the reason.
         """
         if self._task is None or self._end is not None:
             return

@@ -38,7 +38,10 @@ METADATA_PORT = 2379
 METADATA_ENDPOINTS_MAX = 16
 LEASE_S_MAX = 600.0
 LEASE_S_MIN = 0.1
-"""The smallest accepted `lease_s`. Values below TTL_S_MIN are raised to it, because stores grant no shorter lease."""
+"""The smallest accepted `lease_s`.
+
+Values below TTL_S_MIN are raised to TTL_S_MIN, because stores grant no shorter lease.
+"""
 
 
 def is_loopback(host: str) -> bool:

@@ -1,7 +1,8 @@
 """Reads the settings of a role. `--set` overrides the environment, which overrides the file and the defaults.
 
 Unknown keys and invalid values are errors, whatever their source. An error is one line that names the key, its source,
-and a valid form. pydantic-settings would ignore an unknown variable, and does not report the source of a value.
+and a valid form. pydantic-settings is not used, because it would ignore an unknown variable, and does not report the
+source of a value.
 """
 
 from __future__ import annotations

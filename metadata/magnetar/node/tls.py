@@ -130,7 +130,10 @@ class ServerCertificate:
             )
 
     def check_key_type(self) -> None:
-        """Raises TlsError if gRPC cannot use the key. gRPC would start, and then fail every handshake."""
+        """Raises TlsError if gRPC cannot use the key.
+
+        Without this check, gRPC would start and then fail every handshake.
+        """
         if not self._loaded.facts.works_with_grpc:
             raise TlsError(
                 "gRPC cannot use this type of key: issue a certificate with an RSA, P-256 or P-384 key "

@@ -23,7 +23,7 @@ def parse_rate(text: str) -> int:
 
 
 def parse_traffic(text: str) -> int:
-    """Parses the traffic above which a shard is split into a positive number of bytes per second. Raises ValueError."""
+    """Parses a shard's split threshold, and returns a positive number of bytes per second. Raises ValueError."""
     return _parse_rate(text, "would split every shard: use a rate above zero, or set auto to off")
 
 

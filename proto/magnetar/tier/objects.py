@@ -150,7 +150,7 @@ def decode_head(data: bytes) -> ObjectHead:
 def decode_blocks(
     head: ObjectHead, data: bytes | memoryview, first_block: int, end_block: int
 ) -> Iterator[ArchivedEntry]:
-    """Verifies and yields the entries in the bytes that `head.byte_range` names. Raises DamagedObject."""
+    """Verifies and yields the entries in the byte range returned by `head.byte_range`. Raises DamagedObject."""
     first, end, view = head.row(first_block), head.row(end_block), memoryview(data)
     if len(view) != end.position - first.position:
         raise DamagedObject("the object does not have the size that its header states")

@@ -64,7 +64,7 @@ class SqliteStore:
         return store
 
     async def get(self, key: str) -> KeyValue | None:
-        encoded = key.encode()  # Raises ValueError for a lone surrogate in the caller, not in the engine's thread.
+        encoded = key.encode()  # Encode here, so that a lone surrogate fails outside the engine's thread.
         found = await self.engine.ask(lambda tables: tables.get(encoded))
         return None if found is None else _key_value(found)
 

@@ -170,7 +170,8 @@ class Tables:
         try:
             self._connection.execute("PRAGMA wal_checkpoint(FULL)")
         except sqlite3.OperationalError as error:
-            # The log is synced before its pages are copied: a full disk prevents only the copy.
+            # A full disk can be ignored. The checkpoint syncs the log first, and only the later copying of its pages to
+            # the database needs space.
             if error.sqlite_errorcode != sqlite3.SQLITE_FULL:
                 raise
 
@@ -197,7 +198,7 @@ class Tables:
     def _load_facts(self) -> None:
         facts: dict[str, int] = dict(self._connection.execute("SELECT name, value FROM facts"))
         if facts.get("format") != FORMAT:
-            # Older formats were converted before.
+            # Older formats have already been converted, so any other format must be newer.
             raise MetadataError(
                 f"the database was written by a newer version than this one, {VERSION}: use the version that wrote it "
                 f"or a later one (format=`{facts.get('format')}` supported=`{FORMAT}`)"

@@ -410,7 +410,7 @@ class ShardMetadata:
         silence = _Silence(self._rng, self._sleep, on_unknown)
         snapshot = await silence.retry(self._read)
         while snapshot is not None and snapshot.revision <= self._snapshot.revision:
-            await silence.pause()  # The read may be stale.
+            await silence.pause()  # The read does not show the applied transaction yet, so it is stale.
             snapshot = await silence.retry(self._read)
         if snapshot is None or (snapshot.record.owner, snapshot.record.epoch) != (self.record.owner, self.epoch):
             self._lose(snapshot)

@@ -13,9 +13,10 @@ is the position in the ledger's list of bookies that the copy will fill. The ele
    never removed earlier, so the number of copies never drops.
 4. Every transaction compares the revision of the task, and all except `change_task` also compare the revision of the
    ledger's record. A transaction therefore fails if another process has changed a record that it relies on, and the
-   caller then reads both records again. This stops a paused replicator whose copy has been assigned to another bookie,
-   an auditor that acts on outdated records after it was replaced, and a copy of a ledger that retention has deleted.
-   `change_task` needs no compare of the ledger, because it changes neither the fragments nor a claim.
+   caller then reads both records again. This makes three things fail: a paused replicator whose copy has been assigned
+   to another bookie, an auditor that acts on outdated records after it was replaced, and a copy of a ledger that
+   retention has deleted. `change_task` needs no compare of the ledger, because it changes neither the fragments nor a
+   claim.
 5. After a lost response, the caller reads again. A claim belongs to the caller if it contains the random value (`mark`)
    that the caller chose. A copy is finished if its task no longer exists or has been replaced by a different task.
 
@@ -111,8 +112,8 @@ def create_task(keyspace: Keyspace, ledger: StoredLedger, task: CopyTask) -> Cop
 def change_task(keyspace: Keyspace, old: StoredTask, new: CopyTask) -> CopyTxn:
     """Builds a transaction that changes only the task, for example to record why it is stalled.
 
-    The ledger's record is not compared, so the transaction does not notice a concurrent claim. Use it to change the
-    target only of a task that takes no claim (`task.completes`). For any other task, use `give_up`.
+    The ledger's record is not compared, so the transaction does not notice a concurrent claim. Use it to change a
+    task's target only if the task takes no claim (`task.completes`). For any other task, use `give_up`.
     """
     return CopyTxn([_same_task(keyspace, old)], [Put(_task_key(keyspace, old), encode_copy(new))])
 
