@@ -34,7 +34,8 @@ from magnetar.node.logs import STDERR
 from magnetar.node.rpc import ListenError, frames
 from magnetar.node.scrapes import Scrapes
 
-# Creation times of counters would double the size of a scrape, and equal the start time of the process.
+# Omit the creation times of counters. They would double the size of a scrape, and only repeat the start time of the
+# process.
 disable_created_metrics()  # type: ignore[no-untyped-call]
 
 HEARTBEAT_S = 1.0

@@ -50,7 +50,8 @@ class BucketStore:
                 except BaseError as error:
                     if not _DISCONNECTED.search(str(error)):
                         raise
-                # A server may close the connection instead of receiving the rest of an object that exists.
+                # If the object already exists, a server may close the connection instead of receiving the rest of the
+                # upload. So check whether it exists.
                 with suppress(FileNotFoundError):
                     await self._client.head_async(name)
                     return False

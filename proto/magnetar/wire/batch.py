@@ -242,7 +242,10 @@ def encode_batch(
 def wrap_kafka_records(
     records: bytes | memoryview, *, count: int, producer_id: bytes, epoch: int, previous: int, last: int, slot: int
 ) -> bytes:
-    """Wraps an already validated Kafka record batch in a batch. Raises ValueError like `encode_batch`."""
+    """Wraps an already validated Kafka record batch in a batch.
+
+    Raises ValueError in the same cases as `encode_batch`.
+    """
     if not 1 <= count <= COUNT_MAX:
         raise ValueError(f"the batch is empty or has too many messages (count=`{count}` max=`{COUNT_MAX}`)")
     size = len(records)

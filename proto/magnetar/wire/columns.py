@@ -284,8 +284,8 @@ def _encode_event_times(times: list[int]) -> bytes:
 def _encode_lengths(lengths: list[int]) -> bytes:
     """Encodes a column of lengths, using the smallest width that holds them all."""
     for width, typecode in _TYPECODES.items():
-        # A width that is too small fails at the first number that does not fit, which is cheaper than finding the
-        # maximum.
+        # Try each width in turn. A width that is too small fails at the first number that does not fit, which is
+        # cheaper than finding the maximum.
         try:
             return bytes((width, 0, 0, 0)) + _little_endian(typecode, lengths)
         except OverflowError:

@@ -36,7 +36,8 @@ BATCH_OVERHEAD = _LENGTHS.size
 VIEWED_BYTES_MIN = 64 << 10
 """A batch of at least this size that is alone in its entry is returned as a view rather than copied.
 
-For a small batch, a view costs more than a copy. A view of one batch among several would keep all of them in memory.
+Other batches are copied. For a small batch, a view costs more than a copy, and a view of one batch among several would
+keep all of them in memory.
 """
 
 
