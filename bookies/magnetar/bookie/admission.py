@@ -1,4 +1,4 @@
-"""Decides what a bookie responds and writes for each request, given the state of its ledgers.
+"""Decides a bookie's response and writes for each request, given the state of its ledgers.
 
 An *add* stores entries. A *fence* makes the bookie reject further adds from a ledger's writer, because another broker
 is taking over. Requests are written in *commit groups* that share one fsync.
@@ -141,7 +141,10 @@ class AdmissionResult:
 
 
 def needed_lookups(items: Sequence[Item], states: Mapping[int, LedgerStatus]) -> list[tuple[int, int]]:
-    """Returns the keys of the stored entries that `admit` needs. Appends need none, as their ids are not stored yet."""
+    """Returns the keys of the stored entries that `admit` needs.
+
+    An add past the ledger's last entry needs no lookup, because its ids cannot be stored yet.
+    """
     keys: list[tuple[int, int]] = []
     for item in items:
         if isinstance(item, Add):

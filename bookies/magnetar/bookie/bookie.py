@@ -243,7 +243,7 @@ class Bookie:
     def rollout_problems(self) -> list[str]:
         """Returns the reasons why no other bookie should be stopped yet.
 
-        A full disk is not such a reason, because it would block every upgrade.
+        A full disk is not such a reason, because counting it would block every upgrade until space is freed.
         """
         if self.session is None:
             return ["the bookie has no session in the metadata store: check that the store is reachable"]

@@ -17,10 +17,11 @@ A pass has these steps:
    deletes the ledger, and the copy completes with a gap.
 5. Compact the deleted ranges, and delete the tombstones (markers of deleted ledgers) that are old enough.
 
-A read from the metadata store may be stale: etcd has been seen to return old data after a pause or a leader change. The
-collector would then miss the record of a newly created ledger and delete entries that were just acknowledged. Step 3
-therefore begins by obtaining the store's current revision and accepts no older listing, and step 4 compares against the
-current state. Both steps use a transaction that cannot be stale (see `magnetar.metadata.cluster.linearizable`).
+A read from the metadata store may be stale: etcd has been seen to return old data after a pause or a leader change.
+After a stale read, the collector could miss the record of a newly created ledger and delete entries that were just
+acknowledged. Step 3 therefore begins by obtaining the store's current revision and accepts no older listing, and step 4
+compares against the current state. Both steps use a transaction that cannot be stale (see
+`magnetar.metadata.cluster.linearizable`).
 
 If the metadata was deleted by mistake, every local ledger appears to be garbage, and the next broker to start creates a
 new cluster. The collector therefore deletes nothing unless the store has the instance id of the bookie's own cluster.
@@ -35,9 +36,9 @@ Even after the key is removed, a ledger from before a restore whose record lists
 bookies are verified to have it (see `repair/displaced_copies.py`), because the record may predate the ledger's last
 move.
 
-A ledger is kept for `keep_deleted_us` after the metadata stops referring to it. Metadata restored from a backup that is
-younger than this period refers to the ledger again, and a log cannot be opened if its open ledger is gone. A bookie
-skips this delay while its disk is filling up.
+A ledger is kept for `keep_deleted_us` after the metadata stops referring to it. This protects a restore from a backup
+that is younger than this period. The restored metadata may refer to the ledger again, and a log cannot be opened if its
+open ledger is gone. A bookie skips this delay while its disk is filling up.
 
 Deleted entries that share a file with live entries remain on disk as garbage. When the garbage exceeds a threshold, or
 when the disk is filling up, the collector slowly rewrites the oldest quarter of the files. The new files are written

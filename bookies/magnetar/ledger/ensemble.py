@@ -5,16 +5,17 @@ The ensemble is the list of bookies that store the ledger, and each position in 
 
 Rules:
 1. A bookie is eligible only if it accepts new entries of the ledger: it is WRITABLE, and it has not lost data since the
-   ledger's id was allocated. A ledger that may use the reserved space of read-only bookies is placed on them if there
-   are not enough other bookies.
+   ledger's id was allocated. A ledger that may use the reserved space of read-only bookies is placed on such bookies if
+   there are not enough other bookies.
 2. Each member is placed in the rack that has the fewest members so far. Bookies without a rack count as one rack.
 3. Among equally suitable bookies, the random choice is weighted by free disk space. A weight is capped at
    WEIGHT_RATIO_MAX times the median.
 4. A replacement takes the replica slot of the bookie that it replaces. The other members keep their slots.
 5. Replica slots may stay vacant as long as every write set has enough members for an ack quorum.
 6. With strict placement (see `replication.py`), a bookie is chosen only if it has a rack and that rack stays within the
-   ledger's limit. If no bookie fits, a slot stays vacant or keeps its failed member. A failed member counts until it
-   has been replaced, because it may respond again. Without strict placement, racks never leave a slot vacant.
+   ledger's limit. If no bookie fits, a slot stays vacant or keeps its failed member. A failed member counts towards its
+   rack's limit until it has been replaced, because it may respond again. Without strict placement, racks never leave a
+   slot vacant.
 
 Pure: the registered bookies and the source of randomness are passed as arguments.
 """
@@ -32,7 +33,7 @@ from magnetar.metadata.model.racks import fits_rack
 from magnetar.metadata.model.records import VACANT, BookieRegistration, BookieState, LedgerRecord
 
 WEIGHT_RATIO_MAX = 3
-"""Caps a bookie's weight at this multiple of the median, so that an empty bookie among full ones is not a hot spot."""
+"""Caps a bookie's weight at this multiple of the median, so that one empty bookie does not get most new ledgers."""
 
 
 class Randomness(Protocol):

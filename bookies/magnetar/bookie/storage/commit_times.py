@@ -3,7 +3,7 @@
 Committing on the event loop saves a switch to a thread, but reads and the renewal of the bookie's lease have to wait
 meanwhile. After the first slow commit, commits therefore run in a thread until enough of them have been fast again. The
 required number grows with the duration of the slow commit. On a busy machine a few percent of the commits are slightly
-slow, and requiring a large number after each of them would keep most commits in the thread.
+slow, and requiring a large number of fast commits after each slow one would keep most commits in the thread.
 
 Pure: this module does no I/O.
 """

@@ -16,9 +16,10 @@ a recovery would drop those entries. A bookie therefore starts only if the two c
 
 Restored metadata lacks the cookies of bookies that joined after the backup, and may have the cookies of disks that were
 lost since. The directories of these bookies may hold the only copies of messages, so the bookies are allowed to start
-and their cookies are written again. No record shows whether a directory is the most recent one, so their stores count
-as incomplete. Once the operator has written off the data that the metadata does not know about, only the bookies that
-were named in the restore (JOINED_LATER) can still start this way, because topics are waiting for them.
+and their cookies are written again. No record shows whether such a directory is the bookie's most recent one. An older
+directory would lack entries, so these stores count as incomplete. Once the operator has accepted the loss of the data
+that the metadata does not know about, only the bookies that were named in the restore (JOINED_LATER) can still start
+this way, because topics are waiting for them.
 
 An incomplete store may lack durable entries and fences for any ledger id below the ledger floor, which is the value of
 the cluster's ledger counter when the loss was detected. For these ledgers, the bookie responds UNKNOWN instead of "no

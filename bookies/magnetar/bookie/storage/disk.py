@@ -14,8 +14,8 @@ still has to write out the data in its memory, and it frees files by writing new
 Nothing that grows with the message volume may use up the reserve. Cursors do not grow that way: each shard replaces its
 cursor ledger at a few MiB, and while no messages are accepted, acknowledgements stop once the backlog is consumed. A
 recovery only writes back what was in flight. Copies made by repair do grow, so they must leave half of the reserve
-free. Otherwise this could happen: the bookie becomes read-only, repair fills the remaining space with a 64 MiB copy,
-the operator deletes a subscription, the deletion cannot be stored, and so no segment is ever deleted.
+free. Without that rule, this could happen: the bookie becomes read-only, repair fills the remaining space with a 64 MiB
+copy, the operator deletes a subscription, the deletion cannot be stored, and so no segment is ever deleted.
 """
 
 from __future__ import annotations

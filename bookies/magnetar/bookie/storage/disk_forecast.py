@@ -13,7 +13,10 @@ STEPS_MAX = 360
 """Six hours of samples, so that a once-a-day event affects the forecast for a while and is then forgotten."""
 
 TRUSTED = 20
-"""A forecast may extend this many times the observed period: ten minutes of samples are enough for three hours."""
+"""How far ahead a forecast may reach, as a multiple of the observed period.
+
+Ten minutes of samples are enough for three hours.
+"""
 STEPS_MIN = 6
 STEADY = 0.5
 """Each half of the observed period must show this fraction of the growth rate. One large file is not a trend."""

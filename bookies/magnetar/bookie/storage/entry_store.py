@@ -3,7 +3,7 @@
 A ledger's *mark* is its state on this bookie, such as whether it is fenced. A *group* is a set of changes that share
 one fsync.
 
-It is implemented by `rocksdb.RocksEntryStore` and by an in-memory store for tests. Both follow these rules:
+The interface is implemented by `rocksdb.RocksEntryStore` and by an in-memory store for tests. Both follow these rules:
 
 1. Only one task at a time calls `commit`, which returns once the whole group is durable. After a crash before that
    point, any part of the group may have been stored.

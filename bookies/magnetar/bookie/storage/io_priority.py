@@ -4,8 +4,8 @@ An add has to wait until the log is synced, whereas a flush can wait until the m
 requests of a thread with the I/O class "idle" to the disk only when no other requests are waiting (see ioprio_set(2);
 the mq-deadline and bfq schedulers do this, and other schedulers ignore the class). If another program never stops
 writing, such a flush may never finish. Flushes therefore get the normal class when memtables pile up, and when a store
-is being closed, which waits for its flush. Compactions always have the normal class, because nothing reports early
-enough that they are piling up.
+is being closed, which waits for its flush. Compactions always have the normal class, because nothing reports a backlog
+of compactions early enough to raise their priority in time.
 """
 
 from __future__ import annotations

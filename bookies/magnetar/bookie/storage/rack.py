@@ -41,7 +41,10 @@ async def check_rack(
 
 
 async def _ledgers(records: ClusterRecords) -> AsyncIterator[LedgerRecord]:
-    """Yields all ledgers. The open ones come first, so that a ledger that is closed meanwhile is not missed."""
+    """Yields all ledgers.
+
+    The open ledgers are listed before the closed ones, so that a ledger that is closed meanwhile is not missed.
+    """
     async for record in records.shards():
         if isinstance(record, LedgerRecord):
             yield record

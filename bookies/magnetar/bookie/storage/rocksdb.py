@@ -85,8 +85,10 @@ BACKGROUND_JOBS = 8
 COMPACTION_THREADS = 1
 """More threads would compact in parallel whenever adds arrive quickly, which would delay log writes."""
 BLOB_BYTES_MIN = 4096
-"""Smaller envelopes are stored in the SST tables. In a blob file, a long-lived envelope (such as a cursor's) would keep
-the whole file alive after the other ledgers in the file were deleted.
+"""Envelopes below this size are stored in the SST tables.
+
+In a blob file, a long-lived envelope (such as a cursor's) would keep the whole file alive after the other ledgers in
+the file were deleted.
 """
 FILE_BYTES_MIN = 8 << 20
 """The minimum size of blob files. A flush writes one ledger after another, so a small file contains few ledgers and is
@@ -236,7 +238,10 @@ class RocksEntryStore:
         self.incomplete = ""
 
     def _commit(self, writes: GroupWrites, number: int) -> None:
-        """Writes the batch, fsyncs it and then updates the side file, which thus only ever names a durable group."""
+        """Writes the batch, fsyncs it and then updates the side file.
+
+        This order ensures that the side file always holds the number of a durable group.
+        """
         started = time.perf_counter()
         try:
             if number % FLUSH_CHECK_GROUPS == 0:
@@ -543,8 +548,8 @@ def _database_options(path: Path, memory_bytes: int) -> Any:
     options.create_if_missing(True)
     options.create_missing_column_families(True)
     # A recycled log ends with the remains of an older log, so RocksDB cannot tell a torn tail from damage in the
-    # middle. This mode silently drops everything from that point on. The group numbers show whether durable groups were
-    # lost.
+    # middle. This recovery mode silently drops the log from the first invalid record on. The group numbers show whether
+    # durable groups were lost.
     options.set_wal_recovery_mode(rocksdict.DBRecoveryMode.point_in_time())
     options.set_recycle_log_file_num(LOGS_RECYCLED_MAX)
     options.set_paranoid_checks(True)
