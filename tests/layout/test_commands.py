@@ -29,7 +29,7 @@ MUTATING = {
 }  # fmt: skip
 WITHOUT_A_CLUSTER = {"standalone", "metadata", "bookie", "broker", "certs"}
 """The first word of verbs that talk to no cluster, most of them because they are one."""
-WITHOUT_A_BROKER = {("cluster", "backup"), ("cluster", "restore")}
+WITHOUT_A_BROKER = {("cluster", "backup"), ("cluster", "restore"), ("tier", "list")}
 
 
 def leaves(command: Any, path: tuple[str, ...] = ()) -> Iterator[tuple[tuple[str, ...], Any]]:
@@ -87,7 +87,7 @@ def test_options_that_rows_leave_out_are_explained(shared: set[str]) -> None:
 
 def test_every_verb_that_changes_something_has_a_dry_run() -> None:
     for path, verb in verbs().items():
-        assert ("--dry-run" in options(verb)) == (path[-1] in MUTATING), path
+        assert ("--dry-run" in options(verb)) == (path[-1] in MUTATING or path == ("tier", "verify")), path
 
 
 def test_every_verb_speaks_json_and_those_of_a_cluster_take_its_address() -> None:

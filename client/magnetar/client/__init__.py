@@ -86,6 +86,7 @@ from magnetar.client.message import Message, MessageBatch
 from magnetar.client.message_id import MessageId
 from magnetar.client._admin.peek import PeekedMessage
 from magnetar.client._admin.limits import LimitsDescription
+from magnetar.client._admin.archives import ArchiveReport
 from magnetar.client._admin.tier import OffloadProgress, TierStatus
 from magnetar.client._admin.policies import PolicyDescription
 from magnetar.client._fetcher.nacks import Backoff
@@ -128,6 +129,7 @@ __all__ = [
     "After",
     "AlreadyExists",
     "ArchiveDamaged",
+    "ArchiveReport",
     "Backoff",
     "Batching",
     "BookieDescription",

@@ -163,6 +163,8 @@ class Tier(_Facade[aio_tier.Tier]):
     pause = _blocking(aio_tier.Tier.pause)
     resume = _blocking(aio_tier.Tier.resume)
     offload = _blocking(aio_tier.Tier.offload)
+    verify = _blocking(aio_tier.Tier.verify)
+    restore = _blocking(aio_tier.Tier.restore)
 
 
 class Limits(_Facade[aio_limits.Limits]):

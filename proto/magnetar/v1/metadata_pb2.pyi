@@ -611,9 +611,9 @@ class TopicRecord(_message.Message):
     exact_retention: bool
     tiering: TieringPolicy
     placement: PlacementPolicy
-    restoring: bool
+    restoring: str
     created_by: str
-    def __init__(self, topic: _Optional[str] = ..., layout_epoch: _Optional[int] = ..., shards: _Optional[_Iterable[_Union[LayoutShard, _Mapping]]] = ..., created_us: _Optional[int] = ..., deleting: bool = ..., scaling: _Optional[_Union[Scaling, _Mapping]] = ..., cuts: _Optional[_Iterable[_Union[Cut, _Mapping]]] = ..., by_use: bool = ..., policy: _Optional[_Union[ScalingPolicy, _Mapping]] = ..., keeping: _Optional[_Union[KeepingPolicy, _Mapping]] = ..., purpose: _Optional[_Union[TopicPurpose, str]] = ..., source: _Optional[str] = ..., partitions: _Optional[int] = ..., kafka_settings: _Optional[_Mapping[str, str]] = ..., exact_retention: bool = ..., tiering: _Optional[_Union[TieringPolicy, _Mapping]] = ..., placement: _Optional[_Union[PlacementPolicy, _Mapping]] = ..., restoring: bool = ..., created_by: _Optional[str] = ...) -> None: ...
+    def __init__(self, topic: _Optional[str] = ..., layout_epoch: _Optional[int] = ..., shards: _Optional[_Iterable[_Union[LayoutShard, _Mapping]]] = ..., created_us: _Optional[int] = ..., deleting: bool = ..., scaling: _Optional[_Union[Scaling, _Mapping]] = ..., cuts: _Optional[_Iterable[_Union[Cut, _Mapping]]] = ..., by_use: bool = ..., policy: _Optional[_Union[ScalingPolicy, _Mapping]] = ..., keeping: _Optional[_Union[KeepingPolicy, _Mapping]] = ..., purpose: _Optional[_Union[TopicPurpose, str]] = ..., source: _Optional[str] = ..., partitions: _Optional[int] = ..., kafka_settings: _Optional[_Mapping[str, str]] = ..., exact_retention: bool = ..., tiering: _Optional[_Union[TieringPolicy, _Mapping]] = ..., placement: _Optional[_Union[PlacementPolicy, _Mapping]] = ..., restoring: _Optional[str] = ..., created_by: _Optional[str] = ...) -> None: ...
 
 class SubscriptionRecord(_message.Message):
     __slots__ = ("topic", "name", "subscription_id", "type", "start", "created_us", "layout_epoch", "begun_us", "seeks", "seek_marks", "used_us")

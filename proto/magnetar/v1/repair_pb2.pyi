@@ -82,7 +82,7 @@ class ConfigureRepairRequest(_message.Message):
     def __init__(self, enabled: bool = ..., delay_s: _Optional[float] = ..., bytes_per_s: _Optional[int] = ..., dry_run: bool = ..., forget_unknown: bool = ...) -> None: ...
 
 class ConfigureRepairResponse(_message.Message):
-    __slots__ = ("settings", "copies", "problems", "lost", "stalled_bookies", "unknown_copies", "unknown_bytes", "forgets_unknown")
+    __slots__ = ("settings", "copies", "problems", "lost", "stalled_bookies", "unknown_copies", "unknown_bytes", "forgets_unknown", "unknown_archives")
     class StalledBookiesEntry(_message.Message):
         __slots__ = ("key", "value")
         KEY_FIELD_NUMBER: _ClassVar[int]
@@ -98,6 +98,7 @@ class ConfigureRepairResponse(_message.Message):
     UNKNOWN_COPIES_FIELD_NUMBER: _ClassVar[int]
     UNKNOWN_BYTES_FIELD_NUMBER: _ClassVar[int]
     FORGETS_UNKNOWN_FIELD_NUMBER: _ClassVar[int]
+    UNKNOWN_ARCHIVES_FIELD_NUMBER: _ClassVar[int]
     settings: _metadata_pb2.RepairSettings
     copies: _containers.RepeatedCompositeFieldContainer[WaitingCopies]
     problems: _containers.RepeatedScalarFieldContainer[str]
@@ -106,7 +107,8 @@ class ConfigureRepairResponse(_message.Message):
     unknown_copies: int
     unknown_bytes: int
     forgets_unknown: bool
-    def __init__(self, settings: _Optional[_Union[_metadata_pb2.RepairSettings, _Mapping]] = ..., copies: _Optional[_Iterable[_Union[WaitingCopies, _Mapping]]] = ..., problems: _Optional[_Iterable[str]] = ..., lost: _Optional[_Iterable[_Union[_metadata_pb2.Loss, _Mapping]]] = ..., stalled_bookies: _Optional[_Mapping[str, str]] = ..., unknown_copies: _Optional[int] = ..., unknown_bytes: _Optional[int] = ..., forgets_unknown: bool = ...) -> None: ...
+    unknown_archives: _containers.RepeatedScalarFieldContainer[str]
+    def __init__(self, settings: _Optional[_Union[_metadata_pb2.RepairSettings, _Mapping]] = ..., copies: _Optional[_Iterable[_Union[WaitingCopies, _Mapping]]] = ..., problems: _Optional[_Iterable[str]] = ..., lost: _Optional[_Iterable[_Union[_metadata_pb2.Loss, _Mapping]]] = ..., stalled_bookies: _Optional[_Mapping[str, str]] = ..., unknown_copies: _Optional[int] = ..., unknown_bytes: _Optional[int] = ..., forgets_unknown: bool = ..., unknown_archives: _Optional[_Iterable[str]] = ...) -> None: ...
 
 class WaitingCopies(_message.Message):
     __slots__ = ("reason", "copies", "stalled")

@@ -23,6 +23,7 @@ from prometheus_client import CollectorRegistry
 
 from magnetar.auth.authorizer import AccessView
 from magnetar.broker.admin.access import AccessAdmin
+from magnetar.broker.admin.archives import ArchiveAdmin
 from magnetar.broker.admin.reshard import ReshardAdmin
 from magnetar.broker.admin.schemas import SchemaCalls
 from magnetar.broker.admin.service import admin_parts
@@ -43,6 +44,7 @@ from magnetar.broker.stats.rate_shares import RateShares
 from magnetar.broker.stats.reports import BrokerReports
 from magnetar.broker.stats.shard_owners import ShardOwners
 from magnetar.broker.stats.stored_lags import StoredLags
+from magnetar.broker.tier.restore_task import RestoreParts
 from magnetar.broker.tier.service import TierService
 from magnetar.broker.topics.delay_limit import DelayLimit
 from magnetar.broker.topics.deletion import TopicDeletions
@@ -328,6 +330,9 @@ class Broker:
         self._resolver = Resolver(self.topics, self.ownership, self._owner_address, self._broker_addresses)
         self._topic_watches = TopicWatches(self.topics, self.ownership)
         self._similar_names = SimilarNames(store, keyspace)
+        namespace = self.settings.kafka_namespace
+        restore = RestoreParts(self.tier, self.topics, store, keyspace, self.ids, namespace, now_us, rng)
+        self._archive_admin = ArchiveAdmin(restore, parts.ledgers, self._background)
 
     def _make_placement_and_admin(
         self, store: MetadataStore, keyspace: Keyspace, bookies: Bookies, now_us: Callable[[], int], rng: random.Random
@@ -581,7 +586,7 @@ class Broker:
             "Produce": guard.stream("produce", lambda stream: ProduceSession(stream, self).run()),
             "Consume": guard.stream("consume", self._consume),
         }
-        parts = (*self._admin, self.placement, self.lag_task, self._rate_shares)
+        parts = (*self._admin, self._archive_admin, self.placement, self.lag_task, self._rate_shares)
         methods = {name: method for part in parts for name, method in part.methods().items()}
         admin_methods = {name: guard.administration(method) for name, method in methods.items()}
         admin_methods |= self.placement.hand_off_task.methods_of_a_stopping_broker()

@@ -67,6 +67,14 @@ def topic_being_deleted(topic: str) -> RpcError:
     )
 
 
+def topic_being_restored(topic: str) -> RpcError:
+    return RpcError(
+        common_pb2.ERROR_REASON_TOPIC_NOT_FOUND,
+        "the topic is being restored: wait for `magnetar tier restore`, or run it again if it was interrupted "
+        f"(topic=`{topic}`)",
+    )
+
+
 def subscription_not_found(topic: str, name: str) -> RpcError:
     return NameNotFound(topic, name)
 

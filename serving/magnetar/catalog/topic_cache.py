@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections import OrderedDict
 from dataclasses import dataclass
 
-from magnetar.catalog.errors import topic_being_deleted, topic_not_found
+from magnetar.catalog.errors import topic_being_deleted, topic_being_restored, topic_not_found
 from magnetar.metadata.cluster.linearizable import compare_with_present
 from magnetar.metadata.model.codec import decode_topic
 from magnetar.metadata.model.keyspace import Keyspace
@@ -43,7 +43,7 @@ class TopicCache:
         """Returns the record, which lags the store by no more than the watch does, or None if there is no such
         topic."""
         stored = self._topics.get(topic)
-        if stored is None:
+        if stored is None or stored.record.restoring:  # A topic must be usable as soon as its restore has returned.
             return await self.read(topic)
         self._topics.move_to_end(topic)
         return stored
@@ -80,7 +80,7 @@ class TopicCache:
         return stored
 
     async def read_usable(self, topic: str) -> StoredTopic:
-        """Like `read`, but raises RpcError(TOPIC_NOT_FOUND) if the topic does not exist or is being deleted."""
+        """Like `read`, but raises RpcError(TOPIC_NOT_FOUND) if the topic does not exist or is hidden."""
         return usable(topic, await self.read(topic))
 
     def is_unchanged(self, stored: StoredTopic) -> Compare:
@@ -115,9 +115,11 @@ class TopicCache:
 
 
 def usable(topic: str, stored: StoredTopic | None) -> StoredTopic:
-    """Returns `stored`, or raises RpcError(TOPIC_NOT_FOUND) if the topic does not exist or is being deleted."""
+    """Returns `stored`, or raises RpcError(TOPIC_NOT_FOUND) if the topic does not exist or is hidden."""
     if stored is None:
         raise topic_not_found(topic)
     if stored.record.deleting:
         raise topic_being_deleted(topic)
+    if stored.record.restoring:
+        raise topic_being_restored(topic)
     return stored

@@ -19,6 +19,7 @@ from magnetar.catalog.errors import (
     already_exists,
     operation_refused,
     too_many_changes,
+    topic_being_restored,
     topic_name,
     topic_not_found,
 )
@@ -212,6 +213,8 @@ class TopicCatalog:
             stored = await self._cache.get(topic)
             if stored is None:
                 stored = await self._create_by_use(topic, role, caller)
+            if stored is not None and stored.record.restoring and not stored.record.deleting:
+                raise topic_being_restored(topic)
             if stored is not None and stored.record.deleting:
                 raise unavailable(
                     f"the topic is being deleted: try again later (topic=`{topic}`)", retry_after_ms=RETRY_AFTER_MS
@@ -445,7 +448,7 @@ class TopicCatalog:
             page = await self._store.range(key_prefix, after=last, limit=min(limit + 1, PAGE_KEYS))
             for item in page.items:
                 name = self._keyspace.parse_topic(item.key)
-                if not decode_topic(item.value).deleting and not is_internal(name):
+                if not decode_topic(item.value).is_hidden and not is_internal(name):
                     names.append(name)
             if len(names) > limit or not page.more:
                 return names[:limit], len(names) > limit

@@ -229,8 +229,8 @@ class ArchiveReads:
 
     def _damaged(self, name: str, position: int, cause: str) -> ArchiveDamaged:
         problem = (
-            f"an object in the archive of {self._shard.record.topic} is damaged: put back a copy of the object "
-            f"(object=`{name}` cause=`{cause}`)"
+            f"an object in the archive of {self._shard.record.topic} is damaged: put back a copy of the object, "
+            f"or run `magnetar tier verify` (object=`{name}` cause=`{cause}`)"
         )
         self._tier.set_damage(name, position, problem)
         return ArchiveDamaged(problem)

@@ -123,7 +123,14 @@ class ManagedLog:
         shard = OwnedShard(metadata, parts, on_released, placement)
         opened = cls(shard, parts.cache, await take_over(shard))
         await opened._return_to_end()
+        await opened._advance_to_start()
         return opened
+
+    async def _advance_to_start(self) -> None:
+        """Acknowledges trimmed messages, which the cursors in a restored metadata backup may still wait for."""
+        for cursor in list(self.cursors.values()) if self.record.archive.next else ():
+            if cursor.floor < self.start_offset:
+                await self._stored(self.ack(cursor.name, floor=self.start_offset))
 
     async def _return_to_end(self) -> None:
         """Durably rewinds cursors that are beyond the end of the log, before any message gets an offset there.

@@ -18,6 +18,7 @@ from magnetar.node.logs import configure_logging
 from magnetar.node.settings import NAME_PATTERN
 from magnetar.rpc.version import VERSION
 from magnetar.runtime.clock import wall_clock_us
+from magnetar.v1.tier_pb2 import TierLocation
 
 __all__ = ["Backup", "BackupFailed", "back_up", "check", "restore"]
 
@@ -42,11 +43,28 @@ def check(file: Path) -> Backup:
         return backup_task.check_backup(file)
 
 
-def restore(file: Path, url: str, tls_dir: str, joined: Collection[str], *, dry_run: bool) -> Backup:
+def restore(
+    file: Path,
+    url: str,
+    tls_dir: str,
+    joined: Collection[str],
+    *,
+    dry_run: bool,
+    location: TierLocation | None = None,
+    skip_archives: bool = False,
+) -> Backup:
     """Restores a backup into an empty store. `joined` lists the bookies that joined since. Raises BackupFailed."""
 
     async def work(store: EtcdMetadata) -> Backup:
-        return await backup_task.restore(store, file, now_us=wall_clock_us(), joined=joined, dry_run=dry_run)
+        return await backup_task.restore(
+            store,
+            file,
+            now_us=wall_clock_us(),
+            joined=joined,
+            dry_run=dry_run,
+            location=location,
+            skip_archives=skip_archives,
+        )
 
     for name in joined:
         if not re.fullmatch(NAME_PATTERN, name):

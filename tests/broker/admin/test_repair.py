@@ -7,8 +7,10 @@ from types import SimpleNamespace
 from typing import Any
 
 import pytest
+from prometheus_client import CollectorRegistry
 
 from magnetar.broker.admin.repair import RepairAdmin
+from magnetar.managed_log.tier_access import TierAccess, TierSettings
 from magnetar.metadata.model.codec import decode_repair, encode_copy, encode_loss
 from magnetar.metadata.model.keyspace import Keyspace
 from magnetar.metadata.model.records import CopyReason, CopyTask, Loss, RepairSettings
@@ -30,7 +32,8 @@ async def store() -> AsyncIterator[MemoryStore]:
 async def configure(store: MemoryStore, **changes: Any) -> pb.ConfigureRepairResponse:
     request = pb.ConfigureRepairRequest(**changes).SerializeToString()
     operator: Any = SimpleNamespace(check=lambda *_: None)
-    return pb.ConfigureRepairResponse.FromString(await RepairAdmin(store, KEYS).configure_repair(request, operator))
+    admin = RepairAdmin(store, KEYS, TierAccess(store, KEYS, TierSettings(), CollectorRegistry()))
+    return pb.ConfigureRepairResponse.FromString(await admin.configure_repair(request, operator))
 
 
 async def test_repair_is_shown_and_changed(store: MemoryStore) -> None:

@@ -52,7 +52,7 @@ WHO_MAY: dict[frozenset[str], str] = {
     frozenset({OPERATE, OPERATOR}): """
         DrainBroker UndrainBroker DrainBookie UndrainBookie
         DecommissionBookie PlanRebalance ApplyRebalance RollBackRebalance ChangeRebalance ForgetDisk
-        DescribeLedger VerifyLedger RecoverLedger OffloadTopic
+        DescribeLedger VerifyLedger RecoverLedger OffloadTopic VerifyArchive RestoreTopic
         ConfigureAccess CreateToken ListTokens RevokeToken ImportSchema
         """,
     frozenset({OPERATE, OPERATOR, BROKER}): "MoveShard",

@@ -8,7 +8,8 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from magnetar.cli.framework.command import EXIT_ERROR, DryRunOption, Output, OutputOption, fail
+from magnetar.cli.admin.archives import AllowHttpOption, EndpointOption, RegionOption
+from magnetar.cli.framework.command import EXIT_ERROR, EXIT_USAGE, DryRunOption, Output, OutputOption, fail
 from magnetar.cli.framework.output import Size, emit_facts, emit_json, note
 from magnetar.cli.servers.role_process import needs_server
 
@@ -64,13 +65,31 @@ def restore(
     tls_dir: TlsOption = "",
     dry_run: DryRunOption = False,
     output: OutputOption = Output.table,
+    tier: Annotated[
+        str, typer.Option("--tier", metavar="URL", help="The object store, if it was set or moved after the backup.")
+    ] = "",
+    region: RegionOption = "",
+    endpoint: EndpointOption = "",
+    allow_http: AllowHttpOption = False,
+    skip_archives: Annotated[
+        bool, typer.Option("--skip-archives", help="Restore without the object store, if it is permanently lost.")
+    ] = False,
 ) -> None:
     """Restores a backup into an empty metadata store. Stop all brokers and bookies first."""
     with needs_server():
         from magnetar.roles import metadata_backup as copies
+    from magnetar.client._admin.archives import location_of
+
+    if tier and skip_archives:
+        fail("--tier and --skip-archives contradict each other: use only one of them", EXIT_USAGE)
+    if not tier and (region or endpoint or allow_http):
+        fail("--region, --endpoint and --allow-http describe a store: give its URL with --tier", EXIT_USAGE)
+    location = location_of(tier, region, endpoint, allow_http) if tier else None
     names = [name.strip() for name in joined.split(",")] if joined else []
     try:
-        found = copies.restore(file, metadata, tls_dir, names, dry_run=dry_run)
+        found = copies.restore(
+            file, metadata, tls_dir, names, dry_run=dry_run, location=location, skip_archives=skip_archives
+        )
     except copies.BackupFailed as failed:
         fail(str(failed), EXIT_ERROR)
     _show(found, output)
@@ -78,6 +97,19 @@ def restore(
         note(
             "magnetar: start all bookies, including those that joined after the backup, and then the brokers: any "
             "bookie may hold the last messages of a topic"
+        )
+        _note_archives(found)
+
+
+def _note_archives(found: Backup) -> None:
+    if found.tier_url:
+        note("magnetar: tiering is paused: unless this is a rehearsal, run `magnetar tier resume --take-over`")
+    for topic in found.damaged_archives:
+        note(f"magnetar: warning: archived objects are missing or damaged: run `magnetar tier verify {topic}`")
+    for topic in found.unknown_archives:
+        note(
+            f"magnetar: warning: {topic} has archived shards that are not in the backup: recover their messages with "
+            "`magnetar tier restore`"
         )
 
 

@@ -79,7 +79,7 @@ def repair(
     forget_unknown: Annotated[
         bool,
         typer.Option(
-            "--forget-unknown", help="After a restore, let bookies delete ledgers that are not in the metadata."
+            "--forget-unknown", help="After a restore, delete the ledgers and archives that the metadata lacks."
         ),
     ] = False,
     dry_run: DryRunOption = False,
@@ -109,6 +109,7 @@ def repair(
             *((f"copies, {reason}", copies) for reason, copies in found.copies.items()),
             ("copies, stalled", found.stalled),
             *([("copies, unknown", found.unknown_copies)] if found.unknown_copies else []),
+            *(("archived shards to delete", topic) for topic in found.unknown_archives),
             *(("problem", problem) for problem in found.problems),
         ]
     )

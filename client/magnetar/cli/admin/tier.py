@@ -6,6 +6,7 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
+from magnetar.cli.admin import archives
 from magnetar.cli.framework.command import (
     DEFAULT_SERVER,
     DEFAULT_TIMEOUT_S,
@@ -105,6 +106,11 @@ def resume(
         server, timeout, lambda client: client.admin.tier.resume(take_over=take_over, dry_run=dry_run)
     )
     _show(found, output, dry_run)
+
+
+app.command("list")(archives.list_archives)
+app.command()(archives.verify)
+app.command()(archives.restore)
 
 
 def _show(found: TierStatus, output: Output, dry_run: bool | None) -> None:

@@ -434,6 +434,8 @@ class RepairStatus:
         unknown_copies: The number of ledger replicas that bookies keep but that are missing from restored metadata.
         unknown_bytes: The size of the messages in those replicas.
         stalled_copies: The `stalled` count, broken down by reason.
+        unknown_archives: With `forget_unknown`, the topics whose archived shards are missing from the metadata. The
+            objects of these shards will be deleted.
     """
 
     enabled: bool
@@ -447,6 +449,7 @@ class RepairStatus:
     unknown_copies: int = 0
     unknown_bytes: int = 0
     stalled_copies: Mapping[str, int] = field(default_factory=dict)
+    unknown_archives: tuple[str, ...] = ()
 
 
 @dataclass(frozen=True, slots=True)
@@ -653,6 +656,7 @@ def repair_status(response: repair_pb2.ConfigureRepairResponse) -> RepairStatus:
         stalled_bookies=dict(response.stalled_bookies),
         unknown_copies=response.unknown_copies,
         unknown_bytes=response.unknown_bytes,
+        unknown_archives=tuple(response.unknown_archives),
         stalled_copies={_copy_reason(one.reason): one.stalled for one in response.copies if one.stalled},
     )
 

@@ -5,8 +5,8 @@ from __future__ import annotations
 import asyncio
 from dataclasses import dataclass
 
+from magnetar.client._admin.archives import ArchiveCalls
 from magnetar.client._core.names import full_topic
-from magnetar.client._transport.admin_calls import AdminCalls
 from magnetar.client.errors import ClusterUnavailable, InvalidArgument
 from magnetar.tier.location import InvalidLocation, check_location
 from magnetar.v1 import tier_pb2 as pb
@@ -58,7 +58,7 @@ class OffloadProgress:
     done: bool
 
 
-class Tier(AdminCalls):
+class Tier(ArchiveCalls):
     """Manages the cluster's object store. Changes need the `operate` permission.
 
     With `dry_run`, a method makes its checks and changes nothing.

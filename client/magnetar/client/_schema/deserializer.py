@@ -22,7 +22,7 @@ MISSING_S = 10.0
 """How long the absence of a schema id is cached."""
 
 
-def _decoded(values: Values, writers: Mapping[int, WriterSchema | None], payload: bytes) -> Any:
+def decoded_payload(values: Values, writers: Mapping[int, WriterSchema | None], payload: bytes) -> Any:
     """Decodes a payload with its writer's schema. Raises SchemaMismatch if that fails."""
     schema_id = schema_id_of(payload)
     writer = writers.get(schema_id)
@@ -66,7 +66,9 @@ class SchemaReader:
             self._reading = asyncio.create_task(self._read(unknown, ids), name="read schemas")
         if not unknown:
             # Give the batch its own schema map, because messages may outlive the entries of this cache.
-            batch.decode = partial(_decoded, self._values, {schema_id: self._known[schema_id] for schema_id in ids})
+            batch.decode = partial(
+                decoded_payload, self._values, {schema_id: self._known[schema_id] for schema_id in ids}
+            )
         return not unknown
 
     def stop(self) -> None:

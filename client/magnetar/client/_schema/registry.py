@@ -239,10 +239,17 @@ class Schemas(AdminCalls):
             used = {one.schema_id for schema in response.schemas.values() for one in schema.references} - asked
             asked |= used
             wanted = [*wanted[READ_MAX:], *used]
-        return {
-            one: (_from_message(schema), (builtin if schema.file_descriptor else {}) | _named(schema, found))
-            for one, schema in found.items()
-        }
+        return with_references(found, builtin)
+
+
+def with_references(
+    found: Mapping[int, pb.Schema], builtin: dict[str, Schema]
+) -> dict[int, tuple[Schema, Mapping[str, Schema]]]:
+    """Returns each schema with the schemas that it references. `builtin` has the built-in Protobuf files by name."""
+    return {
+        one: (_from_message(schema), (builtin if schema.file_descriptor else {}) | _named(schema, found))
+        for one, schema in found.items()
+    }
 
 
 def _named(schema: pb.Schema, found: Mapping[int, pb.Schema]) -> dict[str, Schema]:

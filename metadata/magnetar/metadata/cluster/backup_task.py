@@ -6,9 +6,10 @@ A restore has these steps:
 2. Store the key `restored`. From then on, no bookie deletes a ledger that is missing from the metadata. No server can
    join until the restore finishes, because it would see only some of the records or create a new cluster.
 3. Store the records in groups. Each group's transaction checks that no other restore has started.
-4. Store the cluster's instance id last. Servers can now join.
+4. If the cluster has an object store, update the shards from their archives (`backup_archives.py`) and pause tiering.
+5. Store the cluster's instance id last. Servers can now join.
 
-A restore that was interrupted before step 4 can start over, because nothing has used its records.
+A restore that was interrupted before step 5 can start over, because nothing has used its records.
 """
 
 from __future__ import annotations
@@ -18,7 +19,7 @@ import os
 import zlib
 from collections.abc import AsyncIterator, Collection, Iterable, Iterator
 from contextlib import contextmanager, suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Protocol
 
@@ -35,13 +36,16 @@ from magnetar.metadata.cluster.backup import (
     restored,
     skips,
 )
+from magnetar.metadata.cluster.backup_archives import ArchiveCatchUp, unknown_archives
 from magnetar.metadata.model.codec import (
     DamagedRecord,
     decode_bookie,
     decode_counter,
     decode_text,
+    decode_topic,
     encode_cookie,
     encode_restored,
+    parse_record,
 )
 from magnetar.metadata.model.keyspace import CLUSTERS_PREFIX, COUNTER_LEDGER, Keyspace, cluster_of
 from magnetar.metadata.model.records import JOINED_LATER, Cookie, Restored
@@ -59,6 +63,11 @@ from magnetar.metadata.store import (
     unchanged,
 )
 from magnetar.runtime.files import sync_directory
+from magnetar.tier.discovery import topic_folders
+from magnetar.tier.location import InvalidLocation, open_store
+from magnetar.tier.names import cluster_name
+from magnetar.tier.store import StoreError
+from magnetar.v1.tier_pb2 import TIER_STATE_RESTORED, TierLocation, TierRecord
 
 GROUP_BYTES_MAX = TXN_BYTES_MAX // 2
 CLUSTERS_MAX = 100
@@ -82,12 +91,18 @@ class Backup:
     Attributes:
         keep_deleted_s: The minimum time for which all bookies keep data that is deleted after the backup was made; None
             if the file was only read.
+        tier_url: The URL of the restored cluster's object store, or "" if it has none.
+        damaged_archives: The topics for which a restore found missing or damaged objects.
+        unknown_archives: The topics with archived shards that the backup does not know.
     """
 
     header: BackupHeader
     records: int
     size_bytes: int
     keep_deleted_s: int | None = None
+    tier_url: str = ""
+    damaged_archives: tuple[str, ...] = ()
+    unknown_archives: tuple[str, ...] = ()
 
 
 async def only_cluster(store: MetadataStore) -> str:
@@ -176,7 +191,14 @@ def check_backup(file: Path) -> Backup:
 
 
 async def restore(
-    store: MetadataStore, file: Path, *, now_us: int, joined: Collection[str] = (), dry_run: bool = False
+    store: MetadataStore,
+    file: Path,
+    *,
+    now_us: int,
+    joined: Collection[str] = (),
+    dry_run: bool = False,
+    location: TierLocation | None = None,
+    skip_archives: bool = False,
 ) -> Backup:
     """Restores a backup, and returns once the store has all records.
 
@@ -186,6 +208,8 @@ async def restore(
         joined: Bookies that joined after the backup. The backup lacks their cookies (the records that identify their
             data directories), so the restore stores cookies that accept each bookie's existing directory but not an
             empty directory.
+        location: The cluster's object store, if it was set or moved after the backup.
+        skip_archives: Whether to restore without reading the object store.
     """
     contents = _read(file, now_us)
     header = contents.backup.header
@@ -195,8 +219,10 @@ async def restore(
     cookies = _cookies(keyspace, decode_text(contents.early[instance]), later)
     bookies = *contents.bookies, *later
     interrupted = await _check_empty(store, keyspace)
+    tier = contents.tier if skip_archives else await _checked_tier(contents, location)
+    result = replace(contents.backup, tier_url=tier.location.url)
     if dry_run:
-        return contents.backup
+        return result
     ledgers_below = decode_counter(contents.early[keyspace.counter(COUNTER_LEDGER)])
     mark = encode_restored(Restored(header.copied_us, now_us, ledgers_below))
     begun = await store.txn(
@@ -211,12 +237,16 @@ async def restore(
         parse_header(next(lines))
         for record in parse_records(keyspace, lines):
             key, value = restored(keyspace, record, bookies, skips(header, now_us))
-            if key not in contents.early and key != keyspace.restored():
+            if key not in contents.early and key not in (keyspace.restored(), keyspace.tier()):
                 await filling.add(Put(key, value))
     for key, value in (contents.early | cookies).items():
         if key != instance:
             await filling.add(Put(key, value))
     await filling.flush()
+    if tier.store_id:
+        result = result if skip_archives else await _catch_up(filling, store, tier, result)
+        tier.state = TIER_STATE_RESTORED
+        await filling.add(Put(keyspace.tier(), tier.SerializeToString()))
     await filling.add(Put(instance, contents.early[instance]))
     try:
         await filling.flush()
@@ -224,7 +254,52 @@ async def restore(
         if await store.get(instance) is None:
             # If the key exists, the restore is complete. Report success, because a second attempt would be rejected.
             raise
-    return contents.backup
+    return result
+
+
+async def _checked_tier(contents: _Contents, location: TierLocation | None) -> TierRecord:
+    """Returns the record of the object store, which is empty if there is no store. Raises BackupError."""
+    tier = contents.tier
+    if location is not None:
+        tier.location.CopyFrom(location)
+        tier.is_default = False
+    elif not tier.store_id:
+        return tier
+    with _reading_archives():
+        objects = open_store(tier.location)
+        if not tier.store_id:
+            ids = {
+                one.store_id async for one in topic_folders(objects) if (one.topic, one.created_us) in contents.topics
+            }
+            if len(ids) != 1:
+                raise BackupError(f"{len(ids)} clusters in this object store have topics of the backup: check --tier")
+            tier.store_id = ids.pop()
+        if tier.held_claim or location is not None:
+            # A wrong bucket or an empty mount point would look like a store to which nothing was uploaded.
+            await objects.read(cluster_name(tier.store_id), 0, 1)
+    return tier
+
+
+async def _catch_up(filling: _Filling, store: MetadataStore, tier: TierRecord, backup: Backup) -> Backup:
+    """Updates the shards from their archives, and returns the summary with what an operator must know."""
+    with _reading_archives():
+        sources = store, Keyspace(backup.header.cluster), open_store(tier.location), tier.store_id
+        catch_up = ArchiveCatchUp(*sources)
+        async for change in catch_up.changes():
+            await filling.add(change)
+        unknown = {folder.topic async for folder in unknown_archives(*sources)}
+    return replace(backup, damaged_archives=tuple(sorted(catch_up.damaged)), unknown_archives=tuple(sorted(unknown)))
+
+
+@contextmanager
+def _reading_archives() -> Iterator[None]:
+    try:
+        yield
+    except (StoreError, InvalidLocation) as error:
+        raise BackupError(
+            "the cluster's object store cannot be read: set its credentials in the environment, give its new URL "
+            f"with --tier, or pass --skip-archives if it is lost: {error}"
+        ) from None
 
 
 def _cookies(keyspace: Keyspace, instance_id: str, bookies: Iterable[str]) -> dict[str, bytes]:
@@ -302,11 +377,15 @@ class _Contents:
     Attributes:
         early: The counters, the feature level and the instance id, as a restore stores them.
         bookies: All bookies whose data directory is recorded in the backup.
+        tier: The record of the object store, which is empty if the backup has none.
+        topics: The name and the creation time of each topic.
     """
 
     backup: Backup
     early: dict[str, bytes]
     bookies: tuple[str, ...]
+    tier: TierRecord
+    topics: set[tuple[str, int]]
 
 
 def _read(file: Path, now_us: int = 0) -> _Contents:
@@ -316,6 +395,7 @@ def _read(file: Path, now_us: int = 0) -> _Contents:
         skipped = skips(header, now_us)
         early, count = first_records(keyspace, skipped), 0
         bookies: list[str] = []
+        tier, topics = TierRecord(), set[tuple[str, int]]()
         for record in parse_records(keyspace, lines):
             count += 1
             key, value = restored(keyspace, record, skips=skipped)
@@ -323,9 +403,13 @@ def _read(file: Path, now_us: int = 0) -> _Contents:
                 early[key] = value
             elif key.startswith(keyspace.cookies_prefix()):
                 bookies.append(keyspace.parse_cookie(key))
+            elif key.startswith(keyspace.topics_prefix()):
+                topics.add((keyspace.parse_topic(key), decode_topic(value).created_us))
+            elif key == keyspace.tier():
+                tier = parse_record(TierRecord, value)
     if keyspace.instance() not in early:
         raise BackupUnusable("the backup lacks the id of its cluster: use another backup")
-    return _Contents(Backup(header, count, _size_bytes(file)), early, tuple(bookies))
+    return _Contents(Backup(header, count, _size_bytes(file)), early, tuple(bookies), tier, topics)
 
 
 @contextmanager

@@ -506,7 +506,7 @@ class TopicRecord:
         exact_retention: Whether the retention policy limits how long messages are kept even if the topic has no
             subscription.
         created_by: The principal that created the topic, if that principal had a topic limit at the time.
-        restoring: Whether the topic is being restored from an archive.
+        restoring: While the topic is being restored from an archive, the name of the description in that archive.
     """
 
     topic: str
@@ -524,7 +524,12 @@ class TopicRecord:
     kafka_settings: tuple[tuple[str, str], ...] = ()
     exact_retention: bool = False
     created_by: str = ""
-    restoring: bool = False
+    restoring: str = ""
+
+    @property
+    def is_hidden(self) -> bool:
+        """Whether the topic does not exist for clients, although its name is taken."""
+        return self.deleting or bool(self.restoring)
 
 
 class Anchor(Enum):

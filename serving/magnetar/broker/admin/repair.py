@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections import Counter
 from collections.abc import Mapping
 from dataclasses import replace
 
 from magnetar.broker.health.checks import unknown_copies
 from magnetar.catalog.errors import RETRY_AFTER_MS
+from magnetar.managed_log.tier_access import TierAccess
+from magnetar.metadata.cluster.backup_archives import unknown_archives
 from magnetar.metadata.cluster.cluster_records import ClusterRecords
 from magnetar.metadata.model.codec import decode_bookie, decode_copy, decode_loss, decode_repair, encode_repair
 from magnetar.metadata.model.keyspace import Keyspace
@@ -15,15 +18,19 @@ from magnetar.metadata.model.records import CopyTask, RepairSettings
 from magnetar.metadata.store import Delete, MetadataStore, Put, unchanged
 from magnetar.node.authorization import Resource, Rule
 from magnetar.node.rpc import Context, UnaryHandler, invalid_argument, parse, unavailable
+from magnetar.tier.location import InvalidLocation, open_store
+from magnetar.tier.store import StoreError
 from magnetar.v1 import metadata_pb2
 from magnetar.v1 import repair_pb2 as pb
 
 PROBLEMS_MAX = 20
+LIST_ARCHIVES_S = 10.0
 DELAY_S_MAX = 7 * 24 * 3600.0
 
 
 class RepairAdmin:
-    def __init__(self, store: MetadataStore, keyspace: Keyspace) -> None:
+    def __init__(self, store: MetadataStore, keyspace: Keyspace, tier: TierAccess) -> None:
+        self._tier = tier
         self._store = store
         self._keyspace = keyspace
         self._records = ClusterRecords(store, keyspace)
@@ -59,10 +66,25 @@ class RepairAdmin:
             ),
         )
         await self._add_copies(response)
+        if request.forget_unknown:
+            await self._add_unknown_archives(response)
         async for item in self._records.under(self._keyspace.losses_prefix()):
             loss = decode_loss(item.value)
             response.lost.add(bookie_id=loss.bookie_id, since_us=loss.since_us, given_up=loss.given_up)
         return response.SerializeToString()
+
+    async def _add_unknown_archives(self, response: pb.ConfigureRepairResponse) -> None:
+        await self._tier.refresh()
+        if not (store_id := self._tier.record.store_id):
+            return
+        try:
+            async with asyncio.timeout(LIST_ARCHIVES_S):
+                objects = open_store(self._tier.location)
+                async for folder in unknown_archives(self._store, self._keyspace, objects, store_id):
+                    response.unknown_archives.append(folder.topic)
+        except (StoreError, InvalidLocation, TimeoutError) as error:
+            cause = str(error) or "the listing took too long"
+            response.problems.append(f"there may be more unknown archives: see `magnetar tier list` (cause=`{cause}`)")
 
     async def _add_copies(self, response: pb.ConfigureRepairResponse) -> None:
         """Adds the number of pending copies for each reason, and why some of them are stalled."""

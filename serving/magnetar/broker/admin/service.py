@@ -130,7 +130,7 @@ def admin_parts(
         LossAdmin(store, keyspace, bookies, owners, broker.idle_shards),
         BrokerAdmin(store, keyspace),
         BookieAdmin(store, keyspace, replicas, now_us, open_ledgers.bytes_held),
-        RepairAdmin(store, keyspace),
+        RepairAdmin(store, keyspace, broker.tier.access),
         LevelAdmin(store, keyspace),
         TrafficAdmin(reports, own_loads, broker.lag_task.unattended),
         OverviewAdmin(settings, records, keyspace, reports, open_ledgers, groups, own_loads),

@@ -126,11 +126,11 @@ class TopicAdmin:
         return pb.DescribeTopicResponse(topic=described).SerializeToString()
 
     async def delete(self, data: bytes, _context: Context) -> bytes:
-        """Counts the topic's contents and deletes it. If deletion already started, the counts come from records."""
+        """Counts the topic's contents and deletes it. If the topic is hidden, the counts come from records."""
         request = parse(pb.DeleteTopicRequest, data)
         topic = topic_name(request.topic)
-        if (marked := await self._topics.marked(topic)) is not None:
-            found = await bounded_map(self._from_records, [shard.shard_id for shard in marked.shards])
+        if (stored := await self._topics.find(topic)) is not None and stored.record.is_hidden:
+            found = await bounded_map(self._from_records, [shard.shard_id for shard in stored.record.shards])
             shards = [shard for shard in found if shard is not None]
         else:
             shards = list((await self._description(await self._topics.get(topic))).shards)

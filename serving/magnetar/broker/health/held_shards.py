@@ -63,7 +63,7 @@ class HeldShards:
         now_us = self._now_us()
         for shard_id, child in sealed.sealed_before(now_us - HELD_US)[:SHARDS_MAX]:
             stored = await self._topics.find(child.topic)
-            if stored is not None and not stored.record.deleting:
+            if stored is not None and not stored.record.is_hidden:
                 names = await self._holding(stored.record, shard_id, child.shard_id)
                 days = (now_us - child.created_us) // HELD_US
                 findings.held_shards += [HeldShard(child.topic, shard_id, name, days) for name in names]

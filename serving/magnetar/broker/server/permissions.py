@@ -42,6 +42,8 @@ ADMIN_SERVICE: Mapping[str, Rule] = {
     "ListLimits": Rule.VIEW,
     "ConfigureTier": Rule.VIEW,
     "OffloadTopic": Rule.OPERATE,
+    "VerifyArchive": Rule.OPERATE,
+    "RestoreTopic": Rule.OPERATE,
     "ListLedgers": Rule.ADMIN,
     "DescribeLedger": Rule.OPERATE,
     "VerifyLedger": Rule.OPERATE,

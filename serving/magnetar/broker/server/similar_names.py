@@ -57,7 +57,7 @@ class SimilarNames:
         for prefix in (namespace + name.topic[: len(name.topic) // 2], namespace, self._keyspace.topics_prefix()):
             page = await self._store.range(prefix, limit=PAGE_NAMES)
             records = [decode_topic(item.value) for item in page.items]
-            found |= {record.topic for record in records if not record.deleting}
+            found |= {record.topic for record in records if not record.is_hidden}
         return found
 
 

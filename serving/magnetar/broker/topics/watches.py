@@ -155,7 +155,7 @@ def _is_offered(record: TopicRecord) -> bool:
 
     Pattern consumers would otherwise receive their own dead letters, and messages that are not due yet.
     """
-    return record.purpose is None and not record.deleting
+    return record.purpose is None and not record.is_hidden
 
 
 def _patterns(request: broker_pb2.WatchTopicsRequest) -> TopicPatterns:

@@ -167,7 +167,7 @@ class MetadataHandler:
         """Yields the topics that the client may see."""
         count = 0
         async for record in in_slices(await self._records()):
-            if record.deleting or record.purpose is TopicPurpose.SCHEDULE:
+            if record.is_hidden or record.purpose is TopicPurpose.SCHEDULE:
                 continue
             if request.connection.shows(record.topic):
                 yield record

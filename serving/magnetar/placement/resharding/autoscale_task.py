@@ -232,7 +232,7 @@ class AutoscaleTask:
         watched = self._watched = set()
         try:
             async for record in self._topics.all():
-                if not record.deleting and _needs_watching(record):
+                if not record.is_hidden and _needs_watching(record):
                     watched.add(record.topic)
         except BaseException:
             self._forget_topics()
@@ -241,7 +241,7 @@ class AutoscaleTask:
     def _topic_changed(self, topic: str, record: TopicRecord | None) -> None:
         if self._watched is None:
             return
-        if record is not None and not record.deleting and _needs_watching(record):
+        if record is not None and not record.is_hidden and _needs_watching(record):
             self._watched.add(topic)
         else:
             self._watched.discard(topic)

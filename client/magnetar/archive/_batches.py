@@ -1,0 +1,99 @@
+"""Converts the entries of an archive to Arrow record batches."""
+
+from __future__ import annotations
+
+from bisect import bisect_left
+from collections.abc import AsyncIterator, Iterable, Iterator, Sequence
+from typing import TYPE_CHECKING
+
+import pyarrow as pa
+
+from magnetar.archive._blocking import store_requests
+from magnetar.client._core import arrow
+from magnetar.client.errors import ArchiveDamaged
+from magnetar.tier.objects import ArchivedEntry, DamagedObject
+from magnetar.tier.survey import Gap, ShardObjects, Span
+from magnetar.wire.batch import BatchBody, MalformedBatch
+from magnetar.wire.entry import MalformedEntry, split_entry
+
+if TYPE_CHECKING:
+    from magnetar.archive._values import ValueColumn
+
+JOINED_BYTES = 4 << 20
+JOINED_BATCHES_MAX = 1024
+"""Stored batches are joined up to these limits, because query engines are slow with many small batches."""
+
+Shards = Sequence[tuple[ShardObjects, Span]]
+
+
+def record_batches(shards: Shards, times: range, values: ValueColumn | None) -> pa.RecordBatchReader:
+    """Returns a reader of the messages whose publish time in microseconds is in `times`."""
+    schema = arrow.SCHEMA if values is None else arrow.SCHEMA.append(values.field)
+    return pa.RecordBatchReader.from_batches(schema, _joined(_stored_batches(shards, times, values)))
+
+
+def _stored_batches(shards: Shards, times: range, values: ValueColumn | None) -> Iterator[pa.RecordBatch]:
+    with store_requests() as portal:
+        for shard, span in shards:
+            reads = _reads(shard, span, times)
+            while (entries := portal.run(_next(reads))) is not None:
+                for entry in entries:
+                    if entry.info.publish_time_us in times:
+                        yield from _converted(shard.shard_id, entry, values)
+
+
+async def _next(reads: AsyncIterator[list[ArchivedEntry]]) -> list[ArchivedEntry] | None:
+    return await anext(reads, None)
+
+
+async def _reads(shard: ShardObjects, span: Span, times: range) -> AsyncIterator[list[ArchivedEntry]]:
+    """Yields a shard's entries, without reading objects that are outside `times`. Publish times never decrease."""
+    if times.start > 0 and (older := await shard.last_where(span.first, lambda one: one.last_time_us < times.start)):
+        span = span._replace(first=older.number + 1, start_offset=older.end_offset)
+    async for found in shard.walk(span):
+        if isinstance(found, Gap):
+            if found.after is not None and found.after.first_time_us < times.start:
+                continue
+            raise _damaged(found.reason, shard.name(found.span.first))
+        if found.header.first_time_us >= times.stop:
+            return
+        block = max(0, bisect_left([row.time_us for row in found.header.index], times.start) - 1)
+        try:
+            async for entries in shard.entries(found, block):
+                yield entries
+                if entries[-1].info.publish_time_us >= times.stop:
+                    return
+        except DamagedObject as error:
+            raise _damaged(str(error), shard.name(found.header.number)) from None
+
+
+def _damaged(reason: str, name: str) -> ArchiveDamaged:
+    return ArchiveDamaged(f"{reason}: put back a copy of it, or run `magnetar tier verify TOPIC` (object=`{name}`)")
+
+
+def _converted(shard_id: int, entry: ArchivedEntry, values: ValueColumn | None) -> Iterator[pa.RecordBatch]:
+    try:
+        for stored in split_entry(entry.payload)[1]:
+            body, offsets = (
+                BatchBody(stored.batch, selection=stored.selection),
+                range(stored.first_offset, stored.end_offset),
+            )
+            batch = arrow.record_batch(body, shard_id, offsets, entry.info.publish_time_us)
+            yield batch if values is None else batch.append_column(values.field, values.of(shard_id, stored))
+    except (MalformedEntry, MalformedBatch) as error:
+        raise ArchiveDamaged(
+            f"a stored batch cannot be decoded: {error} (shard=`{shard_id}` offset=`{entry.info.first_offset}`)"
+        ) from None
+
+
+def _joined(batches: Iterable[pa.RecordBatch]) -> Iterator[pa.RecordBatch]:
+    group: list[pa.RecordBatch] = []
+    size_bytes = 0
+    for batch in batches:
+        group.append(batch)
+        size_bytes += batch.get_total_buffer_size()
+        if size_bytes >= JOINED_BYTES or len(group) == JOINED_BATCHES_MAX:
+            yield pa.concat_batches(group)
+            group, size_bytes = [], 0
+    if group:
+        yield pa.concat_batches(group)

@@ -1,0 +1,76 @@
+from magnetar.v1 import tier_pb2 as _tier_pb2
+from google.protobuf.internal import containers as _containers
+from google.protobuf import descriptor as _descriptor
+from google.protobuf import message as _message
+from collections.abc import Iterable as _Iterable, Mapping as _Mapping
+from typing import ClassVar as _ClassVar, Optional as _Optional, Union as _Union
+
+DESCRIPTOR: _descriptor.FileDescriptor
+
+class VerifyArchiveRequest(_message.Message):
+    __slots__ = ("job_id", "topic", "accept_loss", "dry_run")
+    JOB_ID_FIELD_NUMBER: _ClassVar[int]
+    TOPIC_FIELD_NUMBER: _ClassVar[int]
+    ACCEPT_LOSS_FIELD_NUMBER: _ClassVar[int]
+    DRY_RUN_FIELD_NUMBER: _ClassVar[int]
+    job_id: bytes
+    topic: str
+    accept_loss: bool
+    dry_run: bool
+    def __init__(self, job_id: _Optional[bytes] = ..., topic: _Optional[str] = ..., accept_loss: bool = ..., dry_run: bool = ...) -> None: ...
+
+class VerifyArchiveResponse(_message.Message):
+    __slots__ = ("report",)
+    REPORT_FIELD_NUMBER: _ClassVar[int]
+    report: ArchiveReport
+    def __init__(self, report: _Optional[_Union[ArchiveReport, _Mapping]] = ...) -> None: ...
+
+class RestoreTopicRequest(_message.Message):
+    __slots__ = ("job_id", "topic", "source", "source_topic", "source_created_us", "description", "accept_loss", "dry_run")
+    JOB_ID_FIELD_NUMBER: _ClassVar[int]
+    TOPIC_FIELD_NUMBER: _ClassVar[int]
+    SOURCE_FIELD_NUMBER: _ClassVar[int]
+    SOURCE_TOPIC_FIELD_NUMBER: _ClassVar[int]
+    SOURCE_CREATED_US_FIELD_NUMBER: _ClassVar[int]
+    DESCRIPTION_FIELD_NUMBER: _ClassVar[int]
+    ACCEPT_LOSS_FIELD_NUMBER: _ClassVar[int]
+    DRY_RUN_FIELD_NUMBER: _ClassVar[int]
+    job_id: bytes
+    topic: str
+    source: _tier_pb2.TierLocation
+    source_topic: str
+    source_created_us: int
+    description: int
+    accept_loss: bool
+    dry_run: bool
+    def __init__(self, job_id: _Optional[bytes] = ..., topic: _Optional[str] = ..., source: _Optional[_Union[_tier_pb2.TierLocation, _Mapping]] = ..., source_topic: _Optional[str] = ..., source_created_us: _Optional[int] = ..., description: _Optional[int] = ..., accept_loss: bool = ..., dry_run: bool = ...) -> None: ...
+
+class RestoreTopicResponse(_message.Message):
+    __slots__ = ("report",)
+    REPORT_FIELD_NUMBER: _ClassVar[int]
+    report: ArchiveReport
+    def __init__(self, report: _Optional[_Union[ArchiveReport, _Mapping]] = ...) -> None: ...
+
+class ArchiveReport(_message.Message):
+    __slots__ = ("topic", "done", "objects", "objects_total", "messages", "size_bytes", "damaged_objects", "replaced_objects", "lost_messages", "problems")
+    TOPIC_FIELD_NUMBER: _ClassVar[int]
+    DONE_FIELD_NUMBER: _ClassVar[int]
+    OBJECTS_FIELD_NUMBER: _ClassVar[int]
+    OBJECTS_TOTAL_FIELD_NUMBER: _ClassVar[int]
+    MESSAGES_FIELD_NUMBER: _ClassVar[int]
+    SIZE_BYTES_FIELD_NUMBER: _ClassVar[int]
+    DAMAGED_OBJECTS_FIELD_NUMBER: _ClassVar[int]
+    REPLACED_OBJECTS_FIELD_NUMBER: _ClassVar[int]
+    LOST_MESSAGES_FIELD_NUMBER: _ClassVar[int]
+    PROBLEMS_FIELD_NUMBER: _ClassVar[int]
+    topic: str
+    done: bool
+    objects: int
+    objects_total: int
+    messages: int
+    size_bytes: int
+    damaged_objects: int
+    replaced_objects: int
+    lost_messages: int
+    problems: _containers.RepeatedScalarFieldContainer[str]
+    def __init__(self, topic: _Optional[str] = ..., done: bool = ..., objects: _Optional[int] = ..., objects_total: _Optional[int] = ..., messages: _Optional[int] = ..., size_bytes: _Optional[int] = ..., damaged_objects: _Optional[int] = ..., replaced_objects: _Optional[int] = ..., lost_messages: _Optional[int] = ..., problems: _Optional[_Iterable[str]] = ...) -> None: ...
