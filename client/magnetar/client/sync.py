@@ -359,7 +359,7 @@ class _Scoped(_Facade[ScopedT], _OnlyBlocking):
         """Starts a request in the event loop, and returns a future for its result.
 
         Args:
-            waits: If true, waits until the request has started and raises immediately if it cannot start. Otherwise the
+            waits: If true, waits until the request has started and raises immediately if it cannot start. If false, the
                 next call raises that error.
         """
         future: Watched[Any] = Watched()
@@ -553,7 +553,8 @@ class _Receiver(_Scoped[ReceiverT], Generic[ReceiverT, ValueT_co]):
         self._raise_unseen()
         message = self._queue.next_fetched()
         while message is None:
-            # With key ordering, a prefetched message could overtake an earlier message that fails.
+            # With key ordering, fetch one message at a time, because a prefetched message could overtake an earlier
+            # message that fails.
             size = 1 if self._core.key_ordered else self._queue.chunk_messages
             if not self._receive(partial(self._core.through_outages, partial(self._fetch, size))):
                 raise StopIteration
@@ -567,8 +568,8 @@ class _Receiver(_Scoped[ReceiverT], Generic[ReceiverT, ValueT_co]):
         """Fetches messages. Runs in the client's event loop, which takes them back if their shard is reassigned."""
         fetched = await self._inner.receive_batch(size)
         if self._receiving > 1 and len(fetched) > 1:
-            # Other threads are waiting, so keep only one message. Otherwise they would sit idle while this thread
-            # processes it.
+            # Other threads are waiting, so keep only one message. If this thread kept all the messages, the others
+            # would sit idle while it processes them.
             self._queue.take_back(fetched[1:])
             self._core.changed.set()
             del fetched[1:]

@@ -99,7 +99,8 @@ class Schemas(AdminCalls):
     ) -> Sequence[pb.SchemaReference]:
         """Registers the imports of a Protobuf file descriptor, if there is one, and returns references to them.
 
-        `done` holds the versions of the files that were already registered, because several files may import one.
+        `done` holds the versions of the files that were already registered, because several files may import the same
+        file.
         """
         imports = [one for one in (file.dependencies if file else ()) if not one.name.startswith("google/protobuf/")]
         for one in imports:

@@ -252,7 +252,8 @@ async def restore(
         await filling.flush()
     except MetadataUnavailable:
         if await store.get(instance) is None:
-            # If the key exists, the restore is complete. Report success, because a second attempt would be rejected.
+            # Fail only if the key is missing. If it exists, the restore is complete despite the error, and a second
+            # attempt would be rejected.
             raise
     return result
 

@@ -173,8 +173,8 @@ class Segment:
 class Archive:
     """The objects `first` to `next - 1`, which hold a shard's oldest messages in the object store.
 
-    An archive is false if it has no objects, and its offsets and times then have no meaning. Otherwise it begins where
-    the log begins, and reaches at least to the first offset on bookies. `first` and `next` never decrease.
+    An archive is false if it has no objects, and its offsets and times then have no meaning. An archive with objects
+    begins where the log begins, and reaches at least to the first offset on bookies. `first` and `next` never decrease.
 
     Attributes:
         start_time_us: The publish time of the first message.
