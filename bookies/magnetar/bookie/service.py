@@ -206,7 +206,7 @@ class _Conversation:
                 writer.result()
 
     async def _wait_written(self, writer: asyncio.Task[None]) -> None:
-        """Waits until all responses are written, because the error could not be sent after a partial frame."""
+        """Waits until all responses are written. An error frame cannot be sent after a partly written frame."""
         while (self._ready or self._writing) and not writer.done():
             await self._progress.wait()
 

@@ -116,8 +116,9 @@ async def accept_loss(
         record: An IN_RECOVERY record whose epoch has been incremented, or a CLOSED record, which is left unchanged.
         bookies: The registered bookies and the connections to them.
         substitute: Builds the payloads that replace lost entries.
-        check: Awaited before anything is stored. It must raise if the record has changed since it was read. Otherwise a
-            bookie could have left the ledger in the meantime and deleted entries that another bookie has copied.
+        check: Awaited before anything is stored. It must raise if the record has changed since it was read. After such
+            a change, entries may only appear to be lost: another bookie may have copied them before their old bookie
+            left the ledger and deleted them.
         joined: All bookies of the cluster, including the bookies that are down.
 
     Raises:
@@ -210,7 +211,8 @@ async def _read_headers(holdings: Holdings, bookies: Bookies, member: str, end: 
             if reads < READS_MAX:
                 await asyncio.sleep(READ_AGAIN_S)
                 continue
-            # A bookie reports on a single entry only if the next entry is too large to fit in the same response.
+            # If UNKNOWN refers to this entry alone, the response ended there because the next entry was too large to
+            # fit. The bookie must then have that next entry.
             after = await _headers(holdings.record, bookies, member, following + 1)
             if after.responses[0].outcome is not EntryOutcome.HAVE:
                 return result.message or "it rejects requests for the ledger"

@@ -5,7 +5,7 @@ entries that were confirmed after that. They would report those entries as absen
 before those entries. These steps therefore run before the recovery:
 
 1. Query all current and former bookies of the cluster for the ledger. Any Qa (ack quorum) of them may have acknowledged
-   an entry, so every entry is found only if fewer than Qa bookies respond UNKNOWN.
+   an entry, so finding every entry is guaranteed only if fewer than Qa bookies respond UNKNOWN.
 2. Copy the entries that other bookies have, from the record's last fragment onward, to the bookies listed in the
    record. The recovery then finds the entries there.
 
@@ -86,8 +86,8 @@ async def _ask(record: LedgerRecord, bookies: Bookies, name: str) -> LacResult:
 async def _bring(record: LedgerRecord, bookies: Bookies, source: str, last: int) -> str | None:
     """Copies the entries that `source` has to the members of the last fragment.
 
-    The copy stops at the first UNKNOWN response. Any later entry that was confirmed also exists on another bookie, and
-    an unavailable bookie would otherwise fail to respond for each of perhaps a million entries.
+    The copy stops at the first UNKNOWN response. This is safe because any later entry that was confirmed also exists on
+    another bookie. If the copy continued, it would query an unavailable bookie for each of perhaps a million entries.
 
     Returns:
         The reason why `source` may have more entries, or None if it has no more.

@@ -4,11 +4,11 @@ A replica is the index of a replica slot in an ensemble. Sets of replicas are bi
 nothing. An ensemble has E slots, of which Qw store a given entry (the entry's write set). F <= Qw of these slots are
 filled, and the rest are vacant.
 
-An entry is acknowledged once Qa members have stored it. It counts as never acknowledged once F - Qa + 1 members of its
-write set deny having it, because at most Qa - 1 members are then left that could have stored it. Vacant slots do not
-affect this. When a bookie fills a vacant slot, a new fragment begins, or the current fragment is replaced if none of
-its entries was confirmed. Until that change is committed, an acknowledgement needs Qa members that belong to both
-ensembles.
+An entry is acknowledged once Qa members have stored it. An entry counts as never acknowledged once F - Qa + 1 members
+of its write set deny having it, because at most Qa - 1 members are then left that could have stored it. Filling a
+vacant slot later does not invalidate such a count. When a bookie fills a vacant slot, a new fragment begins, or the
+current fragment is replaced if none of its entries was confirmed. Until that change is committed, an acknowledgement
+needs Qa members that belong to both ensembles.
 
 Pure: this module does no I/O.
 """

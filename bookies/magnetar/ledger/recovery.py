@@ -137,8 +137,8 @@ class RecoveryCore:
         frontier: The lowest undecided entry. All entries between the starting point and this entry are recoverable.
         end: The ledger's last entry, once it is known.
         _held: The last entry that each member reported, including in late responses.
-        _unwritten: Write-back requests that are held until their bookie has reported its LAC. After a write-back, the
-            report would include the written entries, and so hide that the bookie had missed earlier ones.
+        _unwritten: Write-back requests that are held until their bookie has reported its LAC. If they were sent first,
+            the report would include the written entries, and so hide that the bookie had missed earlier ones.
         _horizon: No bookie is known to have this entry or a later one. Used to estimate how far to read.
     """
 

@@ -14,9 +14,9 @@ Events are method calls, and each call returns the effects that it caused, in or
    an error: the ensemble stays the same, and the writer probes the member until it responds or a spare appears.
 5. While the outcome of an ensemble change is unknown, only acknowledgements from bookies in both the old and the new
    ensemble count. A recovery may find either ensemble in the record, and in both cases every confirmed entry is on an
-   ack quorum of it. The writer keeps the confirmed entries of the new fragment and sends them to the new members only
-   after the commit. (Before the commit, a new bookie's garbage collector would find a ledger that no record assigns to
-   the bookie, and would delete entries that the bookie had acknowledged.)
+   ack quorum of that ensemble. The writer keeps the confirmed entries of the new fragment and sends them to the new
+   members only after the commit. (Before the commit, a new bookie's garbage collector would find a ledger that no
+   record assigns to the bookie, and would delete entries that the bookie had acknowledged.)
 6. A FENCED or STALE_EPOCH response, or a failed compare-and-set of an ensemble change, stops the writer immediately.
    Unconfirmed entries may or may not survive.
 
@@ -433,7 +433,7 @@ class WriterCore:
         return self._chunk(chunk.first, chunk.last, held) if held else None
 
     def _offer(self, member: Member, chunk: Chunk, now: float) -> None:
-        """Sends the chunk if the member's state allows it. Otherwise the member lacks these entries."""
+        """Sends the chunk if the member's state allows it. If not, the member misses these entries."""
         state = member.state
         if state is PROBING:
             if member.outstanding:

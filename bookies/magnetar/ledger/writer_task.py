@@ -209,12 +209,12 @@ class WriterTask:
         self._drive(self._core.hold_changes(held, self._loop.time()))
 
     async def ask_ownership(self) -> LedgerOwnership:
-        """Asks the members whether the ledger has been fenced, without fencing it. A fenced ledger is lost.
+        """Asks the members whether the ledger has been fenced, without fencing it. If it has, the writer has lost it.
 
-        Returns MINE if an ack quorum (Qa) of members of every write set were not fenced when they responded, because a
-        recovery fences at least one of any Qa members. Bookies that an in-flight ensemble change replaces do not count,
-        because a recovery does not fence them if the change was applied. A recovery does not fence a closed ledger
-        either, so the result for a closed ledger is UNKNOWN.
+        Returns MINE if an ack quorum (Qa) of members of every write set were not fenced when they responded. A recovery
+        must fence at least one of any Qa members, so no recovery can have finished by then. Bookies that an in-flight
+        ensemble change replaces do not count, because a recovery does not fence them if the change was applied. A
+        recovery does not fence a closed ledger either, so the result for a closed ledger is UNKNOWN.
         """
         if self._core.phase is Phase.CLOSED:
             return LedgerOwnership.UNKNOWN

@@ -7,7 +7,7 @@ Rules for bookies:
 
 1. A bookie that has a cookie (its permanent identity record) but no session (its live registration) is lost. The
    auditor waits up to `delay_s` for a single lost bookie to return. When a second bookie that holds data is lost, the
-   auditor gives up on all lost bookies. A bookie stays given up until it returns.
+   auditor gives up on all lost bookies. Such a bookie counts as given up until it returns.
 2. The copies on a given-up bookie are re-replicated to other bookies, and the copies on a draining bookie are moved
    away.
 
@@ -62,7 +62,7 @@ _MADE_HERE = frozenset({CopyReason.LOST, CopyReason.DRAINING})
 NO_TARGET = "no bookie can accept this copy: start another bookie, or free disk space"
 NO_RACK = "no bookie can accept this copy with strict placement: start a bookie in another rack, or free disk space"
 BLOCKED_TASKS_MAX = TASKS_MAX // 2
-"""The number of tasks without a possible target at which the rest of TASKS_MAX is kept for other ledgers."""
+"""Once this many tasks have no possible target, the rest of TASKS_MAX is kept for other ledgers."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -104,7 +104,7 @@ def find_losses(cluster: AuditSnapshot) -> dict[str, Loss]:
 
 def _loss(cluster: AuditSnapshot, bookie: str, at_once: bool) -> Loss:
     known = cluster.losses.get(bookie)
-    # If the clock was set back, the delay must not grow by the same amount.
+    # Setting the clock back must not prolong the wait for a lost bookie.
     since_us = cluster.now_us if known is None else min(known.since_us, cluster.now_us)
     if known is not None and known.given_up:
         return replace(known, since_us=since_us)
@@ -144,8 +144,8 @@ def capacity_for(tasks: Iterable[CopyTask]) -> int:
     """Returns how many more tasks the auditor may create.
 
     Only the auditor's own tasks count, so that other tasks cannot delay the replacement of a lost bookie.
-    Tasks that wait for a rack count only up to BLOCKED_TASKS_MAX. There can be more of them, because every strict
-    ledger that was open when its rack was lost has a task that records the missing entries.
+    Tasks that wait for a rack count only up to BLOCKED_TASKS_MAX. There can be more of them, because every ledger with
+    strict placement that was open when its rack was lost has a task that records the missing entries.
     """
     own = [task for task in tasks if task.reason in _MADE_HERE]
     uncounted = max(0, sum(task.problem == NO_RACK for task in own) - BLOCKED_TASKS_MAX)

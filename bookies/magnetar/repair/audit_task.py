@@ -15,7 +15,7 @@ A pass runs after each change to the relevant records, and every few seconds:
 
 A sweep over the records of all closed ledgers finds what the index and the watched changes do not reveal: vacant
 replica slots without a task, unknown bookies, and claims without a task. The sweep also counts the ledgers that span
-fewer racks than possible, which only a rebalancing moves (see `rebalance/planner.py`).
+fewer racks than possible. Only a rebalancing moves those ledgers (see `rebalance/planner.py`).
 
 Two auditors may both believe that they are elected. Every transaction is therefore conditional on the auditor's term
 and on the records on which the decision was based. These conditions make the auditor correct; the election only avoids
@@ -70,7 +70,10 @@ POSTPONED_PER_PASS = 256
 """The number of postponed ledgers per bookie after which a pass stops reading. The next pass resumes there."""
 RETRY_S = 1.0
 START_US = 10_000_000
-"""How long a bookie must be missing before a warning. A starting bookie briefly has a cookie but no session."""
+"""How long a bookie must be missing before a warning is logged.
+
+A starting bookie briefly has a cookie but no session.
+"""
 LOST = "bookie is lost: waiting for it to return"
 GIVEN_UP = "stopped waiting for a lost bookie: re-replicating its ledgers"
 
@@ -301,7 +304,8 @@ class AuditTask:
             cluster, task, ledger.record, load, self._rng, _others(tasks, task.ledger_id, task.replica_slot)
         )
         if new_task is not None and audit.is_blocked(new_task):
-            # A later pass creates a postponed task again, but could not restore its range of missing entries.
+            # Postponing deletes the task, and a later pass creates it again. A task that records a range of missing
+            # entries is never postponed, because that range would be lost.
             if new_task.last_entry == NO_ENTRY and self._must_postpone(ledger.record, new_task):
                 new_task = None
             else:
@@ -377,7 +381,7 @@ class AuditTask:
         return created
 
     def _must_postpone(self, record: LedgerRecord, task: CopyTask) -> bool:
-        """Returns whether the task would only take the place of a copy that can be made.
+        """Returns whether to postpone a task that has no possible target, to leave room for tasks that have one.
 
         A ledger with strict placement or a large ensemble may have no possible target while other ledgers have one. If
         such ledgers used up TASKS_MAX, the others would not be repaired.

@@ -24,7 +24,10 @@ from magnetar.repair.copying import (
 CHUNK_S = 0.025
 CHUNK_BYTES_MIN = 256 << 10
 CHUNK_BYTES_MAX = 1 << 20
-"""A chunk holds what the rate allows in CHUNK_S, within these bounds. Larger chunks would delay producers longer."""
+"""A chunk holds as many bytes as the rate limit allows in CHUNK_S, within these bounds.
+
+Larger chunks would delay producers longer.
+"""
 COMPARED_BYTES = 1 << 20
 """The total size of the entries whose headers are read in one request."""
 

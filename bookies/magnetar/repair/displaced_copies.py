@@ -2,8 +2,8 @@
 
 While the metadata may be older than the data on the bookies (see `bookie/garbage_collector.py`), a bookie can hold
 ledgers whose records do not list it. For each such ledger, the bookie queries the listed bookies. If one of them lacks
-the ledger, this bookie takes its place through a copy task like a rebalancing move. The task finds all entries already
-in place, so only the record changes. The garbage collector keeps the ledger until all listed bookies have it.
+the ledger, this bookie takes its place through a copy task, as in a rebalancing move. The task finds all entries
+already in place, so only the record changes. The garbage collector keeps the ledger until all listed bookies have it.
 
 If all listed bookies are permanently gone, the auditor assigns replacements, which find no source to copy from. Only
 one copy of a ledger can run at a time, so such a stalled copy blocks all others. This bookie therefore makes itself the

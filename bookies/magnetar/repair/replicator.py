@@ -122,7 +122,7 @@ class Replicator:
     def rollout_problems(self) -> list[str]:
         """Returns the reasons why no other bookie should be stopped yet: this bookie is still fetching missing copies.
 
-        Copies that cannot be made at present do not count, because a lasting fault would otherwise block every upgrade.
+        Copies that cannot be made at present do not count, because a lasting fault would then block every upgrade.
         """
         if not self._is_following:
             return ["the bookie does not know yet which copies it lacks"]

@@ -249,7 +249,7 @@ class RocksEntryStore:
             self._db.write(self._batch(writes, number), self._write_options)
         except Exception as error:
             if _INCOMPLETE in str(error):
-                # The retry reuses this group number, so the periodic check of the flush priority may never run. Check
+                # The flush priority is checked only at certain group numbers, and every retry reuses this number. Check
                 # now, because the stall waits for a flush, and a flush with idle priority may never finish.
                 self._adjust_flushes()
                 raise StoreStalled(str(error)) from error
@@ -614,7 +614,11 @@ def _get(family: Any, keys: list[bytes]) -> list[bytes | Damaged | None]:
 
 
 def _blob_sizes(path: Path) -> dict[str, int]:
-    """Returns the size of each blob file. Newly flushed files are included, which can only slow the rewrite down."""
+    """Returns the size of each blob file.
+
+    The result includes newly flushed files. `rewrite_oldest` counts them as rewritten, which only makes its pauses
+    longer.
+    """
     sizes: dict[str, int] = {}
     for file in path.glob("*.blob"):
         with suppress(FileNotFoundError):

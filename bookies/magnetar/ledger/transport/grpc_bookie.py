@@ -313,7 +313,8 @@ class _Pipe(Generic[ItemT, ResultT]):
             try:
                 stream = await self._open()
             except StreamLost as lost:
-                # A caller may submit its next call immediately. That call must wait for the next attempt.
+                # Replace the queue before failing its calls. A caller may react by submitting its next call
+                # immediately, and that call must wait for the next attempt to open the stream.
                 waiting, self._queue = self._queue, deque()
                 self._lose(waiting, str(lost))
             else:

@@ -13,7 +13,8 @@ Terms:
 - distance: The sum of |excess| over all counted bookies. At least half of this amount has to move.
 
 A bookie is counted if it has a session and is not draining. Other bookies are emptied or repaired by other means. The
-planner leaves a ledger to repair if the ledger is being copied, lacks a copy, or has a copy on a draining bookie.
+planner skips a ledger, and lets repair handle it, if the ledger is being copied, lacks a copy, or has a copy on a
+draining bookie.
 
 Every plan follows these rules:
 
@@ -198,7 +199,10 @@ def _too_large(max_bytes: int, smallest_bytes: int) -> str:
 
 
 def _gain_racks(balance: _Balance, ledgers: Sequence[LedgerRecord]) -> Counter[str]:
-    """Adds the moves that spread ledgers over more racks. Returns a count, by reason, of ledgers that stay behind."""
+    """Adds the moves that spread ledgers over more racks.
+
+    Returns a count, by reason, of the ledgers that still span too few racks.
+    """
     lacking: Counter[str] = Counter()
     for record in ledgers:
         if lacks_racks(record, balance.racks):

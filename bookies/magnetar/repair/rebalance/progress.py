@@ -26,7 +26,7 @@ RATE_WINDOW_US = 20_000_000
 HEARTBEAT_US = 2_000_000
 """The record is stored at least this often, to show that a process is working on the operation."""
 NEGLECTED_US = 30_000_000
-"""An operation counts as neglected after this long, which is more than another process needs to take it over."""
+"""An operation counts as neglected after this long, which exceeds the time another process needs to take over."""
 PROBLEMS_MAX = 8
 """The maximum number of problems that are listed individually. Further problems are only counted."""
 

@@ -169,7 +169,7 @@ class RebalanceRequests:
         return Ordered(self._with_neglect(stored.operation), tuple(await self._operation_records.moves(operation_id)))
 
     def _with_neglect(self, operation: Operation) -> Operation:
-        """Adds a problem if no process works on the operation."""
+        """Adds a warning to the operation's problems if no process is working on the operation."""
         problem = neglected(operation, self._now_us())
         return replace(operation, problems=(*operation.problems, problem)) if problem else operation
 

@@ -1,8 +1,8 @@
 """Decides which clients may access a consumer group and its offsets.
 
-Grants are given on topics, but many group requests name only the group. Access to a group is therefore derived from its
-topics. A client may access a group if it may consume one of the topics that the members subscribe to, and may access an
-offset if it may consume that offset's topic.
+Grants are given on topics, but many group requests contain only the group id. Access to a group is therefore derived
+from its topics. A client may access a group if it may consume one of the topics that the members subscribe to, and may
+access an offset if it may consume that offset's topic.
 
 Only the first CHECKED_MAX topics of a group are considered, because other requests wait while the topics are compared
 with the grants.

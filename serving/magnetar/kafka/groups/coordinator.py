@@ -1,8 +1,8 @@
 """Determines which broker coordinates a consumer group, and holds the groups that this broker coordinates.
 
 The group id is hashed to a slot of an internal topic, and the owner of the shard with that slot is the coordinator. The
-owner responds only after it has loaded the whole shard, so that offsets that are not yet loaded are never reported as
-absent.
+owner responds only after it has loaded the whole shard. An earlier response could report an offset as absent just
+because it had not been loaded yet.
 """
 
 from __future__ import annotations

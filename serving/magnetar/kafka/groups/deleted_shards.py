@@ -1,4 +1,4 @@
-"""Finds shards that have been deleted, in which the offsets of consumer groups are meaningless."""
+"""Finds shards that have been deleted. The offsets that consumer groups committed for them are obsolete."""
 
 from __future__ import annotations
 

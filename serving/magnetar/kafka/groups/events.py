@@ -69,8 +69,8 @@ class JoinRequest(NamedTuple):
     Attributes:
         caller: Identifies the pending request to respond to.
         new_id: A member id that has never been used, for a client that does not have an id yet.
-        confirms_id: Whether the client can be asked to rejoin with its new id. If so, a lost response leaves no member
-            behind.
+        confirms_id: Whether the client can be asked to rejoin with its new id. If so, it becomes a member only when it
+            rejoins, so a lost first response leaves no unused member in the group.
         protocols: The protocol names with their metadata, in order of preference.
     """
 
