@@ -14,7 +14,7 @@ PROTO_FILES := $(wildcard proto/magnetar/v1/*.proto proto/magnetar/etcd/*.proto)
 
 .DEFAULT_GOAL := help
 .PHONY: help docs demo screenshots test test-integration test-system test-all test-fast test-delayed test-other-python cluster-test kafka-clients kubernetes packaging lake-engines full-size sim sim-pipelines sim-tiers soak takeover tls-cost hand-off cuts repair rebalance bench bench-check bench-released bench-peers bench-pipelines bench-backlog allocations
-.PHONY: test-lowest fuzz check tiers-check helm minio proto proto-check kafka-tables deploy-check clean
+.PHONY: test-lowest fuzz check tiers-check helm minio tiering proto proto-check kafka-tables deploy-check clean
 
 help: ## List the targets
 	@grep -hE '^[a-z-]+:.*##' $(MAKEFILE_LIST) | awk -F':.*## ' '{printf "  make %-17s %s\n", $$1, $$2}'
@@ -107,6 +107,11 @@ repair: $(VENV)/.dev ## Measure how long re-replicating a lost bookie takes, and
 
 rebalance: $(VENV)/.dev ## Measure how long a new bookie takes to get its share of 5 GB
 	$(BIN)/python tests/performance/rebalance.py
+
+tiering: $(VENV)/.dev minio ## Check and measure tiered storage with MinIO: ONLY=faults, latency or throughput; SIZE=100MB for a short run; AGAINST=commit
+	status=0; for run in $(or $(ONLY),faults latency throughput); do \
+		$(BIN)/python tests/performance/tiering/run.py $$run $(if $(SIZE),--size $(SIZE)) $(if $(AGAINST),--against $(AGAINST)) --data-dir $(or $(DATA_DIR),.) || status=1; \
+	done; exit $$status
 
 bench: $(VENV)/.dev ## Run all benchmarks that have a performance goal; takes hours, or minutes with QUICK=1; ONLY=words selects benchmarks, DATA_DIR=path selects the disk
 	$(BIN)/python tests/performance/bench.py $(if $(QUICK),--quick) $(if $(ONLY),--only '$(ONLY)') --data-dir $(or $(DATA_DIR),.)
