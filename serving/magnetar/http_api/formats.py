@@ -152,7 +152,7 @@ def parse_mode(fields: Mapping[str, Any]) -> RegistryMode:
 
 
 def schema_json(schema_id: int, schema: SchemaRecord, text: str) -> dict[str, Any]:
-    """Formats a schema. The type is omitted for Avro, which clients assume, as some clients do not know types."""
+    """Formats a schema. The type is omitted for Avro: it is the default, and some clients do not know the field."""
     result: dict[str, Any] = {"schema": text, "guid": guid_of(schema_id, schema)}
     if schema.type is not SchemaType.AVRO:
         result["schemaType"] = schema.type.value

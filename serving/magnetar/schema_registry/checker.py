@@ -129,8 +129,8 @@ class SchemaChecker:
     async def _named(self, references: Sequence[SchemaReference]) -> tuple[tuple[str, str], ...]:
         """Returns the names and texts of the references, each preceded by the schemas that it references in turn.
 
-        Each schema is read only once. In a chain where every schema references the next one twice, the number of paths
-        to the last schema is exponential.
+        Each schema is read only once, however many paths lead to it. In a chain where every schema references the next
+        one twice, the number of paths to the last schema is exponential.
         """
         found: dict[str, str] = {}
         records: dict[int, SchemaRecord] = {}
@@ -152,7 +152,10 @@ class SchemaChecker:
         return tuple(found.items())
 
     async def _in_thread(self, work: Callable[..., T], *values: object) -> T:
-        """Runs the work in a thread. Threads cannot be stopped, so it holds its slot even if the client gives up."""
+        """Runs the work in a thread.
+
+        Threads cannot be stopped, so the work keeps its CHECKS_MAX slot even if the client gives up.
+        """
         await self._slots.acquire()
         running = asyncio.create_task(asyncio.to_thread(work, *values))
         running.add_done_callback(self._release)

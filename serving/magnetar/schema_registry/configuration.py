@@ -40,7 +40,7 @@ class Configuration:
     async def update(
         self, context: Context, subject: str, values: SubjectSettings, names: Collection[str], *, dry_run: bool = False
     ) -> None:
-        """Sets the named settings out of `CONFIG`. A value of None unsets its setting.
+        """Changes the given settings, which must be listed in `CONFIG`. A value of None unsets its setting.
 
         A producer may request the values that already apply, as some clients do before they register a schema.
         """

@@ -61,7 +61,7 @@ def _references(record: SchemaRecord) -> list[tuple[str, str, int, int]]:
 
 
 def guid_of(schema_id: int, record: SchemaRecord) -> str:
-    """Returns the schema's GUID. A derived GUID ends with the id, so it needs no index."""
+    """Returns the schema's GUID. A derived GUID ends with the id, so the schema can be found without an index."""
     digest = hashlib.sha256(f"{record.type.value} {record.text}".encode()).digest()
     return record.guid or str(uuid.UUID(bytes=digest[:12] + schema_id.to_bytes(4)))
 

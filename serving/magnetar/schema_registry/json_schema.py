@@ -3,7 +3,8 @@
 The comparison is conservative: anything that it cannot decide counts as a problem. It makes two assumptions in the
 user's favour:
 
-1. Documents have only the properties that their schema names. Otherwise no optional property could ever be added.
+1. Documents have only the properties that are listed in their schema. Without this assumption, no optional property
+   could ever be added, because an old document might already have a property of that name with another type.
 2. The branches of `oneOf` are mutually exclusive.
 
 A reference to another document is never fetched. Either that document must be registered with the schema, or the

@@ -51,7 +51,8 @@ class SubjectPermissions:
         """Returns the ids that the caller may read.
 
         If tenants are isolated, these are the schemas that the subjects of the caller's tenants have or reference. A
-        permission on any topic of the tenant suffices, because dead letters keep the schema id of their first topic.
+        permission on any topic of the tenant suffices, because a message in a dead letter topic keeps the schema id
+        from its original topic, which its consumer may have no permission for.
         """
         context.check(Rule.DESCRIBE, Resource())
         wanted, tenants = set(ids), self.tenants_of(context.caller)

@@ -48,7 +48,7 @@ from magnetar.schema_registry.versions import (
 )
 
 DELETIONS_MAX = 90
-"""Maximum number of versions deleted in one transaction, which the metadata store limits."""
+"""Maximum number of versions deleted in one transaction. The metadata store limits a transaction's size."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -95,8 +95,8 @@ class SchemaRegistry:
     ) -> Registered:
         """Durably registers a schema. If the subject already has this schema, returns the existing version.
 
-        An existing version is also returned in the other modes, so that producers can still start. If `version` is
-        given, a new version must get that number.
+        An existing version is also returned in the read-only and import modes, so that producers can still start. If
+        `version` is given, a new version must get that number.
         """
         subject = self._permissions.check(context, Rule.PRODUCE, subject)
         await self._require_level(subject)

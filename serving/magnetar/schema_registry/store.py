@@ -49,7 +49,7 @@ from magnetar.schema_registry.subjects import from_key, to_key
 
 CACHE_BYTES_MAX = 16 << 20
 RECORD_BYTES_MAX = 1_000_000
-"""A record that would be larger is stored without its descriptor."""
+"""A schema record that would exceed this size is stored without its descriptor."""
 
 
 @dataclass(slots=True)

@@ -3,7 +3,7 @@
 Clients compute the assignment, and the group only coordinates them. The rules are:
 
 1. A membership change starts a rebalance, in which every member has to rejoin. The rebalance completes when all members
-   have joined, or at its deadline, which excludes the members that have not joined.
+   have joined, or at its deadline, without the members that have not joined by then.
 2. Each completed rebalance starts a new generation. All members learn who the leader is, and the leader also receives
    the member list. The leader sends the assignment, and the other members wait for their parts of it.
 3. An assignment is sent to the members only after it is stored, so a new coordinator continues with the same
@@ -231,7 +231,7 @@ class ConsumerGroup:
         """Handles a join from a known member, which either missed the response or wants a rebalance."""
         has_changed = request.protocols != member.protocols
         if self.state is GroupState.STABLE:
-            # After a change of coordinator, only the metadata of the chosen protocol is known.
+            # Compare only the chosen protocol's metadata. A new coordinator does not know that of other protocols.
             has_changed = dict(request.protocols).get(self.protocol) != member.metadata(self.protocol)
         self._update(member, request)
         is_leader = member.member_id == self.leader
@@ -250,8 +250,9 @@ class ConsumerGroup:
     def _replace(self, old: GroupMember, request: JoinRequest) -> None:
         """Replaces a static member that has restarted. If its topics are unchanged, it keeps its assignment.
 
-        The response names the previous leader id. If the restarted member learned that it is the leader, it would
-        compute a new assignment, which the other members of a stable group would never request.
+        The response contains the leader's id from before the replacement, so the restarted member never sees itself as
+        the leader. If it did, it would compute a new assignment, which the
+        other members of a stable group would never request.
         """
         self._end_waiting(old, ErrorCode.FENCED_INSTANCE_ID)
         self._fenced[old.member_id] = None
@@ -449,8 +450,8 @@ class ConsumerGroup:
     def commit(self, member_id: str, instance_id: str | None, generation: int, now_s: float) -> ErrorCode:
         """Checks whether the client may commit offsets. A client that assigns partitions itself sends no generation.
 
-        While members are rejoining, a member may still commit what it has processed. Once the group is syncing, a newer
-        generation has begun.
+        While members are rejoining, a member may still commit what it has processed. Once the group is syncing, commits
+        are rejected, because a newer generation has begun.
         """
         self._now_s = now_s
         if generation < 0 and not member_id and not self.members:

@@ -9,7 +9,8 @@ time accumulates across owners: each owner starts from the stored value and adva
 wall clock is not used, because an owner whose clock is a week ahead would delete the offsets of every group without
 members.
 
-Offsets in deleted topics are removed too, because a group may be reused for new topics indefinitely.
+Offsets in deleted topics are removed too. A group that keeps being reused for new topics never expires, so they would
+accumulate.
 """
 
 from __future__ import annotations
@@ -332,8 +333,9 @@ class GroupShard:
     async def check_newest(self) -> None:
         """Verifies that this broker still owns the shard. Call it before returning offsets to a client.
 
-        A broker that took over while this broker was paused would have newer offsets. The check asks the bookies if a
-        ledger is open, and otherwise the metadata store. Raises RpcError or MetadataUnavailable.
+        A broker that took over while this broker was paused would have newer offsets. The check asks the bookies of the
+        open ledger. If there is no such ledger or they cannot confirm the ownership, it asks the metadata store. Raises
+        RpcError or MetadataUnavailable.
         """
         if await self.shard.log.ask_ownership() is not LedgerOwnership.MINE:
             await self.shard.check_owned()
@@ -381,7 +383,8 @@ class GroupShard:
     def _forget(self) -> None:
         """Expires unused groups, and old offsets in topics that no member consumes.
 
-        Console tools leave a group behind each time they run, and members stop consuming topics.
+        Both accumulate over time: console tools leave a group behind each time they run, and members stop consuming
+        topics.
         """
         until_us = self._now_us() - KEEP_US
         with suppress(RpcError):  # The next owner will expire them.

@@ -1,7 +1,7 @@
 """Reports the members, offsets and lag of the consumer groups that this broker coordinates.
 
-Unlike a native subscription, a group has no cursor in the shards that it consumes, so their owners cannot compute its
-lag. To compute the metrics, the group's coordinator queries the owners of those shards.
+Unlike a native subscription, a group has no cursor in the shards that it consumes, so the shards' owners cannot compute
+its lag. To compute the metrics, the group's coordinator queries the owners of those shards.
 """
 
 from __future__ import annotations
@@ -31,7 +31,10 @@ if TYPE_CHECKING:
 MEASURE_S = 30.0
 """The interval between two lag measurements."""
 LEFT_US = 6 * 3600 * 1_000_000
-"""How long a group's lag is measured after its last member left. The consumers may have crashed or left for good."""
+"""How long a group's lag is measured after its last member left.
+
+The lag still matters if the consumers have crashed, but not if they have left for good.
+"""
 
 log = structlog.get_logger("magnetar.kafka")
 

@@ -7,7 +7,8 @@
 3. If a shard moves to another broker, the wait ends, so that clients look for the new owner immediately.
 4. A response contains at least one available batch, however large. Beyond that, `network/response_memory.py` limits its
    size, and clients fetch the rest with further requests.
-5. Under a rate limit, the response contains no records until they are paid for, and tells the client how long to wait.
+5. Under a rate limit, the response contains no records until the limit allows their delivery, and tells the client how
+   long to wait.
 6. A partition whose messages are only in the object store is read in the background, and never delays the others.
 
 Fetch sessions, which let clients avoid repeating all partitions in each request, are not supported.
@@ -56,7 +57,10 @@ GATHER_S = 0.02
 ERROR_PAUSE_S = 0.1
 """The minimum interval between two responses to a client that contain errors and no messages."""
 READ_AT_ONCE = 8
-"""The number of partitions that are read concurrently. More would read data that does not fit into the response."""
+"""The number of partitions that are read concurrently.
+
+A higher number would read data that does not fit into the response.
+"""
 
 
 class FetchRequests:
@@ -191,7 +195,10 @@ def _limit_to_portion(reservations: Reservations, reads: list[PartitionRead], ca
 
 
 def _pay(reservations: Reservations, reads: list[PartitionRead]) -> float:
-    """Pays for the records and returns 0, or discards them and returns how long the client has to wait."""
+    """Charges the records to the rate limits and returns 0.
+
+    If the limits do not allow the records yet, discards them and returns how long the client has to wait.
+    """
     if not reservations.throttle.delivery:
         return 0.0
     now_s = asyncio.get_running_loop().time()

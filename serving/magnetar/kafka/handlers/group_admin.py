@@ -31,7 +31,7 @@ class GroupList:
         }
 
     async def _list(self, request: KafkaRequest) -> Response:
-        """Lists the groups that this broker coordinates: clients ask all brokers."""
+        """Lists the groups that this broker coordinates. Clients ask all brokers and merge the lists."""
         states = {state.lower() for state in request.body.get("states_filter", ())}
         groups = []
         try:

@@ -131,7 +131,8 @@ class GroupHandler:
     async def _heartbeat(self, request: KafkaRequest) -> Response:
         """Handles Heartbeat.
 
-        While the groups are loading, every heartbeat succeeds. The members' session timeouts start only after loading.
+        While the groups are loading, every heartbeat succeeds. No member can have expired yet, because the session
+        timeouts start only after loading.
         """
         body, group = request.body, request.body["group_id"]
         error = problem_of_group(request, group)

@@ -29,9 +29,12 @@ SEARCH_S = 10.0
 Clients retry the partitions that timed out, and each search then resumes where it stopped.
 """
 UNBOUNDED_BYTES_MAX = 256 << 20
-"""How much earlier data without timestamp bounds is searched completely. The partitions of a request share this."""
+"""The size up to which data that has no timestamp bounds and predates the requested time is searched completely.
+
+This size is divided among the partitions of a request.
+"""
 EARLIER_S = 4.0
-"""How long a request searches such data in a partition that has more of it."""
+"""How long a request searches such data in a partition that exceeds its share of UNBOUNDED_BYTES_MAX."""
 SEARCHES_AT_ONCE = 16
 """The number of concurrent searches per request. Each search holds the data that it has read in memory."""
 

@@ -128,7 +128,8 @@ class OffsetHandler:
 
         A partition without a committed offset gets NO_OFFSET and no error, even if the partition does not exist,
         because some consumers would stop permanently on an error. A topic that the client may not consume does get an
-        error. Otherwise the client would start at the end once it is granted permission, and would skip messages.
+        error. Given NO_OFFSET instead, the client would assume that nothing was committed. Once granted permission, it
+        would start at the end of the partition and skip messages.
         """
         group = request.body["group_id"]
         error = problem_of_group(request, group)

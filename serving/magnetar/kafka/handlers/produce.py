@@ -60,7 +60,7 @@ MARGIN_S = 1.0
 The Java client disconnects when the same timeout expires, and would then also resend the batches that are stored.
 """
 NO_ACKS_S = 60.0
-"""The timeout for `acks=0`. The client sends each batch once and waits only for space in its socket."""
+"""The timeout for `acks=0`. Such a client never retries a batch, and waits only for space in its socket."""
 OPEN_LATE_S = 1.0
 """If opening a producer fails after this long, later requests wait only OPEN_AGAIN_S for each further attempt."""
 OPEN_AGAIN_S = 0.1

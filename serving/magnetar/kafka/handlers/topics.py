@@ -223,7 +223,8 @@ class TopicRequests:
     async def _has_store(self, settings: Mapping[str, str], changed: Collection[str]) -> bool:
         """Returns whether the changed settings for tiered storage take effect, and sets up the default store if needed.
 
-        Without a store they are accepted and have no effect, because programs set them on any cluster.
+        Without an object store, these settings are accepted and have no effect. Rejecting them would break programs
+        that set them whether or not the cluster has tiered storage.
         """
         if TIERING_SETTINGS.isdisjoint(changed):
             return False

@@ -47,7 +47,10 @@ LINGER_S = 1.0
 Closing a socket that has unread data resets the connection, and the client could then lose the last responses.
 """
 MAY_WAIT = frozenset({ApiKey.PRODUCE, ApiKey.FETCH, ApiKey.JOIN_GROUP, ApiKey.SYNC_GROUP})
-"""APIs whose requests may wait on other parties. They bypass `long_requests`, so as not to block other clients."""
+"""APIs whose requests may wait on other parties.
+
+They take no permit from `long_requests`, because holding one while waiting would block other clients.
+"""
 LONG_REQUEST_S = 60.0
 """The timeout for a large request of any other API. Clients do not wait longer than this for a response."""
 MAY_WAIT_BYTES_MAX = 3 << 20

@@ -1,9 +1,10 @@
-"""Keeps the requests that a throttled librdkafka producer has sent ahead from timing out.
+"""Prevents timeouts of the requests that a throttled librdkafka producer has sent but the broker has not yet read.
 
-librdkafka ignores `throttle_time_ms` and sends requests until the socket buffers are full. At a low rate they wait
-for longer than its timeout of 60 s. The client would then resend them on a new connection while the broker still reads
-them from the old one, which duplicates and reorders messages. The broker therefore finishes the connection earlier: it
-responds to what it has stored and discards the rest, which the client resends in order and with a new timeout.
+librdkafka ignores `throttle_time_ms` and sends requests until the socket buffers are full. Under a low rate limit, the
+requests wait there for longer than the client's timeout of 60 s. The client would then resend them on a new connection
+while the broker still reads them from the old one, which duplicates and reorders messages. The broker therefore
+closes the connection before that timeout: it responds to the requests that it has stored and discards the rest, which
+the client resends in order and with a new timeout.
 
 Pure: this module does no I/O.
 """
@@ -11,9 +12,13 @@ Pure: this module does no I/O.
 from __future__ import annotations
 
 BUFFERED_BYTES_MAX = 16 << 20
-"""More than the socket buffers of a client and a broker usually hold together."""
+"""An upper estimate of the bytes that the socket buffers of a client and a broker hold together."""
 PERIOD_S_MAX = 22.0
-"""How long reading that many bytes may take. A request waits for at most two periods and one further delay."""
+"""How long reading BUFFERED_BYTES_MAX may take before the connection is closed.
+
+A request that is sent during one such period is read by the end of the next, so it waits for at most two periods and
+one further throttle delay.
+"""
 CAUGHT_UP_S = 1.0
 """If a connection was not throttled for this long, no old request is left in it."""
 

@@ -1,8 +1,8 @@
 """Applies the limits of namespaces and principals to Kafka connections.
 
-A connection counts from its first Produce or Fetch request that reaches a shard, so admin clients and connections to
-group coordinators are not limited. A throttled client is told the delay in `throttle_time_ms`. Not all clients obey it,
-so the broker also stops reading the connection for that time.
+A connection counts towards the limits from its first Produce or Fetch request that reaches a shard, so admin clients
+and connections to group coordinators are not limited. A throttled client is told the delay in `throttle_time_ms`. Not
+all clients obey it, so the broker also stops reading the connection for that time.
 """
 
 from __future__ import annotations
@@ -63,8 +63,8 @@ class ClientQuotas:
         """Charges for a Produce request, throttles its connection, and returns `throttle_time_ms`.
 
         The delay is at most half of the request's timeout, because the client may already have sent its next request.
-        A connection's first delay also holds the response back. Otherwise a program that connects for each batch would
-        never wait.
+        A connection's first delay also holds the response back. Delaying only the next request would not slow down a
+        program that opens a new connection for each batch.
         """
         now_s = asyncio.get_running_loop().time()
         charge = Charge(self._admitted[request.connection].throttle.publish, messages, size_bytes, now_s, DEBT_S_MAX)
@@ -87,7 +87,8 @@ class ClientQuotas:
         """Wraps the ApiVersions handler so that a client whose connection was finished gets a late response.
 
         librdkafka reconnects immediately, and abandons that connection milliseconds later if it decides to bootstrap
-        again. A batch that it had already sent there would be stored twice.
+        again. It would resend any batch that it had already sent there, and the batch would be stored twice. The late
+        response keeps it from sending batches that early.
         """
 
         async def handle(request: KafkaRequest) -> Response | asyncio.Future[Response]:

@@ -64,7 +64,7 @@ class ReadablePartitions:
         """Returns the shard or the error code for each partition number, opening shards as needed.
 
         Args:
-            uses: Whether the client reads messages, which fixes the topic's partitions from now on.
+            uses: Whether the client reads messages, which freezes the topic's set of partitions from now on.
             due_s: The event loop time at which the request stops waiting for the metadata store and for shards that are
                 being opened.
         """

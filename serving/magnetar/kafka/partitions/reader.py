@@ -157,7 +157,10 @@ class PartitionRead:
         return True
 
     def fail(self, error: ErrorCode) -> None:
-        """Sets the error, unless records were read. Those are delivered, and the next request hits the error."""
+        """Sets the error, unless records were read.
+
+        In that case the records are delivered, and the client's next request gets the error.
+        """
         if self._pieces:
             self.is_full = True
         else:

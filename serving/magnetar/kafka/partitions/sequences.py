@@ -13,7 +13,8 @@ to the last batch that was passed to the log if the sequence numbers are consecu
 Rules:
 
 1. A batch is a duplicate only if its offset is known. The table forgets idle producers and then accepts any sequence,
-   so a sequence below the last sequence does not prove that the batch is stored.
+   so earlier batches may have been skipped. A sequence below the last sequence therefore does not prove that the batch
+   is stored.
 2. After a batch is rejected, later batches are "too early" until the rejected batch is resent or a new epoch begins.
    The exception is a batch whose predecessor is in the table, because another owner may have stored the rejected batch.
    Batches that are too early get a retriable error, and clients resend them in order. Apache Kafka reports them as out

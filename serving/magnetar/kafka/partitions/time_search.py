@@ -5,8 +5,8 @@ oldest on, and uses their timestamp bounds (`managed_log/segments/timestamps.py`
 
 1. A segment whose largest timestamp is too small is skipped. In the archive, many objects are skipped at once.
 2. In any other segment with bounds, the search starts at the first message that was published late enough to match.
-3. A segment without bounds is read. Its messages that were published before the time are searched last, newest first,
-   because they match only if their producer's clock was ahead.
+3. A segment without bounds is read. Its messages that were published before the requested time are searched last,
+   newest first, because they match only if their producer's clock was ahead.
 
 The search keeps what it learns in a `TimeIndex`, so that a retry or a later search does not read those messages again.
 

@@ -237,7 +237,7 @@ class KafkaRequest:
         """Returns the event loop time by which the response is due.
 
         A timeout of 0 means that the client does not wait for the work to finish, not that the work may be skipped.
-        Some clients then report a timeout as success.
+        Some clients then report a timeout error as success, so such a request gets the full `most_s`.
         """
         wanted_s = self.body.get("timeout_ms", 0) / 1_000
         return asyncio.get_running_loop().time() + (min(wanted_s, most_s) if wanted_s > 0 else most_s)
