@@ -537,9 +537,12 @@ class Broker:
         return await self.topics.producers.epoch(topic, name)
 
     def is_scheduler(self, caller: Caller, producer: str) -> bool:
-        """Returns whether this is a broker's producer of due messages, which were charged when they were scheduled.
+        """Returns whether this is a broker's producer of due messages.
 
-        Brokers may be anonymous while access is not enforced, but then any client can remove its limits anyway.
+        Rate limits do not apply to such messages, because they were counted when they were scheduled.
+
+        While access is not enforced, brokers may be anonymous, so a client could pose as one. This is harmless, because
+        any client can then remove its own limits anyway.
         """
         return producer.startswith(PRODUCER_PREFIX) and (caller.principal == "broker" or not self.access.is_enforced)
 

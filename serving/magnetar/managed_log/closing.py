@@ -14,8 +14,9 @@
   leaves closed ledgers and the same owner, and costs a recovery of each open ledger.
 - `delete`: ServedShards calls it when the topic is deleted. It leaves nothing, and costs one transaction for every 16
   segments.
-- `abandon`: ServedShards calls it when one of the other methods failed or took too long, or when bookies were fenced.
-  It leaves open ledgers that hold everything that was confirmed, and the next owner has to recover them.
+- `abandon`: ServedShards calls it when one of the other methods failed or took too long, or when another broker has
+  fenced the log's ledgers. It leaves open ledgers that hold everything that was confirmed, and the next owner has to
+  recover them.
 - `release`: The log calls it when another broker has claimed the shard or a component of the log has failed. The result
   and the cost are the same as for `abandon`, and the broker is notified.
 

@@ -32,8 +32,8 @@ def child_environment(**defaults: str) -> dict[str, str]:
 def end_with_parent() -> None:
     """Asks the kernel to send SIGTERM to this process when its parent exits for any reason.
 
-    A child calls this before anything else. The parent could do it between fork and exec, but that code would run in a
-    copy of a process that has gRPC threads.
+    A child calls this before anything else. The parent could make the request between fork and exec, but running code
+    in a forked copy of a process with gRPC threads is unsafe.
     """
     parent = os.environ.pop(PARENT, "")
     if parent:

@@ -4,4 +4,4 @@ from __future__ import annotations
 
 
 class StandaloneError(Exception):
-    """The standalone cannot start; the message names cause and remedy."""
+    """The standalone server cannot start. The message gives the cause and the remedy."""

@@ -1,4 +1,4 @@
-"""The identity provider whose tokens a broker accepts, if its settings name one."""
+"""The identity provider whose tokens a broker accepts, if one is configured."""
 
 from __future__ import annotations
 

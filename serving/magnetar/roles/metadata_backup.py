@@ -53,7 +53,10 @@ def restore(
     location: TierLocation | None = None,
     skip_archives: bool = False,
 ) -> Backup:
-    """Restores a backup into an empty store. `joined` lists the bookies that joined since. Raises BackupFailed."""
+    """Restores a backup into an empty store.
+
+    `joined` lists the bookies that joined after the backup was taken. Raises BackupFailed.
+    """
 
     async def work(store: EtcdMetadata) -> Backup:
         return await backup_task.restore(

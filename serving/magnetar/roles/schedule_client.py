@@ -61,7 +61,7 @@ class ScheduleClient:
                     await self._end(topic, producer)
                     if not together:
                         return next(iter(left)), str(error)
-                    # Other messages may share the failed batch. Sent alone, each gets its own response.
+                    # The error applies to a whole batch. Resend the messages one by one to find the rejected message.
                     together = False
             except ProducerFenced as error:
                 await self._end(topic, producer)
@@ -152,8 +152,8 @@ class OwnBrokerRpc(GrpcRpc):
     async def call(self, address: str, method: str, request: bytes, timeout_s: float) -> bytes:
         """Makes a call, treating "no broker at this address" as a retryable error.
 
-        The addresses belong to registered brokers, so if none responds, that broker is restarting, possibly with
-        different ports. A permanent error would delay the message for an hour.
+        The addresses belong to registered brokers, so if nothing responds at an address, its broker is restarting,
+        possibly with different ports. A permanent error would delay the message for an hour.
         """
         try:
             return await super().call(address, method, request, timeout_s)

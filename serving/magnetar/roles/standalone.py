@@ -62,7 +62,7 @@ always fits into its queue and the bookie never rejects an add as BUSY.
 """
 
 FIXED_SETTINGS = ("cluster", "metadata", "metadata_wait_s", "new_cluster")
-"""The broker settings that select a metadata store and a cluster. A standalone server has its own."""
+"""The broker settings that select a metadata store and a cluster. A standalone server sets them itself."""
 
 START_ERRORS = (
     BookieStartError,

@@ -409,7 +409,8 @@ def _named(
     if any(OF_THE_CLUSTER & grant.actions & taken for grant in named):
         context.check(Rule.OPERATE, Resource())
     if message.topics and all(grant.actions.isdisjoint(taken) for grant in named):
-        # A broader grant may still allow the action, so the response must not suggest that it was revoked.
+        # Nothing matches, so fail. A success would suggest that the action was revoked, although a broader grant may
+        # still allow it.
         raise operation_refused(
             "there is no such grant: name the topics and subscriptions as `magnetar access list "
             f"{wanted.principal}` shows them (topics=`{wanted.topics}`)"

@@ -221,7 +221,10 @@ class BookieAdmin:
 
 
 def _needed_for(wanted: Replication, scope: str, staying: Sequence[BookieRegistration], drained: str) -> list[str]:
-    """Returns enough of the staying bookies for new ledgers with this replication. Raises RpcError if there are not."""
+    """Returns as many of the remaining bookies as new ledgers with this replication need.
+
+    Raises RpcError if there are too few.
+    """
     usable = []
     sizes: Counter[str] = Counter()
     for bookie in staying:

@@ -29,7 +29,7 @@ from magnetar.wire.names import InvalidName
 
 APPLIED_CHECKS = 100
 APPLIED_CHECK_S = 0.01
-"""How often, and at which interval, a request checks whether this broker's watch has delivered its change."""
+"""How many times, and at which interval, a request checks whether this broker's watch has delivered its change."""
 
 
 class LimitAdmin:

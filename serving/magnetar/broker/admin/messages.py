@@ -133,8 +133,8 @@ class MessageAdmin:
     async def _skip_in(self, part: pb.SkipMessagesRequest) -> pb.SkipMessagesResponse:
         """Skips messages in one shard.
 
-        The offsets are resolved first, because a request that names them can safely be repeated at the shard's next
-        owner.
+        The offsets are resolved first, because a request with explicit offsets can safely be repeated at the shard's
+        next owner.
         """
         found = part if part.ranges else None
         if found is None:
@@ -239,7 +239,7 @@ async def _peek(
                 break
             peeked, end = await _batch(shard, one.offset)
             size_bytes += len(peeked.batch)
-            if peeked.batch:  # Otherwise no bookie has these messages.
+            if peeked.batch:  # The batch is empty if no bookie has these messages.
                 response.batches.append(peeked)
                 peeked = response.batches[-1]
         index = one.offset - peeked.first_offset
@@ -300,7 +300,7 @@ async def _skip(shard: ServedShard, name: str, request: pb.SkipMessagesRequest) 
     for first, last in ranges:
         first, last = max(first, cursor.floor, start), min(last, end)
         # Messages that a schedule is publishing are not skipped: some may be in their topic already. The schedule may
-        # begin its next list while this loop waits, so the list is read for each part.
+        # begin to publish other messages while this loop waits, so their list is read again for each part.
         while part := next(_without(cursor.outgoing.offsets, first, last), None):
             unacked = cursor.backlog(part[1]) - cursor.backlog(part[0])
             response.messages += unacked if request.dry_run else await shard.skip(name, *part)

@@ -72,7 +72,10 @@ class ReshardAdmin:
         return pb.SplitShardResponse(cut=await self.execute(request)).SerializeToString()
 
     async def merge(self, data: bytes, _context: Context) -> bytes:
-        """Merges shards. The owner of the shard with the lowest id does so after the others are handed off to it."""
+        """Merges shards.
+
+        The owner of the shard with the lowest id executes the merge, after the other shards have been handed off to it.
+        """
         request = parse(pb.MergeShardsRequest, data)
         if not request.shard_ids:
             raise invalid_argument("the request must name the shards to merge: set shard_ids")

@@ -27,7 +27,7 @@ MARK_BYTES = 16
 MARK_BYTES_MAX = 64
 
 LAYOUTS_MAX = 3
-"""Number of layouts with which the dry run of a seek is tried while shards are split or merged."""
+"""Maximum attempts at a seek's dry run. It is repeated if shards are split or merged meanwhile."""
 
 
 class SubscriptionAdmin:
@@ -157,9 +157,9 @@ class SubscriptionAdmin:
     ) -> pb.SeekSubscriptionResponse:
         """Returns where a seek would move the cursors of all shards.
 
-        The latest position follows every message that was confirmed before the request, and the joins of pipelines rely
-        on that. The cached layout may lack the children of a recent split, so either the owners of its open shards or
-        the metadata store must confirm it.
+        The position "latest" must lie after every message that was confirmed before the request, and the joins of
+        pipelines rely on that. The cached layout may lack the children of a recent split, so either the owners of its
+        open shards or the metadata store must confirm that the layout is current.
         """
 
         async def ask(shard_id: int) -> pb.SeekSubscriptionResponse:

@@ -169,9 +169,13 @@ class TierAdmin:
             await self._resume(record, same, takes_over=request.take_over)
 
     async def _resume(self, record: pb.TierRecord, same: Compare, *, takes_over: bool) -> None:
-        """Makes a claim while tiering stays paused. Only a claim that holds makes the record active again."""
+        """Claims the object store for this cluster (see `broker/tier/claims.py`).
+
+        Tiering stays paused meanwhile, and becomes active again only if the claim succeeds.
+        """
         access, others = self._access, list[Operation]()
-        # An unfinished claim is continued. Skipping its number could hide that a copy has taken that number.
+        # An unfinished claim is continued. Skipping its number could hide that a copy of this cluster has taken that
+        # number.
         after = with_next_claim(record, self._rng) if record.claim == record.held_claim else copy(record)
         if takes_over:
             claims = [claim_number(found.name) async for found in access.list(claims_prefix(record.store_id))]
@@ -179,7 +183,8 @@ class TierAdmin:
             after.sweep_due_us = 0  # The sweep removes the markers that the other cluster has left.
             key = self._keyspace.restored()
             if (await compare_with_present(self._metadata, self._keyspace, absent(key))).succeeded:
-                # The store may hold shards that only the other cluster knows. No ledger is affected.
+                # The store may hold shards that only the other cluster knows. Marking the metadata as restored keeps
+                # the sweeper from deleting them. With `ledgers_below=1`, the mark affects no ledger.
                 others.append(Put(key, encode_restored(Restored(self._now_us(), self._now_us(), ledgers_below=1))))
         after.state = record.state
         await self._change(after, same, *others)
@@ -241,7 +246,7 @@ class TierAdmin:
         return pb.ReportTierResponse()
 
     async def add_to(self, findings: Findings) -> None:
-        """Adds the problems of tiered storage to the cluster's health."""
+        """Adds the problems of tiered storage to the findings of `magnetar cluster health`."""
         await self._access.refresh()
         _, problems, notices = await self._examine()
         findings.of_tier += map(Finding, problems)

@@ -177,9 +177,12 @@ class TopicAdmin:
 
 
 def _was_resharded(record: TopicRecord, described: pb.TopicDescription) -> bool:
-    """Returns whether the topic was resharded between reading its record and its shards, so shards are missing."""
+    """Returns whether the topic was resharded between reading its record and describing its shards.
+
+    The description then lacks the new shards.
+    """
     open_before = {shard.shard_id for shard in record.shards if shard.state is ShardState.OPEN}
-    # A shard that was sealed may be gone already.
+    # Look for the shards that are still unsealed, because a newly sealed shard may already have been deleted.
     unsealed = {shard.shard_id for shard in described.shards if shard.state != metadata_pb2.SHARD_STATE_SEALED}
     return not open_before <= unsealed
 

@@ -3,8 +3,8 @@
 A consumer may start before the deployment creates its topic, in which case the topic has one shard. The topic is then
 split into the requested number of shards while consumers and producers stay connected:
 
-1. The topic must have been created by use, have no messages, and have at most the requested number of shards. Otherwise
-   the request is rejected as it is for any existing topic.
+1. The topic must have been created on first use, have no messages, and have at most the requested number of shards.
+   Otherwise the request is rejected as it is for any existing topic.
 2. Its shards are split at the boundaries that a new topic would have, in as many steps as needed. After a failure, the
    next request continues the work.
 3. The topic's record is updated to say that its shard count was chosen explicitly, so only one of two requests

@@ -46,7 +46,7 @@ SHARD_IDS_MAX = 1_000
 """Shards with one kind of problem whose ids are listed."""
 
 HELD_BYTES_MIN = 1 << 30
-"""A subscription without a consumer that holds less is not listed."""
+"""A subscription without a consumer is not listed if its backlog is smaller than this."""
 
 FULL_SOON_S = 24 * 3600
 """A disk that will be full within this time is a problem."""

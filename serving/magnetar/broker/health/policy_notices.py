@@ -42,7 +42,11 @@ class PolicyNotices:
         self._idle: dict[int, QuotaNotices] = {}
 
     def closing_idle(self, shard: ServedShard) -> None:
-        """Remembers the shard's quota notice. An idle shard is reopened before its backlog or policy changes."""
+        """Remembers the shard's quota notice.
+
+        The notice stays valid while the shard is idle, because the shard is reopened before its backlog or policy
+        changes.
+        """
         self._idle.pop(shard.shard_id, None)
         if notices := _quota_notices(shard):
             self._idle[shard.shard_id] = notices

@@ -33,7 +33,10 @@ class RackFindings:
             self._unprotected[topic] += 1
 
     def problems(self) -> list[str]:
-        """Describes the policies for which there are too few bookies. `Findings` covers the cluster's ensemble size."""
+        """Describes the policies for which there are too few bookies.
+
+        A shortage of bookies for the cluster's default ensemble size is left out, because `Findings` reports it.
+        """
         found = []
         for wanted, scope in self._in_use.scopes.items():
             possible = members_possible(self._writable, wanted.rack_members_max)

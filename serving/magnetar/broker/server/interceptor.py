@@ -58,7 +58,10 @@ class CallGuard:
         return call
 
     def administration(self, handler: UnaryHandler) -> UnaryHandler:
-        """Wraps an admin handler so that it fails fast without a session, when the metadata store is unreachable."""
+        """Wraps an admin handler so that it fails fast while the broker has no session.
+
+        Without a session, the metadata store is presumably unreachable.
+        """
 
         async def call(data: bytes, context: Context) -> bytes:
             if self._ownership.session is None:

@@ -150,8 +150,8 @@ async def describe_position(
 ) -> None:
     """Adds the backlog of a Kafka consumer offset to the response.
 
-    The offset may be before the start of the log. Such an offset does not prevent trimming, so messages are kept by
-    retention alone.
+    The offset may be before the start of the log. Unlike a subscription's cursor, a Kafka consumer offset does not
+    prevent trimming: only retention keeps the messages.
     """
     floor = min(max(offset, shard.log.start_offset), shard.log.end_offset)
     described = cursor_at(shard, floor)

@@ -1,4 +1,4 @@
-"""Measures consumer lag every few seconds, for the metrics and for the health of the cluster (`lag.py`)."""
+"""Measures consumer lag every few seconds, for the metrics and for `magnetar cluster health` (`lag.py`)."""
 
 from __future__ import annotations
 
@@ -89,7 +89,10 @@ class LagTask:
         )
 
     def closing_idle(self, shard: ServedShard) -> None:
-        """Remembers the lag of a shard that is being closed as idle. It rejects clients, but this broker keeps it."""
+        """Remembers the lag of a shard that is being closed as idle.
+
+        The shard rejects clients at this point, but this broker remains its owner.
+        """
         self._idle.pop(shard.shard_id, None)
         self.stored.forget(shard.shard_id)
         lags = dict(lags_of(shard, self._now_us()))

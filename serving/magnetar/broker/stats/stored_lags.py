@@ -33,7 +33,10 @@ from magnetar.shard.subscriptions.backlog_quota import NEAR_QUOTA
 from magnetar.wire.names import SCHEDULE_SUFFIX
 
 REFRESH_S = 5.0
-"""Interval between refreshes. The first one waits too, so that shards that clients need are opened first."""
+"""Interval between refreshes.
+
+The first refresh is delayed by the same time, so that shards that clients need are opened first.
+"""
 
 SCANNED_AT_ONCE = 200
 PAUSE_S = 0.05

@@ -12,7 +12,10 @@ PROBE_DATA = b"a test of this store"
 
 
 async def probe_store(store: ObjectStore, folder: str, own_name: str) -> None:
-    """Uses every kind of request in a folder in which a broker has created the object `shared`. Raises StoreError."""
+    """Tests the store with every kind of request.
+
+    A broker must already have created the object `shared` in the folder. Raises StoreError.
+    """
     shared, own = f"{folder}/shared", f"{folder}/{own_name}"
     try:
         if await store.read(shared, 2, 4) != PROBE_DATA[2:6]:
@@ -29,7 +32,7 @@ async def probe_store(store: ObjectStore, folder: str, own_name: str) -> None:
 
 
 async def check_complete(store: ObjectStore, store_id: str, records: ClusterRecords) -> None:
-    """Checks that a store has all objects that the shards' records name. Raises StoreError."""
+    """Checks that a store has all objects that are listed in the shards' records. Raises StoreError."""
     has_objects = False
     async for record in records.shards():
         if not isinstance(record, ShardRecord) or not (archive := record.archive):

@@ -35,7 +35,10 @@ class Survey:
     def add(
         self, record: ShardRecord, local: Sequence[Segment], rules: RetentionRules, now_us: int, segment_s: float
     ) -> None:
-        """Adds a shard. `local` are its segments on bookies, and `segment_s` is the longest that one stays open."""
+        """Adds a shard.
+
+        `local` are its segments on bookies, and `segment_s` is the longest time that a segment stays open.
+        """
         archive = record.archive
         self.archived_bytes += archive.size_bytes
         self.objects += archive.next - archive.first

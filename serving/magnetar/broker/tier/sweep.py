@@ -1,8 +1,9 @@
 """Decides which of a shard's objects the sweeper deletes. No other code deletes archived messages.
 
-An object is deleted in two steps. One sweep creates a marker that gives the object up. A later sweep deletes the object
-if that marker is old enough and the shard's record still agrees. Readers of the bucket can finish in between, an
-operator can undo a mistake, and a copy of the cluster is noticed (`claims.py`) before it has deleted anything.
+An object is deleted in two steps. One sweep creates a marker that *gives the object up*, that is, declares that it is
+no longer needed. A later sweep deletes the object if that marker is old enough and the shard's record still does not
+need the object. Between the two steps, readers of the bucket can finish, an operator can undo a mistake, and a copy of
+the cluster is noticed (`claims.py`) before it has deleted anything.
 
 Pure: this module does no I/O.
 """
@@ -29,7 +30,7 @@ class SweepPlan(NamedTuple):
 
     Attributes:
         contradicted: The markers to delete because they give up objects that the record still has.
-        marks: Whether to create a marker for what the record gives up.
+        marks: Whether to create a marker for the objects that the record no longer keeps.
         objects: The objects to delete, lowest first, so that the remaining objects have no gap.
         finished: The markers to delete because they have done their job.
     """

@@ -83,7 +83,10 @@ class TopicDeletions:
         self.unfinished.pop(topic, None)
 
     async def resume(self, topic: str) -> None:
-        """Continues a deletion if the topic is still marked: its name may belong to a new topic by then."""
+        """Continues a deletion if the topic is still marked for deletion.
+
+        The mark is checked again because the name may belong to a new topic by now.
+        """
         record = await self._topics.marked(topic)
         if record is None:
             self.forget(topic)

@@ -44,7 +44,10 @@ class MatchingTopics:
         self._existing = {topic: revision for topic, revision in topics.items() if self._patterns.match(topic)}
 
     def changed(self, topic: str, revision: int | None) -> bool:
-        """Records that the topic was created at `revision`, or deleted if it is None. Returns whether that is new."""
+        """Records that the topic was created at `revision`, or deleted if it is None.
+
+        Returns whether this changed the known topics.
+        """
         if not self._patterns.match(topic) or self._existing.get(topic) == revision:
             return False
         if revision is None:

@@ -76,7 +76,7 @@ class Schedules:
             return False
         return self._ownership.preferred(shard_id) is None
 
-    # --- for metrics and health ---
+    # --- for metrics and health checks ---
 
     def closing_idle(self, shard: ServedShard) -> None:
         """Called when a shard is closed as idle because none of its messages is due soon."""
