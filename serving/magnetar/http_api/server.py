@@ -114,9 +114,10 @@ class BrokerHttpServer:
         return endpoint
 
     def _check_host(self, request: Request) -> None:
-        """Rejects DNS rebinding: a web page could reach a loopback port through a name of its own.
+        """Rejects DNS rebinding: a web page could reach a loopback port through the page's own domain name.
 
-        TLS prevents that attack, and on other interfaces the broker cannot know its names.
+        Only plaintext requests to a loopback port are checked. TLS already prevents the attack, and on other interfaces
+        the broker cannot know which host names are legitimate.
         """
         if self._is_loopback and request.scope["scheme"] == "http" and not _is_local(request.headers.get("host", "")):
             raise SchemaProblem(

@@ -61,7 +61,7 @@ class ArchiveDamaged(ReadFailed):
 
 
 class UploadBlocked(LogError):
-    """An upload to the object store has to wait. The message says for what."""
+    """An upload to the object store has to wait. The error message gives the reason."""
 
 
 class LogDamaged(LogError):

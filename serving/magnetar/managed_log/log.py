@@ -285,7 +285,7 @@ class ManagedLog:
         self._appender.append(batch)
 
     def track_native_timestamps(self) -> None:
-        """Makes the timestamp bounds of segments cover native batches too, which costs decoding each of them."""
+        """Makes the timestamp bounds of segments cover native batches too, at the cost of decoding each batch."""
         self._appender.decodes_native = True
 
     def segment_started(self, ledger: LedgerRecord, last_entry: Callable[[], int]) -> None:
@@ -505,7 +505,7 @@ class ManagedLog:
             )
 
     async def _stored(self, future: asyncio.Future[None]) -> None:
-        """Awaits a shared future, so that cancelling one waiter does not cancel the others."""
+        """Awaits a shared future through a shield, so that cancelling one waiter does not cancel the others."""
         await asyncio.shield(future)
 
     def _cursors_stored(self) -> None:
@@ -603,8 +603,8 @@ class ManagedLog:
     def _end_incomplete(self) -> None:
         """Ends under-replicated open ledgers, because only closed ledgers can be re-replicated.
 
-        Otherwise an idle ledger would keep too few replicas if bookies were unavailable when it was created or have
-        lost their disks.
+        A ledger is under-replicated if bookies were unavailable when it was created or have lost their disks since. An
+        idle ledger never fills up, so it would stay open with too few replicas.
         """
         client = self._shard.client
         begun_before_us = self._shard.now_us() - round(self._shard.settings.vacant_s * 1e6)
@@ -619,8 +619,8 @@ class ManagedLog:
     def _end_lacking_racks(self) -> None:
         """Ends the open ledgers that have spanned fewer racks than possible for `lacking_rack_s`.
 
-        When the only bookie of a rack restarts, writers replace it with a bookie of another rack and never return to
-        it. The delay prevents a bookie that keeps restarting from causing many small segments.
+        When the only bookie of a rack restarts, writers replace it with a bookie of another rack and never switch back.
+        The delay prevents a bookie that keeps restarting from causing many small segments.
         """
         shard, now = self._shard, self._loop.time()
         since = self._lacks_rack_since = {
@@ -704,11 +704,17 @@ class ManagedLog:
         return is_archived and not isinstance(self._chain.segment_before(time_us), Segment)
 
     def fetch_cold(self, offset: int) -> asyncio.Future[list[StoredEntry]]:
-        """Reads a cold offset in the background. Call this again for the result once the future is done."""
+        """Starts a background read of an offset that is only in the object store.
+
+        Call this again for the result once the future is done.
+        """
         return self._archive().reads.fetch(offset)
 
     async def skip_archived(self, offset: int, timestamp_ms: int) -> int:
-        """Returns the offset after the evicted messages that are known to have smaller timestamps. Raises as `read`."""
+        """Returns the offset after the evicted messages that are known to have smaller timestamps.
+
+        Raises the same errors as `read`.
+        """
         if self._chain.start_offset > offset >= self.start_offset:
             return await self._archive().reads.skip_older(offset, timestamp_ms)
         return offset

@@ -185,8 +185,8 @@ class OwnedShard:
     async def change_last(self, build: Build, released: Released) -> None:
         """Commits this owner's last change. Changes that are queued behind it are rejected.
 
-        Raises the same errors as `change`. Raises SessionEnded, and changes nothing, if the new record names an expired
-        session.
+        Raises the same errors as `change`. Raises SessionEnded, and changes nothing, if the owner's session in the new
+        record has expired.
         """
 
         def last(record: ShardRecord) -> ShardChange | None:

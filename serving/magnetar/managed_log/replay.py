@@ -3,8 +3,8 @@
 The producer table holds the sequence numbers with which the shard detects duplicate batches.
 
 The next owner rebuilds the table by reading every batch after the last snapshot, so frequent snapshots shorten a
-failover. However, a snapshot is a separate entry that costs an fsync on each bookie and delays the messages behind it.
-The log therefore takes one snapshot for every `bytes_max` bytes, but no sooner than `pause_s` after the previous
+failover. However, each snapshot is a separate entry that costs an fsync on each bookie and delays the messages behind
+it. The log therefore takes one snapshot for every `bytes_max` bytes, but no sooner than `pause_s` after the previous
 snapshot. Under heavy load `pause_s` is the effective limit, so a failover replays about `pause_s` seconds of the failed
 broker's writes.
 

@@ -15,7 +15,8 @@ class TieredReads:
     """The `SegmentSource` for both tiers. `archive` is called only if the log has an archive.
 
     The source for the bookies reports an evicted segment as trimmed, and an eviction can happen during any read. Each
-    method therefore checks the record after that source has responded.
+    method therefore checks the shard's record after that source has responded, and falls back to the archive if the
+    segment was evicted.
     """
 
     def __init__(self, shard: OwnedShard, bookies: SegmentSource, archive: Callable[[], SegmentSource]) -> None:

@@ -149,7 +149,10 @@ class Trimmer:
         return oldest[: trimmable_below(oldest, evictable_below(found, archive, rules, shard.now_us()))]
 
     async def evict(self, boundary: int) -> int:
-        """Removes archived segments below the offset from the bookies, and returns their number. Raises as `trim`."""
+        """Removes archived segments below the offset from the bookies, and returns their number.
+
+        Raises the same errors as `trim`.
+        """
         if self._busy:
             return 0
         self._busy = True
@@ -270,7 +273,8 @@ class Trimmer:
             after = dropped.record if evicts else replace(dropped.record, archive=after_trim(record, boundary, rules))
             self.start_offset = after.log_start
             if not after.segments and not after.pages:
-                # No remaining segment holds the last publish time, and later messages must not get an earlier time.
+                # Keep the last publish time in the record. No remaining segment holds it, and later messages must not
+                # get an earlier time.
                 last_us = max(after.floor_time_us, floor_time_us, self._appender.last_time_us)
                 after = replace(after, floor_time_us=last_us)
             return ShardChange(

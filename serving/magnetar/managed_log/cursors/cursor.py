@@ -32,7 +32,10 @@ PIECE_BYTES_OVERHEAD = 128
 OFFSET_BYTES_MAX = 9
 RANGES_PER_CHANGE = 16_384
 RANGE_MESSAGES_MAX = 1 << 32
-"""The maximum number of messages in one acknowledged range. It limits how much a few bytes can grow the bitmap."""
+"""The maximum number of messages in one acknowledged range.
+
+A range takes only a few bytes to encode, so without this limit a tiny input could create a huge bitmap.
+"""
 
 
 class CursorNotFound(KeyError):
@@ -287,8 +290,9 @@ class Cursor:
     def _pass_time(self, time_us: int) -> None:
         """Ends the delays that had already expired when a change was stored.
 
-        Otherwise each change to a schedule's messages would have to search through many delays. Delays with slots are
-        left alone: there are few of them, and the dispatcher needs to see them expire.
+        If expired delays piled up while stored changes are replayed, each change to a schedule's messages would have to
+        search through all of them. Delays with slots are left alone: there are few of them, and the dispatcher needs to
+        see them expire.
         """
         if not self.returned.slots:
             self.returned.end_due(time_us)
@@ -415,7 +419,10 @@ class CursorTable:
         self._touched: set[str] = set()
         self._stored_floors: dict[str, int] = {}
         self.stores_returned: Callable[[], bool] = lambda: True
-        """Returns whether all brokers support stored delivery counts and delays. Until then they stay in memory."""
+        """Returns whether all brokers support stored delivery counts and delays.
+
+        Until they do, the counts and delays are kept only in memory.
+        """
 
     @property
     def waiting(self) -> bool:

@@ -6,8 +6,8 @@ publishes them to the target topic, one list at a time.
 1. A list is stored before any of its messages is published. The next list follows once all of those messages are stored
    in their topic and acknowledged in this cursor. A new owner therefore finds the list and republishes the remainder.
 2. Each message has a number, which the target topic uses to deduplicate it. Numbers increase, and a list never starts
-   below the current time in microseconds. Even if the cursor with the last number is lost, the clock therefore keeps
-   numbers from being reused.
+   below the current time in microseconds. The clock therefore keeps numbers from being reused, even if the cursor that
+   holds the last number is lost.
 
 Pure: this module does no I/O.
 """

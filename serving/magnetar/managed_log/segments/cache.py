@@ -143,7 +143,10 @@ class ReadCache:
 
     @property
     def ahead_bytes(self) -> int:
-        """The read-ahead size for each shard with catch-up reads. Any more would be evicted before it is used."""
+        """The read-ahead size for each shard with catch-up reads.
+
+        Entries read further ahead would be evicted before they are used.
+        """
         return self._catch_up.capacity_bytes // 2 // max(1, len(self._catch_up.runs))
 
     def put_appended(self, shard_id: int, entry: StoredEntry) -> None:

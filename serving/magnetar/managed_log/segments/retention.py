@@ -141,7 +141,7 @@ class ClosedLog:
 
 
 def look_again_us(closed: ClosedLog, rules: RetentionRules, unsubscribed_us: int, now_us: int) -> int:
-    """Returns the time at which to reopen the log, because messages may then need to be dropped or acknowledged."""
+    """Returns the time at which to reopen the log, because messages may then need to be dropped or expired by TTL."""
     due_us = [now_us + LOOK_AGAIN_US]
     if closed.segments:
         oldest, *later = closed.segments
