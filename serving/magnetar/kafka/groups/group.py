@@ -251,8 +251,8 @@ class ConsumerGroup:
         """Replaces a static member that has restarted. If its topics are unchanged, it keeps its assignment.
 
         The response contains the leader's id from before the replacement, so the restarted member never sees itself as
-        the leader. If it did, it would compute a new assignment, which the
-        other members of a stable group would never request.
+        the leader. If it did, it would compute a new assignment, which the other members of a stable group would never
+        request.
         """
         self._end_waiting(old, ErrorCode.FENCED_INSTANCE_ID)
         self._fenced[old.member_id] = None

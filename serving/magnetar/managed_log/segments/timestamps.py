@@ -1,7 +1,7 @@
 """Tracks bounds for the timestamps in the open segment, with which a search by timestamp skips most of a log.
 
 A message's timestamp is its event time, or its publish time if it has none. A Kafka batch has its largest timestamp in
-its header, which the Kafka port has verified. A native batch has to be decoded, to find its timestamps, so native
+its header, which the Kafka port has verified. A native batch has to be decoded to find its timestamps, so native
 batches are examined only in topics that Kafka clients use. If one batch is not examined, its segment has no bounds, and
 the search reads that segment.
 
