@@ -104,6 +104,8 @@ async def test_invalid_limits_are_rejected(client) -> None:
 async def test_rates_and_sizes_are_accepted_as_the_command_line_prints_them(client) -> None:
     limits = await client.admin.limits.namespace("a/b", publish_bytes="10MB/s", delivery_messages="5000/s")
     assert (limits.publish_bytes, limits.delivery_messages) == (10_000_000, 5000)
+    policy = await client.admin.namespaces.policy("a/b", quota_bytes="2GiB", retention_bytes="1kB", split_above="8MB/s")
+    assert (policy.quota_bytes, policy.retention_bytes, policy.split_above) == (2 << 30, 1000, 8_000_000)
     with pytest.raises(InvalidArgument, match=r"publish_bytes.*bits"):
         await client.admin.limits.namespace("a/b", publish_bytes="10Mb/s")
 

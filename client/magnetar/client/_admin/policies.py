@@ -13,9 +13,10 @@ from dataclasses import dataclass, field, fields
 from datetime import timedelta
 from typing import Any, TypedDict
 
-from magnetar.client._core.text_forms import seconds_of
+from magnetar.client._core.text_forms import quantity_of, seconds_of
 from magnetar.client._transport.admin_calls import AdminCalls
 from magnetar.client.errors import InvalidArgument, OrderRefused
+from magnetar.runtime.sizes import parse_size, parse_traffic
 from magnetar.v1 import admin_pb2, metadata_pb2
 
 AUTO_SCALING = {
@@ -42,13 +43,13 @@ class PolicyValues(TypedDict, total=False):
     auto: str | None
     min_shards: int | None
     max_shards: int | None
-    split_above: int | None
-    retention: float | timedelta | None
-    retention_bytes: int | None
-    ttl: float | timedelta | None
-    quota_bytes: int | None
+    split_above: int | str | None
+    retention: float | timedelta | str | None
+    retention_bytes: int | str | None
+    ttl: float | timedelta | str | None
+    quota_bytes: int | str | None
     quota_action: str | None
-    expire_subscriptions: float | timedelta | None
+    expire_subscriptions: float | timedelta | str | None
     replicas: str | None
     racks: str | None
     offload_after: float | timedelta | str | None
@@ -79,8 +80,12 @@ def _choice(part: str, wire_name: str, choices: Mapping[str, int]) -> dict[str, 
     return {"sent": _Sent(part, wire_name, encode, decode)}
 
 
-def _number(part: str, wire_name: str, least: int, end: int) -> dict[str, _Sent]:
+def _number(
+    part: str, wire_name: str, least: int, end: int, parse: Callable[[str], int] | None = None
+) -> dict[str, _Sent]:
     def encode(name: str, value: object) -> int:
+        if parse is not None:
+            value = quantity_of(name, value, parse)
         if not isinstance(value, int) or not least <= value < end:
             kind = "a positive whole number" if least else "a whole number of at least 0"
             raise InvalidArgument(f"{name} must be {kind} ({name}=`{value}`)")
@@ -159,12 +164,12 @@ class PolicyDescription:
     auto: str = field(metadata=_choice("scaling", "auto", AUTO_SCALING))
     min_shards: int = field(metadata=_number("scaling", "min_shards", 1, NUMBER_MAX))
     max_shards: int = field(metadata=_number("scaling", "max_shards", 1, NUMBER_MAX))
-    split_above: int = field(metadata=_number("scaling", "split_above", 1, RATE_MAX))
+    split_above: int = field(metadata=_number("scaling", "split_above", 1, RATE_MAX, parse_traffic))
     sources: Mapping[str, str]
     retention: timedelta = field(default=timedelta(0), metadata=_time("keeping", "retention_us"))
-    retention_bytes: int = field(default=0, metadata=_number("keeping", "retention_bytes", 0, SIZE_MAX))
+    retention_bytes: int = field(default=0, metadata=_number("keeping", "retention_bytes", 0, SIZE_MAX, parse_size))
     ttl: timedelta = field(default=timedelta(0), metadata=_time("keeping", "ttl_us"))
-    quota_bytes: int = field(default=0, metadata=_number("keeping", "quota_bytes", 0, SIZE_MAX))
+    quota_bytes: int = field(default=0, metadata=_number("keeping", "quota_bytes", 0, SIZE_MAX, parse_size))
     quota_action: str = field(default="wait", metadata=_choice("keeping", "quota_action", QUOTA_ACTIONS))
     expire_subscriptions: timedelta = field(default=timedelta(0), metadata=_time("keeping", "expire_subscriptions_us"))
     replicas: str = field(default="", metadata=_replicas("placement", "replicas"))
