@@ -14,7 +14,7 @@ from magnetar.broker.broker import Broker
 from magnetar.client import EARLIEST, Client, Schema
 from magnetar.console.widgets.paging import ROWS_PER_PAGE
 from magnetar.kafka.protocol.apis import ApiKey
-from testing.broker_world import PATIENCE_S, Cluster
+from testing.broker_world import PATIENCE_S, Cluster, eventually
 from testing.console_text import change, main_text, text_of
 from testing.console_world import fill, repairing
 from testing.kafka_client import RawKafkaClient
@@ -162,3 +162,16 @@ async def test_every_version_of_a_schema_is_shown(browser: httpx.AsyncClient, cl
     assert '"type": "long"' in unescape(main_text(newest))
     assert "<img" not in newest.text
     assert '"type": "int"' in unescape(await text_of(browser, *links_on(newest, "version=")))
+
+
+async def test_a_rebalance_of_brokers_shows_the_shards_that_move(
+    browser: httpx.AsyncClient, client: Client, cluster: Cluster, broker: Broker
+) -> None:
+    await client.admin.topics.create("orders", shards=6)
+    await fill(client, "orders", 40, 1)
+    await cluster.start_broker("broker1")
+    await eventually(lambda: len(broker.view.brokers()) == 2)
+    planned, _ = await change(browser, "/cluster/change/rebalance", goal="brokers")
+    assert "Load per broker" in planned
+    page = await text_of(browser, *links_on(await browser.get("/storage"), "/rebalancing/"))
+    assert re.search(r"Progress per broker .* All moves shard source target .* \d broker0 broker1 ", page)
