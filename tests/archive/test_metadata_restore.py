@@ -6,12 +6,15 @@ import asyncio
 
 import pytest
 from archive.archived_cluster import ArchivedCluster, flip, payloads
+from prometheus_client import CollectorRegistry
 
 from magnetar.client import EARLIEST, ArchiveDamaged, OrderRefused
 from magnetar.metadata.cluster.backup_task import BackupError
+from magnetar.metadata.server.server import MetadataServer
 from magnetar.tier.objects import decode_head
 from magnetar.v1.tier_pb2 import TierLocation
 from testing.broker_world import eventually
+from testing.forked_server import ForkedServer
 
 pytestmark = pytest.mark.slow
 
@@ -86,6 +89,41 @@ async def test_a_damaged_last_upload_does_not_replace_its_ledger(cluster: Archiv
     flip(cluster.objects()[-1], -1)
     assert (await cluster.restore_metadata()).damaged_archives == ("public/default/orders",)
     assert payloads(await cluster.rows()) == cluster.sent
+
+
+async def test_a_damaged_last_object_is_kept_if_it_is_the_only_copy(cluster: ArchivedCluster) -> None:
+    await backed_up_after(cluster, 0)
+    await cluster.publish(2)
+    await cluster.evict()
+    await cluster.lose_metadata()
+    flip(cluster.objects()[-1], -1)
+    await cluster.restore_metadata()
+    assert (await cluster.admin.tier.verify("orders")).damaged_objects == 1
+
+
+async def test_the_command_reads_a_moved_store_and_prints_the_next_steps(archived: ArchivedCluster) -> None:
+    await archived.back_up()
+    await archived.lose_metadata()
+    archived.objects()[1].unlink()
+    moved = archived.tier.rename(archived.folder / "moved")
+    server = await MetadataServer.open(archived.folder / "metadata", "127.0.0.1:0", CollectorRegistry())
+    words = [
+        "cluster",
+        "restore",
+        archived.folder / "backup",
+        "--metadata",
+        f"etcd://{server.address}",
+        "--tier",
+        moved,
+    ]
+    try:
+        with ForkedServer(words, stderr=asyncio.subprocess.PIPE, text=True) as command:
+            _, notes = await asyncio.to_thread(command.communicate, timeout=60)
+    finally:
+        await server.stop(0)
+    assert command.returncode == 0, notes
+    assert "tier resume --take-over" in notes
+    assert "tier verify public/default/orders" in notes
 
 
 @pytest.mark.parametrize("missing", [0, 2])

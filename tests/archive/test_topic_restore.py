@@ -10,12 +10,15 @@ import pytest
 from archive.archived_cluster import ArchivedCluster, by_key, flip, payloads
 from google.protobuf.api_pb2 import Mixin
 
+from magnetar.archive import list_topics, open_topic
 from magnetar.catalog.partitions import partition_shards
 from magnetar.client import EARLIEST, AlreadyExists, ArchiveDamaged, OrderRefused, Schema, TopicNotFound
 from magnetar.metadata.model.schema_records import SchemaRecord, SchemaReference, SchemaType
 from magnetar.tier.objects import decode_head
 from magnetar.tier.store import StoreUnavailable
 from testing.broker_world import TOPIC, eventually
+from testing.minio_server import Minio
+from testing.minio_server import minio as minio
 
 
 async def test_a_restored_topic_has_the_same_messages_and_its_own_objects(
@@ -29,6 +32,7 @@ async def test_a_restored_topic_has_the_same_messages_and_its_own_objects(
 
     planned = await empty.admin.tier.restore(archived.tier, "orders", dry_run=True)
     assert not empty.objects()
+    assert not planned.problems
     assert await empty.admin.tier.restore(archived.tier, "orders") == planned
     assert (planned.messages, planned.objects, archived.files()) == (110, len(archived.objects()), files)
     with pytest.raises(AlreadyExists):
@@ -152,6 +156,34 @@ async def test_a_gap_needs_consent_and_costs_only_its_own_messages(
     assert (report.damaged_objects, report.lost_messages) == (4, len(rows) - len(kept))
     assert by_key(await empty.rows()) == by_key(empty.archived_rows()) == by_key(kept)
     assert not (await empty.admin.tier.verify("orders")).problems
+
+
+@pytest.mark.slow
+async def test_a_parent_without_objects_is_reported(archived: ArchivedCluster) -> None:
+    await archived.admin.topics.split("orders")
+    await archived.publish(1)
+    await archived.evict()
+    shutil.rmtree(archived.objects()[0].parent)
+    report = await archived.admin.tier.restore(archived.tier, "orders", as_topic="copy", dry_run=True)
+    assert "lacks the offsets 0 to 99" in report.problems[0]
+
+
+async def test_a_bucket_serves_readers_and_both_kinds_of_restore(
+    minio: Minio, cluster: ArchivedCluster, empty: ArchivedCluster
+) -> None:
+    url = minio.new_url()
+    for one in (cluster, empty):
+        await one.admin.tier.set(url, **minio.options)
+    await cluster.create()
+    await cluster.back_up()
+    await cluster.publish(9)
+    await cluster.evict()
+    await cluster.lose_metadata()
+    assert open_topic(url, "orders", **minio.options).to_arrow().read_all()["payload"].to_pylist() == cluster.sent
+    await empty.admin.tier.restore(url, "orders", **minio.options)
+    await cluster.restore_metadata()
+    assert payloads(await empty.rows()) == payloads(await cluster.rows()) == cluster.sent
+    assert len({one.store_id for one in list_topics(url, **minio.options)}) == 2
 
 
 async def test_a_paused_cluster_restores_nothing(archived: ArchivedCluster) -> None:

@@ -73,6 +73,8 @@ async def test_a_flipped_bit_costs_only_its_block(tmp_path: Path) -> None:
         head = decode_head(path.read_bytes())
         flip(path, head.byte_range(17, 18)[0] + 100)
         await cluster.admin.tier.verify("orders", accept_loss=True)
+        # If another broker made the repair, the owner still has the old header.
+        cluster.broker.tier.access.headers.put(str(path.relative_to(cluster.tier)), head)
         del cluster.sent[head.row(17).offset : head.row(18).offset]
         assert payloads(await cluster.rows()) == payloads(cluster.archived_rows()) == cluster.sent
 

@@ -28,7 +28,7 @@ class ArchiveReport:
         damaged_objects: The number of objects that were found missing or damaged.
         replaced_objects: The number of those objects that a verification has replaced.
         lost_messages: The number of messages in those objects for which there is no intact copy.
-        problems: Descriptions of the first 100 damaged objects.
+        problems: Up to 100 descriptions of damaged objects, and of messages that may be missing.
     """
 
     topic: str

@@ -90,12 +90,14 @@ class ArchiveCatchUp:
         return [*changes, Put(found.key, encode_shard(record))]
 
     async def _ignore_damaged_end(self, shard: ShardObjects, recorded_next: int) -> None:
-        """Ignores the newest objects if they are damaged: the owner may not have verified them, or evicted them."""
+        """Ignores damaged objects at the end, whose upload may have failed, so that their ledger stays linked."""
         while shard.numbers and shard.numbers[-1] >= recorded_next:
             head = await shard.head(shard.numbers[-1])
             if head is not None and not await shard.damage(head):
                 return
             self.damaged.add(shard.folder.topic)
+            if head is not None and not await self._deletion(shard.shard_id, head.header.ledger_id):
+                return  # The backup lacks the ledger, so the object's intact blocks are the only copy.
             shard.numbers.pop()
 
     async def _without_closed(self, record: ShardRecord, end: int) -> tuple[ShardRecord, list[int], list[Put | Delete]]:

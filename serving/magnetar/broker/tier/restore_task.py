@@ -19,7 +19,7 @@ from contextlib import suppress
 from copy import deepcopy
 from dataclasses import dataclass, replace
 
-from magnetar.broker.tier.jobs import add_damage
+from magnetar.broker.tier.jobs import PROBLEMS_MAX, add_damage
 from magnetar.broker.tier.replacements import ensure_writable, placeholders, salvaged, store_verified
 from magnetar.broker.tier.restore import is_valid_layout, restored_shard, restoring_topic
 from magnetar.broker.tier.restored_schemas import RestoredSchemas
@@ -84,6 +84,7 @@ class TopicRestore:
         await schemas.check()
         shards = await retained_shards(store, source)
         self._report.objects_total = sum(span.next - span.first for _, span in shards)
+        self._note_short_parents(old, {shard.shard_id: span for shard, span in shards})
         await parts.tier.ensure_store(dry_run=request.dry_run)
         if request.dry_run:
             for shard, span in shards:
@@ -129,6 +130,17 @@ class TopicRestore:
             if suffix := subject_suffix(version.subject, source.folder.topic):
                 version.subject = self._request.topic.removeprefix(f"{self._parts.kafka_namespace}/") + suffix
         return description
+
+    def _note_short_parents(self, old: TopicRecord, spans: dict[int, Span]) -> None:
+        """Reports shards that begin after the end of their parents. The store does not show whether that is a loss."""
+        for shard in old.shards:
+            span, ends = spans[shard.shard_id], [spans[one].end_offset for one in shard.parents if one in spans]
+            is_comparable = span.messages and span.first == 0 and 0 < len(ends) == len(shard.parents)
+            if is_comparable and max(ends) < span.start_offset and len(self._report.problems) < PROBLEMS_MAX:
+                self._report.problems.append(
+                    f"the archive lacks the offsets {max(ends)} to {span.start_offset - 1}, which precede shard "
+                    f"{shard.shard_id}: unless retention has dropped them, objects of its parents are missing"
+                )
 
     # --- records ---
 

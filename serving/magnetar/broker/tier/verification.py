@@ -89,7 +89,7 @@ class Verification:
         self, shard: ShardObjects, walked: ShardRecord, found: ObjectHead | Gap, span: Span, reason: str
     ) -> None:
         current = await self.records.shard(shard.shard_id)
-        if current is None or span.next <= current.record.archive.first > walked.archive.first:
+        if current is None or current.record.archive.first >= max(span.next, walked.archive.first + 1):
             return  # The objects were trimmed during the verification.
         lost = span._replace(end_offset=min(span.end_offset, current.record.start_offset)).messages
         copy = await salvaged(shard, found) if lost and isinstance(found, ObjectHead) else None
