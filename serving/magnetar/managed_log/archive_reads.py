@@ -221,6 +221,7 @@ class ArchiveReads:
                 await self._shard.check_owned()  # A newer owner may have trimmed the object.
                 if number < self._archive.first:
                     raise OffsetTrimmed(self._shard.record.log_start - 1, self._shard.record.log_start) from None
+                await self._tier.check_identity()
                 cause = "it does not exist" if isinstance(error, ObjectMissing) else str(error)
                 raise self._damaged(name, position, cause) from error
             self._tier.set_damage(name, position, "")

@@ -79,7 +79,7 @@ class ArchiveTrimmer:
             if floor <= archive.start_offset:
                 return 0
             return (await self._reads.head_at(floor)).header.bytes_before - archive.start_bytes
-        await self._local.learn_sizes(archive.end_offset)
+        await self._local.learn_sizes(archive.end_offset if floor is None else floor)
         segment, offset = await self._local.segment_at(archive.end_offset), archive.end_offset
         if segment is not None and segment.first_offset < offset:
             offset = segment.end_offset  # The size of the rest of a partly uploaded segment is not known.

@@ -50,9 +50,9 @@ def part_bytes(segment_bytes: int, part_bytes_max: int) -> int:
     return -(-segment_bytes // parts)
 
 
-def block_maxima(number: int, max_ms: int, previous: Sequence[int] | None) -> list[int]:
-    """Returns `ArchiveHeader.block_max_ms`, given that of the previous object, or None if the archive is empty."""
-    before = [max_ms] * BLOCK_LEVELS if previous is None else [*previous, *[UNKNOWN_MS] * BLOCK_LEVELS]
+def block_maxima(number: int, max_ms: int, previous: Sequence[int]) -> list[int]:
+    """Returns `ArchiveHeader.block_max_ms`, given that of the previous object, which is empty if unknown."""
+    before = [*previous, *[UNKNOWN_MS] * BLOCK_LEVELS]
     return [max(max_ms, before[level]) if number % (1 << level) else max_ms for level in range(BLOCK_LEVELS)]
 
 

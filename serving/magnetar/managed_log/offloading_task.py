@@ -176,6 +176,7 @@ class Offloader:
             self._tier.set_damage(name, 0, problem)
             raise ArchiveDamaged(problem) from error
         self._tier.set_damage(name, 0, "")
+        await self._tier.check_identity()
         await self._commit(folder, header)
 
     async def _build(self, record: ShardRecord, segment: Segment, size_bytes: int) -> bytes:
@@ -204,7 +205,7 @@ class Offloader:
         bounds = segment.timestamps or await asyncio.to_thread(bounds_of_entries, payloads)
         header.timestamps.max_ms, header.timestamps.ahead_ms = bounds.max_ms, bounds.ahead_ms
         try:
-            previous = list((await self.reads.head(archive.next - 1)).header.block_max_ms) if archive else None
+            previous = list((await self.reads.head(archive.next - 1)).header.block_max_ms) if archive else []
         except ArchiveDamaged:
             previous = []
         header.block_max_ms.extend(block_maxima(archive.next, bounds.max_ms, previous))

@@ -24,6 +24,7 @@ from magnetar.metadata.model.keyspace import Keyspace
 from magnetar.metadata.store import Compare, MetadataStore, MetadataUnavailable, Operation, Put, unchanged
 from magnetar.repair.throttle import Throttle
 from magnetar.tier.location import InvalidLocation, open_store
+from magnetar.tier.names import cluster_name
 from magnetar.tier.objects import PART_BYTES, ObjectHead
 from magnetar.tier.store import ObjectInfo, ObjectMissing, ObjectStore, StoreUnavailable
 from magnetar.v1.tier_pb2 import TIER_STATE_ACTIVE, TierLocation, TierRecord
@@ -206,6 +207,19 @@ class TierAccess:
         return self.record.held_us + int((self._loop.time() - self._claim_seen_at) * 1e6)
 
     # --- requests ---
+
+    async def check_identity(self) -> None:
+        """Raises StoreUnavailable unless this broker sees the cluster's store.
+
+        A claim does not prove that, because another broker may have finished it. On a host that has not mounted the
+        shared folder, an upload would pass its verification and exist only on that host's disk.
+        """
+        try:
+            await self.read(cluster_name(self.record.store_id), 0, 1)
+        except ObjectMissing as error:
+            problem = f"the store is empty or is not mounted: {error}"
+            self._errors["read"] = problem, self._loop.time()
+            raise StoreUnavailable(problem) from None
 
     async def create(self, name: str, data: bytes) -> bool:
         return await self._request("create", lambda: self._store().create(name, data), len(data))

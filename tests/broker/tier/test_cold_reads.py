@@ -94,6 +94,13 @@ async def test_a_frozen_store_delays_neither_a_takeover_nor_other_subscriptions(
     await eventually(lambda: log.awaited_cursors)
     creation.cancel()
     await tiered.new_broker(crash=True)
+
+    async def first_old():
+        async with tiered.client.stream_consumer(TOPIC, subscription="old") as old:
+            return (await old.receive()).payload
+
+    waiting = asyncio.create_task(first_old())
+    await tiered.rounds()
     async with tiered.client.stream_consumer(TOPIC, subscription="tail") as consumer:
         await tiered.publish(1, 1)
         await consumer.ack(await consumer.receive())
@@ -102,7 +109,7 @@ async def test_a_frozen_store_delays_neither_a_takeover_nor_other_subscriptions(
     tiered.bucket.running.set()
     log = await tiered.log()
     await eventually(lambda: log.start_offset == 2)
-    assert log.cursors["old"].floor == 3
+    assert await waiting == tiered.sent[3]
 
 
 async def test_a_cold_partition_does_not_delay_the_others_in_a_fetch(tiered, monkeypatch):

@@ -5,6 +5,7 @@ from __future__ import annotations
 import pytest
 
 from magnetar.client import Schema
+from magnetar.managed_log.errors import TierUnavailable
 from magnetar.managed_log.segments import chain
 from magnetar.tier.descriptions import decode_description
 from magnetar.tier.location import open_store
@@ -120,6 +121,28 @@ async def test_a_segment_whose_object_has_vanished_is_not_evicted(tiered):
     await tiered.policy(local_retention=0)
     await eventually(tiered.broker.tier.access.damage)
     assert not (await tiered.log()).has_evicted
+
+
+async def test_an_empty_mount_point_is_an_outage_and_receives_no_uploads(tiered):
+    await tiered.publish()
+    log = await tiered.evicted()
+    mounted, tiered.bucket.objects = tiered.bucket.objects, {}
+    await tiered.publish()
+    await eventually(lambda: "not mounted" in tiered.broker.tier.store_error)
+    with pytest.raises(TierUnavailable):
+        await log.read(0)
+    assert (tiered.bucket.objects, log.record.archived_below) == ({}, 2)
+    tiered.bucket.objects = mounted
+    await tiered.evicted()
+    assert await tiered.read() == tiered.sent
+
+
+async def test_full_bookies_make_archived_segments_leave_early(tiered):
+    await tiered.policy(local_retention=3600)
+    await tiered.publish(2)
+    await tiered.fill_disks(0.96)
+    await tiered.evicted()
+    assert await tiered.read() == tiered.sent
 
 
 async def test_shards_without_an_owner_are_found_and_parents_are_uploaded_first(tiered):

@@ -20,8 +20,7 @@ from copy import copy
 import structlog
 
 from magnetar.managed_log.tier_access import TierAccess
-from magnetar.tier.names import claim_name, claim_number, claims_prefix, cluster_name, conflict_name
-from magnetar.tier.store import ObjectMissing, StoreUnavailable
+from magnetar.tier.names import claim_name, claim_number, claims_prefix, conflict_name
 from magnetar.v1.tier_pb2 import TIER_STATE_ACTIVE, TIER_STATE_CONFLICT, TierRecord
 
 TOKEN_BYTES_MAX = 64
@@ -53,10 +52,7 @@ async def claim(tier: TierAccess, rng: random.Random) -> None:
 async def finish_claim(tier: TierAccess, record: TierRecord) -> None:
     """Does steps 2 to 4 for the record's claim. The record may be paused. Raises StoreError or MetadataError."""
     name, conflict = claim_name(record.store_id, record.claim), conflict_name(record.store_id)
-    try:
-        await tier.read(cluster_name(record.store_id), 0, 1)
-    except ObjectMissing as error:
-        raise StoreUnavailable(f"the store is empty or is not mounted: {error}") from None
+    await tier.check_identity()
     is_own = await tier.create(name, record.token.encode())
     is_own = is_own or await tier.read(name, 0, TOKEN_BYTES_MAX) == record.token.encode()
     listed = {found.name: found async for found in tier.list(claims_prefix(record.store_id))}

@@ -48,6 +48,7 @@ class UploadPreparation:
         if not shard.archive:
             await self._check_ancestors(topic, shard.shard_id)
         folder = TopicFolder(self._tier.record.store_id, topic.topic, topic.created_us)
+        await self._tier.check_identity()
         for _ in range(WRITE_ATTEMPTS):
             number, newest = max(await description_numbers(self._tier, folder), default=0), ArchiveDescription()
             if number:

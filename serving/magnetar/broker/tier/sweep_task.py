@@ -46,6 +46,7 @@ class Sweeper:
         # A marker must have been old enough when a claim held. The present time would let a cluster that was suspended
         # for a day delete objects before its next claim shows the conflict.
         old_us = self._tier.record.held_us - int(self._tier.settings.keep_deleted_s * 1e6)
+        await self._tier.check_identity()
         with_objects = None
         async for listed in self._folders():
             if not listed.shard_id:  # Descriptions sort after the topic's shards.

@@ -148,11 +148,19 @@ class SubscribedShard:
                 return known
             began_us = self._now_us()
             record = await self._open_record(name, kind, start if create else None, former)
-            await self._ensure_cursor(record)
-            self._unused.used.add(name)
-            opened = self._subscription(record)
-            opened.is_new = record.created_us >= began_us
-            return opened
+            if self._cold_start_us(record) is None:
+                return await self._open_subscription(record, began_us)
+        await self.subscription_changed(name, record)  # This waits for the object store without holding the lock.
+        async with self._subscription_changes:
+            record = await self._open_record(name, kind, start if create else None, former)
+            return await self._open_subscription(record, began_us)
+
+    async def _open_subscription(self, record: SubscriptionRecord, began_us: int) -> Subscription:
+        await self._ensure_cursor(record)
+        self._unused.used.add(record.name)
+        opened = self._subscription(record)
+        opened.is_new = record.created_us >= began_us
+        return opened
 
     async def _open_record(
         self, name: str, kind: SubscriptionType, start: StartPosition | None, former: int
