@@ -136,7 +136,7 @@ class ArchiveReads:
         def done(_: Entries) -> None:
             del self._reading[offset]
             if not reading.cancelled():
-                reading.exception()  # No task awaits a read ahead. The reader of its offset tries again.
+                reading.exception()  # No task awaits a read-ahead. If it fails, the next reader of that offset retries.
 
         reading.add_done_callback(done)
         return reading

@@ -36,7 +36,7 @@ class ArchiveTrimmer:
         """Evicts the segments that are due, after checking that their objects still exist.
 
         Hours may have passed since the upload. A lifecycle rule may have removed an object, or an operator may have
-        moved the archive to another store without it.
+        moved the archive to another store and left an object behind.
         """
         while self._tier.may_write and (segments := await self._trimmer.evictable()):
             await self._tier.confirm()
@@ -47,7 +47,10 @@ class ArchiveTrimmer:
                 return
 
     async def trim(self) -> None:
-        """Drops the oldest objects, as far as retention allows and their segments have left the bookies."""
+        """Drops the oldest objects, as far as retention allows.
+
+        An object is kept while its segment is still on the bookies.
+        """
         record, rules, floor = self._shard.record, self._trimmer.rules, self._trimmer.floor
         archive, now_us = record.archive, self._trimmer.time_us()
         if record.log_start == record.start_offset or not self._trimmer.may_trim:

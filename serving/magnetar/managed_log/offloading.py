@@ -118,9 +118,10 @@ def emptied(archive: Archive, skipped: int = 0) -> Archive:
 def after_trim(record: ShardRecord, offset: int, rules: RetentionRules) -> Archive:
     """Returns the archive after the segments below the offset were trimmed from the bookies.
 
-    A trim that ends within the archive leaves it unchanged, because finding the new first object needs the store. A
-    trim beyond its end skips one number. An uncommitted object with trimmed messages may have that number, and the
-    sweeper deletes only objects below `first`.
+    A trim that ends within the archive leaves the archive unchanged, because finding the new first object would require
+    reading the object store. A trim beyond the archive's end skips one object number, which an uncommitted upload of
+    the trimmed messages may have used. Skipping the number puts that object below `first`, where the sweeper deletes
+    it.
     """
     if offset < record.archived_below or (not record.archive.next and rules.offload_after_us is None):
         return record.archive

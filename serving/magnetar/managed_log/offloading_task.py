@@ -1,10 +1,11 @@
 """Uploads a shard's closed segments to the object store, oldest first.
 
-1. The shard waits until its ancestors are archived and a description in the store names it. The store therefore always
-   has the history of each key without holes.
-2. The next part of a segment is stored under the archive's next number, unless that name exists. Nothing is ever
-   overwritten, and no failure deletes anything.
-3. The object is read back and compared with the ledger. It may come from a former owner, and end somewhere else.
+1. The shard waits until its ancestors are archived and it is listed in a topic description in the store. The store
+   therefore always has the history of each key without holes.
+2. The next part of a segment is stored under the archive's next number, unless an object with that number exists.
+   Nothing is ever overwritten, and no failure deletes anything.
+3. The object is read back and compared with the ledger. An object that already existed may come from a former owner,
+   and may end at a different offset than this owner's part.
 4. The shard's record is changed to include the object. This step fails for an owner that has been replaced.
 
 `archive_trimming.py` then evicts the segment, and later trims the object. All of this runs in the background, so that
@@ -130,7 +131,8 @@ class Offloader:
                 if folder is None or segment.end_offset > prepared_below:
                     async with self._tier.uploads.transfer(0):  # A shard that has to wait uses none of the rate.
                         self._check_writable()
-                        # Messages that are published after this point may use schemas that the description lacks.
+                        # The description covers only the messages so far. Later messages may use newer schemas, so
+                        # their upload has to be prepared again.
                         record = self._shard.record
                         prepared_below = max((one.end_offset for one in record.segments), default=0)
                         folder = await self._prepare(record)

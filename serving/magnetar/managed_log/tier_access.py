@@ -125,8 +125,8 @@ class TierAccess:
     Attributes:
         record: The record, which is empty while there is none or it has not been read. Do not modify it.
         wanted: Set once this broker has a use for tiered storage.
-        own_claim: The first claim that this process began. Earlier claims allow no writes, because the metadata may
-            have been copied together with them. `broker/tier/claims.py` explains claims.
+        own_claim: The first claim that this process began. Earlier claims allow no writes, because this cluster may be
+            a copy that inherited them with the original's metadata. `broker/tier/claims.py` explains claims.
     """
 
     def __init__(
@@ -192,7 +192,7 @@ class TierAccess:
 
     @property
     def claim_age_s(self) -> float:
-        """The age of the last claim that held, or infinity if that claim does not count for this process."""
+        """The age of the last successful claim, or infinity if that claim does not count for this process."""
         return self._loop.time() - self._claim_seen_at if self.record.held_claim >= self.own_claim else inf
 
     @property

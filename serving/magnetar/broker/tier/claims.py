@@ -1,9 +1,11 @@
 """Claims the object store for this cluster, in order to notice a copy of the cluster that uses the same store.
 
 A copied data directory or etcd snapshot cannot be told from the original by its metadata, and it would delete objects
-that the original needs. Brokers therefore make numbered claims, and write to the store only after a recent one:
+that the original needs. Brokers therefore make numbered claims, and write to the store only if a recent claim
+succeeded:
 
-1. A broker stores the next number and a random token in the tier record. If a claim is unfinished, it continues that.
+1. A broker stores the next number and a random token in the tier record. If a claim is unfinished, the broker continues
+   that claim instead.
 2. It creates the object `claims/<number>` with the token, reads it back, and lists the claims.
 3. If the record has changed meanwhile, another broker of this cluster was faster, and the result is discarded.
 4. Another token or a higher number can only come from a copy. The broker then creates `claims/conflict`, which stops

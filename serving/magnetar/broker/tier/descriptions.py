@@ -1,7 +1,8 @@
 """Prepares a shard's uploads: checks that its ancestors are archived, and keeps the topic's description up to date.
 
-Descriptions are numbered. A broker reads the newest description, then the metadata, and creates the next number only if
-that does not exist. A higher number therefore never has older metadata, whatever the brokers' clocks say.
+Descriptions are numbered. A broker reads the newest description, then the metadata, and creates the description with
+the next number only if no other broker has created it meanwhile. A higher number therefore never has older metadata,
+whatever the brokers' clocks say.
 """
 
 from __future__ import annotations

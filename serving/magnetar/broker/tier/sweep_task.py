@@ -1,8 +1,9 @@
 """Sweeps the object store: deletes the objects of trimmed messages and deleted topics, by the rules in `sweep.py`.
 
-A shard's objects are listed first, and its record is read afterwards and confirmed by a compare. A shard has a record
-before it has objects, so a listed shard without a record was deleted. Shard ids and object numbers are never reused.
-A deletion is therefore still right if it is delayed, or if two brokers sweep at once. Unknown names are left alone.
+A shard's objects are listed first, and its record is read afterwards and confirmed to be current by a transaction. A
+shard has a record before it has objects, so a listed shard without a record was deleted. Shard ids and object numbers
+are never reused. A deletion is therefore still right if it is delayed, or if two brokers sweep at once. Unknown names
+are left alone.
 """
 
 from __future__ import annotations
@@ -43,8 +44,8 @@ class Sweeper:
 
     async def sweep(self) -> None:
         """Sweeps all topics once. Raises StoreError, MetadataError or DamagedRecord."""
-        # A marker must have been old enough when a claim held. The present time would let a cluster that was suspended
-        # for a day delete objects before its next claim shows the conflict.
+        # A marker's age is measured at the last successful claim (`claims.py`). Using the present time would let a
+        # cluster that was suspended for a day delete objects before its next claim shows the conflict.
         old_us = self._tier.record.held_us - int(self._tier.settings.keep_deleted_s * 1e6)
         await self._tier.check_identity()
         with_objects = None
