@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import json
+import random
 from datetime import date
 from decimal import Decimal
 from uuid import UUID
@@ -32,7 +34,7 @@ class Target:
     def __init__(self, table, execute):
         self.table, self.execute, self.state = table, execute, PipelineState()
 
-    async def run(self, *results, declared=None):
+    async def run(self, *results, declared=None, writes=True):
         """Starts the pipeline, writes these results, and returns the reasons for those that were rejected."""
         sink, reasons = self.table.sink, []
         columns = ResultColumns(self.state, {sink.name: sink})
@@ -46,7 +48,7 @@ class Target:
                 add_results(self.state, sink.name, [StepResult(to_json(result), None, None)])
             except ValueError as error:
                 reasons.append(str(error))
-        while writer.start(at_once=True):
+        while writes and writer.start(at_once=True):
             await writer.task
             assert not writer.is_unavailable
             writer.note_arrivals()
@@ -184,3 +186,73 @@ async def test_a_value_for_a_generated_column_does_not_block_other_results(targe
     assert "is a generated column" in first
     assert second.endswith("column size")
     assert target.column("twice") == [0, 4]
+
+
+@pytest.mark.parametrize("target", [*DATABASES, "delta", "iceberg"], indirect=True)
+@pytest.mark.parametrize("key", ["id"])
+@pytest.mark.parametrize("seed", range(3))
+async def test_a_column_is_replaced_from_its_first_result_on_however_results_are_batched(target, seed):
+    rng, names = random.Random(seed), ["a", "b", "never"]
+    expected = [{"id": id} | dict.fromkeys(names, "stored") for id in range(9)]
+    target.table.sink.write("other", 0, 1, pa.Table.from_pylist(expected))
+    replaced = set() if target.table.sink.name.startswith(("delta", "postgres")) else set(names)
+    batch, declared = [], {"id": BIGINT, "a": VARCHAR} if seed % 2 else None
+    for number in range(9):
+        fields = {name: rng.choice(["new", None]) for name in names[: number // 3] if rng.random() < 0.6}
+        batch.append({"id": (id := rng.randrange(9)), **fields})
+        replaced |= fields.keys()
+        expected[id] |= dict.fromkeys(replaced) | fields
+        if rng.random() < seed / 6:
+            assert not await target.run(*batch, declared=declared, writes=rng.random() < 0.5)
+            batch = []
+    assert not await target.run(*batch, declared=declared)
+    assert sorted(target.table.read(), key=lambda row: row["id"]) == expected
+
+
+@pytest.mark.parametrize("target", DATABASES, indirect=True)
+@pytest.mark.parametrize("split", [0, 1])
+async def test_a_later_value_does_not_change_what_a_null_in_a_required_column_means(target, split):
+    target.execute("CREATE TABLE orders (id int, state text NOT NULL DEFAULT 'new')")
+    results = numbered("state", [None, "paid", None])
+    assert len(await target.run(*results[:split]) + await target.run(*results[split:])) == 1
+    assert target.column("state") == ["new", "paid"]
+
+
+@pytest.mark.parametrize("target", DATABASES, indirect=True)
+@pytest.mark.parametrize("key", ["id"])
+@pytest.mark.parametrize("size", [1, 6])
+def test_the_collation_of_the_table_decides_which_keys_are_equal(target, size):
+    sink = target.table.sink
+    if sink.name.startswith("postgres"):
+        target.execute("CREATE COLLATION nocase (provider = icu, locale = 'und-u-ks-level2', deterministic = false)")
+    target.execute("CREATE TABLE orders (id text COLLATE nocase PRIMARY KEY, n int)")
+    rows = pa.table({"id": ["ann", "bob", "Ann", "BOB", "CY", "cy"], "n": range(6)})
+    deleted = [False, False, False, True, True, False]
+    for at in range(0, len(rows), size):
+        sink.write("w", at, at + size, rows.slice(at, size), deleted[at : at + size])
+    assert (target.column("id"), target.column("n")) == (["Ann", "cy"], [2, 5])
+
+
+@pytest.mark.parametrize("target", ["duckdb", "delta", "iceberg", "parquet"], indirect=True)
+@pytest.mark.parametrize(("key", "split"), [(None, 0), ("id", 2)])
+async def test_an_existing_struct_gains_the_new_fields_of_a_function(target, split):
+    target.table.sink.write("other", 0, 1, pa.table({"id": [0], "buyer": [{"name": "a", "pets": [{"age": 1}]}]}))
+    wider = {"name": "b", "pets": [{"age": 2, "kind": "cat"}], "visits": 3, "score": 0.1}
+    results = numbered("buyer", [wider | {"unset": None}, {"visits": 0.5}, {"": 1}, {"NAME": "c", "tags": [1]}], 1)
+    results.insert(0, {"id": 9, "buyer": {"visits": True, "pets": "none"}})  # A rejected row decides no type.
+    assert len(await target.run(*results[:split]) + await target.run(*results[split:])) == 3
+    first, second, third = target.column("buyer")
+    assert first == dict.fromkeys(second) | {"name": "a", "pets": [{"age": 1, "kind": None}]}
+    assert second == wider | {"tags": None}
+    assert (third["name"], json.loads(third["tags"])) == ("c", [1])
+
+
+@pytest.mark.parametrize("target", ["duckdb"], indirect=True)
+@pytest.mark.parametrize("key", ["n"])
+@pytest.mark.parametrize(("type", "lowest"), [("HUGEINT", -(1 << 127)), ("UHUGEINT", 0)])
+async def test_a_128_bit_column_takes_its_whole_range(target, type, lowest):
+    target.execute(f"CREATE TABLE orders (id int, n {type}, digits AS (n::VARCHAR))")
+    highest = lowest + (1 << 128) - 1
+    results = numbered("n", [lowest, highest, "7", 7.0, lowest - 1, highest + 1, 0.5, "0.5"])
+    assert len(await target.run(*results, declared={"n": BIGINT} if lowest else None)) == 4
+    assert target.column("digits") == [str(lowest), str(highest), "7"]

@@ -7,6 +7,7 @@
 3. After an error, it is unknown whether the rows were stored. If they were, the next write raises Conflict.
 4. A result that the target rejects is replaced by a placeholder in the same commit that adds its dead letter. Only then
    does the target's number move past it.
+5. The first result with a field for an existing column starts a new write. Earlier writes leave that column out.
 """
 
 from __future__ import annotations
@@ -24,6 +25,7 @@ from magnetar.client._core.dead_letters import REASON, REASON_CHARACTERS_MAX, TI
 from magnetar.pipelines._model.functions import StepResult
 from magnetar.pipelines._model.steps import SqlStep
 from magnetar.pipelines._state.checkpoint import StateRow
+from magnetar.pipelines._state.first_results import first_numbers
 from magnetar.pipelines._state.outbox import confirm, last_number, set_last_number
 from magnetar.pipelines._state.result_columns import ResultColumns, to_table
 from magnetar.pipelines._state.store import RESULTS, PipelineState
@@ -81,6 +83,7 @@ class SinkWriter:
             `take_dead_letters` was called.
         _rows_max: Limits the size of writes while the writer searches for a row that violates a constraint.
         _counted: The last result number whose size is included in `pending_bytes`.
+        _existing: The lowercase names of the columns that the table had when the writer was opened.
     """
 
     def __init__(
@@ -102,6 +105,7 @@ class SinkWriter:
         self._is_ending = is_ending
         self._writer, self._state, self._columns, self._report = writer, state, columns, report
         self._counted = 0
+        self._existing: set[str] = set()
         self.task: asyncio.Task[int] | None = None
         self._wrote_at = time.monotonic()
         self._reported_at = -REPORT_S
@@ -137,6 +141,7 @@ class SinkWriter:
             if (columns := await self._read(read_columns, when_unavailable)) is None:
                 return
             self._columns.use_table(name, columns)
+            self._existing = {column.name.lower() for column in columns}
         # The table is ahead of the state, because the pipeline wrote to it under another name, such as another path.
         if has > newest:
             set_last_number(self._state, name, has)
@@ -182,7 +187,8 @@ class SinkWriter:
             return False
         self._wrote_at = time.monotonic()
         self._columns.fix(self.sink.name)
-        self.task = asyncio.create_task(self._write(self._next_rows()))
+        types, firsts = dict(self._columns.types(self.sink.name)), first_numbers(self._state, self.sink.name)
+        self.task = asyncio.create_task(self._write(self._next_rows(), types, firsts))
         return True
 
     async def close(self) -> None:
@@ -209,13 +215,21 @@ class SinkWriter:
                 break
         return found
 
-    async def _write(self, results: list[tuple[int, StateRow]]) -> int:
-        """Writes the results and returns the target's last result number afterwards. Raises SinkRejected."""
-        types, last, has = dict(self._columns.types(self.sink.name)), results[-1][0], self.has
+    async def _write(self, results: list[tuple[int, StateRow]], types: dict[str, str], firsts: dict[str, float]) -> int:
+        """Writes the results and returns the target's last result number afterwards. Raises SinkRejected.
+
+        Args:
+            firsts: The number of the first result that has each column.
+        """
+        last, has = results[-1][0], self.has
         while has < last:
-            some = [(number, row) for number, row in results if number > has][: self._rows_max]
+            start = max(has + 1, results[0][0])
+            later = {name: first for name, first in firsts.items() if first > start and name.lower() in self._existing}
+            end = min(later.values(), default=last + 1)
+            some = [(number, row) for number, row in results if start <= number < end][: self._rows_max]
+            written = {name: type for name, type in types.items() if name not in later} or types
             try:
-                await asyncio.to_thread(self._write_once, types, has, some)
+                await asyncio.to_thread(self._write_once, written, has, some)
                 self._pauses, self.is_unavailable, has = 1, False, some[-1][0]
                 self._rows_max = None if self._rows_max is None or has == last else 2 * len(some)
             except RowsRejected as error:

@@ -14,6 +14,7 @@ from magnetar.client._producer.validation import MESSAGE_BYTES_MAX
 from magnetar.client.message_id import MessageId
 from magnetar.pipelines._model.functions import InputRow, StepResult, size_with_key
 from magnetar.pipelines._state.checkpoint import StateRow
+from magnetar.pipelines._state.first_results import note_fields
 from magnetar.pipelines._state.store import RESULTS, PipelineState
 from magnetar.wire.slots import slot_of
 
@@ -35,6 +36,7 @@ def add_results(state: PipelineState, target: str, results: Sequence[StepResult]
     if not results:
         return
     number = last_number(state, target)
+    note_fields(state, target, number + 1, results)
     for result in results if is_sink(target) else sorted(results, key=_slot):
         number += 1
         key = result.key.encode() if isinstance(result.key, str) else result.key

@@ -39,6 +39,7 @@ from magnetar.pipelines._model.value_types import (
     type_name,
 )
 from magnetar.pipelines._state.checkpoint import StateRow
+from magnetar.pipelines._state.first_results import expect_field
 from magnetar.pipelines._state.store import RESULT_COLUMNS, RESULT_KEYS, PipelineState
 from magnetar.pipelines.sinks import JSON_TYPE, MISSING, MIXED, Sink, can_delete, key_columns
 from magnetar.pipelines.sinks.column_types import Column
@@ -138,7 +139,7 @@ class ResultColumns:
                 )
             if found is not None and found != known:
                 types[name] = type_name(found)
-        self._keep(target, types)
+        self._keep(target, types, is_declared=strict)
 
     def check(self, target: str, results: Sequence[Mapping[str, Any]], *, defers: bool = False) -> None:
         """Adds and widens columns for these results.
@@ -202,8 +203,15 @@ class ResultColumns:
             raise ValueError(f"column {name} of {target} {has}: {shown(value)}")
         return type if type is not None and found == known else type_name(found)
 
-    def _keep(self, target: str, types: dict[str, str]) -> None:
+    def _keep(self, target: str, types: dict[str, str], *, is_declared: bool = False) -> None:
+        """Stores the types of a sink's columns. `is_declared` says whether they were known before any of the rows."""
         if types != self._types.get(target):
+            keys = key_columns(self._sinks[target].key)
+            for name in sorted(types.keys() - {*self.types(target), *keys}):
+                column = self._table_column(target, name)
+                counts_null = is_declared or column is None or column.nullable
+                if keys or not counts_null:
+                    expect_field(self._state, target, name, counts_null=counts_null)
             self._types[target] = types
             self._state.put(RESULT_COLUMNS, target, StateRow(json.dumps(types).encode()))
 

@@ -33,6 +33,7 @@ class Column(NamedTuple):
         default: What the column stores if a result lacks it: an SQL expression in a database, or a value in a lake.
         widens: Whether the sink may widen the column if it is numeric.
         is_generated: Whether the database computes the column, which therefore accepts no values.
+        has_spellings: Whether the database may treat different texts as equal values, such as `Ann` and `ann`.
     """
 
     name: str
@@ -43,6 +44,7 @@ class Column(NamedTuple):
     default: Any = None
     widens: bool = False
     is_generated: bool = False
+    has_spellings: bool = False
 
 
 def columns_of(schema: pa.Schema) -> list[Column]:

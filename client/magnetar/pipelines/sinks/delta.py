@@ -18,6 +18,7 @@ from magnetar.pipelines.sinks import LAKE_PAUSE_S, Conflict, RowsRejected, SinkR
 from magnetar.pipelines.sinks.column_types import INTERVAL, TIME, Column, columns_of, needed_columns, schema_of
 from magnetar.pipelines.sinks.fitting import Changes, changes_of, key_values
 from magnetar.pipelines.sinks.messages import conflict, missing_library, one_line
+from magnetar.pipelines.sinks.new_fields import adding_fields
 from magnetar.pipelines.sinks.values import to_text
 
 if TYPE_CHECKING:
@@ -89,8 +90,10 @@ class Delta:
             table = self._table() or self._created(rows.schema)
             if self._number(table, writer) != after:
                 raise conflict(self.name)
-            columns = needed_columns(_columns(table), rows.schema, _SUBSTITUTES)
-            _commit(table, changes_of(self.name, self.key, rows, deleted, columns), writer, last)
+            existing = _columns(table)
+            with adding_fields(existing, rows) as fields:
+                columns = needed_columns(existing, fields, _SUBSTITUTES)
+                _commit(table, changes_of(self.name, self.key, rows, deleted, columns), writer, last)
         except Exception as error:
             raise self._failure(error) from error
 

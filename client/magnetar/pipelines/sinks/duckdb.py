@@ -9,26 +9,31 @@ from __future__ import annotations
 import os
 import secrets
 import threading
-from collections.abc import Iterator, Sequence
+from collections.abc import Hashable, Iterator, Sequence
 from contextlib import contextmanager, suppress
+from functools import partial
 from typing import TYPE_CHECKING
 
 import pyarrow as pa
 
-from magnetar.pipelines.sinks import RowsRejected, SinkRejected, SinkUnavailable, checked_key
-from magnetar.pipelines.sinks.column_types import Column, needed_columns, wider_columns
+from magnetar.pipelines.sinks import RowsRejected, SinkRejected, SinkUnavailable, checked_key, key_columns
+from magnetar.pipelines.sinks.column_types import Column, matching_names, needed_columns, wider_columns
 from magnetar.pipelines.sinks.duckdb_types import column_of, sql_type
-from magnetar.pipelines.sinks.fitting import Changes, changes_of
+from magnetar.pipelines.sinks.fitting import changes_of
 from magnetar.pipelines.sinks.messages import conflict, missing_library, one_line
+from magnetar.pipelines.sinks.new_fields import adding_fields
 from magnetar.pipelines.sinks.sql import (
     NUMBERS,
+    POSITION,
     ResultNumbers,
     delete_keys,
     find_inexact,
     quoted,
     quoted_list,
     quoted_table,
+    select_ranks,
     with_defaults,
+    with_positions,
 )
 
 if TYPE_CHECKING:
@@ -47,6 +52,8 @@ WHERE is_generated AND lower(table_name) = lower($2)
     AND (lower(schema_name) = lower($1) OR (schema_name = 'main' AND lower(database_name) = lower($1)))
 """
 """Lists the generated columns of a table. The first part of a table's name is a schema or the database."""
+
+_HAS_COLLATION = "SELECT 1 FROM duckdb_tables() WHERE lower(table_name) = lower($1) AND sql ILIKE '%COLLATE%'"
 
 _one_at_a_time = threading.Lock()
 
@@ -108,10 +115,11 @@ class DuckDB:
                 numbers.mark_created_by_user()
             if not numbers.advance(writer, after, last):
                 raise conflict(self.name)
-            if self._prepare_table(database, types, rows, numbers):
-                types = self._types(database)
             columns = self._columns(database, types)
-            self._apply(database, columns, changes_of(self.name, self.key, rows, deleted, columns))
+            with adding_fields(columns, rows) as fields:
+                if self._prepare_table(database, types, columns, needed_columns(columns, fields, {}), rows, numbers):
+                    columns = self._columns(database, self._types(database))
+                self._apply(database, columns, rows, deleted)
 
     def _numbers(self, database: duckdb.DuckDBPyConnection) -> ResultNumbers:
         numbers = ResultNumbers(database.execute, NUMBERS, self._table)
@@ -131,23 +139,41 @@ class DuckDB:
     def _columns(self, database: duckdb.DuckDBPyConnection, types: dict[str, DuckDBPyType]) -> list[Column]:
         described = database.execute(f"DESCRIBE {self._table}").fetchall() if types else []
         generated = {name for (name,) in database.execute(_GENERATED, self._name_parts).fetchall()}
+        collated = self._collated(database, types)
         return [
             column_of(name, types[name], default, nullable=null == "YES" and name not in generated)._replace(
-                is_generated=name in generated
+                is_generated=name in generated, has_spellings=name in collated or types[name].id == "interval"
             )
             for name, _, null, _, default, _ in described
         ]
+
+    def _collated(self, database: duckdb.DuckDBPyConnection, types: dict[str, DuckDBPyType]) -> list[str]:
+        """Returns the key columns that may have a collation. DuckDB shows collations only in a table's definition."""
+        texts = [
+            name for name in matching_names(key_columns(self.key), types).values() if "VARCHAR" in str(types[name])
+        ]
+        return texts if texts and database.execute(_HAS_COLLATION, self._name_parts[1:]).fetchall() else []
+
+    def _ranks(
+        self, database: duckdb.DuckDBPyConnection, columns: Sequence[Column], keys: pa.Table
+    ) -> Sequence[Hashable]:
+        """Ranks keys in a temporary table, whose columns inherit the collations of the key columns."""
+        empty = f"SELECT {quoted_list(keys.column_names)}, 0 AS {POSITION} FROM {self._table} LIMIT 0"
+        source = _registered(database, "_magnetar_keys", with_positions(keys), columns)
+        database.execute(f"CREATE TEMP TABLE _magnetar_ranks AS {empty}")
+        database.execute(f"INSERT INTO _magnetar_ranks {source}")
+        return database.execute(select_ranks("_magnetar_ranks", keys.column_names)).fetchall()
 
     def _prepare_table(
         self,
         database: duckdb.DuckDBPyConnection,
         types: dict[str, DuckDBPyType],
+        existing: Sequence[Column],
+        needed: Sequence[Column],
         rows: pa.Table,
         numbers: ResultNumbers,
     ) -> bool:
         """Creates or alters the table as the rows require. Returns whether it changed anything."""
-        existing = self._columns(database, types)
-        needed = needed_columns(existing, rows.schema, {})
         if not existing:
             columns = ", ".join(f"{quoted(column.name)} {sql_type(column.type)}" for column in needed)
             database.execute(f"CREATE TABLE {self._table} ({columns})")
@@ -166,18 +192,26 @@ class DuckDB:
             database.execute(f"ALTER TABLE {self._table} {change}")
         return bool(changed)
 
-    def _apply(self, database: duckdb.DuckDBPyConnection, columns: Sequence[Column], changes: Changes) -> None:
-        """Applies the changes and commits. Raises RowsRejected."""
+    def _apply(
+        self,
+        database: duckdb.DuckDBPyConnection,
+        columns: Sequence[Column],
+        rows: pa.Table,
+        deleted: Sequence[bool] | None,
+    ) -> None:
+        """Applies the rows and deletions, and commits. Raises RowsRejected."""
         import duckdb
 
         try:
+            rank_keys = partial(self._ranks, database, columns)
+            changes = changes_of(self.name, self.key, rows, deleted, columns, rank_keys=rank_keys)
             if changes.key:
                 keys = _registered(database, "_magnetar_keys", changes.keys, columns)
                 database.execute(delete_keys(self._table, f"({keys})", changes.key))
             staged, selected = with_defaults(changes, columns)
-            rows = _registered(database, "_magnetar_rows", staged, columns)
+            source = _registered(database, "_magnetar_rows", staged, columns)
             names = quoted_list(changes.rows.column_names)
-            database.execute(f"INSERT INTO {self._table} ({names}) SELECT {selected} FROM ({rows})")
+            database.execute(f"INSERT INTO {self._table} ({names}) SELECT {selected} FROM ({source})")
         except (duckdb.DataError, duckdb.IntegrityError, duckdb.InvalidInputException) as error:
             reason = one_line(error).partition(" LINE 1: ")[0]  # The rest quotes the sink's own statement.
             raise RowsRejected(f"{self.name}: {reason}") from None

@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
+from functools import partial
 from typing import TYPE_CHECKING, Any
 
 import pyarrow as pa
 
 from magnetar.pipelines.sinks.column_types import INTERVAL, TIME, TIMESTAMP, TIMESTAMP_UTC, Column, is_list
 from magnetar.pipelines.sinks.sql import quoted
-from magnetar.pipelines.sinks.values import TIME_TEXT, to_time_text
+from magnetar.pipelines.sinks.values import TIME_TEXT, parsed, to_number, to_time_text
 
 if TYPE_CHECKING:
     from duckdb.sqltypes import DuckDBPyType
@@ -39,12 +40,25 @@ _TYPES: dict[str, pa.DataType] = {
 }
 _NAMES = {str(type): name for name, type in _TYPES.items()} | {str(INTERVAL): "INTERVAL"}
 _TIMES_FROM_TEXT = ("interval", "time with time zone")
+_LONG_INTEGERS = {"hugeint": range(-(1 << 127), 1 << 127), "uhugeint": range(1 << 128)}
+"""The values of these types have up to 39 digits, one more than a decimal holds, so their columns receive text."""
 
 
 def column_of(name: str, type: DuckDBPyType, default: str | None, *, nullable: bool) -> Column:
     """Describes a column. `default` is an SQL expression."""
     convert = to_time_text if type.id in _TIMES_FROM_TEXT else None
-    return Column(name, arrow_type(type), nullable, convert, str(type), default and f"CAST(({default}) AS {type})")
+    column = Column(name, arrow_type(type), nullable, convert, str(type), default and f"CAST(({default}) AS {type})")
+    if type.id in _LONG_INTEGERS:
+        return column._replace(type=pa.string(), convert=partial(_integer_text, _LONG_INTEGERS[type.id]))
+    return column
+
+
+def _integer_text(limits: range, value: Any) -> str | None:
+    if (value := parsed(value)) is None:
+        return None
+    if not limits.start <= (number := to_number(value)) < limits.stop or int(number) != number:
+        raise ValueError("not an integer in the range")
+    return str(int(number))
 
 
 def _field(name: str, type: DuckDBPyType) -> pa.Field:

@@ -6,7 +6,7 @@ Pure: this module does no I/O.
 from __future__ import annotations
 
 import json
-from collections.abc import Hashable, Mapping, Sequence
+from collections.abc import Callable, Hashable, Mapping, Sequence
 from contextlib import suppress
 from typing import Any, NamedTuple
 
@@ -51,6 +51,7 @@ def changes_of(
     columns: Sequence[Column],
     *,
     complete: bool = False,
+    rank_keys: Callable[[pa.Table], Sequence[Hashable]] | None = None,
 ) -> Changes:
     """Converts results to the changes to a table.
 
@@ -59,6 +60,8 @@ def changes_of(
         deleted: For each row, whether it is a deletion.
         columns: The table's columns, which must include one for each column of the rows.
         complete: Whether the rows get NULL in the columns that they lack. Otherwise those columns are left out.
+        rank_keys: Gives equal ranks to the keys that the database treats as equal. It is called only if a key column
+            has several spellings for a value.
 
     Raises:
         RowsRejected: A conversion would change a value, or a required value is missing.
@@ -95,7 +98,8 @@ def changes_of(
         return Changes([], pa.table(arrays, schema=schema_of(columns)), pa.table({}), missing)
     key_table = pa.table({name: arrays[name] for name in keys}, schema_of([_named(columns, name) for name in keys]))
     arrays |= {name: _taken(arrays[name], kept) for name in keys}
-    newest, deletions = _net_effect(key_values(key_table), deleted)
+    identify = rank_keys if rank_keys and any(_named(columns, name).has_spellings for name in keys) else key_values
+    newest, deletions = _net_effect(identify(key_table), deleted)
     stored = _taken(pa.table(arrays, schema=schema_of(columns)), newest)
     missing = {name: _taken(flags, newest) for name, flags in missing.items()}
     return Changes(keys, stored, _taken(key_table, deletions), missing)

@@ -20,6 +20,7 @@ from magnetar.pipelines.sinks import LAKE_PAUSE_S, Conflict, SinkRejected, SinkU
 from magnetar.pipelines.sinks.column_types import INTERVAL, Column, columns_of, needed_columns, schema_of, storage_type
 from magnetar.pipelines.sinks.fitting import Changes, changes_of, key_values
 from magnetar.pipelines.sinks.messages import conflict, missing_library, one_line
+from magnetar.pipelines.sinks.new_fields import adding_fields
 
 if TYPE_CHECKING:
     from pyiceberg.expressions import BooleanExpression
@@ -89,8 +90,11 @@ class Iceberg:
             table.metadata.properties.update(NO_RETRIES)
             _keep_null_collections()
             existing = _columns(table)
-            columns = needed_columns(existing, rows.schema, _SUBSTITUTES)
-            changes = _with_defaults(changes_of(self.name, self.key, rows, deleted, columns, complete=True), columns)
+            with adding_fields(existing, rows) as fields:
+                columns = needed_columns(existing, fields, _SUBSTITUTES)
+                changes = _with_defaults(
+                    changes_of(self.name, self.key, rows, deleted, columns, complete=True), columns
+                )
             with table.transaction() as transaction, _tidy(table.io):
                 if columns != existing:
                     with transaction.update_schema() as schema:

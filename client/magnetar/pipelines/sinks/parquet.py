@@ -24,6 +24,7 @@ from magnetar.pipelines.sinks import JSON_TYPE, LAKE_PAUSE_S, SinkRejected, Sink
 from magnetar.pipelines.sinks.column_types import INTERVAL, Column, columns_of, is_json, needed_columns
 from magnetar.pipelines.sinks.fitting import changes_of
 from magnetar.pipelines.sinks.messages import conflict
+from magnetar.pipelines.sinks.new_fields import adding_fields
 
 LAST = b"magnetar.last"
 ABANDONED_S = 3600.0
@@ -104,8 +105,10 @@ class Parquet:
         return list({column.name: column for schema in schemas for column in columns_of(schema)}.values())
 
     def _fitted(self, writer: str, rows: pa.Table) -> pa.Table:
-        columns = needed_columns(self.columns(writer), rows.schema, _SUBSTITUTES)
-        rows = changes_of(self.name, None, rows, None, columns, complete=True).rows
+        existing = self.columns(writer)
+        with adding_fields(existing, rows) as fields:
+            columns = needed_columns(existing, fields, _SUBSTITUTES)
+            rows = changes_of(self.name, None, rows, None, columns, complete=True).rows
         fields = [
             pa.field(one.name, pa.string(), metadata=JSON_TYPE) if is_json(one.type) else one for one in rows.schema
         ]

@@ -9,8 +9,9 @@ from __future__ import annotations
 
 import hashlib
 import re
-from collections.abc import Iterator, Sequence
+from collections.abc import Hashable, Iterator, Sequence
 from contextlib import contextmanager
+from functools import partial
 from typing import TYPE_CHECKING, Any
 from urllib.parse import urlsplit
 
@@ -25,13 +26,16 @@ from magnetar.pipelines.sinks.messages import conflict, missing_library, one_lin
 from magnetar.pipelines.sinks.postgres_types import SUBSTITUTES, column_of, sql_type, unlimited_type
 from magnetar.pipelines.sinks.sql import (
     NUMBERS,
+    POSITION,
     ResultNumbers,
     delete_keys,
     find_inexact,
     quoted,
     quoted_list,
     quoted_table,
+    select_ranks,
     with_defaults,
+    with_positions,
 )
 
 if TYPE_CHECKING:
@@ -69,12 +73,14 @@ SELECT DISTINCT ON (attnum)
         THEN format('nextval(%L)', pg_get_serial_sequence($1, attname))
         ELSE coalesce(pg_get_expr(adbin, adrelid), pg_get_expr(typdefaultbin, 0))
     END || ') AS ' || format_type(atttypid, -1) || ')',
-    attgenerated <> ''
+    attgenerated <> '',
+    attcollation IN (SELECT oid FROM pg_collation WHERE NOT collisdeterministic)
+        OR type IN (SELECT oid FROM pg_type WHERE typname IN ('citext', 'interval', 'inet', 'cidr', 'macaddr', 'jsonb'))
 FROM types JOIN pg_attribute USING (attnum) JOIN pg_type ON pg_type.oid = atttypid
     LEFT JOIN pg_attrdef ON (adrelid, adnum) = (attrelid, attnum)
 WHERE attrelid = to_regclass($1) ORDER BY attnum, depth DESC
 """
-"""Lists the name, type and default of each column of a table, and whether the column is generated.
+"""Lists the name, type and default of each column of a table, whether it is generated, and `Column.has_spellings`.
 
 A domain is replaced by its base type, also in an array. The type money gets the number of its fractional digits.
 """
@@ -167,7 +173,7 @@ class Postgres:
                 for statement in self._alterations(database, columns, rows, numbers):
                     database.execute(statement)
                 columns = self._columns(database)
-            self._apply(database, columns, changes_of(self.name, self.key, rows, deleted, columns))
+            self._apply(database, columns, rows, deleted)
 
     def _numbers(self, database: psycopg.Connection[Any]) -> tuple[ResultNumbers, bool]:
         """Returns the target's result numbers, and whether their table exists.
@@ -194,8 +200,8 @@ class Postgres:
         """
         found = database.execute(_COLUMNS, (self._table,))
         return [
-            column_of(name, type)._replace(default=default, is_generated=is_generated)
-            for name, type, default, is_generated in found
+            column_of(name, type)._replace(default=default, is_generated=is_generated, has_spellings=has_spellings)
+            for name, type, default, is_generated, has_spellings in found
         ]
 
     def _alterations(
@@ -234,11 +240,19 @@ class Postgres:
                     f"use a shorter name (name=`{name}`)"
                 )
 
-    def _apply(self, database: psycopg.Connection[Any], columns: Sequence[Column], changes: Changes) -> None:
-        """Applies the changes. Raises RowsRejected."""
+    def _apply(
+        self,
+        database: psycopg.Connection[Any],
+        columns: Sequence[Column],
+        rows: pa.Table,
+        deleted: Sequence[bool] | None,
+    ) -> None:
+        """Applies the rows and deletions. Raises RowsRejected."""
         import psycopg
 
         try:
+            rank_keys = partial(self._ranks, database, columns)
+            changes = changes_of(self.name, self.key, rows, deleted, columns, rank_keys=rank_keys)
             if len(changes.deleted):
                 keys = self._staged(database, "_magnetar_keys", changes.deleted, columns)
                 database.execute(delete_keys(self._table, keys, changes.key))
@@ -250,6 +264,12 @@ class Postgres:
             if (error.sqlstate or "").startswith(_ROW_ERRORS):
                 raise RowsRejected(f"{self.name}: {one_line(error)}") from None
             raise
+
+    def _ranks(
+        self, database: psycopg.Connection[Any], columns: Sequence[Column], keys: pa.Table
+    ) -> Sequence[Hashable]:
+        staged = self._staged(database, "_magnetar_ranks", with_positions(keys), columns)
+        return database.execute(select_ranks(staged, keys.column_names)).fetchall()
 
     def _check_precision(self, database: psycopg.Connection[Any], columns: Sequence[Column], rows: pa.Table) -> None:
         """Raises RowsRejected if PostgreSQL would round a value that it parses from text, such as an interval."""
@@ -268,8 +288,9 @@ class Postgres:
             return
         flagged, selected = with_defaults(changes, columns)
         names, staged = quoted_list(rows.column_names), self._staged(database, "_magnetar_rows", flagged, columns)
+        kept = {column.name for column in columns if column.name in key and not column.has_spellings}
         updates = ", ".join(
-            f"{quoted(name)} = EXCLUDED.{quoted(name)}" for name in rows.column_names if name not in key
+            f"{quoted(name)} = EXCLUDED.{quoted(name)}" for name in rows.column_names if name not in kept
         )
         action = f"UPDATE SET {updates}" if updates else "NOTHING"
         replacing = f"ON CONFLICT ({quoted_list(key)}) DO {action}" if key else ""
@@ -278,9 +299,9 @@ class Postgres:
         )
 
     def _staged(self, database: psycopg.Connection[Any], name: str, rows: pa.Table, columns: Sequence[Column]) -> str:
-        """Copies rows to a temporary table, and returns its name. Columns that the target table lacks are flags."""
+        """Copies rows to a temporary table, and returns its name. Additional columns are flags, except POSITION."""
         # COALESCE yields the base type of a domain. The domain itself may reject the NULL that stands for a default.
-        typed = {column.name: f"COALESCE({quoted(column.name)}, NULL)" for column in columns}
+        typed = {column.name: f"COALESCE({quoted(column.name)}, NULL)" for column in columns} | {POSITION: "0"}
         selected = ", ".join(f"{typed.get(one, 'true')} AS {quoted(one)}" for one in rows.column_names)
         database.execute(f"CREATE TEMP TABLE {name} ON COMMIT DROP AS SELECT {selected} FROM {self._table} LIMIT 0")
         _copy(database, name, rows)

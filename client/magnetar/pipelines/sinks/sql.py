@@ -18,6 +18,8 @@ from magnetar.pipelines.sinks.fitting import Changes
 
 NUMBERS = "_magnetar_results"
 
+POSITION = "_magnetar_position"
+
 EXACT_INTEGER_MAX = 1 << 53
 """A double represents every integer up to this size exactly."""
 
@@ -46,6 +48,15 @@ def delete_keys(table: str, keys: str, names: Sequence[str]) -> str:
     """Returns the statement that deletes each row of a table whose key is in the table `keys`."""
     matches = " AND ".join(f"stored.{name} = gone.{name}" for name in map(quoted, names))
     return f"DELETE FROM {table} AS stored USING {keys} AS gone WHERE {matches}"
+
+
+def with_positions(keys: pa.Table) -> pa.Table:
+    return keys.append_column(POSITION, pa.array(range(len(keys)), pa.int64()))
+
+
+def select_ranks(keys: str, names: Sequence[str]) -> str:
+    """Returns the query that ranks each key of the table `keys`, in the order of its POSITION column."""
+    return f"SELECT dense_rank() OVER (ORDER BY {quoted_list(names)}) FROM {keys} ORDER BY {POSITION}"
 
 
 def with_defaults(changes: Changes, columns: Sequence[Column]) -> tuple[pa.Table, str]:
