@@ -19,7 +19,9 @@ from magnetar.client._schema.codecs import WriterSchema, values_of
 from magnetar.client._schema.json_input import json_converter
 from magnetar.client.schema import prefix_of
 from magnetar.pipelines import Pipeline
+from magnetar.pipelines._model.binary_unions import with_tags
 from magnetar.pipelines._model.columns import find_columns, to_rows
+from magnetar.pipelines._model.row_group import RowGroup
 from magnetar.pipelines._runtime.samples import sample_of
 from magnetar.pipelines._tools.dry_run import DryRun
 from testing.forked_standalone import standalone
@@ -192,3 +194,16 @@ def test_json_input_for_avro_is_not_cut_off_at_microseconds(type, text):
 def test_an_avro_decimal_that_exceeds_its_precision_is_not_rounded():
     codec = Codec(avro(price={"type": "bytes", "logicalType": "decimal", "precision": 3, "scale": 2}))
     assert codec.read(b"\x04" + (1999).to_bytes(2)) == {"price": Decimal("19.99")}
+
+
+@pytest.mark.slow
+async def test_a_query_tells_bytes_from_text_in_a_union(server):
+    either, tagged = ["null", "bytes", "string"], {"bytes": "ff"}
+    schema = avro(v=either, some={"type": "array", "items": either}, plain=["bytes", "long"])
+    sample = await published(server, schema, [{"v": v, "some": [v], "plain": b"\xff"} for v in (b"\xff", "ff", None)])
+    assert results(sample)[0] == [{"v": v, "some": [v], "plain": "ff"} for v in (tagged, "ff", None)]
+    found = results(sample, "SELECT octet_length(unhex(v ->> 'bytes')) AS size FROM rows")[0]
+    assert [row["size"] for row in found] == [1, None, None]
+    assert [row["v"] for row in results(sample, columns={"v": "VARCHAR"})[0]] == ["ff", "ff", None]
+    binary = find_columns([], declared={"v": "BLOB"}, registered=sample.registered)
+    assert [index for index, _ in to_rows(binary, with_tags(binary, RowGroup(sample.rows)))[1]] == [1]

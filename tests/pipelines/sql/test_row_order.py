@@ -86,3 +86,35 @@ def test_a_fraction_in_another_window_does_not_change_a_result(other):
     pipeline.sql("SELECT n, sum(n) AS total, avg(n) AS mean FROM rows GROUP BY n", every="1 minute", to="out")
     rows = [{"t": 1_700_000_000, "n": other}, {"t": 1_700_000_100, "n": 10}]
     assert text(run(pipeline, {"rows": rows})["out"][1]) == text({"n": 10, "total": 10, "mean": 10.0})
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("selected", "dead"), [("*", 1), ("list(r) AS found", 1), ("count(*) AS n", 0)])
+def test_a_value_of_another_kind_has_the_same_effect_on_an_open_window_after_a_restart(selected, dead):
+    pipeline, state, found = Pipeline("p"), PipelineState(), []
+    pipeline.sql(f"SELECT {selected} FROM rows r", every="1 minute", to="out")
+    payloads = [b'{"v": {"a": 10}}', b'{"v": {"a": 0.5, "b": 1}}', b'{"v": "text"}']
+    for is_new in (True, False):
+        rows = [InputRow(one, publish_time_us=1 << 50, offset=at, is_new=is_new) for at, one in enumerate(payloads)]
+        queries = Queries(pipeline, state, ResultColumns(state, {}))
+        queries.windows[0].layout(TOPIC, {0: ()})
+        if is_new:
+            queries.learn(TOPIC, rows[:1])
+        rejected = queries.handle(TOPIC, rows).dead
+        queries.windows[0].save()
+        queries.windows[0].received(TOPIC, 0, at_end=True, finished=False, now_s=0.0)
+        found.append(([one.payload for _, some in queries.close_windows(1e9) for one in some], len(rejected)))
+    assert found[0][0] == found[1][0] != []
+    assert found[0][1] == dead
+
+
+@pytest.mark.slow
+def test_a_column_that_a_query_uses_is_reported_when_it_becomes_double():
+    pipeline, state, reports = Pipeline("p"), PipelineState(), []
+    pipeline.sql("SELECT price // 3 AS third, items[1].n::VARCHAR AS n FROM rows", to="out")
+    rows = [InputRow(text({"price": n, "items": [{"n": n}], "unused": n}).encode()) for n in (10, 0.5, 1.5)]
+    queries = Queries(pipeline, state, ResultColumns(state, {}, reports.append))
+    queries.learn(TOPIC, rows[:1])
+    queries.handle(TOPIC, rows)
+    [report] = reports
+    assert 'columns={"items": "STRUCT(n DOUBLE)[]", "price": "DOUBLE"}' in report

@@ -31,3 +31,18 @@ def _selected(node: Any) -> Iterator[tuple[str, dict[str, Any]]]:
     if isinstance(node, dict):
         yield from ((one.get("alias") or "", one) for one in node.get("select_list", ()))
         yield from ((one["key"], one["value"]) for one in node.get("replace_list", ()))
+
+
+def reads_whole_rows(query: str) -> bool:
+    """Returns whether a query may read columns without naming them: with `*`, or with a table's name as a value."""
+    nodes = list(_nodes(syntax_tree(query)))
+    tables = {(one["alias"] or one["table_name"]).lower() for one in nodes if one.get("type") == "BASE_TABLE"}
+    names = {one["column_names"][-1].lower() for one in nodes if one.get("class") == "COLUMN_REF"}
+    return bool(tables & names) or any(one.get("class") == "STAR" for one in nodes)
+
+
+def _nodes(node: Any) -> Iterator[dict[str, Any]]:
+    if isinstance(node, dict):
+        yield node
+    for one in node.values() if isinstance(node, dict) else node if isinstance(node, list) else ():
+        yield from _nodes(one)

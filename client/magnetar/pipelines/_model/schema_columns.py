@@ -117,6 +117,8 @@ def _union(parts: list[_Part]) -> _Part:
     parts = [one for one in parts if one.type != NULL]
     if len(parts) == 1:
         return parts[0]
+    if all(any(one.type == kind for one in parts) for kind in (BLOB, VARCHAR)):
+        return _Part(JSON, Shape(is_bytes_or_text=True))
     type, fields = NULL, dict[str, ValueType]()
     for one in parts:
         type = merged(type, one.type)
@@ -132,6 +134,8 @@ def _common(shapes: list[Shape]) -> Shape:
         return Shape(items=_common(items)) if len(items) == len(shapes) else NO_RULES
     if names and all(one.fields for one in shapes):
         return Shape({name: _common([one.fields[name] for one in shapes if name in one.fields]) for name in names})
+    if any(one.is_bytes_or_text for one in shapes):
+        return Shape(is_bytes_or_text=True)
     texts = {one.text for one in shapes}
     return Shape(text=texts.pop()) if len(texts) == 1 else NO_RULES
 

@@ -30,6 +30,7 @@ class Shape(NamedTuple):
         aliases: The former names of the field.
         default: A tuple with the value that replaces a missing field, or an empty tuple if there is none.
         text: What a string in JSON stands for: "decimal", "date-time", "date", "time", "uuid", or "" for plain text.
+        is_bytes_or_text: Whether the value is of a union that has both bytes and text.
     """
 
     fields: Mapping[str, Shape] = {}
@@ -37,6 +38,7 @@ class Shape(NamedTuple):
     aliases: tuple[str, ...] = ()
     default: tuple[Any, ...] = ()
     text: str = ""
+    is_bytes_or_text: bool = False
 
 
 NO_RULES = Shape()

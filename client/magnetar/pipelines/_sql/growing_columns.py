@@ -15,12 +15,14 @@ import duckdb
 import pyarrow as pa
 import pyarrow.compute as pc
 
+from magnetar.pipelines._model.binary_unions import with_tags
 from magnetar.pipelines._model.columns import INDEX, ROWS_MIN, TIME, TopicColumns, to_rows
 from magnetar.pipelines._model.functions import InputRow
 from magnetar.pipelines._model.inference import Inference
+from magnetar.pipelines._model.result_origins import reads_whole_rows
 from magnetar.pipelines._model.row_group import RowGroup
 from magnetar.pipelines._model.steps import SqlStep, StreamInput, TableInput
-from magnetar.pipelines._model.value_types import COLUMNS_MAX, ValueType
+from magnetar.pipelines._model.value_types import BIGINT, COLUMNS_MAX, DOUBLE, ValueType, arrow_type, fields_of
 from magnetar.pipelines._state.outbox import is_sink
 
 VERDICTS_MAX = 100
@@ -61,9 +63,11 @@ class GrowingColumns:
         self._topic, self._steps, self._connection, self._columns_of = of.topic, steps, connection, columns_of
         names = [of.key or ""] if isinstance(of, TableInput) else []
         self._text = " ".join([*names, *(f"{step.query} {step.key or ''}" for step in steps)]).lower()
-        self._needs_types = any(is_sink(step.target) for step in steps) or any(
-            word in self._text for word in ("columns(", "natural ")
+        self._needs_types = any(is_sink(step.target) for step in steps) or "natural " in self._text
+        self._is_read_by_windows = any(
+            reads_whole_rows(step.query) for step in steps if step.every_us and of in (*step.streams, *step.histories)
         )
+        """Whether the results of windows may show columns that no query names."""
         self._verdicts: dict[tuple[tuple[str, str], ...], bool] = {}
 
     def parts(self, columns: TopicColumns, rows: RowGroup) -> Iterator[Part]:
@@ -71,6 +75,7 @@ class GrowingColumns:
         start, size = 0, len(rows)
         while start < len(rows):
             some = rows if size == len(rows) and not start else RowGroup(rows[start : start + size])
+            some = with_tags(columns, some)
             table, unfit = to_rows(columns, some)
             for at, (index, _) in enumerate(unfit):
                 if self._widened(columns, some[index]) == columns:
@@ -100,9 +105,22 @@ class GrowingColumns:
         """Returns whether a field may become JSON, which requires that the queries only copy it to their results.
 
         If a query used the field in an expression, changing the field's type would change what the expression means.
+        Open windows have only the converted values of earlier rows. They could not rebuild the original JSON, which the
+        next run would read from the topic.
         """
-        name = re.split(r"[.\[]", path)[0].lower()
-        return not self._needs_types and not re.search(rf"(?<!\w){re.escape(name)}(?!\w)", self._text)
+        return not (self._needs_types or self._is_read_by_windows or self._is_named(re.split(r"[.\[]", path)[0]))
+
+    def _is_named(self, name: str) -> bool:
+        return "columns(" in self._text or bool(re.search(rf"(?<!\w){re.escape(name.lower())}(?!\w)", self._text))
+
+    def new_doubles(self, columns: TopicColumns, wider: TopicColumns) -> dict[str, str]:
+        """Returns the new type of each column that a query names and in which integers have become DOUBLE."""
+        changed = {name: type for name, type in wider.types.items() if columns.types.get(name, type) != type}
+        return {
+            name: type
+            for name, type in changed.items()
+            if self._is_named(name) and _became_double(arrow_type(columns.types[name]), arrow_type(type))
+        }
 
     def accepted(self, columns: TopicColumns, wider: TopicColumns) -> TopicColumns:
         """Returns the wider columns without the changes that would make a query invalid.
@@ -135,6 +153,16 @@ class GrowingColumns:
             return True
         planned = planned_columns(self._connection, step, known)
         return planned is not None and len(dict(planned)) == len(planned)
+
+
+def _became_double(old: ValueType, new: ValueType) -> bool:
+    """Returns whether an integer became DOUBLE, at any depth."""
+    before, after = fields_of(old), fields_of(new)
+    if before and after:
+        return any(_became_double(type, after.get(name, type)) for name, type in before.items())
+    if old.id == new.id and old.num_fields == 1:  # A list or a map.
+        return _became_double(old.field(0).type, new.field(0).type)
+    return (old, new) == (BIGINT, DOUBLE)
 
 
 def planned_columns(

@@ -245,6 +245,11 @@ class Queries:
             self._state.put(COLUMNS, topic, row)
         if known is not None and (known.types, known.shape) == (columns.types, columns.shape):
             return
+        if known is not None and (doubles := self._growing[topic].new_doubles(known, columns)):
+            self._results.report(
+                f"an integer column became DOUBLE, which changes the results of casts to text and of // from now on: "
+                f"to read all rows with the same type, declare it with columns={json.dumps(doubles)} (topic=`{topic}`)"
+            )
         if topic in self._tables:
             self._tables[topic].use(columns)
             for step in self.windows:
