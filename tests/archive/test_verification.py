@@ -21,6 +21,7 @@ async def test_lost_objects_are_reported_and_replaced_only_on_request(archived: 
     rows, paths = await archived.rows(), [archived.objects()[number] for number in (0, 2, 3, -1)]
     headers = [decode_head(path.read_bytes()).header for path in paths]
     kept = [row for row in rows if not any(one.first_offset <= row["offset"] < one.end_offset for one in headers)]
+    old_head = decode_head(paths[0].read_bytes())
     flip(paths[0], 20)
     for path in (*paths[1:], *archived.tier.rglob("about/*")):
         path.unlink()
@@ -33,6 +34,8 @@ async def test_lost_objects_are_reported_and_replaced_only_on_request(archived: 
     assert (await archived.admin.tier.verify("orders", accept_loss=True)).replaced_objects == 5
     assert await archived.admin.tier.verify("orders") == intact
     await archived.evict()
+    # If another broker made the repair, the owner still has the old header.
+    archived.broker.tier.access.headers.put(str(paths[0].relative_to(archived.tier)), old_head)
     assert await archived.rows() == archived.archived_rows() == kept
 
 
@@ -73,8 +76,6 @@ async def test_a_flipped_bit_costs_only_its_block(tmp_path: Path) -> None:
         head = decode_head(path.read_bytes())
         flip(path, head.byte_range(17, 18)[0] + 100)
         await cluster.admin.tier.verify("orders", accept_loss=True)
-        # If another broker made the repair, the owner still has the old header.
-        cluster.broker.tier.access.headers.put(str(path.relative_to(cluster.tier)), head)
         del cluster.sent[head.row(17).offset : head.row(18).offset]
         assert payloads(await cluster.rows()) == payloads(cluster.archived_rows()) == cluster.sent
 

@@ -150,7 +150,7 @@ class Load:
                     }
                     for topic, at in offsets.items()
                 ]
-                limits = {"min_bytes": 1, "max_wait_ms": 500, "max_bytes": 50 << 20}
+                limits = {"min_bytes": 1, "max_wait_ms": 500, "max_bytes": 50 << 20, "forgotten_topics_data": []}
                 for found in (await kafka.ask(ApiKey.FETCH, version=11, topics=topics, **limits))["responses"]:
                     [partition], offset = found["partitions"], offsets[found["topic"]]
                     assert not partition["error_code"], partition
