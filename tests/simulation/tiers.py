@@ -36,7 +36,7 @@ from simulation.world import DAY_US
 from magnetar.broker import broker
 from magnetar.broker.tier.claims import claim
 from magnetar.broker.tier.sweep_task import Sweeper
-from magnetar.client import EARLIEST, LATEST, ArchiveDamaged, Client, MagnetarError
+from magnetar.client import EARLIEST, LATEST, ArchiveDamaged, Client, InvalidArgument, MagnetarError
 from magnetar.managed_log.segments.cache import ReadCache
 from magnetar.managed_log.tier_access import TierAccess, TierSettings
 from magnetar.metadata.model.codec import encode_restored
@@ -145,12 +145,17 @@ class TierSimulation(Simulation):
 
     async def _verify(self) -> None:
         await asyncio.gather(self._storm, self._passing)
-        await super()._verify()
+        try:
+            await super()._verify()
+            await self._as_operator(self._start_by_time)
+        except InvalidArgument as error:
+            self._fail(f"skipped: retained messages cannot be read: {error}")
         await self._until(self._leftovers, "orphans: the objects do not equal the recorded ranges")
         await self._until(lambda: self.records[self.history].segments, "eviction: segments stay on the bookies")
-        drill = self.rng.choice([self._freeze, self._hide_object, self._jump_clocks, self._restore, self._copy])
+        drill = self.rng.choice(
+            [self._freeze, self._hide_object, self._jump_clocks, self._restore, self._copy, self._depose]
+        )
         self.world.transcript.note("drill", drill.__name__)
-        await self._as_operator(self._start_by_time)
         await self._as_operator(drill)
 
     def _leftovers(self) -> list[str]:
@@ -191,6 +196,18 @@ class TierSimulation(Simulation):
             await producer.send(b"new")
         if self.world.loop.time() - began >= 2 * SETTINGS.request_s:
             self._fail("frozen store: publishing waited for it")
+
+    async def _depose(self, client: Client) -> None:
+        """Cuts an owner off from the metadata between an upload and its commit, until a new owner has committed."""
+        world = self.world
+        async with client.producer(HISTORY) as producer:
+            await producer.send(b"new")
+        await client.admin.topics.policy(HISTORY, offload_after=0)
+        owner = await world.moments.next("create object", applied=True)
+        world.network.cut(owner, world.metadata.process.name)
+        await self._until(lambda: self.records[self.history].segments, "eviction: the new owner does not continue")
+        world.network.heal(owner, world.metadata.process.name)
+        await asyncio.sleep(10)
 
     async def _hide_object(self, client: Client) -> None:
         self.bucket.hidden.add(self.bucket.names_of(self.records[self.history])[1])
