@@ -7,7 +7,7 @@ import random
 
 import pytest
 
-from magnetar.client import EARLIEST, ArchiveDamaged
+from magnetar.client import EARLIEST, LATEST, ArchiveDamaged
 from magnetar.kafka.protocol.errors import ErrorCode
 from magnetar.managed_log.segments.cache import ReadCache
 from magnetar.shard.dispatch import dispatcher_task
@@ -110,6 +110,31 @@ async def test_a_frozen_store_delays_neither_a_takeover_nor_other_subscriptions(
     log = await tiered.log()
     await eventually(lambda: log.start_offset == 2)
     assert await waiting == tiered.sent[3]
+
+
+@pytest.mark.parametrize("is_stale", [True, False])
+async def test_a_descendant_that_asks_about_a_cold_start_causes_no_trim_or_delay(tiered, monkeypatch, is_stale):
+    subscriptions = tiered.client.admin.subscriptions
+    await tiered.publish(3)
+    time = (await tiered.messages())[3].publish_time
+    log = await tiered.evicted()
+    await subscriptions.create(TOPIC, "tail", start=LATEST)
+    tiered.bucket.running.clear()
+    creation = asyncio.create_task(subscriptions.create(TOPIC, "old", start=time))
+    await eventually(lambda: log.awaited_cursors)
+    await tiered.policy(retention=0)
+    await tiered.rounds()
+    with monkeypatch.context() as patch:
+        if is_stale:
+            patch.setattr(tiered.broker.topics.subscriptions, "get", lambda *_: asyncio.sleep(0))
+        asking = asyncio.create_task(tiered.broker.served.get(log.shard_id).respond_to_descendant("old", ""))
+        await tiered.rounds()
+    try:
+        await asyncio.wait_for(subscriptions.create(TOPIC, "other"), 10)
+    finally:
+        tiered.bucket.running.set()
+    await asyncio.gather(creation, asking)
+    assert log.cursors["old"].floor == 3
 
 
 async def test_a_cold_partition_does_not_delay_the_others_in_a_fetch(tiered, monkeypatch):

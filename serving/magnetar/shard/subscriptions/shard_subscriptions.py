@@ -614,8 +614,14 @@ class SubscribedShard:
             consumer: The consumer that should become active, or "" for no preference.
         """
         async with self._subscription_changes:
-            # A stale read does no harm here: the descendant asks again, and the watch reports each change.
-            await self._follow(name, await self._topics.subscriptions.get(self.topic, name))
+            # A stale read usually does no harm: the descendant asks again, and the watch reports each change. But it
+            # must not resume trimming while the subscription's start is being looked up in the archive.
+            record = await self._topics.subscriptions.get(self.topic, name)
+            is_cold = name in self.log.awaited_cursors or (record and self._cold_start_us(record) is not None)
+            if not is_cold:
+                await self._follow(name, record)
+        if is_cold:
+            await self.subscription_changed(name)
         await self._record_consumed(name)
         cursor, subscription = self.log.cursors.get(name), self.subscriptions.get(name)
         backlog = 0 if cursor is None else cursor.backlog(self.log.end_offset)
