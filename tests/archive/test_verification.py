@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import json
+from contextlib import suppress
 from pathlib import Path
 
 import pytest
@@ -11,6 +12,7 @@ from archive.archived_cluster import ArchivedCluster, flip, payloads
 
 from magnetar.client import OrderRefused
 from magnetar.tier.objects import decode_head
+from magnetar.tier.store import StoreUnavailable
 from testing.broker_world import eventually
 from testing.forked_server import ForkedServer
 
@@ -78,6 +80,39 @@ async def test_a_flipped_bit_costs_only_its_block(tmp_path: Path) -> None:
         await cluster.admin.tier.verify("orders", accept_loss=True)
         del cluster.sent[head.row(17).offset : head.row(18).offset]
         assert payloads(await cluster.rows()) == payloads(cluster.archived_rows()) == cluster.sent
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("is_put_back", [False, True])
+async def test_an_interrupted_replacement_keeps_the_intact_blocks(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, is_put_back: bool
+) -> None:
+    async with ArchivedCluster(tmp_path, segment_bytes=32 << 20, part_bytes=32 << 20) as cluster:
+        await cluster.create()
+        await cluster.publish(8, size_bytes=30_000)
+        await cluster.evict()
+        [path], store = cluster.objects(), cluster.broker.tier.access
+        head, delete = decode_head(intact := path.read_bytes()), store.delete
+        flip(path, head.byte_range(1, 2)[0] + 100)
+
+        async def lose_response(name: str) -> None:
+            await delete(name)
+            if name.endswith(".mgs"):
+                monkeypatch.setattr(store, "delete", delete)
+                if is_put_back:
+                    path.parent.mkdir(exist_ok=True)
+                    path.write_bytes(intact)
+                raise StoreUnavailable("no response")
+
+        monkeypatch.setattr(store, "delete", lose_response)
+        with suppress(OrderRefused):
+            await cluster.admin.tier.verify("orders", accept_loss=True)
+        await cluster.admin.tier.verify("orders", accept_loss=True)
+        if not is_put_back:
+            del cluster.sent[head.row(1).offset : head.row(2).offset]
+        assert len(cluster.archived_rows()) == len(cluster.sent)
+        assert payloads(await cluster.rows()) == cluster.sent
+        assert list(path.parent.iterdir()) == [path]
 
 
 async def test_an_empty_mount_point_is_not_accepted_as_a_loss(archived: ArchivedCluster) -> None:

@@ -5,6 +5,7 @@
     <store id>/claims/conflict              two copies have used the store
     <store id>/topics/<tenant>/<namespace>/<topic>/<created_us>/
         <shard>/<number>.mgs                an archive object
+        <shard>/<number>.mgs.new            its replacement, while a verification replaces it
         <shard>/below-<number>-<offset>     a marker: the objects and messages below these were trimmed
         <shard>/deleted                     a marker: the shard was deleted
         about/<number>.json                 a description of the topic; the highest number is the newest
@@ -21,6 +22,8 @@ from enum import Enum
 from typing import NamedTuple
 
 from magnetar.wire.names import TopicName, is_name
+
+STAGED_SUFFIX = ".new"
 
 _NUMBER = "[0-9]{20}"
 _TOPIC = re.compile(rf"([^/]+)/topics/([^/]+/[^/]+/[^/]+)/({_NUMBER})/(.+)")

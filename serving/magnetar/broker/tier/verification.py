@@ -2,6 +2,9 @@
 
 A replacement has the numbers and offsets of the original, so no record changes and any broker can make it. It is built
 from the bookies if they still have the segment. Otherwise the intact blocks are kept and the rest is marked as lost.
+
+An object cannot be overwritten, so it is deleted and created again. Its replacement is first *staged* under another
+name, because a failure between these two steps would otherwise lose the intact blocks too.
 """
 
 from __future__ import annotations
@@ -22,8 +25,8 @@ from magnetar.metadata.cluster.cluster_records import ClusterRecords, segments
 from magnetar.metadata.cluster.shards import ShardMetadata
 from magnetar.metadata.model.records import LedgerRecord, Segment, ShardRecord, TopicRecord
 from magnetar.tier.discovery import NotArchived, described
-from magnetar.tier.names import TopicFolder, cluster_name
-from magnetar.tier.objects import ENTRY_OVERHEAD, PART_BYTES, DamagedObject, ObjectBuilder, ObjectHead
+from magnetar.tier.names import STAGED_SUFFIX, TopicFolder, cluster_name, parse_name
+from magnetar.tier.objects import ENTRY_OVERHEAD, PART_BYTES, DamagedObject, ObjectBuilder, ObjectHead, decode_object
 from magnetar.tier.store import StoreUnavailable
 from magnetar.tier.survey import Gap, ShardObjects, Span
 from magnetar.v1.archive_pb2 import ArchiveReport
@@ -66,6 +69,8 @@ class Verification:
         await store.read(cluster_name(folder.store_id), 0, 1)  # In an unmounted folder, all objects would seem lost.
         await self._check_description(folder, archived[0])
         for record in archived:
+            if self.replaces:
+                await self._finish_staged(ShardObjects(store, folder, record.shard_id))
             archive, shard = record.archive, await ShardObjects.listed(store, folder, record.shard_id)
             async for found in shard.walk(Span(archive.first, archive.next, archive.start_offset, archive.end_offset)):
                 span = found.span if isinstance(found, Gap) else Span.of(found.header)
@@ -115,12 +120,45 @@ class Verification:
         store, name = self.tier.access, shard.name(builder.header.number)
         data = await asyncio.to_thread(builder.encode)
         await ensure_writable(store, self.rng)
+        await self._create(name + STAGED_SUFFIX, data)
+        await self._install(name, data)
+
+    async def _finish_staged(self, shard: ShardObjects) -> None:
+        """Finishes interrupted replacements, except those of objects that are intact by now."""
+        store = self.tier.access
+        listing = store.list(shard.folder.shard_prefix(shard.shard_id))
+        for staged in [found.name async for found in listing if found.name.endswith(STAGED_SUFFIX)]:
+            name = staged.removesuffix(STAGED_SUFFIX)
+            if (parsed := parse_name(name)) is None or name != shard.name(parsed.number):
+                continue
+            await ensure_writable(store, self.rng)
+            if (head := await shard.head(parsed.number)) is not None and not await shard.damage(head):
+                await store.delete(staged)
+                continue
+            data = await store.read(staged)
+            try:
+                await asyncio.to_thread(list, decode_object(data)[1])
+            except DamagedObject as error:
+                raise operation_refused(
+                    "an unfinished replacement is damaged: move it out of the store and verify the topic again "
+                    f"(object=`{staged}` cause=`{error}`)"
+                ) from None
+            add_damage(self.report, name, "an earlier replacement was interrupted, and may lack messages", 1, 0)
+            await self._install(name, data)
+
+    async def _install(self, name: str, data: bytes) -> None:
+        store = self.tier.access
         await store.delete(name)
-        await store.create(name, data)  # This does not wait for other uploads, so the object is missing only briefly.
+        await self._create(name, data)
+        store.headers.forget(name)
+        await store.delete(name + STAGED_SUFFIX)
+        self.report.replaced_objects += 1
+
+    async def _create(self, name: str, data: bytes) -> None:
+        store = self.tier.access
+        await store.create(name, data)  # This does not wait for other uploads, so an object is missing only briefly.
         if await store.read(name) != data:
             raise StoreUnavailable(f"the store did not keep the replacement (object=`{name}`)")
-        store.headers.forget(name)
-        self.report.replaced_objects += 1
 
     async def _rebuilt(
         self, shard: ShardMetadata, span: Span, time_us: int, byte_range: range
