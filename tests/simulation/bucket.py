@@ -50,7 +50,7 @@ class Bucket:
         self.objects: dict[str, tuple[bytes, int]] = {}
         self.hidden: set[str] = set()
         self.store_id = ""
-        self.fault_rate = 0.0
+        self.fault_rate = self.latency_s = 0.0
         self.is_frozen = self.is_restored = False
         self.uploads = self.reads = self.deletions = 0
         self._fail = fail
@@ -165,7 +165,7 @@ class SimulatedBucket:
             world.moments.passed(self._process.name, f"{operation} object", applied=False)
         if not bucket.is_frozen and rng.random() >= bucket.fault_rate / 2:
             delay_s = rng.choice([1, 3, 12]) if rng.random() < bucket.fault_rate else 0.03
-            world.loop.call_later(delay_s * rng.random(), apply, context=bucket.process.context)
+            world.loop.call_later(bucket.latency_s + delay_s * rng.random(), apply, context=bucket.process.context)
         result = await response
         if isinstance(result, StoreError):
             raise result

@@ -152,9 +152,16 @@ class TierSimulation(Simulation):
             self._fail(f"skipped: retained messages cannot be read: {error}")
         await self._until(self._leftovers, "orphans: the objects do not equal the recorded ranges")
         await self._until(lambda: self.records[self.history].segments, "eviction: segments stay on the bookies")
-        drill = self.rng.choice(
-            [self._freeze, self._hide_object, self._jump_clocks, self._restore, self._copy, self._depose]
-        )
+        drills = [
+            self._overtake,
+            self._depose,
+            self._freeze,
+            self._hide_object,
+            self._jump_clocks,
+            self._restore,
+            self._copy,
+        ]
+        drill = drills[self.seed % len(drills)]
         self.world.transcript.note("drill", drill.__name__)
         await self._as_operator(drill)
 
@@ -208,6 +215,19 @@ class TierSimulation(Simulation):
         await self._until(lambda: self.records[self.history].segments, "eviction: the new owner does not continue")
         world.network.heal(owner, world.metadata.process.name)
         await asyncio.sleep(10)
+
+    async def _overtake(self, client: Client) -> None:
+        """Trims a segment between its upload and the commit."""
+        topic = "other/passing/acknowledged"
+        async with client.stream_consumer(topic, subscription="s") as consumer, client.producer(topic) as producer:
+            await producer.send(b"x")
+            await client.admin.topics.policy(topic, offload_after=0)
+            await self.world.moments.next("create object", applied=True)
+            self.bucket.latency_s = 0.6
+            await consumer.ack(await consumer.receive())
+            await asyncio.sleep(3)
+        self.bucket.latency_s = 0
+        await self._until(self._leftovers, "orphans: the object of a trimmed segment stays")
 
     async def _hide_object(self, client: Client) -> None:
         self.bucket.hidden.add(self.bucket.names_of(self.records[self.history])[1])
