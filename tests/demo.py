@@ -3,7 +3,8 @@
 It starts `magnetar standalone` with three bookies in a temporary directory on free ports, publishes the flights of
 January 2013 keyed by tail number while a stream subscription and a key-ordered queue subscription with three consumers
 read them, splits and merges the topic's shards meanwhile, and checks what was read. Then it kills the server, starts it
-again and checks that all is still there. Exits 1 if a fact fails.
+again with a fourth bookie, and checks that every message is still there. Finally it rebalances segments onto the new
+bookie, moves the flights to the archive, and reads them back from there. It exits with 1 if a check fails.
 """
 
 from __future__ import annotations
@@ -36,6 +37,7 @@ CUTS = 4
 START_TIMEOUT_S = 30.0
 FINISH_TIMEOUT_S = 30.0
 QUIET_S = 1.0
+POLL_S = 0.2
 
 console = Console()
 
@@ -49,10 +51,10 @@ class Server:
     address: str
 
     @classmethod
-    def start(cls, data_dir: Path) -> Server:
+    def start(cls, data_dir: Path, bookies: int) -> Server:
         command = [
             str(Path(sys.executable).with_name("magnetar")), "standalone", "--data-dir", str(data_dir),
-            "--port", "0", "--http-port", "0", "--bookies", "3", "--output", "json",
+            "--port", "0", "--http-port", "0", "--bookies", str(bookies), "--output", "json",
         ]  # fmt: skip
         process = subprocess.Popen(command, stdout=subprocess.PIPE, text=True)
         assert process.stdout is not None
@@ -194,7 +196,7 @@ async def first_half(address: str, flights: list[Flight]) -> tuple[Published, di
     async with connect(address) as client:
         await client.admin.topics.create(TOPIC, shards=SHARDS)
         # What all subscriptions have acknowledged is deleted. This one acknowledges nothing.
-        await client.admin.subscriptions.create(TOPIC, "archive", start=EARLIEST)
+        await client.admin.subscriptions.create(TOPIC, "history", start=EARLIEST)
         with Progress(*columns, console=console) as bar:
             async with asyncio.timeout(PACED_OVER_S + FINISH_TIMEOUT_S), asyncio.TaskGroup() as group:
                 group.create_task(read_stream(client, flights, seen["stream"], bar))
@@ -227,6 +229,53 @@ async def second_half(address: str, flights: list[Flight], ids: list[MessageId])
             backlog = (await client.admin.subscriptions.describe(TOPIC, subscription)).backlog_messages
             facts.append((backlog == 0, f"subscription {subscription}: {backlog:,} acknowledgements undone"))
     return facts
+
+
+async def bytes_by_bookie(client: Client) -> Counter[str]:
+    """Returns how many bytes of the topic each bookie stores."""
+    stored: Counter[str] = Counter()
+    for shard in (await client.admin.topics.describe(TOPIC)).shards:
+        for segment in shard.segments:
+            stored.update(dict.fromkeys(segment.ensemble, segment.bytes))
+    return +stored
+
+
+async def rebalance(address: str) -> list[tuple[bool, str]]:
+    """Moves segments to the bookie that has none, and draws the bookies before and after."""
+    async with connect(address) as client, asyncio.timeout(FINISH_TIMEOUT_S):
+        before = await bytes_by_bookie(client)
+        operation = await client.admin.rebalance.apply(await client.admin.rebalance.plan())
+        while operation.ended is None:
+            await asyncio.sleep(POLL_S)
+            operation = await client.admin.rebalance.status(operation.operation)
+        after = await bytes_by_bookie(client)
+        verified = await client.admin.rebalance.verify(operation.operation)
+    table, largest = Table("bookie", "before", "after"), max(before.values())
+    for bookie in sorted(after):
+        sizes = (before[bookie], after[bookie])
+        table.add_row(bookie, *(f"{'#' * round(16 * size / largest):<16} {size / 1e6:.2f} MB" for size in sizes))
+    console.print(table)
+    return [
+        (len(after) > len(before), f"{operation.moves_done} segments moved to the new bookie"),
+        (verified.copies > 0 and not verified.problems, "all copies of the moved segments have the same checksums"),
+    ]
+
+
+async def archive(address: str, flights: list[Flight]) -> list[tuple[bool, str]]:
+    """Offloads the topic, waits until the bookies hold none of it, and reads it again."""
+    seen = Seen()
+    async with connect(address) as client, asyncio.timeout(FINISH_TIMEOUT_S):
+        await client.admin.topics.policy(TOPIC, offload_after=0, local_retention=0)
+        await client.admin.tier.offload(TOPIC, wait=True)
+        while await bytes_by_bookie(client):  # noqa: ASYNC110  # Only the server knows when it has evicted them.
+            await asyncio.sleep(POLL_S)
+        status = await client.admin.tier.status()
+        async with client.reader(TOPIC, start=EARLIEST, stop=LATEST) as reader:
+            async for message in reader:
+                seen.take(message, flights)
+    stored = f"{status.objects} objects hold {status.archived_bytes / 1e6:.2f} MB, and the bookies hold no flights"
+    checks = (seen.exactly_once(flights), seen.ordered(flights))
+    return [(status.objects > 0, stored), *((ok, f"read from the archive: {text}") for ok, text in checks)]
 
 
 def report(published: Published, seen: dict[str, Seen], flights: list[Flight]) -> list[tuple[bool, str]]:
@@ -266,18 +315,24 @@ def show(facts: list[tuple[bool, str]]) -> bool:
 def main() -> int:
     flights = read_flights()
     with tempfile.TemporaryDirectory(prefix="magnetar-demo-") as folder:
-        server = Server.start(Path(folder))
+        server = Server.start(Path(folder), bookies=3)
         try:
             published, seen, cuts = asyncio.run(first_half(server.address, flights))
             console.print(changes(cuts), highlight=False)
             ok = show(report(published, seen, flights))
-            console.print("\nSIGKILL to the server, and a new start on the same directory")
+            console.print(
+                "\nThe server is killed with SIGKILL, and restarts on the same directory with a fourth bookie"
+            )
             server.kill()
             begin = time.perf_counter()
-            server = Server.start(Path(folder))
+            server = Server.start(Path(folder), bookies=4)
             facts = asyncio.run(second_half(server.address, flights, published.ids))
             ok &= show(facts)
             console.print(f"  started and read everything in {time.perf_counter() - begin:.1f} s", highlight=False)
+            console.print("\nSegments are rebalanced onto the new bookie")
+            ok &= show(asyncio.run(rebalance(server.address)))
+            console.print("\nThe flights move from the bookies to the archive, which here is a folder")
+            ok &= show(asyncio.run(archive(server.address, flights)))
         finally:
             server.stop()
     console.print("all facts hold" if ok else "[red]a fact failed[/]")
