@@ -257,3 +257,13 @@ def test_generated_values_are_read_back_equal_by_both_libraries_or_rejected(row,
             assert str(error).startswith("a value does not fit the schema: x")  # noqa: PT017
         else:
             assert is_read_as(other, values.read(data))
+
+
+@pytest.mark.parametrize("logical", ["date", "time-millis"])
+def test_a_whole_decimal_in_a_union_does_not_become_a_time(logical):
+    moment = {"type": "int", "logicalType": logical}
+    for number in ("double", {"type": "bytes", "logicalType": "decimal", "precision": 4, "scale": 2}):
+        values = codec(record(x=[moment, number]))
+        assert values.read(values.write({"x": Decimal("5.00")})) == {"x": 5}
+    with pytest.raises(SchemaMismatch):
+        values.write({"x": Decimal(50_000)})

@@ -45,6 +45,9 @@ _NATIVE_TYPES: Mapping[str, tuple[type, ...]] = {
     "enum": (str,),
     "array": (list,),
 }
+_TIME_TYPES = (date, datetime, time, timedelta)
+_LOGICAL_TYPES: Mapping[str, tuple[type, ...]] = {"decimal": (Decimal,), "uuid": (UUID,)}
+"""The Python types of the logical types that are not times."""
 _NOT_ARRAYS = (str, bytes, bytearray, Mapping)
 _CONVERSION_ERRORS = (ValueError, TypeError, ArithmeticError, struct.error)
 
@@ -139,7 +142,7 @@ class AvroEncoder:
         found = self._resolve(schema)
         kind = found["type"]
         is_logical = f"{kind}-{found.get('logicalType')}" in self._logical_readers
-        native = (date, datetime, time, timedelta, Decimal, UUID) if is_logical else _NATIVE_TYPES.get(kind, ())
+        native = _LOGICAL_TYPES.get(found["logicalType"], _TIME_TYPES) if is_logical else _NATIVE_TYPES.get(kind, ())
         fields = frozenset(field["name"] for field in found["fields"]) if kind in _RECORDS else None
         name = found["name"] if kind in (*_RECORDS, "enum", "fixed") else kind
         return _Branch(name, zigzag_varint(index), self._compile(schema), native, fields)
@@ -360,6 +363,9 @@ def _union(branches: list[_Branch]) -> Write:
     by_name = {branch.name: branch for branch in branches}
     by_type: dict[type, list[_Branch]] = {}
     containers = [branch for branch in branches if branch.fields is not None or branch.name == "map"]
+    if numeric := [branch for branch in branches if {Decimal, int, float} & {*branch.native_types}]:
+        # A time would accept a whole Decimal as its number of units, and the consumer would then read a time.
+        by_type[Decimal] = sorted(numeric, key=lambda one: _distance(one, Decimal))
 
     def candidates(value: Any) -> list[_Branch]:
         if containers and isinstance(value, Mapping):
