@@ -12,8 +12,8 @@ The next group accumulates in the meantime, but none of it is written before ste
 step 3 sees is therefore durable and complete, and does not change before step 4.
 
 This makes fences reliable. (A fence tells the bookie to reject further adds from a ledger's writer.) An add that is
-checked after a fence is rejected even if it was queued before the fence was written. And once a read has waited for its
-fence to be committed, the old writer can add no entry that the read did not see.
+checked after a fence is rejected even if it was queued before the fence was written. A read can also request a fence,
+and then waits until the fence is committed. The old writer can therefore add no entry that the read did not see.
 
 Only this task modifies the cached states. A reader that does not find a ledger in the cache loads the state itself.
 """

@@ -4,6 +4,8 @@ It is implemented by gRPC streams (`grpc_bookie.py`), by an in-process bookie (`
 simulator. All of them run the same handlers on the bookie's side. Calls never raise for bookie or network failures.
 Every outcome, including a lost connection or a timeout, is returned as a value, because the replication protocol has to
 count it.
+
+Entries are sent as envelopes. An envelope is an entry with its header and checksum (see `magnetar.wire.envelope`).
 """
 
 from __future__ import annotations
@@ -130,7 +132,7 @@ class LacResult:
             UNKNOWN if the bookie cannot tell.
         lac: The highest LAC in any stored envelope, or -1 if there is none.
         last_entry: The highest stored entry id, or -1 if there is none.
-        time_us: The bookie's wall clock if the query was for NO_LEDGER, and otherwise 0.
+        time_us: The bookie's wall clock if the query was a probe (see `probe.NO_LEDGER`), and otherwise 0.
     """
 
     outcome: EntryOutcome
@@ -171,7 +173,7 @@ class BookieRpc(Protocol):
 
 
 class Bookies(Protocol):
-    """The registered bookies, which are a hint for placement, and a connection to each."""
+    """Lists the registered bookies, from which ensembles are chosen, and provides a connection to each."""
 
     def registered(self) -> Sequence[BookieRegistration]:
         """Returns the bookies that have a session, regardless of their state."""

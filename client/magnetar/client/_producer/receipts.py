@@ -2,6 +2,12 @@
 
 A receipt is an index into a batch and holds no future. Each `await` creates its own future, so cancelling one wait does
 not affect other waits for the same batch.
+
+A batch can be divided into new batches while a caller waits for it (see `batching.py`). The wait then continues on the
+new batches.
+
+A message's outcome counts as *seen* once the application waits for it, registers a callback or retrieves its error.
+`Batch.listened` counts these messages, so that the producer does not report their errors a second time.
 """
 
 from __future__ import annotations
@@ -24,7 +30,7 @@ T = TypeVar("T")
 
 
 def wait_for_end(completion: Completion, members: int = 1) -> Generator[object, None, None]:
-    """Waits, in any event loop, until the completion ends or is replaced by others. Use it with `yield from`."""
+    """Waits, in any event loop, until the completion ends or, for a batch, is divided. Use it with `yield from`."""
     if not completion.ended:
         future: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         completion.listen(partial(_end_wait, future, get_ident()), members)

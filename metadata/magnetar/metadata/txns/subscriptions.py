@@ -1,12 +1,12 @@
 """Builds the transactions that seek a whole subscription and that record its progress in a sealed shard.
 
-- Seek: Any broker can move the subscription in all shards of the topic's current layout. The transaction compares the
-  topic's record, as a split or merge does, so seeks and reshards are totally ordered. A shard whose `born_epoch` is
-  greater than the subscription's `layout_epoch` was created after the seek.
+- Seek: Any broker can move the subscription in all shards of the topic's current layout. Like a split or merge, the
+  transaction commits only if the topic's record is unchanged, so seeks and reshards are totally ordered. A shard whose
+  `born_epoch` is greater than the subscription's `layout_epoch` was created after the seek.
 - Progress (the `Drained` record): The owner of a sealed shard, which is a shard that was split or merged, records what
-  the subscription has left to consume. The transaction compares the shard's record, which changes when another owner
-  claims the shard, and the previous `Drained` record. As a result, neither a former owner nor a delayed request from
-  the current owner can undo a later write.
+  the subscription has left to consume. The transaction commits only if the previous `Drained` record and the shard's
+  record are unchanged. The shard's record changes when another owner claims the shard. As a result, neither a former
+  owner nor a delayed request from the current owner can undo a later write.
 
 Pure: this module does no I/O.
 """
@@ -43,10 +43,10 @@ def sought(
 
     `mark` is a random value shared by all requests for this seek.
 
-    A shard ignores a seek whose number is not greater than the number in its cursor. After a restore from a backup,
-    cursors may have applied seeks that the restored record lacks, so shards would ignore the record's next number. To
-    stay above those seeks, the numbers continue from a value derived from the layout epoch, which each restore
-    increases by EPOCHS_SKIPPED.
+    Seeks are numbered by `record.seeks`. A shard's cursor stores the number of the last seek that it applied, and the
+    shard ignores any seek whose number is not greater. After a restore from a backup, cursors may have applied seeks
+    that the restored record lacks, so shards would ignore the record's next number. To stay above those seeks, the
+    numbers continue from a value derived from the layout epoch, which each restore increases by EPOCHS_SKIPPED.
     """
     restored_seeks = topic.layout_epoch // EPOCHS_SKIPPED * EPOCHS_SKIPPED
     return replace(

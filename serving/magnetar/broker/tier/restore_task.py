@@ -2,7 +2,8 @@
 
 1. The source is listed, and the ids of its schemas are checked.
 2. The topic's record is stored with `restoring` set, which hides the topic. If an interrupted restore left that record,
-   it is written again. Every later transaction compares the record, so the newest restore fences the others.
+   it is written again. Every later transaction commits only if the record is unchanged, so the newest restore fences
+   the others.
 3. For each shard, ancestors first, a record is created before any object, because the sweeper deletes the objects of
    shards without a record. Each object is verified, copied and read back. The record then gets the range of objects.
 4. A description is stored and the topic is revealed.

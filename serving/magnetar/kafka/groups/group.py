@@ -71,7 +71,7 @@ SESSION_MAX_S = 1_800.0
 
 
 class ConsumerGroup:
-    """Tracks the members and rebalances of one consumer group, following the module's rules.
+    """Tracks the members and rebalances of one consumer group, following the rules in the module docstring.
 
     Args:
         record: The group as a previous coordinator stored it. Every member starts with a full session timeout.

@@ -2,8 +2,8 @@
 
 1. Each partition is read from the cache or from bookies. If the response has less than `min_bytes`, the request waits
    up to `max_wait_ms` for new messages.
-2. A partition that cannot be read at the moment gets its own error, and the other partitions are served. If the client
-   retries immediately, as some clients do for hours, its next response without messages is delayed.
+2. A partition that cannot be read at the moment gets its own error, and the other partitions are served. Some clients
+   retry such an error without a pause for hours, so repeated responses with errors and no messages are delayed.
 3. If a shard moves to another broker, the wait ends, so that clients look for the new owner immediately.
 4. A response contains at least one available batch, however large. Beyond that, `network/response_memory.py` limits its
    size, and clients fetch the rest with further requests.
@@ -64,7 +64,7 @@ A higher number would read data that does not fit into the response.
 
 
 class FetchRequests:
-    """The handler for Fetch requests, which follows the module's rules."""
+    """The handler for Fetch requests, which follows the rules in the module docstring."""
 
     def __init__(
         self,

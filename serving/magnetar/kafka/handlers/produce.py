@@ -118,7 +118,7 @@ class PendingProduce:
 
 
 class ProduceRequests:
-    """The handlers for Produce and InitProducerId, which follow the module's rules."""
+    """The handlers for Produce and InitProducerId, which follow the rules in the module docstring."""
 
     def __init__(self, broker: Broker) -> None:
         self.quotas = ClientQuotas(broker.accounts)

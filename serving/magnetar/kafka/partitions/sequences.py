@@ -87,7 +87,7 @@ class CheckedBatch(NamedTuple):
 
 
 class ProducerOrder:
-    """Applies the module's rules to the batches that one connection sends to one shard for one producer."""
+    """Applies the module docstring's rules to the batches that one connection sends to one shard for one producer."""
 
     __slots__ = ("_gap_since_s", "_refused", "producer_id")
 

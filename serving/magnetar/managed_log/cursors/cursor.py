@@ -410,7 +410,7 @@ class ChangeGroup:
 
 
 class CursorTable:
-    """Holds all cursors of a shard and queues their changes for storage, following the module's rules."""
+    """Holds all cursors of a shard and queues their changes for storage, as the module docstring describes."""
 
     def __init__(self) -> None:
         self.cursors: dict[str, Cursor] = {}

@@ -88,7 +88,7 @@ def due_at(now_us: int, delay_us: int) -> int:
 
 
 class Redeliveries:
-    """Tracks the delivery counts and redelivery delays of one cursor, following the module's rules.
+    """Tracks the delivery counts and redelivery delays of one cursor, following the rules in the module docstring.
 
     Attributes:
         delayed: All messages that may not be delivered yet.
