@@ -248,7 +248,7 @@ async def test_an_empty_segment_is_replaced_by_the_ledger_linked_ahead(cluster: 
 
 async def test_a_segment_that_contradicts_its_record_is_not_opened(cluster: Cluster) -> None:
     await Handmade(cluster).write([(7, [b"a"])])
-    with pytest.raises(LogDamaged, match="segment does not begin where its record says"):
+    with pytest.raises(LogDamaged, match="segment does not begin at the offset in its metadata"):
         await cluster.open("broker1")
 
 

@@ -162,7 +162,7 @@ class JwtTokens:
             or self._signatures[address] >= SIGNATURES_PER_S_OF_ADDRESS
             or (peer in self._forgers and self._forged[address] >= FORGED_PER_S_OF_ADDRESS)
         ):
-            raise unavailable("too many new tokens at once: try again", retry_after_ms=RETRY_AFTER_MS)
+            raise unavailable("too many new tokens to verify at once: try again", retry_after_ms=RETRY_AFTER_MS)
         self._signatures[address] += 1
 
     async def run(self) -> None:

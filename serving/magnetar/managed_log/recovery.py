@@ -187,7 +187,7 @@ class _Plan:
             return
         if found.first.first_offset != open_segment.first_offset:
             raise LogDamaged(
-                f"segment does not begin where its record says (ledger=`{ledger_id}` "
+                f"segment does not begin at the offset in its metadata (ledger=`{ledger_id}` "
                 f"first_offset=`{open_segment.first_offset}` found=`{found.first.first_offset}`)"
             )
         self._append(before, found)

@@ -255,7 +255,9 @@ def _known(name: str) -> TopicSetting:
 def _checked(name: str, value: str | None) -> str:
     known = _known(name)
     if value is None or len(value) > VALUE_LENGTH_MAX:
-        raise InvalidSetting(f"{name} needs a value of at most {VALUE_LENGTH_MAX} characters: set one")
+        raise InvalidSetting(
+            f"{name} needs a value of at most {VALUE_LENGTH_MAX} characters, but it is missing or longer"
+        )
     if not _IS_VALID[known.type](value.strip(), known.allowed):
         between = " to " if known.type in _NUMBERS else " or "
         raise InvalidSetting(f"{name} cannot be {value[:100]!r}: choose {between.join(map(str, known.allowed))}")
