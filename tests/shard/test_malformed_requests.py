@@ -25,7 +25,7 @@ WITHOUT_FIELDS = (
     "ListTopics", "ListLedgers", "ListBrokers", "ListBookies", "ListRebalances", "ConfigureRepair",
     "ReportLoads", "ReportUnattended", "ReportOpenLedgers", "ReportStorage", "ClusterLevel", "ConfigurePolicy",
     "DescribeUsage", "SearchSubscriptions", "ReportSettings",
-    "DescribeTraffic", "ListLimits", "ReportDemand",
+    "DescribeTraffic", "ListLimits", "ReportDemand", "ConfigureTier", "ReportTier",
 )  # fmt: skip
 """Requests that may be empty."""
 
