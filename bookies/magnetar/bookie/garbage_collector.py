@@ -75,6 +75,7 @@ from magnetar.metadata.store import (
     absent,
     unchanged,
 )
+from magnetar.runtime.shielding import shield
 
 TOMBSTONE_US = 7 * 24 * 3600 * 1_000_000
 DELETIONS_PER_PASS_MAX = 10_000
@@ -273,7 +274,7 @@ class Collector:
             removal = asyncio.create_task(self._commits.control(Remove(ledger_id, self._now_us())))
             # Even if this task is cancelled, the ledger must reject adds until its removal has been processed.
             removal.add_done_callback(lambda _: self.collecting.discard(ledger_id))
-            return not (await asyncio.shield(removal)).rejection
+            return not (await shield(removal)).rejection
         except (MetadataError, DamagedRecord) as reason:
             log.warning(
                 "cannot delete a ledger: the next garbage collection will try again",

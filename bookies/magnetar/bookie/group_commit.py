@@ -46,6 +46,7 @@ from magnetar.ledger.transport.bookie_rpc import AddResult, AddStatus, PendingRe
 from magnetar.ledger.transport.eager_future import EagerFuture
 from magnetar.node.logs import STDERR
 from magnetar.rpc.wakeup import Wakeup
+from magnetar.runtime.shielding import shield
 
 GROUP_BYTES_MAX = 2 << 20
 """The maximum size of a group. Writing a batch blocks the interpreter, for a few milliseconds at this size."""
@@ -166,7 +167,7 @@ class GroupCommit:
             return
         if self._committed is None:
             self._committed = self._loop.create_future()
-        await asyncio.shield(self._committed)
+        await shield(self._committed)
 
     def _enqueue(self, items: Sequence[Item], size_bytes: int) -> _Queued:
         queued = _Queued(self._loop, items, size_bytes)

@@ -24,6 +24,7 @@ from magnetar.managed_log.segments.cache import ENTRY_BYTES_OVERHEAD, ReadCache,
 from magnetar.managed_log.tier_access import TierAccess
 from magnetar.metadata.model.records import Archive, Segment, TimestampBounds
 from magnetar.metadata.store import MetadataError
+from magnetar.runtime.shielding import shield
 from magnetar.tier.names import TopicFolder
 from magnetar.tier.objects import HEAD_BYTES_MAX, DamagedObject, ObjectHead, decode_blocks, decode_head
 from magnetar.tier.store import ObjectMissing, StoreUnavailable
@@ -83,7 +84,7 @@ class ArchiveReads:
         self._shard.check_served()
         reading = self._reading.get(offset) or self._begin(offset, max_bytes)
         try:
-            return await asyncio.shield(reading)
+            return await shield(reading)
         except asyncio.CancelledError:
             if reading.cancelled():
                 self._shard.check_served()

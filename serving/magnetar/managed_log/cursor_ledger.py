@@ -35,6 +35,7 @@ from magnetar.managed_log.errors import LogReleased, Released
 from magnetar.managed_log.owned_shard import OwnedShard, Retry
 from magnetar.metadata.cluster.shards import ShardChange
 from magnetar.metadata.model.records import LedgerPurpose, LedgerRecord, ShardRecord
+from magnetar.runtime.shielding import shield
 
 ProducerSnapshot = Callable[[], tuple[Iterable[bytes], int]]
 
@@ -314,7 +315,7 @@ class CursorLedger:
             return FinishedCursors(state, inline=state[0])
         while True:
             if self._has_no_state() or covered_offset != self.covered_offset or self._broken:
-                await asyncio.shield(self.store_snapshot())  # Shielded because a trim may await the same future.
+                await shield(self.store_snapshot())  # Shielded because a trim may await the same future.
                 await self._drain()
             if self._writer is None:
                 return FinishedCursors(state)

@@ -59,6 +59,7 @@ from magnetar.metadata.model.records import (
 )
 from magnetar.metadata.store import MetadataUnavailable
 from magnetar.metadata.txns.shards import ShardChange, ShardTxn
+from magnetar.runtime.shielding import shield
 from magnetar.wire.entry import EntryBatch
 
 STANDING_S = 2.0
@@ -506,7 +507,7 @@ class ManagedLog:
 
     async def _stored(self, future: asyncio.Future[None]) -> None:
         """Awaits a shared future through a shield, so that cancelling one waiter does not cancel the others."""
-        await asyncio.shield(future)
+        await shield(future)
 
     def _cursors_stored(self) -> None:
         if self._trimmer.due():

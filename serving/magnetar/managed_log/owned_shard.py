@@ -40,6 +40,7 @@ from magnetar.metadata.model.records import (
 )
 from magnetar.metadata.store import MetadataUnavailable
 from magnetar.metadata.txns.shards import ShardTxn
+from magnetar.runtime.shielding import shield
 from magnetar.runtime.tasks import is_cancelled
 from magnetar.tier.names import TopicFolder
 
@@ -176,7 +177,7 @@ class OwnedShard:
         with self._watching_silence(on_silence):
             change = self._track(self._change(build))
             try:
-                return await asyncio.shield(change)
+                return await shield(change)
             except asyncio.CancelledError:
                 if change.cancelled() and not is_cancelled():
                     self.check_served()

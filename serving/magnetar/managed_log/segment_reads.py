@@ -21,6 +21,7 @@ from magnetar.managed_log.segments.entry_index import EntryIndex
 from magnetar.metadata.cluster.shards import PageNotFound
 from magnetar.metadata.model.records import LedgerRecord, Segment
 from magnetar.metadata.store import MetadataUnavailable
+from magnetar.runtime.shielding import shield
 from magnetar.wire.entry import EntryInfo, MalformedEntry, peek_entry, split_entry
 
 SOURCES_MAX = 32
@@ -140,7 +141,7 @@ class SegmentReads:
         if reading is None:
             reading = self._begin(offset, max_bytes=max_bytes)
         try:
-            return await asyncio.shield(reading)
+            return await shield(reading)
         except asyncio.CancelledError:
             if reading.cancelled():
                 self._shard.check_served()

@@ -18,7 +18,6 @@
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import Callable
 from dataclasses import replace
 
@@ -34,6 +33,7 @@ from magnetar.managed_log.segments.retention import DEFAULT_RULES, OldestSegment
 from magnetar.metadata.cluster.shards import ShardChange
 from magnetar.metadata.model.records import Archive, LedgerRecord, Segment, ShardRecord, ShardState
 from magnetar.metadata.store import MetadataUnavailable
+from magnetar.runtime.shielding import shield
 
 
 class Trimmer:
@@ -182,7 +182,7 @@ class Trimmer:
     async def _unlink(self, oldest: tuple[Segment, ...], boundary: int, rules: RetentionRules, *, evicts: bool) -> int:
         if trimmable_below(oldest, boundary) > trimmable_below(oldest, self._covered_offset()):
             # Shielded because acknowledgements await the same future.
-            await asyncio.shield(self._cursors.store_snapshot())
+            await shield(self._cursors.store_snapshot())
         count = trimmable_below(oldest, min(boundary, self._covered_offset()))
         if count == 0:
             return 0

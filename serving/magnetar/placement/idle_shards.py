@@ -24,6 +24,7 @@ from magnetar.metadata.store import MetadataError
 from magnetar.placement.ownership import Ownership
 from magnetar.placement.served_shards import CLOSE_ERRORS, CLOSE_S, ServedShards
 from magnetar.placement.shard_table import NEVER_US, ServingState
+from magnetar.runtime.shielding import shield
 from magnetar.shard.metrics import BrokerMetrics
 from magnetar.shard.shard import ServedShard
 from magnetar.wire.names import SCHEDULE_SUFFIX
@@ -77,7 +78,7 @@ class IdleShards:
             if served and not shard.in_use and not excepted(shard.shard_id) and self._ownership.session is not None:
                 # No other task runs before the shard is CLOSING, so no task sees it half closed.
                 shard.begin_idle_close()
-                await asyncio.shield(self._served.begin(shard.shard_id, ServingState.CLOSING, self._close(shard)))
+                await shield(self._served.begin(shard.shard_id, ServingState.CLOSING, self._close(shard)))
 
         await self._served.for_each(one, unused[:CLOSED_PER_ROUND], CLOSED_AT_ONCE)
 
@@ -122,7 +123,7 @@ class IdleShards:
             else:
                 await self._served.wait_while_busy(shard_id)
         work = self._served.begin(shard_id, ServingState.CLOSING, self._accept_loss(shard_id))
-        await asyncio.shield(work)
+        await shield(work)
 
     async def _accept_loss(self, shard_id: int) -> None:
         metadata = await self._ownership.seize(shard_id)

@@ -41,6 +41,7 @@ from magnetar.metadata.store import MetadataError
 from magnetar.node.rpc import RpcError, unavailable
 from magnetar.placement.ownership import Ownership
 from magnetar.placement.shard_table import ServingState, ShardTable
+from magnetar.runtime.shielding import shield
 from magnetar.shard.metrics import BrokerMetrics
 from magnetar.shard.producers.budget import ByteBudget
 from magnetar.shard.producers.dedup import ProducerTable
@@ -170,7 +171,7 @@ class ServedShards(ShardTable):
                 await asyncio.wait({task})
                 continue
             # If this caller is cancelled, the shard continues to open for the other callers.
-            await asyncio.shield(task)
+            await shield(task)
         shard.used_at = asyncio.get_running_loop().time()
         return shard
 
@@ -203,7 +204,7 @@ class ServedShards(ShardTable):
 
     async def transfer_closed(self, shard_id: int, new_owner: Owner) -> None:
         """Transfers a closed shard to another broker without opening it. Raises the errors of `Ownership.transfer`."""
-        await asyncio.shield(self.begin(shard_id, ServingState.CLOSING, self._ownership.transfer(shard_id, new_owner)))
+        await shield(self.begin(shard_id, ServingState.CLOSING, self._ownership.transfer(shard_id, new_owner)))
 
     async def _receive(self, arrival: Expected) -> None:
         metadata, arrived = await arrival()
@@ -500,7 +501,7 @@ class ServedShards(ShardTable):
             await asyncio.wait({task})
         if task is None:
             task = self.begin(shard_id, ServingState.DELETING, self._delete(shard_id, self.get(shard_id)))
-        await asyncio.shield(task)
+        await shield(task)
 
     async def _delete(self, shard_id: int, shard: ServedShard | None) -> None:
         try:

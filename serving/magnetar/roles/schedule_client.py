@@ -23,6 +23,7 @@ from magnetar.client.producer import Producer
 from magnetar.placement.broker_links import BrokerLinks
 from magnetar.rpc.channel import Channel
 from magnetar.runtime.backoff import ExponentialBackoff
+from magnetar.runtime.shielding import shield
 from magnetar.shard.scheduling.scheduler import ScheduledMessage
 from magnetar.shard.scheduling.scheduler_task import PublisherReplaced
 
@@ -87,7 +88,7 @@ class ScheduleClient:
     async def _producer(self, topic: str, name: str) -> Producer:
         if self._connected is None:
             self._connected = asyncio.create_task(self._client.__aenter__())
-        await asyncio.shield(self._connected)
+        await shield(self._connected)
         found = self._producers.get((topic, name))
         if found is None:
             found = await self._client.producer(topic, name=name, create=False).__aenter__()

@@ -15,6 +15,7 @@ from magnetar.metadata.model.schema_records import (
     SchemaType,
     SubjectVersion,
 )
+from magnetar.runtime.shielding import shield
 from magnetar.schema_registry.cache import SizedCache
 from magnetar.schema_registry.compatibility import canonical, compared_versions, problems, stored
 from magnetar.schema_registry.errors import RegistryCode, SchemaProblem
@@ -160,7 +161,7 @@ class SchemaChecker:
         running = asyncio.create_task(asyncio.to_thread(work, *values))
         running.add_done_callback(self._release)
         try:
-            return await asyncio.shield(running)
+            return await shield(running)
         except InvalidSchema as error:
             raise SchemaProblem(RegistryCode.INVALID_SCHEMA, str(error)) from None
         except CompilerUnavailable as error:

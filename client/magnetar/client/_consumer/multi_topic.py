@@ -28,6 +28,7 @@ from magnetar.client._transport.lookup import Layout
 from magnetar.client.errors import InvalidArgument, MagnetarError, RetriableError, TopicNotFound
 from magnetar.client.message import MessageBatch
 from magnetar.client.positions import EARLIEST, start_position
+from magnetar.runtime.shielding import shield
 from magnetar.runtime.tasks import TaskSet
 from magnetar.v1 import broker_pb2, metadata_pb2
 from magnetar.wire.names import InvalidName
@@ -238,7 +239,7 @@ class SeveralTopics(ConsumerCore):
             await asyncio.gather(*tasks, return_exceptions=True)
         finally:
             parts, self.parts = self.parts, {}
-            await asyncio.shield(asyncio.gather(*(part.stop() for part in parts.values())))
+            await shield(asyncio.gather(*(part.stop() for part in parts.values())))
 
     async def _watch(self, watch: TopicWatch) -> None:
         try:

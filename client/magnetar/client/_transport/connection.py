@@ -35,6 +35,7 @@ from magnetar.client._transport.broker_error import (
 )
 from magnetar.client._transport.rpc import BROKER_SERVICE, BrokerRpc, RpcStream
 from magnetar.rpc.wakeup import Wakeup
+from magnetar.runtime.shielding import shield
 from magnetar.v1 import broker_pb2, common_pb2
 from magnetar.wire.framing import bytes_fields, message_field
 
@@ -142,7 +143,7 @@ class BrokerStream(ABC, Generic[HandleT]):
 
     async def ready(self) -> None:
         """Waits for the handshake to complete. Raises BrokerError if it fails."""
-        await asyncio.shield(self._ready)
+        await shield(self._ready)
 
     def add(self, handle: HandleT) -> int:
         """Register a handle and return its number. Raises BrokerError if the stream has ended."""

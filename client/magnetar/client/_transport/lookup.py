@@ -24,6 +24,7 @@ from magnetar.client._transport.broker_error import UNSUPPORTED, BrokerError, un
 from magnetar.client._transport.rpc import BROKER_SERVICE, RpcStream
 from magnetar.client.errors import TopicNotFound
 from magnetar.runtime.backoff import ExponentialBackoff
+from magnetar.runtime.shielding import shield
 from magnetar.v1 import broker_pb2, metadata_pb2
 
 WATCHES_MAX = 100
@@ -170,7 +171,7 @@ class Layouts:
 
     async def refresh(self, topic: str) -> Layout:
         """Fetches the layout in a single attempt, and also passes it to the listeners. May raise BrokerError."""
-        return await asyncio.shield(self.ask(topic))
+        return await shield(self.ask(topic))
 
     def ask(self, topic: str) -> asyncio.Task[Layout]:
         """Like `refresh`, but runs in the background and ignores failures."""
@@ -187,7 +188,7 @@ class Layouts:
         if task is None:
             task = self._confirming[key] = asyncio.create_task(self._ask_at(address, topic), name=f"confirm {topic}")
             task.add_done_callback(lambda _: self._confirming.pop(key))
-        return await asyncio.shield(task)
+        return await shield(task)
 
     async def _ask_at(self, address: str, topic: str) -> Layout | None:
         request = broker_pb2.ResolveRequest(topic=topic).SerializeToString()

@@ -42,6 +42,7 @@ from magnetar.client._transport.broker_error import (
 from magnetar.client._transport.connection import Streams, StreamT
 from magnetar.client._transport.lookup import Layout, Layouts
 from magnetar.runtime.backoff import ExponentialBackoff
+from magnetar.runtime.shielding import shield
 
 HINT_GRACE_S = 0.3
 """After a layout names another owner, an open link waits this long before it asks its broker."""
@@ -213,7 +214,7 @@ class ShardLink(ABC, Generic[StreamT]):
         self._closed = self._loop.create_future()
         try:
             # Stopping the link cancels this wait, but not the future: its state says whether the handle is open.
-            refused = await asyncio.shield(self._closed)
+            refused = await shield(self._closed)
         finally:
             self._release(stream)
         if refused.reason == NOT_OWNER:

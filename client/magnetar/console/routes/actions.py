@@ -29,6 +29,7 @@ from magnetar.console.routes.request import is_from_elsewhere, is_sent_by_this_s
 from magnetar.console.views.action import NONCE, TOKEN, TYPED, change_page, done_page
 from magnetar.console.widgets.form import Values, parsed
 from magnetar.console.widgets.page import Page, remark
+from magnetar.runtime.shielding import shield
 
 BODY_BYTES_MAX = 8 << 20
 """Maximum size of a form. A message can be up to 5 MiB."""
@@ -105,7 +106,7 @@ class ChangePages:
             self._made[nonce] = asyncio.create_task(_run(change, values, dry_run=False))
             if len(self._made) > NONCES_MAX:
                 self._made.popitem(last=False)
-        outcome, failure = await asyncio.shield(self._made[nonce])
+        outcome, failure = await shield(self._made[nonce])
         if outcome is None:
             return change_page(change, values, None, failure)
         return done_page(change, outcome if is_first else replace(outcome, remarks=[remark("", TWICE)]))

@@ -31,6 +31,7 @@ from magnetar.metadata.backends.leases import TICK_S, LeaseTable
 from magnetar.metadata.backends.sqlite_tables import Revision, Tables
 from magnetar.metadata.store import MetadataError, MetadataUnavailable
 from magnetar.runtime.files import sync_directory
+from magnetar.runtime.shielding import shield
 
 GROUP_REQUESTS_MAX = 256
 WAITING_REQUESTS_MAX = 10_000
@@ -129,7 +130,7 @@ class SqliteEngine:
         )
         thread.start()
         try:
-            leases = await asyncio.shield(engine._ready)
+            leases = await shield(engine._ready)
         except asyncio.CancelledError:
             engine._requests.put(None)
             engine._ready.add_done_callback(lambda ready: ready.cancelled() or ready.exception())
@@ -209,7 +210,7 @@ class SqliteEngine:
                 self._ticker.cancel()
             self.leases.close()
             self._requests.put(None)
-        await asyncio.shield(self._stopped)
+        await shield(self._stopped)
 
     def check_open(self) -> None:
         if self._closed:

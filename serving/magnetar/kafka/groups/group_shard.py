@@ -45,6 +45,7 @@ from magnetar.kafka.protocol.slices import in_slices
 from magnetar.ledger.client import LedgerOwnership
 from magnetar.metadata.store import MetadataError
 from magnetar.node.rpc import RpcError
+from magnetar.runtime.shielding import shield
 from magnetar.shard.shard import ServedShard
 from magnetar.shard.state_table import StateLog
 
@@ -305,7 +306,7 @@ class GroupShard:
         stored.add_done_callback(apply)
         try:
             async with asyncio.timeout(COMMIT_S):
-                await asyncio.shield(stored)
+                await shield(stored)
         except TimeoutError:
             self._late = stored
             return ErrorCode.COORDINATOR_LOAD_IN_PROGRESS
@@ -345,7 +346,7 @@ class GroupShard:
         """Deletes the group's offsets in these shards. Durable on return. Raises the same errors as `commit`."""
         known = self.groups[group]
         if found := [shard_id for shard_id in shard_ids if shard_id in known.offsets]:
-            await asyncio.shield(self._delete_offsets(group, known, found))
+            await shield(self._delete_offsets(group, known, found))
 
     def _delete_offsets(self, group: str, known: ServedGroup, shard_ids: Iterable[int]) -> asyncio.Future[None]:
         stored = self._state.put({offset_key(group, shard_id): None for shard_id in shard_ids})
@@ -367,7 +368,7 @@ class GroupShard:
     async def delete(self, group: str) -> None:
         """Deletes a group that has no members. Durable on return. Raises the same errors as `commit`."""
         being_stored = [key for key in self._state.changing if parse_key(key)[0] == group]
-        await asyncio.shield(self._delete(group, being_stored))
+        await shield(self._delete(group, being_stored))
 
     def _delete(self, group: str, being_stored: Iterable[bytes] = ()) -> asyncio.Future[None]:
         known = self.groups[group]

@@ -11,6 +11,7 @@ import asyncio
 from collections import OrderedDict
 from collections.abc import Iterator
 
+from magnetar.runtime.shielding import shield
 from magnetar.wire.batch import BatchBody, parse_header
 from magnetar.wire.entry import EntryBatch
 from magnetar.wire.kafka_encoding import SLICE, records_of_body
@@ -46,7 +47,7 @@ class ConvertedBatches:
             task = asyncio.create_task(self._in_slices(key, batch, publish_time_us), name="convert for Kafka clients")
             self._converting[key] = task
             task.add_done_callback(lambda done: self._ended(key, done))
-        return await asyncio.shield(task)
+        return await shield(task)
 
     async def _in_slices(self, key: tuple[int, int], batch: EntryBatch, publish_time_us: int) -> bytes:
         slices = []

@@ -47,6 +47,7 @@ from magnetar.placement.resharding.reshard import (
 from magnetar.placement.served_shards import CLOSE_ERRORS, CLOSE_S, Arrival, ServedShards
 from magnetar.placement.transfer.hand_off_task import HandOffTask
 from magnetar.runtime.backoff import ExponentialBackoff
+from magnetar.runtime.shielding import shield
 from magnetar.runtime.tasks import TaskSet
 from magnetar.shard.metrics import BrokerMetrics
 from magnetar.shard.producers.inherited import ParentProducers
@@ -242,7 +243,7 @@ class ReshardTask:
             task = asyncio.create_task(self._run(order), name=f"reshard {order.topic}")
             self._in_flight[order.mark] = task
             task.add_done_callback(lambda done: self._ended(order.mark, done))
-        return await asyncio.shield(task)
+        return await shield(task)
 
     async def planned(self, order: ReshardRequest) -> ReshardResult:
         """Returns what `execute` would do, without ids for the children. Raises the same errors as `execute`."""

@@ -32,6 +32,7 @@ from magnetar.placement.idle_shards import IdleShards
 from magnetar.placement.ownership import Ownership
 from magnetar.placement.served_shards import ServedShards
 from magnetar.runtime.backoff import ExponentialBackoff
+from magnetar.runtime.shielding import shield
 from magnetar.shard.metrics import BrokerMetrics
 from magnetar.v1 import common_pb2
 
@@ -195,7 +196,7 @@ class Takeovers:
         if not self._served.is_closed(shard.shard_id):
             return  # A client has requested the shard meanwhile, and opening it recovers it.
         try:
-            await asyncio.shield(self._idle_shards.recover(shard))
+            await shield(self._idle_shards.recover(shard))
         except Exception as error:
             if again := self._to_retry([shard.shard_id], error):
                 await asyncio.sleep(

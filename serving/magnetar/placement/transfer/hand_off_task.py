@@ -26,6 +26,7 @@ from magnetar.placement.served_shards import CLOSE_ERRORS, CLOSE_S, ServedShards
 from magnetar.placement.transfer.hand_off import SourceResponse
 from magnetar.placement.transfer.hand_off_messages import consumers_message, inheritance_message, ledger_of
 from magnetar.placement.transfer.incoming import ExpectedShards
+from magnetar.runtime.shielding import shield
 from magnetar.shard.metrics import BrokerMetrics
 from magnetar.shard.shard import ServedShard
 from magnetar.v1 import admin_pb2 as pb
@@ -249,7 +250,7 @@ class HandOffTask:
                     f"the shard is being handed off to another broker: try again (shard=`{shard.shard_id}` to=`{to}`)",
                     retry_after_ms=RETRY_AFTER_MS,
                 )
-        return await asyncio.shield(task)
+        return await shield(task)
 
     def _hand_off_ended(self, shard_id: int, task: asyncio.Task[Moved]) -> None:
         del self._outgoing[shard_id]

@@ -23,6 +23,7 @@ from magnetar.managed_log.cursors.schedule_outbox import LIST_MESSAGES_MAX, Outg
 from magnetar.managed_log.errors import LogReleased, OffsetTrimmed, ReadFailed
 from magnetar.managed_log.log import ManagedLog
 from magnetar.metadata.store import MetadataUnavailable
+from magnetar.runtime.shielding import shield
 from magnetar.shard.scheduling.scheduled_batch import ScheduledBatch, still_scheduled
 from magnetar.shard.scheduling.scheduler import (
     LIST_BYTES_MAX,
@@ -303,7 +304,7 @@ class SchedulerTask:
         outgoing = cursor.outgoing.followed_by(offsets, self._now_us(), to_itself=to_itself)
         self._publishing = messages
         if messages:
-            await asyncio.shield(self._log.set_outgoing(SCHEDULE_SUBSCRIPTION, (), outgoing))
+            await shield(self._log.set_outgoing(SCHEDULE_SUBSCRIPTION, (), outgoing))
             await self._publish_stored(outgoing, messages)
 
     async def _publish_again(self, outgoing: OutgoingList) -> None:
@@ -329,7 +330,7 @@ class SchedulerTask:
             # a new owner could find the old list and resend the rejected message after a message with a higher number.
             # The target topic would treat the resent message as a duplicate, and it would be lost.
             outgoing = outgoing.behind(number)
-            await asyncio.shield(self._published([m for n, m in left.items() if n < number], outgoing))
+            await shield(self._published([m for n, m in left.items() if n < number], outgoing))
             left = {n: m for n, m in left.items() if n > number}
         self._published(left.values(), outgoing.done())
         self._publishing = ()

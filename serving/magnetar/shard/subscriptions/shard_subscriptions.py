@@ -35,6 +35,7 @@ from magnetar.metadata.model.records import (
 from magnetar.metadata.store import MetadataError
 from magnetar.metadata.txns.subscriptions import MARKS_KEPT, is_from_before_restore
 from magnetar.node.rpc import RpcError, invalid_argument, unavailable
+from magnetar.runtime.shielding import shield
 from magnetar.shard.metrics import BrokerMetrics
 from magnetar.shard.subscriptions.backlog_quota import Quota
 from magnetar.shard.subscriptions.expiry_task import UnusedSubscriptions
@@ -335,7 +336,7 @@ class SubscribedShard:
                 raise subscription_not_found(self.topic, name)
             await self._ensure_cursor(record)
             if mark and mark in self._seek_marks:
-                await asyncio.shield(self.log.ack(name))  # Wait until the earlier seek is durable.
+                await shield(self.log.ack(name))  # Wait until the earlier seek is durable.
                 return
             async with self._cursor_moves:
                 await self._leave_all(name)
@@ -373,7 +374,7 @@ class SubscribedShard:
                 f"a seek of the subscription is in progress: try again (subscription=`{name}`)",
                 retry_after_ms=RETRY_AFTER_MS,
             )
-        await asyncio.shield(durable)
+        await shield(durable)
         if self.is_sealed:
             self._drained.note(name)
         return skipped
@@ -601,7 +602,7 @@ class SubscribedShard:
                 if not left or not with_slots:
                     return DrainProgress.LEFT if left else DrainProgress.UNREAD
             drained = left_in(left, cursor.seeks)
-            await asyncio.shield(self.log.ack(name))  # Wait until all earlier acknowledgements are durable.
+            await shield(self.log.ack(name))  # Wait until all earlier acknowledgements are durable.
             await self._topics.drained.write(self.log, cursor.subscription_id, drained)
             if subscription is not None and not left:
                 subscription.mark_consumed()
