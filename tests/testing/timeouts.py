@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gc
 from collections.abc import Iterator
 from contextlib import contextmanager
 
@@ -13,8 +14,13 @@ def outages_reported_after(timeout_s: float, client: Client) -> Iterator[None]:
     """For consumers that are open. They open and close with the client's own timeout, which a busy machine needs."""
     consuming = client._entered().consuming
     before_s = consuming.timeout_s
-    object.__setattr__(consuming, "timeout_s", timeout_s)
+    # Each consumer has its own copy of the client's context, and all copies refer to the same streams.
+    copies = [one for one in gc.get_referrers(consuming.streams) if isinstance(one, type(consuming))]
+    contexts = [one for one in copies if one.timeout_s == before_s]
+    for context in contexts:
+        object.__setattr__(context, "timeout_s", timeout_s)
     try:
         yield
     finally:
-        object.__setattr__(consuming, "timeout_s", before_s)
+        for context in contexts:
+            object.__setattr__(context, "timeout_s", before_s)
