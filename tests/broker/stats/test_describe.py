@@ -50,6 +50,9 @@ class TrimmedMeanwhile:
     def __init__(self, cursor: Any) -> None:
         self.cursors = {"s": cursor}
 
+    def is_cold(self, offset: int) -> bool:
+        return False
+
     async def publish_time_of(self, offset: int) -> int:
         if offset < 10:
             self.start_offset = 10
