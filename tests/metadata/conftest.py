@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import os
 import signal
 import socket
 import subprocess
@@ -31,6 +30,7 @@ from testing.faulty_store import FaultyStore
 from testing.memory_store import MemoryStore
 from testing.metadata_process import MetadataProcess
 from testing.ports import free_ports
+from testing.suspend import suspend
 
 HISTORY_CHANGES_MAX = 50
 WAIT_S = 30.0
@@ -90,9 +90,8 @@ class Etcd:
 
     def stop(self) -> None:
         """Suspends it: connections stay open, and new ones are accepted, but it does not answer."""
-        self._signal(signal.SIGSTOP)
         assert self._process is not None
-        os.waitpid(self._process.pid, os.WUNTRACED)  # its threads may run on for a while after the signal
+        suspend(self._process)
 
     def go_on(self) -> None:
         self._signal(signal.SIGCONT)

@@ -13,6 +13,7 @@ import grpc
 
 from magnetar.etcd import etcd_pb2 as pb
 from testing.forked_server import ForkedServer
+from testing.suspend import suspend
 
 WAIT_S = 30.0
 
@@ -52,7 +53,7 @@ class MetadataProcess:
     def stop(self) -> None:
         """Stops the process: connections stay open, and new ones are accepted, but it does not answer."""
         assert self._process is not None
-        self._process.send_signal(signal.SIGSTOP)
+        suspend(self._process)
 
     def go_on(self) -> None:
         assert self._process is not None

@@ -23,6 +23,7 @@ from typing import Any
 import pytest
 
 from testing.ports import free_ports
+from testing.suspend import suspend
 
 MINIO = Path(shutil.which("minio") or Path(sys.prefix, "minio/bin/minio"))
 """From the PATH, or where `make minio` installs it."""
@@ -48,7 +49,7 @@ class Minio:
     @contextmanager
     def frozen(self) -> Iterator[None]:
         """Suspends the server, so that requests hang."""
-        self.process.send_signal(signal.SIGSTOP)
+        suspend(self.process)
         try:
             yield
         finally:

@@ -26,6 +26,7 @@ from magnetar.node.settings import BrokerSettings
 from magnetar.roles import workers
 from magnetar.roles.process import RoleError, exposed, http_for_others
 from magnetar.roles.workers import Worker, worker_assignments
+from testing.suspend import suspend
 
 pytestmark = pytest.mark.timeout(180)
 PATIENCE_S = 40.0
@@ -305,7 +306,7 @@ def test_a_second_signal_ends_a_role_that_still_stops(roles: Roles, tmp_path: Pa
     store, line = roles.start("metadata", f"data_dir={tmp_path}")
     broker, served = roles.start("broker", "id=b", f"metadata=etcd://{line['address']}")
     # The broker cannot end its session: the store does not answer.
-    store.process.send_signal(signal.SIGSTOP)
+    suspend(store.process)
     broker.process.send_signal(signal.SIGTERM)
     until(lambda: fetch(served["http"], "readyz")[0] == 503)
     assert broker.end(signal.SIGTERM).code == -signal.SIGTERM
