@@ -66,6 +66,7 @@ async def test_idle_shards_are_described_from_their_records_and_stay_closed(clus
         billing = (await calls.admin("DescribeSubscription", request, pb.DescribeSubscriptionResponse)).subscription
         assert (billing.backlog_messages, billing.shards[0].floor, list(billing.consumers)) == (6, 4, [])
         assert 600 < billing.backlog_bytes < topic.shards[0].segments[0].bytes
+        assert 0 < billing.oldest_age_s < 600
         [waiting] = billing.waiting_for
         assert "no consumer" in waiting
         why = pb.ExplainSubscriptionRequest(topic=TOPIC, open_only=True)

@@ -47,6 +47,20 @@ async def test_a_group_is_listed_and_described_beside_subscriptions(client, admi
     assert await subscriptions.explain("orders") == [], "a topic that only Kafka clients read is no problem"
 
 
+@pytest.mark.parametrize(("offset", "backlog"), [(0, 10), (9, 1), (10, 0)])
+async def test_a_backlog_in_an_idle_shard_has_an_age(client, admin, broker, offset, backlog):
+    async with admin.producer("orders") as producer:
+        await producer.send_many([b"order"] * 10)
+    await client.commit(offset)
+    [shard] = (await broker.topics.get("public/default/orders")).shards
+    await eventually(lambda: not broker.served.get(shard.shard_id).in_use)
+    await broker.idle_shards.close_unused(0.0, lambda _: False)
+    described = await admin.admin.subscriptions.describe("orders", GROUP, open_only=True)
+    assert broker.served.get(shard.shard_id) is None
+    assert described.backlog_messages == backlog
+    assert 0 < described.oldest_age_s < 600 if backlog else described.oldest_age_s == 0
+
+
 async def test_a_group_is_described_whatever_its_name(broker, client, bootstrap, admin):
     name = "orders: billing/1 \N{EURO SIGN}"
 

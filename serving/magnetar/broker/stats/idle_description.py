@@ -22,10 +22,12 @@ from magnetar.shard.subscriptions.explain import Blocker, sentence
 from magnetar.v1 import admin_pb2 as pb
 
 
-async def describe_idle(metadata: ShardMetadata, request: pb.DescribeShardRequest) -> pb.DescribeShardResponse:
+async def describe_idle(
+    metadata: ShardMetadata, request: pb.DescribeShardRequest, now_us: int
+) -> pb.DescribeShardResponse:
     """Builds the description that the shard's owner would return, using only the metadata records.
 
-    No message is read, so the ages of unacknowledged messages are not known. They are reported as 0.
+    No message is read, so the age of a backlog is an estimate: the age of the segment in which the backlog begins.
     """
     shard = await describe_shard(metadata, None)
     response = pb.DescribeShardResponse(idle=True)
@@ -40,9 +42,11 @@ async def describe_idle(metadata: ShardMetadata, request: pb.DescribeShardReques
             described.uncounted_shards = 1
         elif (cursor := cursors.get(name)) is not None:
             _add(described, shard, chain, cursor)
+            if request.ages:
+                described.oldest_age_s = _age_s(chain, cursor.next_unacked(cursor.floor), now_us)
     for offset in request.positions:
         response.positions.append(_position(shard, chain, offset))
-        response.ages_s.append(0.0)
+        response.ages_s.append(_age_s(chain, offset, now_us))
     return response
 
 
@@ -87,6 +91,12 @@ def _position(shard: pb.ShardDescription, chain: Sequence[Segment], floor: int) 
         backlog_messages=max(0, shard.end_offset - max(floor, shard.start_offset)),
         backlog_bytes=sum(bytes_above(segment, floor) for segment in chain),
     )
+
+
+def _age_s(chain: Sequence[Segment], offset: int, now_us: int) -> float:
+    """Returns the age of the first segment that has a message at or after the offset, or 0 if there is none."""
+    times_us = (segment.first_time_us for segment in chain if segment.messages and segment.end_offset > offset)
+    return max(0, now_us - (next(times_us, 0) or now_us)) / 1e6
 
 
 def bytes_above(segment: Segment, floor: int) -> int:

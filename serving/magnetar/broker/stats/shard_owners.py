@@ -178,7 +178,7 @@ class ShardOwners:
                 return None
             if not response.idle:
                 return response
-        return await describe_idle(metadata, request)
+        return await describe_idle(metadata, request, self._now_us())
 
     async def find(self, topic: str, shard_id: int) -> ServedShard | str:
         """Returns the shard if this broker serves or can open it, and otherwise the address of its owner.
