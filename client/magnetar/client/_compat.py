@@ -1,7 +1,7 @@
 """Keeps the module paths and pickles of released versions working.
 
-Programs import from the modules that used to define the exported names, and pickles contain those paths. Two things
-keep both working:
+Some modules have moved since they were released. Existing programs still import from the old paths, and existing
+pickles contain the old paths. Two measures keep those imports and pickles working:
 
 1. Each old path is registered as another name of the module that replaced it.
 2. Exported classes and the functions that unpickle messages keep their old `__module__`. A pickle records that path,

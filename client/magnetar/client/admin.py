@@ -188,9 +188,9 @@ class Topics(PolicyCalls):
 
         Args:
             topic: The topic name.
-            shard: The shard to split. If None, the shard that contains the slots of `at` or `key`, or else the busiest
-                shard.
-            at: The first slot of each new shard except the first shard.
+            shard: The shard to split. If None, the shard that contains the slots of `at` or `key` is split. If those
+                are not given either, the busiest shard is split.
+            at: The slots (key hashes) at which to split. A new shard begins at each of these slots.
             parts: The number of new shards, which get equal traffic. Cannot be combined with `at` or `key`.
             key: A key whose slot gets a shard of its own.
             dry_run: If true, nothing is changed.
@@ -440,8 +440,8 @@ class Subscriptions(AdminCalls):
 
         Args:
             topic: The topic name.
-            subscription: The subscription name. If None, the result covers all subscriptions of the topic, preceded by
-                anything that prevents messages from being stored.
+            subscription: The subscription name. If None, the result covers all subscriptions of the topic, and begins
+                with the causes that prevent producers from storing messages.
             open_only: If true, idle shards are not opened.
 
         Returns:
@@ -775,7 +775,8 @@ class Cluster(PolicyCalls):
             enabled: If false, no new copies are started, for example during maintenance.
             delay: Seconds to wait before a single lost bookie is replaced.
             throttle: The copy rate limit of each bookie, in bytes per second.
-            forget_unknown: If true, bookies delete the ledgers that are missing from metadata restored from a backup.
+            forget_unknown: Applies after the metadata was restored from a backup. If true, bookies delete the ledgers
+                that the restored metadata does not list.
             dry_run: If true, nothing is changed.
 
         Raises:
@@ -795,8 +796,9 @@ class Cluster(PolicyCalls):
         """Checks whether a rolling restart of the bookies, such as an upgrade, is safe now.
 
         Args:
-            bookies: The number of bookies that remain, if the rollout removes some. As in a Kubernetes StatefulSet, the
-                bookies whose ids end in this number or a higher one are removed.
+            bookies: The number of bookies that remain, if the rollout removes some. Bookie ids are assumed to end in 0,
+                1, 2 and so on, as in a Kubernetes StatefulSet. With `bookies=3`, the bookies whose ids end in 3 or a
+                higher number are removed.
 
         Returns:
             The blockers, each with its remedy. The result is empty if the restart is safe.

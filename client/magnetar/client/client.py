@@ -188,7 +188,7 @@ class Client(OnlyAsync):
             on_shards: A callback `async def on_shards(gained, released)` that takes two lists of shard ids. It is
                 awaited while the application asks for messages: before the first message of a gained shard, and before
                 another consumer gets a released shard. A shard that is in both lists was assigned to another consumer
-                in between. Closing the consumer releases all shards.
+                and then back to this one. Closing the consumer releases all shards.
             release_timeout: How long the application has to acknowledge the messages that it holds when a shard moves
                 to another consumer, in seconds or as a timedelta. At most 24 hours. None means 10 seconds.
             schema: A Pydantic model, `Schema.avro(text)` or `Schema.json(text)`, used to decode `Message.value`.
@@ -303,14 +303,16 @@ class Client(OnlyAsync):
 
         Args:
             topic: The topic name.
-            start: See `stream_consumer`. A message id is allowed only if its shard covers all keys.
+            start: See `stream_consumer`. A message id is allowed only if its shard is, or was, the topic's only open
+                shard.
             stop: If LATEST, iteration stops at the position where the topic ended when the reader was opened.
-            by_time: If true, messages from all shards are merged in order of publish time. The reader stops waiting for
-                a shard that may have more messages but sends none for one second.
+            by_time: If true, messages from all shards are merged in order of publish time. The merge waits for each
+                shard that may have more messages. If such a shard sends nothing for one second, the reader continues
+                without it.
             shards: The only shards to read; their child shards are not read. None reads all shards. This is useful for
                 sampling a few messages from a large topic.
-            create: Whether to create the topic if it does not exist. By default a reader with `stop` does not, and a
-                reader without `stop` does, with a DeprecationWarning.
+            create: Whether to create the topic if it does not exist. By default, a reader with `stop` does not create
+                the topic. A reader without `stop` creates it, with a DeprecationWarning.
             prefetch: The approximate number of messages to buffer in the client. None buffers up to 32 MiB.
             schema: See `stream_consumer`.
             timeout: See `stream_consumer`.
@@ -367,8 +369,8 @@ class Client(OnlyAsync):
 async def _close(child: Lifetime) -> None:
     """Closes a producer, consumer or reader.
 
-    This waits even if another call started the close, because the client's connections must stay open until the close
-    has finished.
+    If another call has already started to close it, waits until that call has finished, because the client's
+    connections must stay open until then.
     """
     if child.closer is not None:
         await child.closer()
@@ -413,7 +415,8 @@ def connect(
 
     Args:
         servers: The comma-separated "host:port" addresses of one or more brokers; the client discovers the rest. The
-            default port is 7650. If omitted, the context's server is used, or else localhost:7650.
+            default port is 7650. If omitted, the address comes from the context file or the environment. If neither has
+            one, localhost:7650 is used.
         timeout: Seconds without progress after which a call fails with ClusterUnavailable or RetriableError.
         tls: True enables TLS for all connections, and False disables it. Passing `ca`, `token` or `certificate` also
             enables TLS.

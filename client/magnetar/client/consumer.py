@@ -77,7 +77,7 @@ MARK_BYTES = 16
 """Length of the random id that identifies a seek."""
 
 NACKED = "the application nacked it on its last attempt"
-"""The reason of a dead letter that `nack` caused."""
+"""The reason that is recorded in a dead letter if the application nacked the message on its last attempt."""
 
 PREFETCH_MAX = 1_000_000
 ADAPTIVE_PREFETCH_MAX = 1000
@@ -273,7 +273,8 @@ class Receiver(OnlyAsync, Generic[ValueT_co]):
     def _can_take_at_once(self) -> bool:
         """Returns whether the caller may take a message now, with no error to raise and nothing to wait for.
 
-        If so, a new yield budget starts.
+        If so, this starts a new yield budget: a few more messages that may be taken without these checks (see
+        `_consumer/yield_budget.py`).
         """
         core = self._core
         if core.failure is not None or self._lifetime.over is not None:
@@ -390,8 +391,9 @@ class Consumer(Receiver[ValueT_co]):
     async def _seek_all(self, topic_consumer: TopicConsumer, where: metadata_pb2.StartPosition) -> None:
         """Seeks on all open shards, including shards that the client discovers during the seek.
 
-        The seek is stored with the subscription, and the brokers of sealed shards apply it from there. A direct request
-        to those brokers could arrive after the next seek and undo it.
+        No request is sent for sealed shards. The seek is stored in the subscription's metadata record, where the
+        brokers of sealed shards find it. A direct request to those brokers could arrive after the next seek and undo
+        it.
         """
         mark = secrets.token_bytes(MARK_BYTES)
         seeks: dict[SubscriptionFetcher, Seek] = {}
@@ -469,9 +471,10 @@ class QueueConsumer(Consumer[ValueT_co]):
     """
 
     _has_yield_budget = False
-    """Disables the yield budget, so that acknowledgements never wait behind several slow jobs.
+    """Makes a queue consumer check before every message whether it should yield to other tasks.
 
-    If the process crashed while their acknowledgements were waiting, all of those jobs would run again.
+    One of those tasks sends the acknowledgements. If the check were skipped for several slow jobs in a row, their
+    acknowledgements would stay unsent, and all of those jobs would run again after a crash.
     """
 
     async def run(
@@ -687,7 +690,8 @@ def queue_consumer(
         TopicSettings(cluster, partial(kind, adapts=adapts), start_of_subscription(start), create, prefetch),
         by_priority=by_priority,
         letters_for=letters_for,
-        # A message's timer starts when the application receives it, so messages are taken one at a time.
+        # A message's ack timeout starts when the message is taken from the receive queue. With an ack timeout, messages
+        # are therefore taken one at a time, just as the application asks for them.
         chunk_messages=1 if adapts or ack_timeout is not None else chunk_for(prefetch),
         adapts=adapts,
         subscription=subscription,

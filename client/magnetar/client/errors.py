@@ -45,7 +45,7 @@ class MagnetarError(Exception):
     ids: Sequence[MessageId | None] = ()
 
     def again(self) -> Self:
-        """Returns a copy, so that one failure can be raised for each message of a batch with a separate traceback."""
+        """Returns a copy of this error. Each message of a failed batch raises its own copy, with its own traceback."""
         return type(self)(*self.args)
 
 
@@ -114,7 +114,10 @@ class SchemaMismatch(MagnetarError):
 
 
 class ArchiveDamaged(MagnetarError):
-    """An object in the topic's archive is missing or damaged. No message is skipped until an operator decides so."""
+    """An object in the topic's archive is missing or damaged.
+
+    Consumers cannot read past it until an operator repairs it or accepts the loss.
+    """
 
 
 class ProducerFenced(MagnetarError):

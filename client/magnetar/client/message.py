@@ -43,7 +43,10 @@ if TYPE_CHECKING:
 TAKEN_S_MAX = 86_400.0
 
 _ONE = b"\x01"
-"""A placeholder selection that means "not all messages". `indices` determines which message is selected."""
+"""A placeholder for the selection (the bitmap of delivered messages) of a batch with a single message.
+
+It only has to be non-empty, because an empty selection means "all messages". `indices` says which message is meant.
+"""
 
 _EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
 _MICROSECOND = timedelta(microseconds=1)
@@ -476,7 +479,7 @@ class MessageBatch(Generic[ValueT_co]):
 
     @cached_property
     def has_undecodable_records(self) -> bool:
-        """Whether this is a Kafka record batch that no native client can decode, whichever packages it has."""
+        """Whether this is a Kafka record batch that cannot be decoded, for a reason other than a missing package."""
         if self.kafka_records is None:
             return False
         try:
@@ -628,7 +631,7 @@ class BatchOfOne(MessageBatch):
 
     @cached_property
     def slots(self) -> Sequence[int]:
-        """The message's slot. A message without a key has no order to preserve, and therefore no slot."""
+        """The message's slot, or no slot if the message has no key, because only keys have an order to preserve."""
         key = self._columns.keys[0] if self._columns.keys else None
         return () if key is None else (slot_of(key),)
 
@@ -652,7 +655,10 @@ class BatchOfOne(MessageBatch):
 
 
 class Origin:
-    """The source of an unpickled message. It rejects acknowledgements, which only the original consumer can make."""
+    """The `BatchSource` of an unpickled message.
+
+    It rejects acknowledgements, because only the consumer that received the message can acknowledge it.
+    """
 
     generation = 0
     run_in_loop = None

@@ -48,7 +48,7 @@ class ShardPosition(NamedTuple):
 
     Attributes:
         next_offset: The offset of the next message that the application will receive.
-        at_end: Whether no further messages are stored for this shard's keys, as far as the client knows.
+        at_end: Whether no further messages are stored in this shard or its children, as far as the client knows.
     """
 
     next_offset: int

@@ -46,7 +46,10 @@ class Adapter(Protocol[_T_co]):
 
 
 class _Union(Protocol[_T_co]):
-    """A union such as `A | B`. With `UnionType` in its place, mypy would infer that every value is an `A`."""
+    """The type of a union such as `A | B`, for type checkers.
+
+    If `schema=` were annotated with `UnionType` instead, mypy would infer that every value is an `A`.
+    """
 
     @property
     def __args__(self) -> tuple[_T_co, ...]: ...
@@ -135,7 +138,8 @@ Value: TypeAlias = bytes | Model | Dataclass | ProtobufMessage | Mapping[str, An
 """A value to send: bytes or, with a schema, a model instance or a dict."""
 
 
-# The defaults keep annotations without a type argument valid. Only type checkers need them, and Python 3.11 lacks them.
+# The type variables have defaults, so that annotations without a type argument stay valid. Python 3.11 does not support
+# such defaults, so they are declared only for type checkers.
 if TYPE_CHECKING:
     import typing_extensions
 
@@ -167,8 +171,9 @@ def _checked(text: str) -> str:
 def _described(describe: Callable[..., Any]) -> Any:
     """Returns the JSON Schema of a Pydantic type.
 
-    Pydantic describes both `Decimal` and `float | str` as "a number or a string", and pipelines read that as a decimal.
-    For a union with text, the string is therefore listed first, which does not change the meaning of the schema.
+    Pydantic describes both `Decimal` and `float | str` as "a number or a string", in that order, and pipelines treat
+    every such field as a decimal. To tell the two apart, this function lists the string first for `float | str`. The
+    order does not change which values the schema accepts.
     """
     base: Any = getattr(inspect.signature(describe).parameters.get("schema_generator"), "default", None)
     if not hasattr(base, "union_schema"):

@@ -565,7 +565,10 @@ class _Receiver(_Scoped[ReceiverT], Generic[ReceiverT, ValueT_co]):
         return message
 
     async def _fetch(self, size: int) -> int:
-        """Fetches messages. Runs in the client's event loop, which takes them back if their shard is reassigned."""
+        """Fetches messages into the receive queue's `fetched` list, and returns their number.
+
+        This runs in the client's event loop, which removes the messages again if their shard moves to another consumer.
+        """
         fetched = await self._inner.receive_batch(size)
         if self._receiving > 1 and len(fetched) > 1:
             # Other threads are waiting, so keep only one message. If this thread kept all the messages, the others

@@ -35,7 +35,7 @@ compressed separately. `columns.py` describes their format. The body size in the
 uncompressed sizes.
 
 A decoder checks each number against the available bytes before using it, and never allocates more than the body size in
-the header, which is limited.
+the header. That size is at most BODY_BYTES_MAX.
 """
 
 from __future__ import annotations
@@ -122,7 +122,7 @@ FOR_SUBSCRIPTION = 12
 Readers, which have no subscription, see the messages too.
 """
 SCHEDULED_BY = 13
-"""Extension that a broker adds to scheduled messages. It holds a digest of the principal that sent them."""
+"""Extension that a broker adds to scheduled messages. It holds a hash of the sender's identity."""
 MUST_UNDERSTAND = 0x8000
 KAFKA_RECORDS = 9 | MUST_UNDERSTAND
 """Extension that marks the body as a Kafka record batch. Only brokers create such batches."""
@@ -133,7 +133,7 @@ COUNT_MAX = 1_000_000
 BODY_BYTES_MAX = 64 << 20
 """Maximum uncompressed size of a body.
 
-Brokers and consumers use the same limit, so consumers can read every stored batch.
+Brokers reject larger bodies, so a consumer with the same limit can read every stored batch.
 """
 
 _START = struct.Struct(">HBxII")
@@ -269,8 +269,8 @@ def parse_header(data: bytes | memoryview, *, check: bool = True) -> BatchHeader
     The returned header is consistent, and every range that it refers to lies within the data.
 
     Args:
-        check: Whether to also verify the checksum, that each slot is in min_slot..max_slot, and that there is no
-            unknown must-understand extension. Pass False only for bytes that were verified before.
+        check: Whether to make three more checks: the checksum is right, each slot is in min_slot..max_slot, and no
+            must-understand extension is unknown. Pass False only for bytes that were verified before.
 
     Raises:
         MalformedBatch: The batch is invalid. An unknown must-understand extension raises the subclass UnknownExtension.
@@ -339,7 +339,7 @@ def extensions(data: bytes | memoryview, header: BatchHeader) -> list[tuple[int,
 
 
 def with_extension(data: bytes, kind: int, value: bytes) -> bytes:
-    """Returns a copy of a validated native batch with one more extension, which follows its other extensions."""
+    """Returns a copy of a validated batch with one more extension. The body must not be a Kafka record batch."""
     added, view = _EXTENSION.pack(kind, len(value)) + value, memoryview(data)
     *fields, body_offset = _FIELDS.unpack_from(data, _CHECKED_FROM)
     changed = _FIELDS.pack(*fields, body_offset + len(added))
@@ -497,8 +497,9 @@ def to_arrow(
 def _seal(parts: Sequence[bytes | memoryview]) -> bytes:
     """Builds a batch from the parts that make up everything from byte 12 on.
 
-    The checksum is written into the joined bytes in place, which a BytesIO allows while it holds the only reference to
-    them. A large batch is therefore allocated and copied only once.
+    The parts are joined in a BytesIO, and the checksum is then written into its buffer. A BytesIO does not copy its
+    buffer for such a write unless another object refers to the buffer. A large batch is therefore allocated and copied
+    only once.
     """
     sealed = BytesIO(b"".join((bytes(_CHECKED_FROM), *parts)))
     with sealed.getbuffer() as view:

@@ -10,7 +10,7 @@
 A column of lengths is: width u8 (1, 2 or 4) | 3 bytes reserved | count * width bytes. The properties of a message are:
 count u16, and then for each property: key length u16, key, value length u32, value. Keys and values are UTF-8. Kafka
 headers may contain arbitrary bytes, so bytes that are not valid UTF-8 are represented in Python as lone surrogates
-(`surrogateescape`), and can be sent on unchanged.
+(`surrogateescape`), and are restored exactly if the message is published again.
 
 The only objects that are created per message are the values that the caller reads. Lengths are kept in arrays, and
 values are sliced from one buffer in C.
@@ -48,7 +48,7 @@ class MalformedBatch(ValueError):
 
 @dataclass(slots=True)
 class Columns:
-    """The messages of a batch as columns. Each is as long as `payloads`, or None if no message has such a value.
+    """The messages of a batch as columns. Each is as long as `payloads`, or None if no message has a value for it.
 
     Attributes:
         event_times: The event times, in microseconds since the epoch, UTC.
@@ -327,7 +327,10 @@ def _from_little_endian(typecode: str, data: bytes) -> array[int]:
 def _joined(
     typecode: str, columns: Sequence[array[int] | None], counts: Sequence[int], absent: int
 ) -> array[int] | None:
-    """Concatenates columns, using `absent` for messages of blocks that lack the column. Returns None if all do."""
+    """Concatenates one column of several blocks. Returns None if no block has the column.
+
+    The messages of a block that lacks the column get the value `absent`.
+    """
     if all(column is None for column in columns):
         return None
     joined = array(typecode)

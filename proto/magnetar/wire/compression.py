@@ -1,9 +1,10 @@
 """Compresses and decompresses the blocks of a batch.
 
 The uncompressed size is known in advance, and data that decompresses to another size is rejected. Compressed data may
-come from any client, so decompression allocates no more than that size, and rejects a size that the compressed bytes
-are too few to produce. Every codec stores empty data as empty data. Each call creates its own zstandard context,
-because threads must not share a context and creating one takes only 15 microseconds.
+come from any client, so the declared size is not trusted. Decompression never allocates more than the declared size. It
+also rejects a declared size that is larger than the compressed bytes could possibly expand to. Every codec stores empty
+data as empty data. Each call creates its own zstandard context, because threads must not share a context and creating
+one takes only 15 microseconds.
 """
 
 from __future__ import annotations

@@ -85,7 +85,11 @@ class EntryBatch(NamedTuple):
 
 
 def encode_entry(first_offset: int, publish_time_us: int, batches: Sequence[tuple[bytes, bytes, int]]) -> bytes:
-    """Encodes an entry from tuples of batch, selection and selected count. Raises ValueError if there are too many."""
+    """Encodes an entry.
+
+    Each item of `batches` holds a batch, its selection, and the number of selected messages. Raises ValueError if there
+    are no batches or too many.
+    """
     if not 1 <= len(batches) <= BATCH_COUNT_MAX:
         raise ValueError(
             f"the entry is empty or has too many batches (batches=`{len(batches)}` max=`{BATCH_COUNT_MAX}`)"
@@ -141,7 +145,8 @@ def peek_entry(payload: bytes | memoryview) -> EntryInfo:
 def split_entry(payload: bytes | memoryview) -> tuple[EntryInfo, list[EntryBatch]]:
     """Returns the header, and the batches with their offsets. Raises MalformedEntry.
 
-    Only the length and the count in each batch's header are checked, because the envelope's checksum covers the rest.
+    Only the length and the count in each batch's header are checked. The checksum of the whole entry (see
+    `envelope.py`) already protects the other bytes.
     """
     info = peek_entry(payload)
     if info.kind is EntryKind.LOST:

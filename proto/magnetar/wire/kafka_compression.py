@@ -51,8 +51,9 @@ def decompress_records(codec: int, data: memoryview, size_bytes_max: int, *, str
     """Decompresses records to at most `size_bytes_max` bytes.
 
     Args:
-        strict: Whether the compressed stream must end exactly where `data` ends. Some Kafka clients fail on any other
-            stream, so new batches are held to this rule. Stored batches are read as far as possible.
+        strict: Whether the compressed stream must end exactly where `data` ends. Some Kafka clients fail on a stream
+            that is truncated or followed by other data, so brokers check newly published batches strictly. Batches that
+            are already stored are read as far as possible.
 
     Raises:
         RecordsTooLarge: The records exceed the limit.

@@ -38,7 +38,7 @@ class _Varints(dict[int, bytes]):
 _KEPT_MAX = 1 << 14
 _varint = _Varints()
 _UNTIMED = [b"\0\0" + _varint[index] for index in range(SLICE)]
-"""The leading bytes of each record in a slice, for the case that all records have the batch's timestamp."""
+"""The leading bytes of the record at each index of a record batch, if its timestamp delta is 0."""
 
 
 def records_of_body(body: BatchBody, first_offset: int, publish_time_ms: int) -> Iterator[bytes]:

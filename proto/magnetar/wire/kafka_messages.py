@@ -14,7 +14,7 @@ Every client sees the i-th message of a batch at the batch's i-th offset, whiche
 |---|---|
 | null value | An empty payload, marked as `deleted`. |
 | headers | Properties. If a name is repeated, the last value wins. A null becomes an empty string. |
-| timestamp, in ms | The event time. There is none with log append time, or if the record has no timestamp. |
+| timestamp, in ms | The event time. None if the batch uses log append time or the record has no timestamp. |
 
 Pure: this module does no I/O.
 """

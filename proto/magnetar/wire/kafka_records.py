@@ -16,8 +16,8 @@ The header is big-endian and has 61 bytes:
     53 first sequence i32
     57 count i32
 
-The records follow, compressed together. Shards store the batch as the producer sent it. That is possible because the
-checksum covers neither the offset nor the leader epoch, which are both replaced when the batch is delivered.
+The records follow, compressed together. Shards store the batch as the producer sent it. The first offset and the leader
+epoch are replaced when the batch is delivered. The checksum stays valid, because it covers neither field.
 
 Pure: this module does no I/O.
 """

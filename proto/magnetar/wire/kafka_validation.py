@@ -1,7 +1,8 @@
 """Validates the records in a Kafka record batch without building an object for any of them.
 
-`kafka_messages.py` describes the format. Consumers cannot read past a record whose lengths are wrong, and they derive
-each record's offset from its offset delta, so a broker checks both before it stores a batch.
+`kafka_messages.py` describes the format. Before a broker stores a batch, it checks the lengths and the offset delta of
+each record. A wrong length would keep consumers from reading past the record, and a wrong offset delta would make them
+compute a wrong offset.
 
 Pure: this module does no I/O.
 """
@@ -16,7 +17,10 @@ SLICE = 2_000
 """The number of records, or of headers, that `scan_records` checks between two yields."""
 
 _INVALID = 1 << 40
-"""Stands for a negative length. It moves the position past the end of any batch, which saves a branch per field."""
+"""Stands for a negative length. It moves the position past the end of any batch.
+
+The parser then fails at its next read, and therefore need not check each length for being negative.
+"""
 
 # These tables decode zigzag lengths of one and two bytes. A list lookup is faster than a shift and a mask.
 _SHORT = [_INVALID if byte & 1 else byte >> 1 for byte in range(128)]
@@ -89,8 +93,8 @@ def _scan_slice(data: bytes, at: int, first: int, count: int, largest: int) -> t
     This loop runs for every published record, so it decodes varints of one and two bytes inline.
 
     Returns:
-        The position, the index of the next record, the largest timestamp delta, and for the last record the number of
-        unchecked headers and the position at which it must end.
+        The position, the index of the next record, the largest timestamp delta, the number of headers of the last
+        record that are not checked yet, and the position at which that record must end.
     """
     short, short_or_null, low, high = _SHORT, _SHORT_OR_NULL, _LOW, _HIGH
     stop, previous_delta, headers_left = min(first + SLICE, count), -1, SLICE

@@ -14,7 +14,7 @@ DEFAULT_TENANT = "public"
 DEFAULT_NAMESPACE = "default"
 SCHEDULE_SUFFIX = ".later"
 REDRIVE = "redrive"
-"""The subscription that retains dead letters until they are republished."""
+"""The name of the subscription that retains the messages of a dead letter topic until they are republished."""
 DUE_PROPERTY = "magnetar.due"
 """The property of a scheduled message that says when it enters its topic, in microseconds since the epoch, UTC."""
 
@@ -75,6 +75,9 @@ def schedule_of(topic: str) -> str:
 
 
 def _shown(value: str) -> str:
-    """Returns the value as one short printable line, because it comes from a user and is written to logs."""
+    """Returns the value as one short printable line.
+
+    The value comes from a user and ends up in logs, so it must not flood them or contain line breaks.
+    """
     short = value if len(value) <= _SHOWN_LENGTH_MAX else value[:_SHOWN_LENGTH_MAX] + "..."
     return ascii(short)[1:-1]

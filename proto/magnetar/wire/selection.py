@@ -1,8 +1,8 @@
 """Selections, which identify a subset of the messages in a batch.
 
 A selection is a bitmap in which bit i (in byte i // 8, lowest bit first) stands for message i of the batch. It has
-exactly as many bytes as the batch's message count requires, and no bit is set beyond that count. Empty bytes mean all
-messages, and are the only form for selecting all. A selection of no messages is a bitmap of zeros.
+exactly as many bytes as the batch's message count requires, and no bit is set beyond that count. A selection of all
+messages is always written as empty bytes, never as a bitmap of ones. A selection of no messages is a bitmap of zeros.
 """
 
 from __future__ import annotations

@@ -1,8 +1,9 @@
 """Slots. A slot is the 16-bit hash of a key, and determines the shard for that key's messages.
 
-`slot(key) = reverse_bits16(murmur2(key) & 0xffff)`, with the same murmur2 as in Kafka. Reversing the bits turns "equal
-low bits" into "equal high bits", so for N = 2^k each Kafka partition `murmur2(key) mod N` is one contiguous range of
-slots. A message without a key has no slot of its own, and the producer chooses a slot for its batch.
+`slot(key) = reverse_bits16(murmur2(key) & 0xffff)`, with the same murmur2 as in Kafka. If a Kafka topic has 2^k
+partitions, the lowest k bits of the hash select the partition. Reversing the bits makes them the highest k bits of the
+slot, so each partition corresponds to one contiguous range of slots. A message without a key has no slot of its own,
+and the producer chooses a slot for its batch.
 """
 
 from __future__ import annotations

@@ -69,7 +69,7 @@ class AccessStatus:
 
     Attributes:
         mode: "off", "observe" or "enforce".
-        obstacles: The blockers that prevent "enforce" mode, each with its remedy.
+        obstacles: The problems that prevent "enforce" mode, each with its remedy.
     """
 
     mode: str

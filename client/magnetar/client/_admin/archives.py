@@ -26,8 +26,8 @@ class ArchiveReport:
         messages: The number of messages, including the lost ones.
         size_bytes: The stored size of the messages.
         damaged_objects: The number of objects that were found missing or damaged.
-        replaced_objects: The number of those objects that a verification has replaced.
-        lost_messages: The number of messages in those objects for which there is no intact copy.
+        replaced_objects: The number of missing or damaged objects that a verification has replaced.
+        lost_messages: The number of messages in missing or damaged objects for which there is no intact copy.
         problems: Up to 100 descriptions of damaged objects, and of messages that may be missing.
     """
 
@@ -42,7 +42,11 @@ class ArchiveReport:
 
 
 class ArchiveCalls(AdminCalls):
-    """A broker does the work of these calls. They may take any time, because the timeout applies to each poll."""
+    """The calls that verify and restore archives.
+
+    A broker does the work while the client polls for the result. The client's timeout applies to each poll, so a call
+    as a whole has no time limit.
+    """
 
     async def verify(
         self, topic: str, *, accept_loss: bool = False, dry_run: bool = False, on_progress: OnProgress | None = None
@@ -89,7 +93,8 @@ class ArchiveCalls(AdminCalls):
             topic: The topic's name in the archive.
             as_topic: The name of the new topic, if it differs.
             id: Selects the topic if several have had this name. `magnetar.archive.list_topics` returns the ids.
-            description: The number of the description to use instead of the newest.
+            description: An archive holds numbered snapshots of the topic's metadata, called descriptions. This selects
+                one by its number. The default is the newest.
             accept_loss: Restores the topic without the messages that are missing or damaged.
             dry_run: Reads and verifies the whole archive, and creates nothing.
             on_progress: The same as in `verify`.
@@ -102,7 +107,8 @@ class ArchiveCalls(AdminCalls):
             InvalidArgument: An argument is invalid, or several topics match.
             AlreadyExists: The cluster has a topic with the new name.
             ArchiveDamaged: An object is missing or damaged.
-            OrderRefused: A store cannot be used, or a schema id has another meaning in this cluster.
+            OrderRefused: A store cannot be used, or this cluster uses one of the archive's schema ids for a different
+                schema.
         """
         request = pb.RestoreTopicRequest(
             topic=full_topic(topic if as_topic is None else as_topic),

@@ -141,8 +141,8 @@ class PolicyDescription:
         max_shards: The maximum number of open shards that automatic resharding maintains.
         split_above: The publish rate, in bytes per second, above which a shard is split.
         sources: The origin of each setting, by name: `topic`, `namespace`, `cluster` or `default`.
-        retention: How long acknowledged messages are retained, measured from their publish time. With 0 they are
-            retained no longer than needed.
+        retention: How long acknowledged messages are retained, measured from their publish time. With 0, age alone is
+            no reason to retain them.
         retention_bytes: The maximum bytes of acknowledged messages retained per shard; 0 means no limit. Without
             `retention`, this many bytes are retained regardless of age.
         ttl: The age at which messages count as acknowledged in every subscription; 0 means never.

@@ -109,8 +109,8 @@ class Rebalance(LedgerVerifier):
 
         Args:
             operation: The operation id.
-            active: If true, returns only the replicas that bookies have been told to copy now or, if the operation
-                balances brokers, the shards that have not moved yet.
+            active: If true, returns only the moves that bookies have been told to carry out now. If the operation
+                balances brokers, returns only the moves that have not happened yet.
             skip: The number of moves to omit, for reading later pages.
             count: The maximum number of moves to return, up to 5,000.
         """

@@ -50,7 +50,10 @@ class RebalanceMove:
 
 @dataclass(frozen=True, slots=True)
 class BookieShare:
-    """A bookie's usage before and after a plan, and its even share, in bytes or replicas depending on the goal."""
+    """A bookie's usage before and after a plan, and the usage that it would have in a perfectly even cluster.
+
+    The unit is bytes or replicas, depending on the plan's goal.
+    """
 
     bookie: str
     before: int

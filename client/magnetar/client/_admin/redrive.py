@@ -62,7 +62,7 @@ class _Target(NamedTuple):
 
 
 class Redriving:
-    """One call of `client.admin.topics.redrive`."""
+    """Carries out one call of `client.admin.topics.redrive`."""
 
     def __init__(
         self, client: RedriveClient, dead_topic: str, to: str | None, count: int | None, *, dry_run: bool
@@ -113,7 +113,8 @@ class Redriving:
     async def _unfinished(self, before: dict[int, int]) -> dict[int, int]:
         """Returns the end offset of each shard that still has dead letters.
 
-        If `before` is not empty, only its shards and its end offsets are considered.
+        `before` is an earlier result of this method, or empty. If it is not empty, dead letters that were stored after
+        that earlier call are ignored.
         """
         described = await self._described()
         ends = {cursor.shard: cursor.end_offset for cursor in described.shards if cursor.backlog_messages}

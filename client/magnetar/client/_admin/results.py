@@ -340,10 +340,10 @@ class LedgerLoss:
     """The data that a ledger has lost because no bookie has it.
 
     Attributes:
-        entries: The number of entries up to the last entry that any bookie returns. A ledger that is not closed ends
-            there.
+        entries: The number of entries up to the last entry that any bookie returns. If the ledger is not closed yet,
+            accepting the loss closes it after that entry.
         lost_entries: How many of those entries no bookie returns.
-        lost_messages: The number of messages in the lost entries and after the last entry.
+        lost_messages: The number of messages in the lost entries, plus the lost messages that followed the last entry.
         end_known: If false, the messages after the last entry are not counted, because no broker knows their number.
         needed: Whether the ledger is unusable until the loss is accepted or a bookie comes back.
         waits_for: The bookies that may have the entries but are not responding, each with the reason.
@@ -369,8 +369,8 @@ class BookieDescription:
         ledgers: The number of ledgers with a replica on the bookie.
         bytes: The approximate size of the bookie's entries.
         draining: Whether the bookie is being emptied.
-        copies: The number of pending copies, either of its entries to other bookies or of missing entries to this
-            bookie.
+        copies: The number of pending copies that concern the bookie. They either move its entries to other bookies, or
+            restore entries that it lacks.
         unknown_gaps: Whether the bookie has lost entries and has not yet determined which.
         disk_full_in_s: Seconds until the disk accepts no more messages, at the rate of the last few hours. None if the
             disk is not expected to fill up.
@@ -431,7 +431,8 @@ class RepairStatus:
         stalled: The number of pending copies that are making no progress.
         problems: Some of the reasons why copies are stalled.
         stalled_bookies: For each affected bookie, why a copy of its entries is making no progress.
-        unknown_copies: The number of ledger replicas that bookies keep but that are missing from restored metadata.
+        unknown_copies: The number of ledger replicas that bookies keep although the metadata, which was restored from a
+            backup, does not list them.
         unknown_bytes: The size of the messages in those replicas.
         stalled_copies: The `stalled` count, broken down by reason.
         unknown_archives: With `forget_unknown`, the topics whose archived shards are missing from the metadata. The

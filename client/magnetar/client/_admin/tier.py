@@ -14,7 +14,7 @@ from magnetar.v1 import tier_pb2 as pb
 POLL_FIRST_S = 0.02
 POLL_S_MAX = 1.0
 STALLED_S = 180.0
-"""How long `offload` waits while uploads fail and make no progress. It is longer than the deadline of one upload."""
+"""How long `offload` waits while uploads fail and make no progress. This exceeds the timeout of a single upload."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -76,7 +76,8 @@ class Tier(ArchiveCalls):
 
         Raises:
             InvalidArgument: The location is malformed or contains credentials.
-            OrderRefused: A broker cannot use the store, or the cluster has another store that is not paused and copied.
+            OrderRefused: A broker cannot use the store, or the cluster already has another store. To replace a store,
+                pause tiering and copy the objects to the new location first.
         """
         try:
             location = pb.TierLocation(url=url, region=region, endpoint=endpoint, allow_http=allow_http)

@@ -24,7 +24,8 @@ class BufferWatch:
     """Releases a consumer's buffered messages when the first of them has waited too long.
 
     Args:
-        release: Releases all buffered messages. It does nothing if the brokers cannot be asked to stop delivering.
+        release: Releases all buffered messages. It does nothing if a broker cannot be asked to stop delivering, because
+            that broker would deliver the messages again at once.
     """
 
     def __init__(self, receive_queue: ReceiveQueue, release: Callable[[], bool]) -> None:

@@ -76,7 +76,10 @@ class ConsumerCore(ConsumerStatus, ABC):
         self.run_in_loop: Callable[[Callable[[], object]], object] | None = None
         self.receive_queue = receive_queue
         self.behind: list[Callable[[TopicSlot], Iterable[Message]]] = []
-        """Worker callbacks. Each removes and returns the messages that wait in its worker for the given slot."""
+        """One callback per worker (`QueueConsumer.run`).
+
+        Each removes and returns the messages of the given slot that its worker has taken but not started to handle.
+        """
         self.keyed_worker = asyncio.Lock()
         """A lock that allows only one worker (`QueueConsumer.run`) in key-ordered mode.
 
@@ -255,7 +258,10 @@ class ConsumerCore(ConsumerStatus, ABC):
     # --- called by fetchers ---
 
     def caught_up(self) -> None:
-        """Wakes the application if its next batch was held back for a shard that turns out to have no more messages."""
+        """Handles a broker's report that a shard has no more messages.
+
+        If the receive queue was holding back batches to wait for that shard, the application is woken.
+        """
         if self.receive_queue.is_waiting:
             self.changed.set()
 
@@ -271,7 +277,10 @@ class ConsumerCore(ConsumerStatus, ABC):
         return self.stopped.is_set() or (self.buffer_watch is not None and self.buffer_watch.is_on_demand)
 
     def _release_buffered(self) -> bool:
-        """Releases all buffered messages. Does nothing and returns False if a broker would continue to deliver."""
+        """Releases all buffered messages.
+
+        Does nothing and returns False if a broker cannot be asked to stop delivering.
+        """
         if not all(fetcher.stores_delays for fetcher in self.subscription_fetchers if fetcher.is_open):
             return False
         for batch in self.receive_queue.drop_all():

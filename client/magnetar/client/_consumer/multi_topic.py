@@ -111,7 +111,7 @@ class MultiTopicMember(TopicConsumer):
     """
 
     def __init__(self, whole: SeveralTopics, topic: str, start: metadata_pb2.StartPosition, *, create: bool) -> None:
-        """Raises InvalidArgument."""
+        """Creates a member of the consumer `whole`. Raises InvalidArgument for invalid settings."""
         settings = whole.topic_settings._replace(start=start, create=create, prefetch=whole.prefetch_for_each())
         status = ConsumerStatus(Lifetime("topic", parent=whole.lifetime))
         super().__init__(whole, status, topic, settings, whole.letters_for(topic))
@@ -168,7 +168,7 @@ class SeveralTopics(ConsumerCore):
         adapts: bool,
         **settings: Any,
     ) -> None:
-        """Raises InvalidArgument."""
+        """Validates the settings without opening any topic. Raises InvalidArgument."""
         self._ranks: dict[str, int] = {}
         receive_queue = MultiTopicQueue(self._ranks, self._has_to_wait, chunk_messages)
         super().__init__(lifetime, _shown(topics), receive_queue, **settings)
@@ -296,7 +296,7 @@ class SeveralTopics(ConsumerCore):
         self._fail_without_topics()
 
     async def _open_named(self, topic: str, start: metadata_pb2.StartPosition, *, create: bool) -> None:
-        """Raises MagnetarError."""
+        """Opens a topic that the application listed by name. Raises MagnetarError."""
         part = MultiTopicMember(self, topic, start, create=create)
         try:
             await self._open_part(part)
@@ -339,7 +339,7 @@ class SeveralTopics(ConsumerCore):
         await part.stop()
 
     def _check_capacity(self, layout: Layout) -> None:
-        """Raises InvalidArgument."""
+        """Raises InvalidArgument if this topic's shards would take the consumer beyond SHARDS_MAX."""
         self._shards[layout.topic] = len(layout.shards)
         if self._shards.total() > SHARDS_MAX:
             del self._shards[layout.topic]
@@ -430,7 +430,8 @@ class SeveralTopics(ConsumerCore):
     def prefetch_for_each(self) -> int | None:
         """Returns the prefetch limit of each topic.
 
-        A fixed limit is divided among the topics. An adaptive consumer buffers as many messages as it can handle.
+        A limit that the application set is divided among the topics. Without one, the consumer sizes its buffers by the
+        rate at which it handles messages, so the upper bound is not divided.
         """
         if self.topic_settings.prefetch is None or self._adapts:
             return self.topic_settings.prefetch

@@ -1,8 +1,8 @@
 """The receive queue of a multi-topic consumer.
 
 Topics are served round-robin, one batch at a time. With `by_priority`, each topic has a rank, and a lower rank means a
-higher priority. Batches of the lowest rank come first, even before messages of other topics that were already prepared
-for the application. Other topics also wait while more batches of a lower rank are expected.
+higher priority. Batches of the lowest rank come first, even if `Message` objects have already been created for another
+topic. A topic also waits while the broker of a higher-priority topic may still have messages to deliver.
 
 Pure: this module does no I/O.
 """

@@ -1,10 +1,10 @@
 """Limits how long a consumer's other topics wait for a higher-priority topic.
 
-The broker reports when it has delivered everything, which ends the wait. It sends no such report while it holds
-messages that only other consumers can receive, so each wait also has a timeout. Each delivery restarts that timeout, so
-a high-priority topic that keeps delivering single messages could block the other topics forever. The total waiting time
-is therefore limited too. Once that limit is reached, the other topics are delivered without waiting, for a period equal
-to the total time that they waited.
+The wait ends when the broker reports that it has delivered all messages of the high-priority topic. The broker does not
+send this report while it holds messages that only other consumers can receive, so each wait also has a timeout. Each
+delivery restarts that timeout, so a high-priority topic that keeps delivering single messages could block the other
+topics forever. The total waiting time is therefore limited too. Once that limit is reached, the other topics are
+delivered without waiting, for a period equal to the total time that they waited.
 
 Pure: this module does no I/O.
 """
@@ -31,7 +31,7 @@ class UrgentWait:
         self._paused_until = -inf
 
     def until(self, now: float) -> float:
-        """Returns the time until which another topic, whose batch is next, must wait."""
+        """Returns the time until which the next batch, which belongs to a lower-priority topic, must wait."""
         if now < self._paused_until:
             return now
         if self._began is None:

@@ -40,7 +40,7 @@ class PublishOrder:
             self.append(batch)
 
     def missing(self) -> set[int]:
-        """Returns the shards that the queued batches of other shards are waiting for."""
+        """Returns the shards that must deliver, or report that they are empty, before a batch can be chosen."""
         return set(self._awaited()) - self._by_shard.keys() - self.silent if self._by_shard else set()
 
     def pass_over(self, shards: Iterable[int]) -> None:

@@ -48,8 +48,9 @@ class ReceiveQueue:
     Attributes:
         messages: The next message objects. Callers take from this iterator and call `load` when it is exhausted. It is
             emptied before it is replaced, so an old reference to it never yields a dropped message.
-        fetched: The messages that a blocking consumer has taken ahead of the application, to avoid a slow thread switch
-            for each message. This is the only part of the queue that the application's threads use.
+        fetched: The messages that a blocking consumer has prefetched for the application's threads. Prefetching avoids
+            a slow thread switch for each message. This is the only part of the queue that the application's threads
+            use.
         has_schemas: Returns whether the values of a batch can be decoded now. If not, the batch stays queued and
             `is_waiting` is set.
     """
@@ -95,9 +96,11 @@ class ReceiveQueue:
         return bool(chunk)
 
     def take(self, messages_max: int, before: Sequence[Message] = ()) -> list[Message]:
-        """Returns the available messages, at most `messages_max` including the ones that the caller took `before`.
+        """Returns the available messages.
 
-        Raises the same errors as `load`, but first returns the messages that precede the failure.
+        `before` is the number of messages that the caller has already taken, and counts toward `messages_max`. If a
+        batch cannot be decoded, the messages that precede it are returned first, and the next call raises
+        MagnetarError.
         """
         if not before:
             self._raise_failure()

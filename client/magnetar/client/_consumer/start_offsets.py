@@ -1,4 +1,4 @@
-"""Resolves a start position given as messages into a start offset for each shard.
+"""Converts a start position that consists of a message id or of offsets into a start offset for every shard.
 
 This applies to readers and new subscriptions.
 

@@ -1,5 +1,7 @@
 """Lets workers react to stop signals without disabling the signal handlers of the surrounding program.
 
+A *worker* is one call of `QueueConsumer.run`.
+
 1. A signal stops every running worker. A handler that the program installed earlier is called too. Python's default
    handlers are not called, because they would end the program before the workers have finished their messages.
 2. When the last worker returns, the earlier handler is restored, unless the program has installed another one since.
@@ -32,7 +34,7 @@ class _StopHandler:
 
     def __call__(self, number: int, frame: FrameType | None) -> None:
         if not self.callbacks and self.is_installed(number):
-            # The program replaced this handler, and put it back after the workers had returned.
+            # No worker is running, but the program has reinstalled this handler, which it had saved earlier.
             signal.signal(number, self.former)
             signal.raise_signal(number)
             return

@@ -126,7 +126,10 @@ class TopicConsumer:
         self.status = status
         self.fetchers: dict[int, ShardFetcher] = {}
         self.starts: Mapping[int, metadata_pb2.StartPosition | None] = {}
-        """A reader's start position per shard, or None to skip the shard. Other initial shards use `start`."""
+        """A reader's start position in each shard, or None to skip the shard.
+
+        Shards that are not listed use the consumer's `start` if they existed when the reader was opened.
+        """
         self._cluster, self._kind, self._start, self._create, self._prefetch, self.only = settings
         self._layout = Layout(topic, 0, ())
         self._first = self._open = frozenset[int]()
@@ -177,7 +180,7 @@ class TopicConsumer:
         return sum(fetcher.passed_messages for fetcher in self.fetchers.values()) if is_new else 0
 
     async def _opened(self, shards: Callable[[], Iterable[int]]) -> None:
-        """Waits until these shards are open and the layout contains all of the subscription's shards.
+        """Waits until the fetchers of these shards are connected, and the client knows all shards of the subscription.
 
         Raises MagnetarError.
         """

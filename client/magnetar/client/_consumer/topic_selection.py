@@ -1,12 +1,12 @@
 """Decides which topics a multi-topic consumer reads, and where it starts in topics that appear.
 
 1. Named topics are read right away. Patterns add other topics as a broker reports them.
-2. A topic that is newer than the consumer group is read from its first message, because no consumer in the group has
-   seen it. The group consists of all consumers with the same subscription name, and its age is that of the oldest
-   subscription with that name. Ages are measured in revisions of the metadata store, because the clocks of different
-   machines can disagree.
-3. Any other topic is read from the consumer's start position, even if another consumer started a moment ago and has not
-   yet subscribed to it.
+2. A topic that is newer than the consumer group is read from its first message, because the group must not miss what
+   was published before it discovered the topic. The *group* consists of all consumers with the same subscription name.
+   Each topic has its own subscription of that name, and the group is as old as the oldest of them. Ages are measured in
+   revisions of the metadata store, because the clocks of different machines can disagree.
+3. A topic that is older than the group is read from the consumer's start position. This also applies if the group began
+   only a moment ago, and its first consumer has not yet subscribed to the topic.
 4. A topic that is deleted and created again counts as a different topic.
 
 Pure: this module does no I/O.

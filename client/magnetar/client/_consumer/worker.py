@@ -36,7 +36,7 @@ LEFT_RUNNING_MAX = 100
 """Limit on handlers that may never finish and do not count against the concurrency. Each occupies a thread."""
 
 LEFT_RUNNING = "left running"
-"""The placeholder slot of a handler that was left running. No message waits for this slot."""
+"""The placeholder slot of a handler that still runs after its message was released. No message waits for this slot."""
 
 MessageT = TypeVar("MessageT")
 
@@ -66,7 +66,7 @@ class Workload(Generic[MessageT]):
 
     @property
     def is_stuck(self) -> bool:
-        """Whether handlers that were left running use up all the capacity."""
+        """Whether all capacity is used by handlers that still run after their messages were released."""
         return self.left_running >= self._concurrency + LEFT_RUNNING_MAX
 
     def took(self, message: MessageT, slot: Hashable) -> bool:

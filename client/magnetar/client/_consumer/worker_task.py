@@ -41,16 +41,16 @@ CANCEL_S = 5.0
 
 
 Handler = Callable[[Message], object]
-"""`async def`, which runs as a task, or `def`, which runs in a thread."""
+"""A message handler. An `async def` runs as a task, and a plain `def` runs in a thread."""
 
 log = logging.getLogger("magnetar.client")
 
 
 class WorkerTask:
-    """One call of `QueueConsumer.run`."""
+    """Carries out one call of `QueueConsumer.run`."""
 
     def __init__(self, core: ConsumerCore, handle: Handler, concurrency: int, grace_s: float) -> None:
-        """Raises InvalidArgument."""
+        """Validates the arguments of `run`. Raises InvalidArgument."""
         if not callable(handle):
             raise InvalidArgument(f"run() takes a function that handles a message (type=`{type(handle).__name__}`)")
         if isgeneratorfunction(handle) or isasyncgenfunction(handle):
@@ -167,12 +167,15 @@ class WorkerTask:
                 source.pause(message.batch, message.index)
 
     def _waiting_behind(self, slot: TopicSlot) -> list[Message]:
-        """Removes and returns the messages that wait behind a released message of this slot, to be released too."""
+        """Removes and returns the waiting messages of this slot.
+
+        An earlier message of the slot was released, so the caller releases these too, to keep their order.
+        """
         self._capacity.set()
         return self._workload.release(slot)
 
     def _slot_of(self, message: Message) -> TopicSlot | None:
-        """Returns the slot in whose order the message is handled, or None if it need not wait for any message."""
+        """Returns the message's topic and slot if it must be handled in order, and None otherwise."""
         if not self._core.key_ordered:
             return None
         with suppress(MagnetarError):  # A message that cannot be decoded may have a key, so keep it in order.

@@ -27,10 +27,10 @@ _NONE: Iterator[Any] = iter(())
 
 
 class YieldBudget(Generic[T]):
-    """A run of messages that are received without any check.
+    """A number of messages that the application may receive without any check in between.
 
-    Without checks, the consumer would not notice that its time slice has ended, or that one of the client's objects has
-    failed or been closed. Each of these events therefore revokes the budget.
+    During a budget, the consumer would not notice by itself that its time slice has ended, or that one of the client's
+    objects has failed or been closed. Each of these events therefore revokes the budget.
 
     Attributes:
         messages: The messages that may be received before the next `begin`. This is an iterator because a counter would

@@ -27,10 +27,13 @@ form a larger group.
 """
 
 RANGES_PER_GROUP_MAX = 10_000
-"""This many ranges take about 200 KiB in a frame."""
+"""The maximum number of offset ranges in one group. This many take about 200 KiB in a request."""
 
 KEPT_BACK = -1
-"""A marker used in place of a delivery count: the application nacked the message, and the client holds it for a while.
+"""A marker that replaces a message's delivery count in a `Hold`.
+
+It means that the application has nacked the message, and that the client waits out the delay before it tells the
+broker.
 """
 
 OffsetRange = tuple[int, int]
@@ -41,7 +44,7 @@ class AckGroup(Completion):
     """Acknowledgements for one shard that are confirmed by a single response.
 
     Attributes:
-        announced: Whether the stream has been woken to send this group.
+        announced: Whether the task that writes to the connection has been woken to send this group.
         floor: All lower offsets are acknowledged. 0 acknowledges nothing.
         offsets: Individually acknowledged offsets, in call order.
         ranges: Individually acknowledged offset ranges, ascending and disjoint.
@@ -83,8 +86,7 @@ class ShardAcks:
         self.are_late = False
         """Whether the application has acknowledged out of order since the last seek.
 
-        This is the case if a group had a lower floor than an earlier group, which had therefore already covered its
-        messages.
+        This is the case if a cumulative acknowledgement had a lower offset than an earlier one.
         """
         self.open = AckGroup()
         self._again: deque[AckGroup] = deque()
@@ -174,8 +176,9 @@ class Hold:
 
     Attributes:
         left: The number of held messages.
-        counts: The number of earlier deliveries of each redelivered message. The application may still be processing an
-            earlier attempt, and finishing that attempt must not finish the current attempt.
+        counts: The number of earlier deliveries of each redelivered message. The count identifies the delivery. The
+            application may still be processing an earlier delivery of the same message, and acknowledging or nacking
+            that delivery must not affect the current one.
         arrived_s: When the last message arrived, in event loop time. Only a BufferWatch sets this.
     """
 
@@ -248,7 +251,7 @@ class Holds:
         return sum(hold.left for hold in self._by_offset.values())
 
     def of(self, first_offset: int, count: int) -> Hold:
-        """The hold on the batch at this offset."""
+        """Returns the hold of the batch that starts at this offset, and creates the hold if there is none."""
         hold = self._by_offset.get(first_offset)
         if hold is None or len(hold.mask) != count:
             hold = self._by_offset[first_offset] = Hold(first_offset, count)
@@ -263,7 +266,7 @@ class Holds:
         self._by_offset.clear()
 
     def ranges(self, also: Iterable[OffsetRange] = ()) -> list[OffsetRange]:
-        """All held offsets and the given ones, ascending and disjoint."""
+        """Returns all held offsets together with the ranges in `also`, as ascending and disjoint ranges."""
         return merged([*(r for hold in self._by_offset.values() for r in hold.ranges()), *also])
 
 
@@ -338,9 +341,9 @@ class AdaptiveBudget(CreditBudget):
     The budget starts at one message and at most doubles with each grant. Slow jobs therefore do not queue up at one
     consumer while other consumers are idle, and fast jobs are delivered in batches.
 
-    The budget never falls below the number of messages that the application takes at a time. This matters if the
-    application needs over a second for a batch of any size. It then takes less than one batch per second, so the budget
-    would keep shrinking until each batch had one message.
+    The budget never falls below the number of messages that the application takes at a time. Consider an application
+    that needs two seconds for each `receive_batch` result, whatever its size. In one second it takes only half of what
+    is buffered. Without the lower bound, the budget would keep halving until each result had one message.
     """
 
     __slots__ = ("_granted_s", "_messages_max")

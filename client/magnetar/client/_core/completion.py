@@ -54,7 +54,7 @@ class Completion:
 
 
 class Both(Completion):
-    """Ends when both parts have ended, with the first error."""
+    """A completion that ends when two other completions have both ended. It has the first error of the two, if any."""
 
     __slots__ = ("_parts",)
 

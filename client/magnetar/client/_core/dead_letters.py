@@ -25,16 +25,16 @@ AFTER_MAX = 1000
 UNSEEN_AFTER_MIN = 3
 """The minimum number of deliveries before a message can become a dead letter without reaching the application.
 
-A harmless message may be prefetched together with a poison message that crashes the consumer. Both then use up two
-deliveries before the broker starts to deliver them one at a time. The harmless message must still get that separate
-attempt.
+A harmless message may be prefetched together with a poison message that crashes the consumer. After two such crashes,
+the broker delivers the suspect messages one at a time. The harmless message has used up two deliveries by then, and
+must still get the third, in which it is alone.
 """
 
 AGAIN_S_MAX = 1800.0
-"""The cap on the retry backoff.
+"""The longest delay before a failed dead-letter copy is retried.
 
-Retries must come within an hour. After that the dead letter topic's shard no longer remembers the producer of the first
-copy, and would store a duplicate.
+The retry must come within an hour. After an hour, the dead letter topic's shard no longer remembers the producer id of
+the first copy, and would store a duplicate.
 """
 
 REASON_CHARACTERS_MAX = 500
@@ -50,9 +50,11 @@ PROPERTIES = frozenset({TOPIC, SUBSCRIPTION, ID, DELIVERIES, REASON, TIME})
 """The properties that a dead letter has in addition to those of the original message."""
 
 KAFKA_RECORD = "dead-letter.kafka-record"
-"""Marks a copy whose payload is not the message's value. It holds the message's index in its Kafka record batch.
+"""The property that marks a dead letter whose payload is not the original message's value.
 
-Unlike PROPERTIES, it stays on a republished message, whose payload is still not the original value.
+This happens if a message in a Kafka record batch cannot be decoded, or is too large to copy. The property holds the
+message's index in that record batch. Unlike PROPERTIES, it stays on a republished message, whose payload is still not
+the original value.
 """
 
 

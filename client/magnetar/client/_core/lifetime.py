@@ -63,8 +63,8 @@ class _State(Enum):
 class TimeSlice:
     """A period during which the client's event loop runs only one caller.
 
-    A time slice starts when a call has verified that it runs in the right loop. Later calls from the same thread skip
-    that check, which costs a system call in Python 3.11.
+    The period ends when the caller yields to other tasks. It starts when a call has verified that it runs in the right
+    loop. Later calls from the same thread skip that check, which costs a system call in Python 3.11.
 
     Attributes:
         loop: The only event loop in which the client can be used. None before the client is entered.

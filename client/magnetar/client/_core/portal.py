@@ -155,7 +155,8 @@ class Portal:
         self._loop.close()
 
     def _drain(self) -> None:
-        # Clear the flag first: later posts then schedule another call, and earlier posts are handled here.
+        # Clear the flag before running the functions. A function that is posted after this line schedules another run
+        # of this method, and one that was posted before it is run below.
         self._scheduled = False
         while self._posted:
             self._posted.popleft()()
@@ -189,7 +190,11 @@ async def _cancel_all() -> None:
 _calls: ContextVar[tuple[SimpleQueue[Callable[[], None] | None], list[Callable[[], None]]]] = ContextVar(
     "magnetar_calls"
 )
-"""The callbacks that a thread must run while it waits for a coroutine, and the functions that end the wait for each."""
+"""The state of a thread that waits in `run_with_calls`.
+
+The queue holds the callbacks that the thread must run. The list holds, for each callback, a function that wakes the
+task that waits for it.
+"""
 
 
 def call_back(function: Callable[[], object]) -> asyncio.Future[None]:

@@ -34,9 +34,9 @@ class AckTimeoutFetcher(QueueFetcher):
         self._timeout_s = ack_timeout_s
         self._deadlines: AckDeadlines[tuple[MessageBatch, int]] = AckDeadlines(ack_timeout_s)
         self._late: dict[int, int] = {}
-        """For each message that was nacked on timeout, by offset, the redelivery count of its last timed-out attempt.
+        """The messages that were nacked on timeout: the redelivery count of the last timed-out attempt, by offset.
 
-        The message may have been redelivered here while the application still works on that attempt.
+        The application may still be working on that attempt, even if the message has been redelivered to this consumer.
         """
         self._check_timer: asyncio.TimerHandle | None = None
 
@@ -84,8 +84,8 @@ class AckTimeoutFetcher(QueueFetcher):
 
     def set_aside_one(self, batch: MessageBatch, index: int, delay_s: float) -> tuple[Completion, bool]:
         if self._is_late(batch, index):
-            # The message was nacked on timeout, and the application now gives up on it. Its dead-letter copy is stored
-            # anyway, which finishes the message.
+            # The message was already nacked on timeout, and the application now gives up on it. Report it as held, so
+            # that its dead-letter copy is stored and the message is then acknowledged.
             del self._late[batch.offsets[index]]
             return nothing_to_do(), True
         return super().set_aside_one(batch, index, delay_s)

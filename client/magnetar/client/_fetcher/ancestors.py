@@ -51,14 +51,14 @@ class Ancestors:
     Attributes:
         _parents: For each shard, its parents that are in the layout.
         _ends: The ends of the sealed shards that the application has taken completely.
-        _left: The shards in `_ends` that have unacknowledged messages.
+        _left: The shards in `_ends` that are not fully consumed.
         _withdrawn: The shards in `_ends` whose messages another consumer may get, so that their children must not be
             opened as followed.
         _reached: The shards whose ancestors have all been taken and not withdrawn.
         _waiting: The shards that are open but deliver nothing to this consumer.
         _followed: The children that were opened as followed, each with the seek count.
-        _clear: The shards that delivered to this consumer without being followed, which means that their brokers knew
-            that all ancestors are fully consumed.
+        _clear: The shards that delivered to this consumer although they were not opened as followed. Such a delivery
+            proves that all ancestors of the shard are fully consumed.
         _checked: The shards whose ancestors need no acknowledgement. Without this cache, every acknowledgement would
             visit all ancestors.
     """
@@ -159,7 +159,7 @@ class Ancestors:
     def acknowledged_first(self, shard_id: int, seeks: int) -> list[tuple[int, int]]:
         """Returns the ancestors, with their end offsets, to acknowledge before a message of this shard.
 
-        `seeks` is the number of seeks that the subscription had had when the application took the message.
+        `seeks` is the subscription's number of seeks at the time when the application took the message.
         """
         if shard_id in self._clear or shard_id in self._checked or not self._parents.get(shard_id):
             return []

@@ -54,7 +54,7 @@ class AssignmentTask:
     """Reports assignment changes to `on_shards`, and then calls `on_released` with each released shard."""
 
     def __init__(self, on_shards: OnShards, on_released: Callable[[int], None]) -> None:
-        """Raises InvalidArgument."""
+        """Validates the callback. Raises InvalidArgument if it is not callable."""
         if not callable(on_shards):
             raise InvalidArgument(
                 "on_shards must be a function of two lists, the gained and the released shards "
@@ -83,7 +83,10 @@ class AssignmentTask:
         return self._call is not None or self._assignment.has_changed
 
     def knows_to_have(self, shard_id: int) -> bool:
-        """Returns whether the shard's release is still unannounced, or `on_shards` has not yet returned for it."""
+        """Returns whether the application may still believe that it has this shard, which it has lost.
+
+        This is the case until the `on_shards` call that reports the release has returned.
+        """
         return shard_id in self._releasing or self._assignment.is_leaving(shard_id)
 
     async def announce(self) -> None:

@@ -102,7 +102,7 @@ class DeadLetters:
         subscription: str,
         longest_backoff_s: float,
     ) -> None:
-        """Raises InvalidArgument."""
+        """Validates the settings. Raises InvalidArgument if the dead-letter topic is invalid."""
         self.topic = settings.topic_for(topic, subscription)
         self.after = settings.after
         self._cluster = cluster
@@ -248,10 +248,11 @@ class DeadLetters:
     ) -> None:
         """Stores a copy of the message, or of its compressed Kafka record batch if the message cannot be copied."""
         if batch.has_undecodable_records:
-            # A record batch may contain very many messages, so only the dead letter of the delivery's first message
-            # contains the batch. No data is lost that way: if storing that dead letter fails, the message stays
-            # unacknowledged. The lowest unacknowledged message of a batch always comes first in its next delivery, so
-            # the batch cannot be fully acknowledged before a copy of it is stored.
+            # A record batch may contain very many messages, and copying it once for each would be too expensive. Only
+            # the dead letter of the delivery's first message therefore contains the record batch. No data is lost that
+            # way. If storing that dead letter fails, the first message stays unacknowledged. It is then the first
+            # message of the batch's next delivery too, so the batch cannot be fully acknowledged before a copy of it is
+            # stored.
             await self._store(_undecoded(batch, index, with_records=index == 0), attempt, reason, deliveries)
             return
         try:

@@ -122,10 +122,11 @@ class ShardNacks:
         return bool(self._queued)
 
     def overtaking(self, offsets: Sequence[int], slots: Sequence[int]) -> set[int]:
-        """Returns the slots of arriving messages that the broker sent before it knew of an earlier nack in the slot.
+        """Returns the slots in which an arriving message would overtake a nacked message.
 
-        If an arriving message belongs to a nack group, the broker knew of that group and of all groups sent before it.
-        The broker also knows of the groups that an open request listed.
+        This happens if the broker sent the message before it learned of the nack. If an arriving message is itself in a
+        nack group, the broker knew of that group and of all groups sent before it. The broker also knew of the groups
+        that were listed in the request that opened the shard.
         """
         sent = list(self._in_flight.values())
         known = next((at for at in reversed(range(len(sent))) if sent[at].has_any(offsets)), -1)
@@ -193,7 +194,7 @@ class ShardNacks:
         return list(self._named)
 
     def end_named(self, groups: Iterable[NackGroup]) -> None:
-        """Removes these listed groups, which the broker has stored."""
+        """Removes groups that were listed in the request that opened the shard, once the broker has stored them."""
         ended = set(map(id, groups))
         self._named = [group for group in self._named if id(group) not in ended]
 

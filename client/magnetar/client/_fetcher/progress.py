@@ -9,7 +9,7 @@ handle these events:
 - `stood_by`: Another consumer became the active consumer.
 - `seek`: The application repositions the subscription. The broker's response is `seeked` or `seek_failed`.
 - `seek_above`: The application repositions the subscription, and this shard is sealed (split or merged). The client
-  sends the seek only to open shards, and this shard's broker learns of it from the subscription's record.
+  sends no seek request for sealed shards, and this shard's broker learns of it from the subscription's record.
 - `sought`: Another client repositioned the subscription.
 - `acked`: Acknowledgements became durable.
 
@@ -100,7 +100,8 @@ class SubscriptionProgress:
         acks: The unconfirmed acknowledgements.
         seeks: The unconfirmed seeks, oldest first.
         times_sought: The number of seeks of the whole subscription that the shard has applied.
-        _awaited: The expected seek count. While `times_sought` is lower, deliveries predate a seek.
+        _awaited: The number of seeks that the subscription is known to have had. While `times_sought` is lower, the
+            shard has not applied the last seek, and its deliveries come from the old position.
         _epoch: The broker's cursor epoch. A delivery with a higher epoch comes from a different position. Each owner of
             the shard keeps its own count.
         _dropped: The highest cursor epoch of a delivery that was dropped because of an unconfirmed seek.
@@ -134,14 +135,14 @@ class SubscriptionProgress:
         return self._void_all() if self.is_moving else Void.NONE
 
     def was_sought(self) -> None:
-        """Records that another client made a seek in this shard while it was not open here.
+        """Records that another client made a seek in this shard while this consumer did not have the shard open.
 
-        The next `opened` event treats it like a seek of the whole subscription.
+        The next `opened` event treats that seek like a seek of the whole subscription.
         """
         self.times_sought = -1
 
     def stay(self) -> None:
-        """Records that the seek reached no other shard after all.
+        """Reverses `seek_above`, because the seek failed in all shards to which it was sent.
 
         The caller must reopen this shard, so that the deliveries that were dropped for the seek arrive again.
         """
@@ -188,7 +189,8 @@ class StreamPosition(SubscriptionProgress):
         next: Everything below this offset has already arrived or is not for this consumer.
         received: The application has received everything below this offset.
         floor: The ack floor. Everything below this offset is durably acknowledged.
-        given: The highest value of `received` since the last seek. IDs below it refer to messages that are not void.
+        given: The highest value of `received` since the last seek. Only offsets below it can be acknowledged by message
+            ID.
         given_max: The highest value that `received` has ever had, including before seeks.
         standby: Whether another consumer was active when the shard was opened, and nothing has been delivered since.
     """
@@ -383,7 +385,8 @@ class QueueHoldings(SubscriptionProgress):
     ) -> Void:
         """Handles the response to an open request. The request listed the held messages, and the broker sends the rest.
 
-        If another client made a seek in the meantime, that list was void, and the shard must be reopened.
+        If another client made a seek in the meantime, the list is out of date and would keep the broker from
+        redelivering those messages. The shard must then be reopened.
         """
         is_first, self._epoch, self._dropped = not self._epoch, cursor_epoch, 0
         return self._void_all() if self._applied(times_sought) and not is_first and not self.seeks else Void.NONE

@@ -191,7 +191,10 @@ class QueueFetcher(SubscriptionFetcher):
         return group
 
     def withhold(self, slots: Set[int]) -> None:
-        """Releases the unreceived messages of these slots, so that they are redelivered after the failed ones."""
+        """Releases the messages of these slots that the application has not received yet.
+
+        An earlier message of each slot was nacked, and these messages must be redelivered after it.
+        """
         for batch in self._consumer.drop_slots(self, slots) if slots else ():
             self.release(batch)
 

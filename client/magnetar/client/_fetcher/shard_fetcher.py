@@ -131,9 +131,11 @@ class FetcherOwner(Protocol):
         """Reports that everything below `floor` in the fetcher's shard is durably acknowledged."""
 
     def acknowledge_ancestors(self, fetcher: ShardFetcher, seeks: int) -> list[Completion]:
-        """Acknowledges the shard's ancestors up to the ends that the application took under this seek count.
+        """Acknowledges each ancestor of the shard up to its end.
 
-        Returns the completions that must end before an acknowledgement is sent for the fetcher's own shard.
+        Only ancestors that the application took to their ends while the subscription had `seeks` seeks are
+        acknowledged. Returns the completions that must end before an acknowledgement is sent for the fetcher's own
+        shard.
         """
 
     def is_next(self, shard_id: int) -> bool:
@@ -216,7 +218,10 @@ class ShardFetcher(ShardLink[ConsumeStream]):
 
     @property
     def has_given_all(self) -> bool:
-        """Whether the application has taken everything stored, counting created message objects as taken."""
+        """Whether the application has taken every stored message.
+
+        A message counts as taken once its object is created.
+        """
         return self._is_active and self.is_caught_up and self._credits.all_taken
 
     def start(self) -> None:
@@ -433,9 +438,9 @@ class ShardFetcher(ShardLink[ConsumeStream]):
         """Stops the fetcher because its shard was deleted, as none of its messages are needed any more.
 
         Args:
-            may_come_back: Whether the shard may still exist. This is the case if it is missing only because a broker
-                reports a topic with the same name but an earlier creation time. Either that broker has stale metadata,
-                or the clock of the broker that created the current topic is behind.
+            may_come_back: Whether the shard may still exist. This is the case if a broker reports a different topic
+                with the same name, whose creation time is earlier than that of the known topic. The report may be
+                stale. But it may also describe a newer topic that was created by a broker whose clock is behind.
         """
         self.abandon()
 
@@ -502,7 +507,7 @@ class ReaderFetcher(ShardFetcher):
 
     @property
     def position(self) -> ShardPosition:
-        """The application's position, counting created message objects as received."""
+        """The application's position. A message counts as received once its `Message` object is created."""
         progress = self._progress
         if progress.next is None:
             return ShardPosition(self._consumer.start_of(self).offset, at_end=False)

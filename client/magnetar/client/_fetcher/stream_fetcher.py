@@ -84,7 +84,8 @@ class StreamFetcher(SubscriptionFetcher):
             self._leave_to_others()
 
     def _lost(self) -> None:
-        # The application continues with the messages that it has. The shard's next owner requests the release again.
+        # The connection is lost, so forget the request to release the shard. The application continues with the
+        # messages that it has, and the broker repeats the request after the shard is reopened.
         self._forget_release()
         super()._lost()
 

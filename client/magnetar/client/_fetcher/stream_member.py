@@ -13,7 +13,7 @@ RELEASE_TIMEOUT_S_MAX = 86_400
 
 
 class StreamMember(NamedTuple):
-    """The values that a stream consumer sends, in fields of the same names, whenever it opens a shard."""
+    """The values that a stream consumer sends whenever it opens a shard. The request's fields have the same names."""
 
     started_us: int
     release_timeout_ms: int = 0

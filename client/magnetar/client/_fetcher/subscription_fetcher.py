@@ -54,7 +54,10 @@ class SubscriptionFetcher(ShardFetcher):
         self._finish_id = 0
         self._dead = False
         self._end_error: MagnetarError | None = None
-        """The error for acknowledgements made after the fetcher has ended, or None if the messages are not needed."""
+        """The error for acknowledgements that are made after the fetcher has ended.
+
+        None if such acknowledgements succeed, because the shard was deleted and its messages are not needed.
+        """
         self._subscription_id = 0
         self._positions = 0
         """The number of seeks that the shard's cursor has had."""
@@ -179,7 +182,7 @@ class SubscriptionFetcher(ShardFetcher):
 
     @property
     def names_attempts(self) -> bool:
-        """Whether the broker has sent the IDs that distinguish one attempt to process a message from another."""
+        """Whether the broker has sent the IDs from which a dead letter's `Attempt` is built."""
         return self._subscription_id != 0
 
     @property
@@ -308,8 +311,8 @@ class SubscriptionFetcher(ShardFetcher):
         if self._finish is not None and self._finish_id == result.request_id:
             refused = BrokerError.of(result.error) if result.HasField("error") else None
             if refused is None and self._acks:
-                # The shard was released before the acknowledgements arrived, so the broker dropped them and had nothing
-                # to close.
+                # The broker gave up the shard before the acknowledgements arrived, and dropped them. It still confirms
+                # the close request, because the handle no longer exists.
                 refused = unavailable("acknowledgements were not confirmed before their handle was closed")
             if refused is not None and not refused.final:
                 # Unconfirmed acknowledgements are sent to the next owner, followed by a new close request.
@@ -363,9 +366,11 @@ class SubscriptionFetcher(ShardFetcher):
     # --- ancestors ---
 
     def follow(self, seeks: int | None) -> None:
-        """Reopens the shard because the application has taken all ancestors to their ends under this seek count.
+        """Reopens the shard as followed or as not followed (see `ancestors.py`).
 
-        If `seeks` is None, an ancestor is unfinished again. The shard then waits, and so do its buffered messages.
+        If the application has taken all ancestors to their ends, `seeks` is the subscription's number of seeks at that
+        time. If `seeks` is None, an ancestor is unfinished again, and the application gets no more messages of this
+        shard for now, not even the buffered ones.
         """
         self._followed = seeks
         if seeks is None:

@@ -13,7 +13,7 @@ _MODE_OF: dict[int, AccessMode] = {number: mode for mode, number in _MODES.items
 
 
 def action_from_message(number: int) -> Action:
-    """Raises DamagedRecord."""
+    """Converts a protobuf enum value to an action. Raises DamagedRecord if the value is unknown."""
     if number not in _ACTION_OF:
         raise DamagedRecord(f"this server does not know the action: upgrade this server (action=`{number}`)")
     return _ACTION_OF[number]
@@ -31,7 +31,7 @@ def grant_to_message(grant: GrantRecord) -> pb.Grant:
 
 
 def grant_from_message(message: pb.Grant) -> GrantRecord:
-    """Raises DamagedRecord."""
+    """Converts a protobuf message to a grant. Raises DamagedRecord if an action is unknown."""
     return GrantRecord(
         principal=message.principal,
         topics=message.topics,
@@ -82,7 +82,7 @@ def encode_token(token: TokenRecord) -> bytes:
 
 
 def decode_token(data: bytes) -> TokenRecord:
-    """Raises DamagedRecord."""
+    """Decodes a stored token. Raises DamagedRecord."""
     message = parse_record(pb.Token, data)
     return TokenRecord(
         token_id=message.token_id,
@@ -109,7 +109,7 @@ def mode_to_message(mode: AccessMode) -> pb.AccessMode:
 
 
 def mode_from_message(number: int) -> AccessMode:
-    """Raises DamagedRecord."""
+    """Converts a protobuf enum value to an access mode. Raises DamagedRecord if the value is unknown."""
     if number == pb.ACCESS_MODE_UNSPECIFIED:
         return AccessMode.OFF
     if number not in _MODE_OF:
@@ -122,5 +122,5 @@ def encode_mode(mode: AccessMode) -> bytes:
 
 
 def decode_mode(data: bytes) -> AccessMode:
-    """Raises DamagedRecord."""
+    """Decodes the stored access mode. Raises DamagedRecord."""
     return mode_from_message(parse_record(pb.AccessSettings, data).mode)

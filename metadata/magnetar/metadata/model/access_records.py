@@ -20,7 +20,10 @@ class Action(Enum):
 
 
 OF_THE_CLUSTER = frozenset({Action.VIEW, Action.OPERATE})
-"""Cluster-wide actions. They can be granted only on all topics, and only by a caller with `operate`."""
+"""The actions that apply to the whole cluster.
+
+A grant with one of these actions must cover all topics, and only a caller with the `operate` permission may issue it.
+"""
 
 
 class AccessMode(Enum):
@@ -38,7 +41,7 @@ class GrantRecord:
 
     Attributes:
         topics: A "tenant/namespace/topic" pattern. Each part is a name, a prefix pattern such as "in-*", or "*".
-        subscriptions: A single pattern part that selects the subscriptions to which `consume` applies.
+        subscriptions: A name, a prefix pattern or "*", which selects the subscriptions to which `consume` applies.
     """
 
     principal: str

@@ -427,9 +427,9 @@ def decode_operation(data: bytes) -> Operation:
 
 
 def encode_moves(moves: Sequence[Move]) -> bytes:
-    """Encodes a page of moves.
+    """Encodes a page of a rebalance's moves.
 
-    Each server name is stored only once, because a thousand moves repeat the same few names.
+    Each server name is stored only once, because a page has up to a thousand moves between the same few servers.
     """
     names = sorted({name for move in moves for name in (move.source, move.target)})
     numbers = {name: number for number, name in enumerate(names)}

@@ -7,6 +7,9 @@ in numeric order. A part of a key is never empty and never contains a `/`, so th
 the table, CAS stands for compare-and-set, `<t>/<n>` for tenant and namespace, and the last column says when the key is
 deleted. `records.py` explains the records.
 
+A *leased* key is deleted when the lease of the server that wrote it expires. A *claimer* is a broker that is taking
+ownership of a shard. The *runner* of a rebalance operation is the server that executes it.
+
 key                                 record                      written by                          deleted
 instance                            instance id, text           first server of the cluster, CAS    never
 restored                            Restored                    a restore, before all others        by an operator
@@ -235,7 +238,10 @@ class Keyspace:
         return self._key(KeyKind.INSTANCE)
 
     def restored(self) -> str:
-        """Returns the key that marks metadata as restored from a backup, and thus as possibly lacking some ledgers."""
+        """Returns the key that marks the metadata as restored from a backup.
+
+        Restored metadata does not list the ledgers that were created after the backup.
+        """
         return self._key(KeyKind.RESTORED)
 
     def tenant_isolation(self) -> str:

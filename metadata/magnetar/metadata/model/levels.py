@@ -19,7 +19,7 @@ ELASTIC = "elastic"
 """Shards split and merge while their topic is in use."""
 
 LOSSES = "losses"
-"""Readers skip the placeholders that substitute for lost entries."""
+"""Consumers skip the placeholder entries that replace lost entries."""
 
 DELIVERY = "delivery"
 """Brokers store how often messages were delivered, and until when they are delayed."""
@@ -31,7 +31,7 @@ KAFKA = "kafka"
 """Kafka clients publish and read: topics have partitions, and batches in Kafka's format."""
 
 SCHEMAS = "schemas"
-"""Brokers keep schemas of messages."""
+"""Brokers provide a schema registry."""
 
 VIEW = "view"
 """A grant can give view-only access to the cluster."""
@@ -40,7 +40,7 @@ SCHEMA_MODES = "schema-modes"
 """The schema registry has modes, imported ids, the setting `normalize`, and subjects that are not topic names."""
 
 CLOCK_CHECKPOINT = "clock-checkpoint"
-"""A single host stores the time regularly, to detect a jump of its clock across a restart."""
+"""A cluster on a single host stores the time regularly, to detect a jump of its clock across a restart."""
 
 LIMITS = "limits"
 """Brokers enforce the limits of namespaces and principals."""
@@ -49,7 +49,7 @@ TIMESTAMP_BOUNDS = "timestamp-bounds"
 """The record of a segment has bounds for the timestamps of its messages."""
 
 PLACEMENT = "placement"
-"""Policies set the quorums of ledgers, and ledger records can limit the number of members in a rack."""
+"""Policies set the quorums of ledgers, and a ledger's record can limit how many of its bookies share a rack."""
 
 SCHEDULE_SENDERS = "schedule-senders"
 """Scheduled messages are stored with their sender, who may cancel them."""

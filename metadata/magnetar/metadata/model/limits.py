@@ -1,7 +1,7 @@
 """The limit policies of namespaces and principals, and their stored form.
 
-Limits are stored apart from the other policies, because a namespace's administrator may change those but must not be
-able to raise the namespace's limits.
+Limits are stored apart from the other policies, because a namespace's administrator may change the other policies but
+must not be able to raise the namespace's limits.
 """
 
 from __future__ import annotations

@@ -1,7 +1,11 @@
 """The rack limit of a ledger with strict placement.
 
-The record of such a ledger holds the rack of each member. The limit can therefore be checked while members are not
-registered, and the compare-and-set that changes the members also covers the racks against which they were checked.
+The *members* of a ledger are the bookies that store it. With strict placement, only a limited number of members may be
+in the same rack.
+
+The ledger's record holds the rack of each member, for two reasons. The limit can be checked even while a member is down
+and has no registration that states its rack. And the compare-and-set that changes the members fails if the racks that
+were checked have changed in the meantime.
 
 Pure: this module does no I/O.
 """
@@ -28,9 +32,10 @@ def fits_rack(members: Sequence[str], replica: int, bookie: str, racks: Mapping[
 
 
 def with_racks(record: LedgerRecord, racks: Mapping[str, str], joining: str = VACANT) -> LedgerRecord:
-    """Returns the record with the racks of exactly its bookies and `joining`, if its placement is strict.
+    """Returns the record with an updated list of racks, or unchanged if its placement is not strict.
 
-    Bookies that are not in `racks` keep their recorded rack.
+    The new list covers the ledger's bookies and the bookie `joining`, and no others. Bookies that are not in `racks`
+    keep their recorded rack.
     """
     if not record.rack_members_max:
         return record
@@ -40,9 +45,10 @@ def with_racks(record: LedgerRecord, racks: Mapping[str, str], joining: str = VA
 
 
 def has_quorum_in_one_rack(record: LedgerRecord, racks: Mapping[str, str]) -> bool:
-    """Returns whether one rack may hold an ack quorum of a fragment. A bookie without a rack could be in any rack.
+    """Returns whether the members in a single rack could form an ack quorum in any of the ledger's ensembles.
 
-    Members that neither `racks` nor the record lists are not counted.
+    A member whose rack is "" could be in any rack, and is counted toward the fullest one. Members that neither `racks`
+    nor the record lists are not counted.
     """
     known = {**dict(record.racks), **racks}
     for fragment in record.fragments:

@@ -22,10 +22,10 @@ VACANT = ""
 """A replica slot that no bookie fills. In quorums it counts like a bookie that never responds."""
 
 IDS_SKIPPED = 1 << 32
-"""A restore from a backup adds this to the counters of ids."""
+"""A restore from a backup adds this to the id counters, so that ids issued after the backup are not reused."""
 
 EPOCHS_SKIPPED = 1 << 20
-"""A restore from a backup adds this to all epochs."""
+"""A restore from a backup adds this to all epochs, so that they exceed the epochs issued after the backup."""
 
 
 class ShardState(Enum):
@@ -145,7 +145,7 @@ class TimestampBounds:
 
     Attributes:
         max_ms: No message has a later timestamp, in milliseconds UTC.
-        ahead_ms: No message has a timestamp that is further ahead of its publish time.
+        ahead_ms: No message has a timestamp that is more than this many milliseconds after its publish time.
     """
 
     max_ms: int = -1
@@ -173,8 +173,9 @@ class Segment:
 class Archive:
     """The objects `first` to `next - 1`, which hold a shard's oldest messages in the object store.
 
-    An archive is false if it has no objects, and its offsets and times then have no meaning. An archive with objects
-    begins where the log begins, and reaches at least to the first offset on bookies. `first` and `next` never decrease.
+    An archive is false if it has no objects, and its offsets and times then have no meaning. Otherwise the archive
+    holds the first message of the log, and there is no gap between the archive and the messages on bookies. `first` and
+    `next` never decrease.
 
     Attributes:
         start_time_us: The publish time of the first message.
@@ -266,7 +267,7 @@ class Fragment:
 
 @dataclass(frozen=True, slots=True)
 class CopyClaim:
-    """Records that a ledger is being copied to a bookie, which reserves the ledger for that one copy.
+    """Records that a ledger is being copied to a bookie. No other copy of the ledger can start meanwhile.
 
     Attributes:
         target: The bookie that may store entries of the ledger.
@@ -289,7 +290,8 @@ class LedgerRecord:
         length: The total payload bytes of all entries. Meaningful when the ledger is CLOSED.
         copy: The claim of a copy in progress. Only a CLOSED ledger can have a claim.
         possible_bookies: Non-empty if a restore stored this record. The ledger's writer may have replaced bookies after
-            the backup, so any of these bookies may store entries that were confirmed to producers.
+            the backup, so the recorded ensembles may be out of date. Any of the bookies listed here may store entries
+            that were confirmed to producers.
         rack_members_max: If not 0, the ledger has strict placement: a fragment may have at most this many members in
             one rack. See `racks.py`.
         racks: With strict placement, the (bookie, rack) pairs of the ledger's bookies, sorted by bookie.
@@ -336,9 +338,10 @@ class LedgerRecord:
         return held
 
     def roles(self) -> frozenset[str]:
-        """Returns every bookie that may store entries, which are the bookies with an index key for this ledger.
+        """Returns every bookie that may store entries of the ledger.
 
-        This includes the target of a copy in progress, although that bookie does not yet count as a replica.
+        Each of these bookies has a key `index/<bookie>/<ledger>`. They include the target of a copy in progress,
+        although that bookie does not yet count as a replica.
         """
         return self.bookies() if self.copy is None else self.bookies() | {self.copy.target}
 
@@ -442,7 +445,10 @@ class RetentionPolicy:
 
 @dataclass(frozen=True, slots=True, order=True)
 class Replicas:
-    """The number of bookies that store a ledger, that store each entry, and that must confirm each entry."""
+    """The ensemble size, write quorum and ack quorum of a ledger.
+
+    These are the numbers of bookies that store the ledger, that store each entry, and that must confirm each entry.
+    """
 
     ensemble_size: int
     write_quorum: int
@@ -506,7 +512,8 @@ class TopicRecord:
         exact_retention: Whether the retention policy limits how long messages are kept even if the topic has no
             subscription.
         created_by: The principal that created the topic, if that principal had a topic limit at the time.
-        restoring: While the topic is being restored from an archive, the name of the description in that archive.
+        restoring: While the topic is being restored from an archive, the name of the archive object that describes the
+            topic.
     """
 
     topic: str
@@ -528,7 +535,7 @@ class TopicRecord:
 
     @property
     def is_hidden(self) -> bool:
-        """Whether the topic does not exist for clients, although its name is taken."""
+        """Whether clients see the topic as nonexistent, although its name cannot be used for a new topic yet."""
         return self.deleting or bool(self.restoring)
 
 
@@ -621,8 +628,9 @@ class BookieRegistration:
 
     Attributes:
         ledger_floor: The bookie may lack entries of ledgers with ids below this value; 0 if it lacks none.
-        gaps_known: Whether every such missing entry has a copy task.
-        unknown_copies: The number of ledgers that the bookie keeps although the restored metadata does not list them.
+        gaps_known: Whether every entry that the bookie lacks in those ledgers has a copy task.
+        unknown_copies: The number of ledgers that the bookie keeps although the metadata, which was restored from a
+            backup, does not list them.
         unknown_bytes: The size of those ledgers.
         keep_deleted_s: How long the bookie keeps ledgers that the metadata no longer needs.
         disk_full_in_s: The estimated time until the disk accepts no more messages, at the rate of the last few hours; 0
@@ -681,9 +689,15 @@ class Restored:
 
 
 REPAIRED = "repaired"
-"""The directory id of a bookie whose directory was abandoned. The next empty directory replaces it."""
+"""The directory id in the cookie of a bookie whose disk was declared lost.
+
+The bookie may start once with an empty directory, whose id then replaces this value.
+"""
 JOINED_LATER = "joined after the backup"
-"""The directory id of a bookie that restored metadata knows only by name. Its existing directory is accepted."""
+"""The directory id in the cookie of a bookie that joined the cluster after the restored backup was made.
+
+The id of the bookie's real directory is unknown, so the directory with which it starts is accepted.
+"""
 
 
 @dataclass(frozen=True, slots=True)
@@ -700,8 +714,8 @@ class CopyTask:
 
     Attributes:
         replica_slot: The slot, identified by the bookie that fills it, or VACANT for a vacant slot.
-        target: The bookie that receives the copy; "" if not assigned yet. If it is the slot's own bookie, that bookie
-            fetches the entries that its own copy lacks. Otherwise the target replaces the slot's bookie.
+        target: The bookie that receives the copy; "" if not assigned yet. If the target already fills the replica slot,
+            it fetches the entries that its copy lacks. Otherwise the target replaces the bookie in that slot.
         operation: The rebalance that the task belongs to; "" if none.
         first_entry: The first entry known to be missing or damaged on the bookie.
         last_entry: The last such entry. The range is empty if this is less than `first_entry`.
@@ -791,14 +805,15 @@ class Operation:
     """A rebalance: either a CopyOperation or a ShardOperation.
 
     Attributes:
-        state: Set by operators, and by the process running the operation once all moves are done. Moves start only in
-            RUNNING.
+        state: Operators set the state, except for DONE, which the process that runs the operation sets after the last
+            move. Moves start only in RUNNING.
         revision: The metadata revision from which the operation was planned.
         moves: The number of moves.
         pages: The number of pages in which the moves are stored.
         mark: A random value that identifies the request that created the operation.
         rollback_of: The operation whose moves this operation undoes; empty if none.
-        ended_us: When the operation ended. In any state, this is 0 while its copies are still in progress.
+        ended_us: When the operation ended. This is 0 while copies are in progress, even if the operation has been
+            cancelled.
         problems: The reasons why the operation is stalled; empty while it makes progress.
     """
 

@@ -44,7 +44,7 @@ def schema_to_message(schema: SchemaRecord) -> pb.Schema:
 
 
 def schema_from_message(message: pb.Schema) -> SchemaRecord:
-    """Raises DamagedRecord."""
+    """Converts a protobuf message to a schema. Raises DamagedRecord if the schema type is unknown."""
     if message.type not in _TYPE_OF:
         raise DamagedRecord(f"this server does not know the schema type: upgrade this server (type=`{message.type}`)")
     references = tuple(SchemaReference(one.name, one.subject, one.version, one.schema_id) for one in message.references)
@@ -58,7 +58,7 @@ def encode_schema(schema: SchemaRecord) -> bytes:
 
 
 def decode_schema(data: bytes) -> SchemaRecord:
-    """Raises DamagedRecord."""
+    """Decodes a stored schema. Raises DamagedRecord."""
     return schema_from_message(parse_record(pb.Schema, data))
 
 
@@ -67,7 +67,7 @@ def encode_subject_version(version: SubjectVersion) -> bytes:
 
 
 def decode_subject_version(data: bytes) -> SubjectVersion:
-    """Raises DamagedRecord."""
+    """Decodes a stored version of a subject. Raises DamagedRecord."""
     message = parse_record(pb.SubjectVersion, data)
     return SubjectVersion(message.schema_id, message.deleted)
 
@@ -98,7 +98,7 @@ def encode_subject_settings(settings: SubjectSettings) -> bytes:
 
 
 def decode_subject_settings(data: bytes) -> SubjectSettings:
-    """Raises DamagedRecord."""
+    """Decodes the stored settings of a subject or of the cluster. Raises DamagedRecord."""
     message = parse_record(pb.SubjectSettings, data)
     if message.mode and message.mode not in _MODE_OF:
         raise DamagedRecord(f"this server does not know the registry mode: upgrade this server (mode=`{message.mode}`)")

@@ -27,7 +27,10 @@ Encode = Callable[[Message, Callable[[Any], None]], None]
 """Encodes a message, passing each piece to a callback."""
 
 ITEMS_MAX = 100_000
-"""Maximum total number of array elements in a message. Each becomes an object that is larger than its bytes."""
+"""Maximum total number of array elements in a message.
+
+A decoded element takes far more memory than an encoded one, so the limit on the message size is not enough.
+"""
 
 FORMATS = {
     "bool": "?",
@@ -171,7 +174,11 @@ class _FunctionSource:
         self._run.append((code, text))
 
     def take_run(self, method: str) -> tuple[str, str, int] | None:
-        """Takes the queued fixed-size fields. Returns their pack or unpack function's name, their texts and size."""
+        """Removes the queued fixed-size fields.
+
+        Returns the name of the function that packs or unpacks them, the `text` of each field, and their total size in
+        bytes.
+        """
         if not self._run:
             return None
         layout = struct.Struct(">" + "".join(code for code, _ in self._run))

@@ -1,4 +1,7 @@
-"""The files that a Protobuf schema may import without a reference, because Kafka's serialisers never register them."""
+"""The standard files that a Protobuf schema may import without naming them in its `references`.
+
+Kafka's serialisers never register these files in the schema registry.
+"""
 
 from __future__ import annotations
 

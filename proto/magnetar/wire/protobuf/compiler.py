@@ -1,7 +1,7 @@
 """Compiles the text of a `.proto` file with protoc, in a subprocess with limits on time, memory and output.
 
 protoc searches for imports only in a new temporary folder, and it rejects absolute paths and `..`. It receives the
-imported files as descriptors, so no name that a user chose becomes a path. The functions here block.
+imported files as descriptors, so no name that a user chose is ever used as a file path. The functions here block.
 """
 
 from __future__ import annotations

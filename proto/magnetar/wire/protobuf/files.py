@@ -54,7 +54,7 @@ def decoded_file(text: str) -> FileDescriptorProto | None:
 
 
 class _Files:
-    """The files that have been linked so far. The first file with a name is used."""
+    """The files that have been linked so far. If several files have the same name, the first one is used."""
 
     def __init__(self) -> None:
         self.pool = DescriptorPool()
@@ -65,8 +65,8 @@ class _Files:
             return
         file = decoded_file(text)
         if file is None:
-            # The search also finds file names in comments, so these files are only made available to protoc, and not
-            # linked.
+            # This pattern also matches file names in comments, which the schema does not import. The built-in files
+            # that it finds are therefore only made available to protoc, and not linked.
             offered = _Files()
             offered._add_builtin(set(_BUILTIN_NAME.findall(text)))
             file = compile_text(text, (offered._files | self._files).values())

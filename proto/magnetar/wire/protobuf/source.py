@@ -2,7 +2,7 @@
 
 1. Custom options are blanked out. Registries do not require their definitions, and they do not affect decoding.
 2. Java's serialisers write the entry types of maps as messages with `option map_entry`, which protoc forbids. The
-   option is replaced by `ENTRY_MARK`, which the compiler converts back.
+   option is replaced by `ENTRY_MARK`, which `compiler.py` converts back after protoc has run.
 
 Line numbers do not change, so protoc's errors point into the user's text.
 
