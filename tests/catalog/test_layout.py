@@ -172,8 +172,11 @@ ONE_SLOT = after(topic_of(1), isolate(topic_of(1), 1, 0), 2, 3)
         (lambda: split_evenly(topic_of(1), 1, CHILDREN_MAX + 1), "into 9 parts: choose a number from 2 to 8"),
         (lambda: split_evenly(topic_of(1), 1, 1), "into 1 parts: choose a number from 2 to 8"),
         (lambda: split_evenly(ONE_SLOT, 2, 2), "shard 2 has only one slot, so it cannot be split"),
-        (lambda: split_evenly(CUT_TWICE, 1, 2), "into 3 and 4, and its slots are now in 3, 5 and 6: name one of these"),
-        (lambda: split_evenly(CUT_TWICE, 9, 2), "the topic has no open shard 9: name one of 2, 3, 5 and 6"),
+        (
+            lambda: split_evenly(CUT_TWICE, 1, 2),
+            "into 3 and 4, and its slots are now in 3, 5 and 6: use one of those shards",
+        ),
+        (lambda: split_evenly(CUT_TWICE, 9, 2), "the topic has no open shard 9: choose one of 2, 3, 5 and 6"),
         (lambda: isolate(topic_of(1, 2), 1, 40000), "the key has slot 40000, which is in shard 2: split that shard"),
         (
             lambda: merge(topic_of(1, 2, 3), [3, 1]),
@@ -181,7 +184,7 @@ ONE_SLOT = after(topic_of(1), isolate(topic_of(1), 1, 0), 2, 3)
         ),
         (lambda: merge(topic_of(1, 2, 3, 4), [4, 1]), "not neighbours, because shards 2 and 3 lie between them"),
         (lambda: merge(topic_of(1, 2), [1, 1]), "a merge needs 2 to 4 neighbouring shards"),
-        (lambda: merge(CUT_TWICE, [4, 3]), "shard 4 was split into 5 and 6: name one of these"),
+        (lambda: merge(CUT_TWICE, [4, 3]), "shard 4 was split into 5 and 6: use one of those shards"),
         (lambda: split_evenly(topic_of(*range(OPEN_SHARDS_MAX)), 0, 2), "has 256 open shards, and 256 are allowed"),
     ],
 )
@@ -198,14 +201,14 @@ def test_a_shard_that_was_split_and_merged_very_often_names_the_present_one() ->
         record = after(record, split_evenly(record, newest, len(parts)), *parts)
         newest += len(parts) + 1
         record = after(record, merge(record, parts), newest)
-    with pytest.raises(CannotReshard, match=f"into 2, 3, 4 and 5, and its slots are now in {newest}: name that one"):
+    with pytest.raises(CannotReshard, match=f"into 2, 3, 4 and 5, and its slots are now in {newest}: use that shard"):
         split_evenly(record, 1, 2)
 
 
 def test_a_shard_that_was_merged_names_the_shard_with_its_slots() -> None:
     record = after(topic_of(1, 2), merge(topic_of(1, 2), [1, 2]), 3)
-    with pytest.raises(CannotReshard, match="shard 2 was merged into 3: name that one"):
+    with pytest.raises(CannotReshard, match="shard 2 was merged into 3: use that shard"):
         split_evenly(record, 2, 2)
     record = after(record, split_evenly(record, 3, 4), 4, 5, 6, 7)
-    with pytest.raises(CannotReshard, match="shard 2 was merged into 3, and its slots are now in 6 and 7: name one of"):
+    with pytest.raises(CannotReshard, match="shard 2 was merged into 3, and its slots are now in 6 and 7: use one of"):
         split_evenly(record, 2, 2)

@@ -19,7 +19,9 @@ SCHEDULE_SUBSCRIPTION = "schedule"
 
 
 FOR_DEAD_LETTERS = Policy(keeping=RetentionPolicy(ttl_us=0, quota_bytes=0, expire_subscriptions_us=0))
-"""The policy of a new dead letter topic. Without it, a namespace policy could drop messages that await manual handling.
+"""The policy of a new dead letter topic.
+
+Without this policy, the topic could inherit a namespace policy that drops messages before an operator has handled them.
 """
 
 
@@ -36,7 +38,7 @@ def invalid(topic: str, role: Role) -> str:
     if role.source == topic:
         return f"a topic cannot be its own dead-letter or schedule topic: choose another name (topic=`{topic}`)"
     if role.purpose is TopicPurpose.SCHEDULE and topic != schedule_of(role.source):
-        return f"the schedule of a topic must be named {schedule_of(role.source)}: use that name (topic=`{topic}`)"
+        return f"the schedule topic must be named {schedule_of(role.source)}: use that name (topic=`{topic}`)"
     return ""
 
 
@@ -48,8 +50,9 @@ def with_role(record: TopicRecord, role: Role) -> TopicRecord:
 def with_dead_letters(record: TopicRecord, role: Role) -> TopicRecord | None:
     """Returns the record of an ordinary topic converted to a dead letter topic, or None if no conversion applies.
 
-    Policy fields that the topic has set itself are kept. The topic may exist before its first consumer because someone
-    inspected it, or because an operator created it with more shards.
+    An ordinary topic with the dead letter topic's name may already exist when the first consumer starts, because
+    someone inspected it or an operator created it with more shards. The conversion keeps the policy fields that this
+    topic has set itself.
     """
     if role.purpose is not TopicPurpose.DEAD_LETTERS or record.purpose is not None or record.deleting:
         return None
@@ -86,6 +89,6 @@ def occupied(record: TopicRecord, role: Role) -> str:
 def schedule_shards(source: TopicRecord) -> int:
     """Returns the shard count for a new schedule topic.
 
-    The count is based on that of the source topic, so that the schedule topic can handle the same traffic.
+    The count is based on the source topic's shard count, so that the schedule topic can handle the same traffic.
     """
     return min(SCHEDULE_SHARDS_MAX, sum(shard.state is ShardState.OPEN for shard in source.shards))

@@ -1,8 +1,10 @@
-"""The progress of subscriptions in sealed shards: the records under `drained/` in the metadata store.
+"""Stores which sealed shards each subscription has fully consumed, in the records under `drained/` in the metadata
+store.
 
-A shard is *sealed* when a split or merge replaces it. To preserve key order, its descendants deliver to a subscription
-only once that subscription has consumed the sealed shard. The owner of a sealed shard writes these records, and the
-owners of its descendant shards watch them. `shard/subscriptions/lineage.py` explains what the records mean.
+A shard is *sealed* when a split or merge replaces it. To preserve key order, the shards that replace it (its
+descendants) deliver messages to a subscription only after that subscription has consumed the sealed shard. The owner of
+a sealed shard writes these records, and the owners of its descendant shards watch them.
+`shard/subscriptions/lineage.py` explains what the records mean.
 """
 
 from __future__ import annotations
@@ -134,8 +136,8 @@ class DrainedRecords:
         """Writes a subscription's record for a sealed shard. The record is durable on return.
 
         Args:
-            again: Write even if the stored record is identical. This changes the record's revision, so an earlier write
-                that is still in flight fails its compare-and-set.
+            again: Write even if the stored record is identical. This changes the record's revision, so that an earlier
+                write that is still in flight fails its compare-and-set.
 
         Raises:
             LogReleased: Another broker has claimed the shard.

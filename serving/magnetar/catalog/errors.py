@@ -48,7 +48,7 @@ class NameNotFound(RpcError):
             common_pb2.ERROR_REASON_SUBSCRIPTION_NOT_FOUND if subscription else common_pb2.ERROR_REASON_TOPIC_NOT_FOUND
         )
         listing = f"subscriptions list {topic}" if subscription else "topics list"
-        remedy = f"did you mean {meant}?" if meant else f"create it, or choose one of `magnetar {listing}`"
+        remedy = f"did you mean {meant}?" if meant else f"create it, or choose one that `magnetar {listing}` shows"
         named = f"topic=`{topic}`" + (f" subscription=`{subscription}`" if subscription else "")
         super().__init__(reason, f"the {kind} does not exist: {remedy} {named}")
         self.topic = topic
@@ -104,7 +104,7 @@ def not_owner(shard_id: int, owner: str = "", why: str = "another broker serves 
 def shard_sealed(shard_id: int) -> RpcError:
     return RpcError(
         common_pb2.ERROR_REASON_WRONG_SHARD,
-        f"the shard was split or merged, and new shards have its slots: resolve the topic again (shard=`{shard_id}`)",
+        f"the shard was split or merged, and new shards have replaced it: resolve the topic again (shard=`{shard_id}`)",
     )
 
 

@@ -35,7 +35,10 @@ _POLICY = Policy(
         expire_subscriptions_us=0,
     ),
 )
-"""The policy of internal topics. Without it, a cluster-wide policy could drop messages that a table needs."""
+"""The policy of internal topics.
+
+Without this policy, they could inherit a cluster-wide policy that drops messages that a table needs.
+"""
 
 
 def is_internal(topic: str) -> bool:

@@ -1,4 +1,4 @@
-"""Topic layouts: how a topic's slots are divided among shards, and how a split or merge changes that.
+"""Topic layouts: how a topic's slots are divided among shards, and how a split or merge changes the division.
 
 A slot is the 16-bit hash of a message key. A reshard (a split or a merge) seals the parent shards and creates child
 shards that cover the same slots. Both before and after a reshard, every slot belongs to exactly one open shard.
@@ -25,7 +25,10 @@ from magnetar.metadata.model.records import (
 from magnetar.wire.slots import SLOTS
 
 SHARDS_MAX = 64
-"""Maximum number of shards in a new topic. One transaction writes the topic's record and all its shard records."""
+"""Maximum number of shards in a new topic.
+
+It is limited because one transaction writes the topic's record and all its shard records.
+"""
 
 OPEN_SHARDS_MAX = 256
 SEALED_SHARDS_MAX = 1_000
@@ -36,11 +39,11 @@ PARENTS_MAX = 4
 """Maximum number of parent shards in one reshard, which is a single transaction."""
 
 RESHARDS_KEPT = 32
-"""Number of reshards kept in the topic's record. A retried request finds its result there."""
+"""Number of recent reshards kept in the topic's record, so that a retried request can find its result."""
 
 QUIET_S = 300
 QUIET_S_MAX = 24 * 3600
-"""Bounds on how long adjacent shards must be quiet before they are merged automatically."""
+"""The longest time for which adjacent shards must have had little traffic before they are merged automatically."""
 
 WRONG_MERGE_US = 3600 * 1_000_000
 """A merge counts as a mistake if the resulting shard is split within this time."""
@@ -198,7 +201,7 @@ def resharded(
 
 
 def quiet_s(scaling: Scaling, now_us: int) -> int:
-    """Returns how long adjacent shards must be quiet before a merge.
+    """Returns how long adjacent shards must have had little traffic before they are merged automatically.
 
     The time is halved for each day on which no merge had to be undone by a split.
     """
@@ -209,7 +212,8 @@ def quiet_s(scaling: Scaling, now_us: int) -> int:
 def _scaling_after(record: TopicRecord, plan: ReshardPlan, now_us: int) -> Scaling:
     """Returns the scaling state after a reshard.
 
-    A split that undoes a merge doubles the quiet time, so that a fluctuating load soon stops causing reshards.
+    A split that undoes a merge doubles the time that `quiet_s` returns, so that a fluctuating load soon stops causing
+    reshards.
     """
     if plan.kind is ReshardKind.MERGE:
         return replace(record.scaling, merged_us=now_us)
@@ -226,14 +230,14 @@ def _scaling_after(record: TopicRecord, plan: ReshardPlan, now_us: int) -> Scali
 
 
 def reshard_with_mark(record: TopicRecord, mark: bytes) -> Reshard | None:
-    """Returns the reshard performed for the request with this mark, if it is among the recent reshards."""
+    """Returns the reshard that was performed for the request ID `mark`, if it is among the recent reshards."""
     return next((done for done in record.cuts if done.mark == mark), None) if mark else None
 
 
 def may_retire(record: TopicRecord, shard_id: int) -> bool:
     """Returns whether an empty sealed shard can be removed from the layout.
 
-    Its parents must be removed first, because consumers find them only through this shard's parent links.
+    The shard's parents must be removed first, because consumers find a parent only through the records of its children.
     """
     shard = shard_of(record, shard_id)
     present = {other.shard_id for other in record.shards}
@@ -273,12 +277,11 @@ def _open_shard(record: TopicRecord, shard_id: int) -> LayoutShard:
             if parent.shard_id == shard_id:
                 raise CannotReshard(_what_became_of(record, parent, done))
     is_open = [other.shard_id for other in record.shards if other.state is ShardState.OPEN]
-    raise CannotReshard(f"the topic has no open shard {shard_id}: name one of {_listed(is_open[:CHILDREN_MAX])}")
+    raise CannotReshard(f"the topic has no open shard {shard_id}: choose one of {_listed(is_open[:CHILDREN_MAX])}")
 
 
 def _what_became_of(record: TopicRecord, parent: ReshardedShard, done: Reshard) -> str:
-    """Returns a message naming the reshard's children and, if different, the shards that now have the parent's
-    slots."""
+    """Returns an error message that says which shards replaced `parent`, and which shards have its slots now."""
     children = [child.shard_id for child in done.children]
     present = [
         shard.shard_id
@@ -289,7 +292,7 @@ def _what_became_of(record: TopicRecord, parent: ReshardedShard, done: Reshard) 
     ]
     became = "split" if done.kind is ReshardKind.SPLIT else "merged"
     since = "" if present == children else f", and its slots are now in {_listed(present)}"
-    this = "name that one" if len(present) == 1 else "name one of these"
+    this = "use that shard" if len(present) == 1 else "use one of those shards"
     return f"shard {parent.shard_id} was {became} into {_listed(children)}{since}: {this}"
 
 

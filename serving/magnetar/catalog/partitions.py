@@ -2,9 +2,9 @@
 
 1. A partition is one shard. A partition number refers to the same shard for the lifetime of the topic, because clients
    store their positions by that number. The shards of such a topic therefore never split or merge (see `layout.py`).
-2. A topic gets its partitions when it is created or when a Kafka client first uses it. That changes the topic's record,
-   and a split or merge does a compare-and-set on the same record. Whichever operation comes first succeeds, and the
-   other is rejected.
+2. A topic gets its partitions when it is created or when a Kafka client first uses it. Giving a topic partitions is a
+   compare-and-set on the topic's record, and so is a split or merge. If the two operations race, the first succeeds and
+   the second is rejected.
 
 Pure: this module does no I/O.
 """
@@ -31,7 +31,7 @@ class Partitions:
 
 
 def with_partitions(record: TopicRecord, partitions: Partitions) -> TopicRecord:
-    """The record of a new topic with a partition for each shard."""
+    """Returns the record of a new topic with one partition for each shard."""
     policy = replace(record.policy, keeping=partitions.keeping, tiering=partitions.tiering)
     return replace(
         record,

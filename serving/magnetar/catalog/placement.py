@@ -1,4 +1,8 @@
-"""Validates placement policies, and finds the kinds of replication that a cluster's policies ask for."""
+"""Validates placement policies, and finds the replication settings that a cluster's policies use.
+
+A placement policy sets a topic's ensemble size and quorums, and says whether its replicas must be in different racks
+(*strict* placement) or only should be.
+"""
 
 from __future__ import annotations
 
@@ -16,17 +20,18 @@ from magnetar.metadata.store import MetadataStore
 from magnetar.node.wording import number_of
 
 ENSEMBLE_SIZE_MAX = 16
-"""The same limit as for the broker setting `ensemble_size`."""
+"""The largest ensemble size that a policy may set. The broker setting `ensemble_size` has the same limit."""
 
 CLUSTER = "the cluster"
 
 
 @dataclass(frozen=True, slots=True)
 class ReplicationsInUse:
-    """The replication that the policies of a cluster ask for.
+    """The replication settings that the policies of a cluster use.
 
     Attributes:
-        scopes: Each distinct replication with the widest scope that uses it, such as "namespace public/default".
+        scopes: Maps each distinct replication setting to the widest scope that uses it, such as "namespace
+            public/default".
         strict_shards: The topic of each shard whose policy asks for strict placement.
     """
 
@@ -35,7 +40,7 @@ class ReplicationsInUse:
 
     @property
     def of_cluster(self) -> Replication:
-        """The replication of the topics that inherit the cluster's policy."""
+        """The replication setting of the topics that inherit the cluster's policy."""
         return next(replication for replication, scope in self.scopes.items() if scope == CLUSTER)
 
 

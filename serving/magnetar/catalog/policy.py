@@ -48,8 +48,10 @@ DEFAULT = Policy(
 
 KAFKA_RETENTION_US = 7 * 24 * 3600 * 1_000_000
 DEFAULT_FOR_KAFKA = replace(DEFAULT, keeping=replace(DEFAULT.keeping, retention_us=KAFKA_RETENTION_US))
-"""The default policy of topics that were created with partitions. Kafka consumer groups do not prevent trimming, so
-without this retention time messages would be deleted unread.
+"""The default policy of topics that were created with partitions.
+
+Unlike subscriptions, Kafka consumer groups do not keep messages from being deleted. Without this retention time, a
+message would be deleted as soon as the topic's subscriptions had acknowledged it, even if a group had not read it.
 """
 
 _UNSET = Policy()
@@ -166,7 +168,10 @@ def rules_of(record: TopicRecord, policies: Mapping[str, Policy]) -> RetentionRu
 
 @lru_cache(CACHED_MAX)
 def retention_rules(applied: Policy, exact_retention: bool = False) -> RetentionRules:
-    """Converts a policy to the retention rules used by a shard's log. Returns DEFAULT_RULES itself if none is set."""
+    """Converts a policy to the retention rules used by a shard's log.
+
+    If the policy sets no rule, returns the DEFAULT_RULES object itself.
+    """
     keeping, tiering = applied.keeping, applied.tiering
     rules = RetentionRules(
         retention_us=keeping.retention_us or 0,

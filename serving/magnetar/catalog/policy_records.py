@@ -33,11 +33,14 @@ class PolicyRecords:
         return Policy() if found is None else decode_policy(found.value)
 
     async def over(self, topic: str) -> dict[str, Policy]:
-        """The policies of the topic's namespace and of the cluster, by namespace. Raises MetadataUnavailable."""
+        """Returns the policies of the topic's namespace and of the cluster, by namespace.
+
+        Raises MetadataUnavailable.
+        """
         return {namespace: await self.read(namespace) for namespace in (topic.rpartition("/")[0], "")}
 
     async def all(self) -> dict[str, Policy]:
-        """The policies by namespace. Raises MetadataUnavailable."""
+        """Returns all stored policies by namespace. Raises MetadataUnavailable."""
         prefix = self._keyspace.policies_prefix()
         return self._decoded([item async for item in listing.items(self._store, prefix)])
 

@@ -1,6 +1,7 @@
-"""Registered names of a topic's producers in the metadata store: the newest epoch of each name.
+"""Stores the newest epoch of each producer name of a topic in the metadata store.
 
-Each connection that registers a name gets a higher epoch, with which shards reject the name's older connections.
+Each connection that registers a name gets a higher epoch. Shards use the epoch to fence older connections with the same
+name, as Kafka does for a `transactional.id`.
 """
 
 from __future__ import annotations
@@ -35,13 +36,13 @@ class ProducerNames:
 
         Every shard on which the new connection opens then rejects older connections.
 
-        The first epoch is derived from the topic's creation time, so it is higher than the epochs of a deleted topic
-        with the same name. Producers of that topic may still be running and would otherwise be mistaken for this
+        A name's first epoch is derived from the topic's creation time, so it is higher than the epochs of a deleted
+        topic with the same name. Producers of that topic may still be running and would otherwise be mistaken for this
         connection.
 
-        The first epoch also grows with the topic's layout epoch, which a restore from backup raises. This matters
-        because a name that was registered after the backup has no record after the restore, but shards still remember
-        its epoch and would reject a lower one.
+        The first epoch also grows with the topic's layout epoch, which is raised when the metadata is restored from a
+        backup. A name that was registered after the backup loses its record in the restore, and starts again with a
+        first epoch. Shards still remember the name's earlier epoch, and would reject the new one if it were lower.
 
         Args:
             newest_known: Register only if this is still the newest epoch. A request may arrive long after its client
@@ -67,7 +68,7 @@ class ProducerNames:
         raise too_many_changes("producer", name)
 
     async def epoch(self, topic: str, name: str) -> int:
-        """The newest epoch of a name, 0 if it was never registered."""
+        """Returns the newest epoch of a producer name, or 0 if the name was never registered."""
         found = await self._store.get(self._keyspace.producer(topic, name))
         return 0 if found is None else decode_producer(found.value).epoch
 

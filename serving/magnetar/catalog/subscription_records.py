@@ -19,7 +19,9 @@ from magnetar.node.rpc import RpcError
 from magnetar.v1 import common_pb2
 
 FIRST_EPOCH = 1
-"""The layout epoch of a topic that was never resharded. Its subscription records omit the epoch, as older versions do.
+"""The layout epoch of a topic that was never resharded.
+
+Subscription records omit this value, as the records of older releases do.
 """
 
 
@@ -42,9 +44,10 @@ class SubscriptionRecords:
     ) -> SubscriptionRecord | None:
         """Like `get`, but never returns a stale record.
 
-        The watch reports each change only once. A shard that reacted by reading a stale record would miss the change
-        permanently, and could skip messages. The read is therefore confirmed with a write transaction, unless it
-        returns the record that a watch has already `reported`.
+        A shard calls this when the metadata watch reports a change, which happens only once per change. If the read
+        were stale, the shard would miss the change permanently and could skip messages. A read may be stale but a
+        transaction is not, so the result is confirmed with a transaction. No confirmation is needed if the result
+        equals `reported`, the record that the watch delivered.
 
         Raises MetadataUnavailable, or RpcError if reads remain stale.
         """
@@ -67,12 +70,13 @@ class SubscriptionRecords:
         return (await compare_with_present(self._store, self._keyspace, *compares)).succeeded
 
     async def created_at(self, topic: str, name: str) -> int:
-        """The revision at which the subscription's record was created; 0 if there is none."""
+        """Returns the revision at which the subscription's record was created, or 0 if there is no record."""
         found = await self._store.get(self._keyspace.subscription(topic, name))
         return 0 if found is None else found.create_revision
 
     async def is_deleted(self, topic: str, name: str, subscription_id: int) -> bool:
-        """Returns whether the subscription with this ID has no record while its topic still has one.
+        """Returns whether the subscription with this ID was deleted: its record is missing, but the topic's record
+        exists.
 
         Call this before deleting any of the subscription's data. If the topic's record is missing too, the metadata may
         have been lost and may yet be restored from a backup, so the data must be kept.

@@ -25,7 +25,10 @@ class StoredTopic:
 
 
 class _Read:
-    """A read of a record in progress; `outdated` if the watch has seen a change of the record since it began."""
+    """A read of a record in progress.
+
+    `outdated` is true if the watch has seen the record change since the read began.
+    """
 
     outdated = False
 
@@ -43,13 +46,15 @@ class TopicCache:
         """Returns the record, which lags the store by no more than the watch does, or None if there is no such
         topic."""
         stored = self._topics.get(topic)
-        if stored is None or stored.record.restoring:  # A topic must be usable as soon as its restore has returned.
+        # Do not trust a cached record that says "restoring". The watch may lag, and a topic must be usable as soon as
+        # `magnetar tier restore` has returned.
+        if stored is None or stored.record.restoring:
             return await self.read(topic)
         self._topics.move_to_end(topic)
         return stored
 
     def known(self, topic: str) -> StoredTopic | None:
-        """The cached record."""
+        """Returns the cached record, or None if the topic is not cached."""
         return self._topics.get(topic)
 
     async def read(self, topic: str) -> StoredTopic | None:
@@ -71,7 +76,7 @@ class TopicCache:
             return None
         stored, known = StoredTopic(decode_topic(found.value), found.mod_revision), self._topics.get(topic)
         if known is not None and known.mod_revision > stored.mod_revision:
-            return known  # The read was stale.
+            return known  # The read returned an older record than the cache has.
         if not read.outdated:
             self._topics[topic] = stored
             self._topics.move_to_end(topic)
@@ -80,7 +85,9 @@ class TopicCache:
         return stored
 
     async def read_usable(self, topic: str) -> StoredTopic:
-        """Like `read`, but raises RpcError(TOPIC_NOT_FOUND) if the topic does not exist or is hidden."""
+        """Like `read`, but raises RpcError(TOPIC_NOT_FOUND) if the topic does not exist, or is being deleted or
+        restored.
+        """
         return usable(topic, await self.read(topic))
 
     def is_unchanged(self, stored: StoredTopic) -> Compare:
@@ -95,7 +102,10 @@ class TopicCache:
         self._topics.pop(topic, None)
 
     def changed(self, topic: str, record: TopicRecord | None, revision: int) -> None:
-        """Applies a change seen by the watch. A `record` of None means deleted. Uncached topics are not added."""
+        """Applies a change seen by the watch.
+
+        A `record` of None means that the topic was deleted. Uncached topics are not added.
+        """
         for read in self._reads.get(topic, ()):
             read.outdated = True
         cached = self._topics.get(topic)
@@ -115,7 +125,9 @@ class TopicCache:
 
 
 def usable(topic: str, stored: StoredTopic | None) -> StoredTopic:
-    """Returns `stored`, or raises RpcError(TOPIC_NOT_FOUND) if the topic does not exist or is hidden."""
+    """Returns `stored`, or raises RpcError(TOPIC_NOT_FOUND) if the topic does not exist, or is being deleted or
+    restored.
+    """
     if stored is None:
         raise topic_not_found(topic)
     if stored.record.deleting:

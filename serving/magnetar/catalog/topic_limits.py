@@ -2,8 +2,9 @@
 
 1. The broker reads the record that contains the limit.
 2. The broker counts the topics, in a listing that is no older than that record.
-3. The transaction that creates the topic compares the record's revision and writes the record again, unchanged. If two
-   brokers counted at the same time, the second transaction therefore fails, and its broker counts again.
+3. The transaction that creates the topic compares the record's revision and writes the record again, unchanged. The
+   write changes the revision. If two brokers counted at the same time, the second transaction therefore fails, and its
+   broker counts again.
 """
 
 from __future__ import annotations
@@ -27,7 +28,10 @@ from magnetar.node.authorization import Caller
 
 @dataclass(slots=True)
 class Admission:
-    """What the transaction that creates a topic must contain to respect the limits. It is empty if none applies."""
+    """The comparisons and writes that enforce the topic limits in the transaction that creates a topic.
+
+    Both are empty if no limit applies.
+    """
 
     compares: list[Compare] = field(default_factory=list)
     operations: list[Operation] = field(default_factory=list)
@@ -47,7 +51,8 @@ class TopicLimits:
     async def admit(self, topic: str, caller: Caller | None) -> AsyncIterator[Admission]:
         """Returns a context in which to create the topic. No limit applies if `caller` is None.
 
-        A broker creates limited topics one at a time, so that its own transactions do not conflict with each other.
+        If a limit applies, a broker creates one topic at a time, so that its own transactions do not conflict with each
+        other.
 
         Raises:
             RpcError: REFUSED, if a limit is reached.
@@ -65,7 +70,7 @@ class TopicLimits:
             yield admission
 
     def deletions(self, record: TopicRecord) -> list[Operation]:
-        """Returns the operations that the transaction that deletes the topic's record must contain."""
+        """Returns the operations to add to the transaction that deletes the topic's record."""
         return [Delete(self._created_key(record.created_by, record.topic))] if record.created_by else []
 
     async def _check(self, scope: Scope, topic: str, admission: Admission) -> None:

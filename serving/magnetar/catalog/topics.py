@@ -112,7 +112,7 @@ class TopicCatalog:
         self.on_stored: list[Callable[[str, TopicRecord | None, int], None]] = []
         self.on_gap: list[Callable[[], None]] = []
         self._seen_revision = 0
-        """The revision of the last change of a topic that the watch has shown."""
+        """The revision of the last topic change that the watch has reported."""
         self.on_policy: Callable[[Sequence[int] | None, RetentionRules | None], None] = lambda shards, keeping: None
         self.on_subscription: list[Callable[[str, str, SubscriptionRecord | None], None]] = []
         self._followers = (
@@ -140,11 +140,17 @@ class TopicCatalog:
     # --- reading and creating ---
 
     async def get(self, topic: str) -> TopicRecord:
-        """Returns the topic's record, no staler than the watch. Raises RpcError(TOPIC_NOT_FOUND)."""
+        """Returns the topic's record, including all changes that the watch has reported.
+
+        Raises RpcError(TOPIC_NOT_FOUND).
+        """
         return usable(topic, await self._cache.get(topic)).record
 
     async def read(self, topic: str) -> StoredTopic:
-        """Reads the record from the store, for a transaction that compares it. Raises RpcError(TOPIC_NOT_FOUND)."""
+        """Reads the topic's record and its revision from the store, for a compare-and-set.
+
+        Raises RpcError(TOPIC_NOT_FOUND).
+        """
         return await self._cache.read_usable(topic)
 
     async def find(self, topic: str) -> StoredTopic | None:
@@ -176,7 +182,9 @@ class TopicCatalog:
         return None if stored is None else stored.record
 
     async def layout_with(self, topic: str, shard_id: int) -> TopicRecord:
-        """Like `get`, but rereads a record that lacks this shard, since it may predate the reshard that created it."""
+        """Like `get`, but rereads the record if it lacks this shard, because a recent reshard may have created the
+        shard.
+        """
         record = await self.get(topic)
         return record if shard_of(record, shard_id) is not None else (await self._cache.read_usable(topic)).record
 
@@ -200,10 +208,10 @@ class TopicCatalog:
     ) -> TopicRecord:
         """Returns the topic's record, creating the topic with one shard if it does not exist.
 
-        If `role` is given, an existing topic without that role is rejected. The exception is that an ordinary topic can
-        become a dead letter topic if `may_change` returns true; the caller needs permission to change the topic,
-        because the conversion changes its retention. A new topic with a role is rejected while the cluster's feature
-        level does not allow it.
+        `role` says that the topic is needed as a dead letter topic or a schedule topic (see `companion_topics.py`). An
+        existing topic without that role is rejected, except that an ordinary topic is converted to a dead letter topic
+        if `may_change` returns true. The conversion changes the topic's retention, so it needs permission to change the
+        topic. A new topic with a role is rejected if the cluster's feature level is too low for that role.
 
         Raises RpcError.
         """
@@ -307,7 +315,8 @@ class TopicCatalog:
     async def check_kafka_allowed(self, topic: str) -> None:
         """Checks that the cluster's feature level allows topics with partitions.
 
-        Older brokers would split the shards and lose the settings. Raises RpcError(REFUSED) or MetadataUnavailable.
+        Brokers of older releases would split the shards of such a topic and discard its Kafka settings. Raises
+        RpcError(REFUSED) or MetadataUnavailable.
         """
         if blocker := await feature_blocker(self._store, self._keyspace, KAFKA):
             raise operation_refused(f"topics with partitions cannot be created yet: {blocker} (topic=`{topic}`)")
@@ -389,7 +398,7 @@ class TopicCatalog:
             result = await self._store.txn(compares, operations)
         except MetadataUnavailable:
             # Shard IDs are never reused, so a record with these IDs was written by this call. If the record is absent,
-            # it may still appear later.
+            # the outcome is still unknown, because the transaction may be applied later.
             stored = await self._cache.read(topic)
             if stored is None:
                 raise
@@ -455,7 +464,7 @@ class TopicCatalog:
             last = page.items[-1].key
 
     async def all(self) -> AsyncIterator[TopicRecord]:
-        """The records of all topics, including those that are being deleted."""
+        """Returns the records of all topics, including the topics that are being deleted."""
         async for item in listing.items(self._store, self._keyspace.topics_prefix()):
             yield decode_topic(item.value)
 
@@ -507,7 +516,7 @@ class TopicCatalog:
         raise too_many_changes("topic", schedule_of(topic))
 
     async def marked(self, topic: str) -> TopicRecord | None:
-        """The topic's record if it is marked as being deleted."""
+        """Returns the topic's record if it is marked as being deleted, and otherwise None."""
         stored = await self._cache.read(topic)
         return stored.record if stored is not None and stored.record.deleting else None
 
@@ -518,9 +527,9 @@ class TopicCatalog:
         transaction can compare.
 
         Raises:
-            RpcError: The topic still has shards or a schedule topic. An earlier step can miss them if it read stale
-                records of them or of the topic. The topic's record must stay until they are gone, or a new topic with
-                the same name would receive the old scheduled messages.
+            RpcError: The topic still has shards or a schedule topic. The earlier steps of the deletion can miss them
+                after a stale read. The topic's record must stay until the shards and the schedule topic are gone.
+                Otherwise a new topic with the same name would receive the old scheduled messages.
         """
         refused = 0
         while refused < CAS_ATTEMPTS:
@@ -540,7 +549,7 @@ class TopicCatalog:
                 schedule = await self._cache.read(schedule_of(topic))
                 if schedule is not None and schedule.record.purpose is TopicPurpose.SCHEDULE:
                     raise unavailable(
-                        f"the schedule of the topic is still being deleted: try again (topic=`{topic}`)",
+                        f"the topic's scheduled messages are still being deleted: try again (topic=`{topic}`)",
                         retry_after_ms=RETRY_AFTER_MS,
                     )
                 revision = 0 if schedule is None else schedule.mod_revision

@@ -34,7 +34,7 @@ async def test_calls_with_a_wrong_name_are_told_the_right_one(calls: Calls) -> N
         f"did you mean {TOPIC}? topic=`public/default/ordrs`" in (await refusal(calls.describe_topic("ordrs"))).message
     )
     assert f"did you mean {TOPIC}?" in (await refusal(calls.resolve("ordrs", create=False))).message
-    assert "choose one of `magnetar topics list`" in (await refusal(calls.describe_topic("payments"))).message
+    assert "choose one that `magnetar topics list` shows" in (await refusal(calls.describe_topic("payments"))).message
     create = pb.CreateSubscriptionRequest(topic=TOPIC, subscription="audit")
     await calls.admin("CreateSubscription", create, pb.CreateSubscriptionResponse)
     describe = pb.DescribeSubscriptionRequest(topic=TOPIC, subscription="audti")

@@ -178,7 +178,7 @@ async def test_a_split_seals_its_parent_and_its_children_go_on_at_its_end(topic:
         await producer.open(high, handle=3)
         await producer.publish(batch(6, slot=40000), handle=3)
         assert await producer.responses(1) == [(3, 6, 6, 5)]
-        with pytest.raises(AssertionError, match="new shards have its slots"):
+        with pytest.raises(AssertionError, match="new shards have replaced it"):
             await producer.open(topic.shard, handle=4)
         assert (await consumer.open(low, handle=2, kind=STREAM)).next_offset == 5
     assert 0 < done.paused_s < 2
@@ -247,7 +247,7 @@ async def test_a_request_that_is_sent_again_is_carried_out_once(topic: Topic) ->
     assert len((await topic.layout()).shards) == 3
     error = await refusal(topic.split(b"another"))
     assert error.reason == REFUSED
-    assert "name one of these" in error.message
+    assert "use one of those shards" in error.message
 
 
 async def test_of_two_requests_for_one_shard_the_second_learns_what_became_of_it(topic: Topic) -> None:

@@ -4,8 +4,8 @@ Grants are given on topics, but many group requests contain only the group id. A
 from its topics. A client may access a group if it may consume one of the topics that the members subscribe to, and may
 access an offset if it may consume that offset's topic.
 
-Only the first CHECKED_MAX topics of a group are considered, because other requests wait while the topics are compared
-with the grants.
+Only the first CHECKED_MAX topics of a group are considered, because the comparison with the grants runs on the event
+loop and delays all other requests.
 
 Pure: this module does no I/O.
 """
@@ -29,7 +29,7 @@ MayConsume: TypeAlias = Callable[[str], bool]
 def is_foreign(group: ConsumerGroup, namespace: str, may_consume: MayConsume) -> bool:
     """Returns whether the members subscribe to topics and the client may consume none of those topics."""
     has_topics = False
-    for topic in islice(_topics(group), CHECKED_MAX):  # Usually the first one is enough.
+    for topic in islice(_topics(group), CHECKED_MAX):  # The loop usually returns at the first topic.
         if may_consume(f"{namespace}/{topic}"):
             return False
         has_topics = True
@@ -44,6 +44,6 @@ def _topics(group: ConsumerGroup) -> Iterator[str]:
 
 
 def own_offsets(offsets: Mapping[int, GroupOffset], may_consume: MayConsume) -> dict[int, GroupOffset]:
-    """The offsets of topics that the client may consume."""
+    """Returns the offsets of the topics that the client may consume."""
     own = {topic for topic in {offset.topic for offset in offsets.values()} if may_consume(topic)}
     return {shard_id: offset for shard_id, offset in offsets.items() if offset.topic in own}

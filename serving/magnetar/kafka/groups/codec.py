@@ -2,9 +2,11 @@
 
 - The key `g | group id` holds a StoredConsumerGroup.
 - The key `o | shard id (8 bytes) | group id` holds a StoredGroupOffset.
-- The key `t` holds the total time for which the table has been served, in microseconds (8 bytes).
+- The key `t` holds the total time for which the table has been served by any broker, in microseconds (8 bytes). Unused
+  groups expire by this time.
 
-Offsets are keyed by shard. A topic that is deleted and recreated has different shards, so its groups start over.
+Offsets are keyed by shard. A topic that is deleted and recreated has different shards, so no group has offsets in the
+new topic.
 """
 
 from __future__ import annotations

@@ -1,8 +1,9 @@
 """Determines which broker coordinates a consumer group, and holds the groups that this broker coordinates.
 
-The group id is hashed to a slot of an internal topic, and the owner of the shard with that slot is the coordinator. The
-owner responds only after it has loaded the whole shard. An earlier response could report an offset as absent just
-because it had not been loaded yet.
+Groups are stored in an internal topic, like Kafka's `__consumer_offsets`. A group id is hashed like a message key to
+select a shard of that topic, and the broker that owns this shard is the group's coordinator. The owner responds only
+after it has loaded the whole shard. An earlier response could report an offset as absent just because it had not been
+loaded yet.
 """
 
 from __future__ import annotations
@@ -53,7 +54,7 @@ class Coordinator:
         self.now_us = now_us
         self._capacity = MemberBudget()
         self._shards: dict[int, GroupShard] = {}
-        """The shards that this broker owns and that clients have used."""
+        """The shards of the internal topic that this broker owns and that clients have used."""
 
     async def shard_id(self, group: str) -> int:
         """Returns the id of the shard whose owner coordinates the group.
@@ -63,7 +64,10 @@ class Coordinator:
         return _shard_of(await self._broker.topics.get_or_create_internal(KAFKA_GROUPS, SHARDS), group)
 
     async def groups(self, group: str) -> GroupShard:
-        """Returns the shard that holds this group. Raises GroupsLoading, or RpcError if another broker owns it."""
+        """Returns the shard that holds this group.
+
+        Raises GroupsLoading, or RpcError if another broker owns the shard.
+        """
         record = await self._broker.topics.get(KAFKA_GROUPS)
         return await self._opened(_shard_of(record, group))
 
@@ -72,7 +76,7 @@ class Coordinator:
         try:
             record = await self._broker.topics.get(KAFKA_GROUPS)
         except RpcError:
-            return []  # No client ever asked for a coordinator.
+            return []  # The internal topic does not exist until a client asks for a coordinator.
         found = []
         for shard in record.shards:
             try:
@@ -93,7 +97,8 @@ class Coordinator:
                 served = await self._broker.shard(KAFKA_GROUPS, shard_id)
         except TimeoutError:
             raise GroupsLoading(shard_id) from None
-        served.check_served()  # A callback that is registered after the release would never be called.
+        # If the broker has already released the shard, the callback that is registered below would never be called.
+        served.check_served()
         known = self._shards.get(shard_id)
         if known is None:
             served.on_released.append(partial(self._released, shard_id))

@@ -13,9 +13,11 @@ from magnetar.metadata.model.records import TopicRecord
 async def deleted_shards(topics: TopicCatalog, named: Mapping[str, AbstractSet[int]]) -> set[int]:
     """Returns which of these shards have been deleted. Raises MetadataUnavailable.
 
-    `named` maps each topic to shards that once existed. A cached topic record may be older than a shard, so the cache
-    can prove that a shard exists, but not that it was deleted. If the internal topic for groups is missing too, no
-    shard is reported as deleted, because the metadata was then deleted by mistake and can be restored.
+    `named` maps each topic to shards that once existed. A cached topic record may be older than a shard, so a shard
+    that the cached record lacks is looked up in the metadata store.
+
+    If the record of the internal topic for groups is missing too, no shard is reported as deleted. Brokers never delete
+    that topic, so its absence means that the metadata was lost and may yet be restored.
     """
     deleted: set[int] = set()
     for topic, shard_ids in named.items():

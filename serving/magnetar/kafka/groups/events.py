@@ -52,7 +52,7 @@ class GroupOffset(NamedTuple):
     """A group's committed offset in one shard.
 
     `topic` is the topic's full name, and `metadata` is the string that the client committed with the offset.
-    `leader_epoch` is stored only so that the client gets it back, because partitions have no leader epochs here.
+    `leader_epoch` is stored only to be returned to the client. The broker does not use leader epochs.
     """
 
     topic: str
@@ -109,7 +109,7 @@ class SyncResult(NamedTuple):
 
 
 class StoreGroup(NamedTuple):
-    """Tells the caller to store this record and then call `ConsumerGroup.stored` with its number."""
+    """Tells the caller to store this record and then call `ConsumerGroup.stored` with the record's number."""
 
     number: int
     record: GroupRecord

@@ -14,8 +14,9 @@ T = TypeVar("T")
 def crowded_out(size: int, others: Mapping[T, int], capacity: int) -> list[T] | None:
     """Returns which of `others` must be evicted so that a new item of this size fits.
 
-    Returns None if the new item does not fit and is at least as large as each remaining item. An item that takes no
-    more than an equal share of the capacity therefore always fits.
+    Returns None if the new item does not fit and is at least as large as each remaining item. Only items that are
+    larger than the new item are evicted. An item therefore always fits if it takes no more than an equal share of the
+    capacity.
     """
     leaving, total = [], size + sum(others.values())
     if total <= capacity:

@@ -53,14 +53,16 @@ INVITED_S = 10.0
 LOST_S = 3.0
 """How long a member is kept if its connection is lost while it waits for a response.
 
-The time is short because the member has no assignment yet and the other members are waiting too.
+The time is short because removing the member costs little: it has no assignment yet. Keeping it would delay the
+rebalance for all other members.
 """
 
 MEMBERS_MAX = 1_000
 METADATA_BYTES_MAX = 2 << 20
 """The maximum total size of all members' metadata and names.
 
-Their assignments may take the same amount again. Both are stored in one message.
+The members' assignments may take the same amount again. Metadata and assignments are stored together in one message of
+the internal topic.
 """
 
 PROTOCOLS_MAX = 100
@@ -92,8 +94,8 @@ class ConsumerGroup:
         self._fenced: dict[str, None] = {}
         """The ids of static members that another client has replaced.
 
-        Clients that use these ids stop permanently. An id that is merely unknown may come from a previous coordinator
-        that failed to store it, so that client rejoins instead.
+        A client that uses one of these ids gets an error that stops it permanently. A client with any other unknown id
+        is only told to rejoin, because a previous coordinator may have issued that id and failed to store it.
         """
         self._invited: dict[str, float] = {}
         """Member ids that were issued but not yet used, with their expiry times."""
@@ -105,9 +107,13 @@ class ConsumerGroup:
         self._first_join_until = 0.0
         self._numbers = 0
         self._assigned_by = 0
-        """The number of the record that holds this generation's assignment, or 0 until the leader sends it."""
+        """The number of the `StoreGroup` record with this generation's assignment, or 0 until the leader has sent one.
+        """
         self._replaced: list[tuple[int, JoinResult]] = []
-        """Pending responses to restarted static members, each with the number of the record to store first."""
+        """Pending responses to restarted static members.
+
+        Each is paired with the number of the `StoreGroup` record that must be durable before the response is sent.
+        """
         self._effects: list[GroupEffect] = []
         for stored in record.members:
             self._restore(stored)
@@ -231,7 +237,8 @@ class ConsumerGroup:
         """Handles a join from a known member, which either missed the response or wants a rebalance."""
         has_changed = request.protocols != member.protocols
         if self.state is GroupState.STABLE:
-            # Compare only the chosen protocol's metadata. A new coordinator does not know that of other protocols.
+            # Compare only the chosen protocol's metadata. The metadata of other protocols is not stored, so a new
+            # coordinator does not know it.
             has_changed = dict(request.protocols).get(self.protocol) != member.metadata(self.protocol)
         self._update(member, request)
         is_leader = member.member_id == self.leader
@@ -251,8 +258,8 @@ class ConsumerGroup:
         """Replaces a static member that has restarted. If its topics are unchanged, it keeps its assignment.
 
         The response contains the leader's id from before the replacement, so the restarted member never sees itself as
-        the leader. If it did, it would compute a new assignment, which the other members of a stable group would never
-        request.
+        the leader. A member that saw itself as the leader would compute a new assignment, which the other members of a
+        stable group would never request.
         """
         self._end_waiting(old, ErrorCode.FENCED_INSTANCE_ID)
         self._fenced[old.member_id] = None

@@ -9,8 +9,8 @@ time accumulates across owners: each owner starts from the stored value and adva
 wall clock is not used, because an owner whose clock is a week ahead would delete the offsets of every group without
 members.
 
-Offsets in deleted topics are removed too. A group that keeps being reused for new topics never expires, so they would
-accumulate.
+Offsets in deleted topics are removed too. Otherwise they would accumulate in a group that keeps being reused for new
+topics, because a group in use never expires.
 """
 
 from __future__ import annotations
@@ -51,7 +51,10 @@ from magnetar.shard.state_table import StateLog
 
 KEEP_US = 7 * 24 * 3600 * 1_000_000
 FORGET_INTERVAL_S = 600.0
-"""The interval between expiry checks. At most this much served time is lost when an owner stops."""
+"""The interval between expiry checks.
+
+Each check also stores the served time, so at most this much of it is lost when an owner stops.
+"""
 
 LOADED_AT_ONCE = 100
 """The number of groups or offsets loaded between yields to the event loop. There may be hundreds of thousands."""
@@ -109,7 +112,8 @@ class GroupShard:
     async def loaded(self) -> None:
         """Waits until the groups are loaded. If loading fails, raises the error, and this object is unusable."""
         await asyncio.wait({self._loading})
-        if self._loading.cancelled():  # The load was cancelled, not the caller: the shard has another owner.
+        # The load was cancelled because the shard has another owner. The calling task was not cancelled.
+        if self._loading.cancelled():
             raise self.shard.not_owner_error()
         self._loading.result()
 
@@ -238,7 +242,8 @@ class GroupShard:
     def _note_use(self) -> None:
         """Marks the shard as in use while it has groups.
 
-        If the shard were closed as idle, it would lose its members and would not expire unused groups.
+        A broker closes shards that are not in use. Closing this shard would drop the groups' members, and unused groups
+        would no longer expire.
         """
         before, self._is_used = self._is_used, bool(self.groups)
         self.shard.readers += self._is_used - before
@@ -282,9 +287,11 @@ class GroupShard:
     ) -> ErrorCode:
         """Commits the offsets. They are durable if the result is NONE.
 
-        If RpcError is raised, it is not known whether the offsets are stored. The same applies to the result
-        COORDINATOR_LOAD_IN_PROGRESS, which makes clients commit again. The wait is limited so that a heartbeat queued
-        behind this request on the same connection is not delayed until the member's session expires.
+        If RpcError is raised or the result is COORDINATOR_LOAD_IN_PROGRESS, it is not known whether the offsets are
+        stored. That result makes clients commit again.
+
+        The wait for durability is limited to COMMIT_S. A heartbeat may be queued behind this request on the same
+        connection, and a longer wait could let the member's session expire.
         """
         if offsets and await self._is_held_up(offset_key(group, shard_id) for shard_id in offsets):
             return ErrorCode.COORDINATOR_LOAD_IN_PROGRESS
@@ -313,7 +320,7 @@ class GroupShard:
         return ErrorCode.NONE
 
     async def _is_held_up(self, keys: Iterable[bytes]) -> bool:
-        """Returns whether all of these keys already have pending writes behind a commit that timed out.
+        """Returns whether an earlier commit that timed out is still pending, and all of these keys have pending writes.
 
         Some clients commit every few seconds without waiting for the response. If each commit waited for the log, the
         waits would add up and delay the heartbeats behind them.
@@ -334,9 +341,9 @@ class GroupShard:
     async def check_newest(self) -> None:
         """Verifies that this broker still owns the shard. Call it before returning offsets to a client.
 
-        A broker that took over while this broker was paused would have newer offsets. The check asks the bookies of the
-        open ledger. If there is no such ledger or they cannot confirm the ownership, it asks the metadata store. Raises
-        RpcError or MetadataUnavailable.
+        A broker that took over while this broker was paused would have newer offsets. A new owner fences the shard's
+        open ledger, so the check first asks that ledger's bookies whether it was fenced. If no ledger is open or the
+        bookies cannot tell, the check reads the owner from the metadata store. Raises RpcError or MetadataUnavailable.
         """
         if await self.shard.log.ask_ownership() is not LedgerOwnership.MINE:
             await self.shard.check_owned()
@@ -356,7 +363,7 @@ class GroupShard:
         return stored
 
     def _offsets_deleted(self, group: str) -> None:
-        """Removes deleted offsets again, because commits that were in flight may have restored them in memory."""
+        """Removes deleted offsets from memory a second time, because a commit in flight may have put them back."""
         known = self.groups.get(group)
         if known is not None:
             stored = self._state.table
@@ -388,7 +395,7 @@ class GroupShard:
         topics.
         """
         until_us = self._now_us() - KEEP_US
-        with suppress(RpcError):  # The next owner will expire them.
+        with suppress(RpcError):  # If the shard has moved, its next owner expires the groups and offsets.
             for name, group in list(self.groups.items()):
                 if not group.core.members:
                     if group.used_us < until_us:

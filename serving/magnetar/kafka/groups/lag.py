@@ -66,7 +66,8 @@ class GroupLag:
         except RpcError as refused:
             if refused.reason != common_pb2.ERROR_REASON_NOT_OWNER:
                 raise
-            return ()  # Every broker is queried, so the group's coordinator will report it.
+            # Another broker coordinates the group. The caller queries every broker, so that broker reports it.
+            return ()
         layout = partition_shards(await self._broker.topics.get(topic))
         found = [
             described(SeenGroup(group, served), topic, layout)

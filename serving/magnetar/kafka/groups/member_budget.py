@@ -2,7 +2,7 @@
 
 While the budget is not exhausted, a host may use as much as it wants. After that, only hosts that use less than an
 equal share get more. One client with many groups therefore cannot prevent other clients from joining their groups, and
-the total use is at most twice the budget.
+the total use is still at most twice the budget.
 
 Pure: this module does no I/O.
 """

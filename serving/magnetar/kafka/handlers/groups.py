@@ -22,7 +22,7 @@ if TYPE_CHECKING:
     from magnetar.kafka.handlers.metadata import MetadataHandler
 
 CONFIRMS_ID_FROM = 4
-"""The first JoinGroup version in which a client rejoins with the member id that it is given."""
+"""The first JoinGroup version in which the broker can give a new client its member id and ask it to rejoin."""
 
 LIBRDKAFKA_FINDS_BY = 2
 """The FindCoordinator version that librdkafka and older clients use. The Java client uses a higher version."""
@@ -63,7 +63,8 @@ class GroupHandler:
             if refused is None:
                 raise
             if refused.reason == common_pb2.ERROR_REASON_REFUSED and not self._has_warned:
-                self._has_warned = True  # Clients do not show the reason, and repeat their request.
+                # Clients do not show the reason, so it is logged. They also retry, so it is logged only once.
+                self._has_warned = True
                 log.warning("Kafka clients cannot consume in groups", reason=refused.message)
             return {"error_code": ErrorCode.COORDINATOR_NOT_AVAILABLE, "error_message": refused.message, **NO_NODE}
         nodes = self._cluster.nodes(request.connection.local)
@@ -104,8 +105,9 @@ class GroupHandler:
     async def _sync(self, request: KafkaRequest) -> Response:
         """Handles SyncGroup.
 
-        If the groups are still loading, the rebalance is lost, and REBALANCE_IN_PROGRESS makes the member rejoin. Some
-        clients stop on any other error that Kafka defines for this case.
+        If the groups are still loading, the rebalance is lost, and REBALANCE_IN_PROGRESS makes the member rejoin. Kafka
+        defines other error codes for a coordinator that is loading, but some clients stop permanently if SyncGroup
+        returns one of them.
         """
         body, group = request.body, request.body["group_id"]
         error = problem_of_group(request, group)
@@ -141,7 +143,8 @@ class GroupHandler:
                 groups = await self._coordinator.groups(group)
                 error = groups.heartbeat(group, body["member_id"], body.get("group_instance_id"), body["generation_id"])
             except GroupsLoading:
-                pass  # Some clients stop at an error that is not about their membership.
+                # Report success, because some clients stop on a heartbeat error that is not about their membership.
+                pass
             except Exception as problem:
                 error = code_of(problem)
         return {"error_code": error}
@@ -199,7 +202,7 @@ def _no_transactions(version: int) -> ErrorCode:
     """Returns the error code that tells a client that transactions are not supported.
 
     The code depends on the client. librdkafka stops retrying only on TRANSACTIONAL_ID_AUTHORIZATION_FAILED, and never
-    shows the error message. The Java client hides the message for that code, but shows it for any other.
+    shows the error message. The Java client hides the message for that code, but shows the message for any other code.
     """
     is_librdkafka = version <= LIBRDKAFKA_FINDS_BY
     return ErrorCode.TRANSACTIONAL_ID_AUTHORIZATION_FAILED if is_librdkafka else ErrorCode.INVALID_REQUEST

@@ -1,7 +1,8 @@
 """Handles DescribeLogDirs, which reports the size of each partition.
 
 User interfaces send this request to every broker, and show nothing if they get no response. A broker reports the
-partitions that it serves. Each size is the size of one replica, and the data is stored on the bookies.
+partitions that it serves. Brokers have no log directories, because bookies store the data. The reported size is that of
+one replica.
 """
 
 from __future__ import annotations

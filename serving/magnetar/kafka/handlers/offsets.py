@@ -1,7 +1,7 @@
 """Handles the requests that commit, fetch and delete the offsets of consumer groups.
 
-Offsets are stored by shard. Clients identify them by topic and partition, which are resolved on each request, so a
-topic that was deleted and recreated has no offsets.
+Offsets are stored by shard. Clients identify an offset by topic and partition, and each request resolves these to a
+shard. A topic that was deleted and recreated has new shards, so it has no offsets.
 """
 
 from __future__ import annotations
@@ -37,8 +37,9 @@ ASK_AGAIN = {
 }
 """An extra partition that is appended to a NOT_COORDINATOR response.
 
-Unless a partition has this error, librdkafka looks up the new coordinator but does not query it, and never starts
-reading the partitions. Other clients stop at the first error.
+librdkafka needs the error on at least one partition. Otherwise it looks up the new coordinator but does not ask it for
+the offsets, and never starts to consume. Other clients stop parsing the response at the first error, so they never see
+the extra partition.
 """
 
 
@@ -128,8 +129,8 @@ class OffsetHandler:
 
         A partition without a committed offset gets NO_OFFSET and no error, even if the partition does not exist,
         because some consumers would stop permanently on an error. A topic that the client may not consume does get an
-        error. Given NO_OFFSET instead, the client would assume that nothing was committed. Once granted permission, it
-        would start at the end of the partition and skip messages.
+        error. If it got NO_OFFSET instead, the client would assume that nothing was committed. If the client were later
+        granted permission, it would start at the end of the partition and skip messages.
         """
         group = request.body["group_id"]
         error = problem_of_group(request, group)
@@ -230,7 +231,8 @@ def _problem_of_deletion(topic: str, own: Collection[str], consumed: Collection[
 def _all_partitions(offsets: Mapping[int, GroupOffset]) -> list[Message]:
     """Lists the partitions of all these offsets, as if the client had requested them.
 
-    The offsets of a recreated topic include offsets in its former shards.
+    If a topic was deleted and recreated, `offsets` may contain the same partition twice, once for its former shard.
+    Each partition is listed once.
     """
     named: dict[str, set[int]] = {}
     for offset in offsets.values():

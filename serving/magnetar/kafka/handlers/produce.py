@@ -6,11 +6,11 @@
    client gets no response at all.
 3. While a shard or the broker has no capacity, the batch waits and the connection is not read, which slows the client
    down. A batch fails for that reason only when the request's own timeout expires.
-4. A shard that is stalled or cannot be opened must not keep blocking other shards, whose responses are queued behind
-   its response. After a request has timed out, the connection's further batches for that shard therefore fail
-   immediately until the shard recovers.
-5. After a batch has failed, no later batch of that producer and partition is stored before its retry.
-   `partitions/sequences.py` ensures this for idempotent producers, and `partitions/retries.py` for all others.
+4. Responses are sent in request order, so a request for a shard that is stalled or cannot be opened delays the
+   responses for other shards. To limit that delay, once a request for such a shard has timed out, the connection's
+   further batches for that shard fail immediately until the shard recovers.
+5. After a batch has failed, no later batch of that producer and partition is stored before the retry of the failed
+   batch. `partitions/sequences.py` ensures this for idempotent producers, and `partitions/retries.py` for all others.
 6. A rate limit never fails a batch. It delays the connection's next request (`network/quotas.py`).
 """
 
@@ -60,9 +60,12 @@ MARGIN_S = 1.0
 The Java client disconnects when the same timeout expires, and would then also resend the batches that are stored.
 """
 NO_ACKS_S = 60.0
-"""The timeout for `acks=0`. Such a client never retries a batch, and waits only for space in its socket."""
+"""The timeout for `acks=0`. Such a client never retries a batch, so a timeout loses messages."""
 OPEN_LATE_S = 1.0
-"""If opening a producer fails after this long, later requests wait only OPEN_AGAIN_S for each further attempt."""
+"""An attempt to open a producer counts as slow if it fails after this long.
+
+Later requests then wait only OPEN_AGAIN_S for that producer.
+"""
 OPEN_AGAIN_S = 0.1
 
 _ERRORS = {
@@ -134,7 +137,10 @@ class ProduceRequests:
         return {ApiKey.PRODUCE: self._produce, ApiKey.INIT_PRODUCER_ID: self._init_producer_id}
 
     async def _init_producer_id(self, request: KafkaRequest) -> Response:
-        """Allocates a producer id that has never been used. Clients that lose track of their sequences also call it."""
+        """Allocates a producer id that has never been used.
+
+        Clients that lose track of their sequences also send this request.
+        """
         if request.body["transactional_id"] is not None:
             return {"error_code": ErrorCode.INVALID_REQUEST, "producer_epoch": NO_PRODUCER}
         try:
@@ -237,7 +243,8 @@ class ProduceRequests:
     ) -> dict[PartitionProducer, Problem]:
         """Opens the producers that the request needs, and returns the error for each producer that is not open.
 
-        An attempt that takes too long continues in the background, and later requests do not wait for it.
+        To *open* a producer is to register it with the partition's shard. An attempt that takes too long continues in
+        the background, and later requests do not wait for that attempt.
         """
         closed = {
             producer: batch.header.producer_epoch
@@ -262,7 +269,8 @@ class ProduceRequests:
     ) -> dict[PartitionProducer, Problem]:
         """Waits for the producers to open, and returns the error for each producer that is not open.
 
-        A producer that was slow to open before gets only a short wait, or as long as the other producers take.
+        Producers that were slow to open last time do not extend the wait for the other producers. If all of the
+        producers were slow, the wait lasts only OPEN_AGAIN_S.
         """
         loop = asyncio.get_running_loop()
         began_s = loop.time()
@@ -318,8 +326,8 @@ class ProduceRequests:
     async def _wait_for_capacity(self, connection: KafkaConnection, producer: PartitionProducer, due_s: float) -> bool:
         """Waits for capacity in the producer's shard and in the broker. Returns False if there is none by `due_s`.
 
-        The budgets are not checked again after the wait. Native producers do not recheck them either. If only Kafka
-        producers did, busy native producers could always take the freed capacity first and starve them.
+        Capacity is not checked again after the wait, just as for native producers. If only Kafka producers had to check
+        again, busy native producers could always take the freed capacity first, and Kafka producers would starve.
         """
         opening = producer.opening
         if opening is None or opening.is_stalled or not opening.waits_for_capacity:
@@ -363,7 +371,10 @@ class ProduceRequests:
 
 
 async def _wait_for_share(connection: KafkaConnection, share: TenantShare, due_s: float) -> None:
-    """Waits for the tenant's turn, but leaves half of the time until `due_s` for storing the batch."""
+    """Waits until the tenant may publish again, but at most for half of the time that remains until `due_s`.
+
+    The other half is left for storing the batch.
+    """
     with connection.flow.paused(), suppress(TimeoutError):
         async with asyncio.timeout((due_s - asyncio.get_running_loop().time()) / 2):
             await share.wait()

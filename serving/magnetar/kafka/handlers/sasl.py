@@ -70,11 +70,13 @@ class SaslHandler:
                 return self._admitted(connection, caller, b"")
             return await self._begin_scram(connection, ScramServer(exchange, message, secrets.token_hex(NONCE_BYTES)))
         except SaslError as refused:
-            self._access.authorizer.decided(connection.caller, Rule.ANYONE, None, str(refused))  # For the audit log.
+            # Records the result in the audit log.
+            self._access.authorizer.decided(connection.caller, Rule.ANYONE, None, str(refused))
             return _refused(ErrorCode.SASL_AUTHENTICATION_FAILED, str(refused))
         except RpcError as refused:
             if refused.reason == common_pb2.ERROR_REASON_UNAVAILABLE:
-                # Clients give up if their token is reported as invalid, but retry after a lost connection.
+                # If the token could not be checked, disconnect. Clients retry after a lost connection, but give up if
+                # their token is reported as invalid.
                 connection.disconnect(refused.message)
                 return None
             return _refused(ErrorCode.SASL_AUTHENTICATION_FAILED, refused.message)

@@ -5,8 +5,8 @@
 2. A response is sent once all earlier responses have been sent. While the client is not reading, no further requests
    are handled.
 3. A malformed request closes the connection, because the bytes after it cannot be interpreted.
-4. A client without permission for any topic must authenticate within `LOGIN_S`, using only small requests. The
-   broker responds to none of its other requests.
+4. A client without permission for any topic must authenticate within `LOGIN_S`, using only small requests. The broker
+   responds to no other requests from such a client.
 """
 
 from __future__ import annotations
@@ -47,22 +47,27 @@ LINGER_S = 1.0
 Closing a socket that has unread data resets the connection, and the client could then lose the last responses.
 """
 MAY_WAIT = frozenset({ApiKey.PRODUCE, ApiKey.FETCH, ApiKey.JOIN_GROUP, ApiKey.SYNC_GROUP})
-"""APIs whose requests may wait on other parties.
+"""APIs whose requests may wait for new messages, for storage or for other group members.
 
-They take no permit from `long_requests`, because holding one while waiting would block other clients.
+Other large requests take one of the few permits of `RequestMemory.long_requests`. These requests take none, because
+holding a permit while waiting would block other clients.
 """
 LONG_REQUEST_S = 60.0
-"""The timeout for a large request of any other API. Clients do not wait longer than this for a response."""
+"""The timeout for a large request of an API that is not in MAY_WAIT.
+
+Clients do not wait longer than this for a response.
+"""
 MAY_WAIT_BYTES_MAX = 3 << 20
 """The maximum size of a MAY_WAIT request other than Produce.
 
-Other requests wait while it is decoded, and it holds its memory while it waits.
+The limit is low because such a request blocks the event loop while it is decoded, and keeps its memory for as long as
+it waits.
 """
 PART_BYTES = 256 << 10
 """The size of each write on a TLS connection.
 
-If a response were written in one piece, the TLS transport would not report it as buffered. A client that does not read
-could then keep requesting more data.
+If a response were written in one piece, the TLS transport would not report it as buffered. The broker would then not
+notice that a client has stopped reading, and would keep building responses for that client.
 """
 BEFORE_LOGIN = frozenset({ApiKey.API_VERSIONS, ApiKey.SASL_HANDSHAKE, ApiKey.SASL_AUTHENTICATE})
 
@@ -100,7 +105,10 @@ class ConnectionProtocol(asyncio.Protocol):
         self._unread_bytes = 0
         """The bytes of responses that the client has not yet read."""
         self._aborts_request = False
-        """Whether the task was cancelled only to abort the current request, and continues with the next request."""
+        """Whether the connection's task was cancelled only to abort the current request.
+
+        If so, the task continues with the next request.
+        """
         self._transport: asyncio.Transport
         self._request_queue: RequestQueue
         self._flow: ConnectionFlow
@@ -142,7 +150,11 @@ class ConnectionProtocol(asyncio.Protocol):
         self._count_unread()
 
     def connection_lost(self, error: Exception | None) -> None:
-        """Handles a disconnect. Produce requests already received are still stored, as some clients do not wait."""
+        """Handles a disconnect.
+
+        Produce requests that have already arrived are still stored, because some clients disconnect without waiting for
+        the responses.
+        """
         self._lost = True
         for event in (self._writable, self._capacity, self._request_queue.arrived, self._closed):
             event.set()
@@ -208,7 +220,7 @@ class ConnectionProtocol(asyncio.Protocol):
                     self._task.uncancel()
                 finally:
                     self._request_queue.handled(frame)
-                    del frame  # Otherwise its bytes stay in memory until the next request arrives.
+                    del frame  # Otherwise the frame's bytes stay in memory until the next request arrives.
                     self._handled = -1
                     self._capacity.set()
             if self._flow.finish_reason:
@@ -242,7 +254,8 @@ class ConnectionProtocol(asyncio.Protocol):
         self._connections.discard(self)
         self._authorizer.streams.discard(self)
         self._connection.end()
-        self._transport.abort()  # Without this task the client would wait for responses that never come.
+        # Only this task sends responses. If it ended and left the socket open, the client would wait forever.
+        self._transport.abort()
 
     async def _next(self) -> bool:
         """Waits for a request that can be started. Returns False if there will be no more requests."""

@@ -1,8 +1,8 @@
 """A semaphore that shares a few permits fairly among clients that may each want many.
 
 1. A client gets another permit only while it holds fewer permits than remain free.
-2. Waiting clients get permits in round-robin order, regardless of how many each is waiting for. A client therefore
-   waits for at most one permit of each other client.
+2. Waiting clients get permits in round-robin order, regardless of how many each is waiting for. While a client waits,
+   each other client therefore gets at most one permit.
 """
 
 from __future__ import annotations
@@ -46,7 +46,7 @@ class FairSemaphore:
             begins = waiting.popleft()
             if waiting:
                 self._waiting[client] = waiting  # Moves the client to the back of the queue.
-            if not begins.cancelled():  # A cancelled waiter's task has not yet run to remove it.
+            if not begins.cancelled():  # A cancelled waiter stays in the queue until its own task runs again.
                 begins.set_result(None)
                 self._free -= 1
                 self._held[client] += 1

@@ -28,7 +28,10 @@ FIRST_BYTE_S = 30.0
 """How long a new connection may take to send its first byte."""
 HANDSHAKE_S = 10.0
 CONNECTIONS_MAX = 10_000
-"""The connection limit. It is also capped at half of the open file limit, so that storage can always open files."""
+"""The connection limit.
+
+It is also capped at half of the open file limit, so that the process can always open its data files.
+"""
 RETRY_S = 0.1
 REJECTION_LOG_S = 10.0
 """The minimum interval between two log lines about rejected connections."""

@@ -1,10 +1,10 @@
 """Prevents timeouts of the requests that a throttled librdkafka producer has sent but the broker has not yet read.
 
-librdkafka ignores `throttle_time_ms` and sends requests until the socket buffers are full. Under a low rate limit, the
-requests wait there for longer than the client's timeout of 60 s. The client would then resend them on a new connection
-while the broker still reads them from the old one, which duplicates and reorders messages. The broker therefore
-closes the connection before that timeout: it responds to the requests that it has stored and discards the rest, which
-the client resends in order and with a new timeout.
+The librdkafka library ignores `throttle_time_ms` and sends requests until the socket buffers are full. Under a low rate
+limit, the requests wait there for longer than the client's timeout of 60 s. The client would then resend them on a new
+connection while the broker still reads them from the old one, which duplicates and reorders messages. The broker
+therefore closes the connection before that timeout: it responds to the requests that it has stored and discards the
+rest, which the client resends in order and with a new timeout.
 
 Pure: this module does no I/O.
 """
@@ -14,10 +14,10 @@ from __future__ import annotations
 BUFFERED_BYTES_MAX = 16 << 20
 """An upper estimate of the bytes that the socket buffers of a client and a broker hold together."""
 PERIOD_S_MAX = 22.0
-"""How long reading BUFFERED_BYTES_MAX may take before the connection is closed.
+"""The length of a *period*. The connection is closed if the broker needs longer to read BUFFERED_BYTES_MAX from it.
 
-A request that is sent during one such period is read by the end of the next, so it waits for at most two periods and
-one further throttle delay.
+The socket buffers hold at most that many bytes, so a request that is sent during one period is read by the end of the
+next. A request therefore waits for at most two periods and one further throttle delay.
 """
 CAUGHT_UP_S = 1.0
 """If a connection was not throttled for this long, no old request is left in it."""
@@ -36,7 +36,7 @@ class PipelinedRequests:
         self._read_bytes = 0
 
     def may_time_out(self, size_bytes: int, delay_s: float, now_s: float) -> bool:
-        """Records a delayed request, and returns whether the connection has to be finished after its delay."""
+        """Records a delayed request, and returns whether the connection has to be closed after that delay."""
         self._read_bytes += size_bytes
         if self._read_bytes >= BUFFERED_BYTES_MAX or now_s - self._until_s > CAUGHT_UP_S:
             self._since_s, self._read_bytes = now_s, 0

@@ -18,11 +18,14 @@ from magnetar.shard.limits.pacer import Reservations
 from magnetar.shard.limits.rates import Charge
 
 WAITS_FROM_VERSION: dict[int, int] = {ApiKey.PRODUCE: 6, ApiKey.FETCH: 8}
-"""From these versions on, clients expect an immediate response and wait afterwards."""
+"""The first version of each API in which a throttled client expects an immediate response and then waits by itself."""
 THROTTLE_S_MAX = 11.0
 """The longest delay for one Produce request. Five requests in flight then stay within librdkafka's timeout of 60 s."""
 RECONNECT_S = 2.0
-"""How long after a finished connection's last delay its client is expected to reconnect."""
+"""The time within which a client is expected to reconnect after the broker has closed its throttled connection.
+
+It counts from the end of the last delay.
+"""
 HANDSHAKE_DELAY_S = 0.25
 
 
@@ -38,7 +41,7 @@ class ClientQuotas:
         """The time until which a client is expected to reconnect, by its host."""
 
     def admit(self, connection: KafkaConnection, topic: str) -> Reservations | None:
-        """Counts the connection and returns its delivery reservations.
+        """Counts the connection towards the limits, and returns the object that tracks its use of the delivery rate.
 
         At a connection limit, this closes the connection and returns None. Kafka's protocol has no error for that case.
         """
@@ -46,7 +49,8 @@ class ClientQuotas:
         if principal != connection.caller.principal:
             if principal is None:
                 connection.on_end(lambda: self._release(connection))
-            self._release(connection)  # An anonymous client may have authenticated.
+            # An anonymous client may have authenticated, so stop counting it under its former principal.
+            self._release(connection)
             try:
                 self._admitted[connection] = Reservations(self._accounts.connect(connection.caller, topic))
             except RpcError as refused:
@@ -62,9 +66,9 @@ class ClientQuotas:
     def published(self, request: KafkaRequest, messages: int, size_bytes: int) -> int:
         """Charges for a Produce request, throttles its connection, and returns `throttle_time_ms`.
 
-        The delay is at most half of the request's timeout, because the client may already have sent its next request.
-        A connection's first delay also holds the response back. Delaying only the next request would not slow down a
-        program that opens a new connection for each batch.
+        The delay is at most half of the request's timeout, because the client may already have sent its next request,
+        whose timeout runs during the delay. A connection's first delay also holds the response back. Delaying only the
+        next request would not slow down a program that opens a new connection for each batch.
         """
         now_s = asyncio.get_running_loop().time()
         charge = Charge(self._admitted[request.connection].throttle.publish, messages, size_bytes, now_s, DEBT_S_MAX)
@@ -84,11 +88,11 @@ class ClientQuotas:
         return throttle(request, delay_s)
 
     def delaying_reconnects(self, api_versions: Handler) -> Handler:
-        """Wraps the ApiVersions handler so that a client whose connection was finished gets a late response.
+        """Wraps the ApiVersions handler to delay its response to a client whose throttled connection was just closed.
 
-        librdkafka reconnects immediately, and abandons that connection milliseconds later if it decides to bootstrap
-        again. It would resend any batch that it had already sent there, and the batch would be stored twice. The late
-        response keeps it from sending batches that early.
+        librdkafka reconnects immediately, but abandons the new connection milliseconds later if it decides to bootstrap
+        again. A batch that it had already sent on the abandoned connection would be sent again and stored twice. The
+        client sends no batches before it has the ApiVersions response, so the delay prevents this duplication.
         """
 
         async def handle(request: KafkaRequest) -> Response | asyncio.Future[Response]:

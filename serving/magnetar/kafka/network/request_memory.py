@@ -2,17 +2,20 @@
 
 There are two budgets: `prompt` for requests that make normal progress, and a second one for slow requests.
 
-1. A request reserves its full size from the `prompt` budget before it is read. Every request that has started to arrive
-   can therefore be completed, and other requests wait. A host that holds less than an equal share of the budget does
-   not wait, so that one host cannot hold up the others by announcing large requests.
+1. A request reserves its full size from the `prompt` budget before it is read, so every request that has started to
+   arrive can be completed. While the budget is exhausted, new requests wait. The exception is a request from a host
+   that holds less than an equal share of the budget. Without this exception, one host could block all other hosts by
+   announcing large requests.
 2. A request that has not fully arrived after PROMPT_S releases its reservation, because a few slow clients would
-   otherwise block all others. From then on, the bytes that have arrived count against the budget for slow requests.
-3. Complete requests also move to the slow budget if, for PROMPT_S, their client does not read its responses or a
-   request other than Produce is waiting. Requests that wait on a Produce stay in `prompt`, because in that case the
-   broker is slow, not the client.
+   otherwise block all other clients. From then on, the bytes that have arrived count against the budget for slow
+   requests.
+3. A connection's complete requests also move to the slow budget if its client causes them to wait for PROMPT_S. That
+   happens if the client does not read its responses, or if the requests are queued behind a waiting request such as a
+   Fetch. Requests that are queued behind a Produce stay in `prompt`, because in that case the broker is slow, not the
+   client.
 4. If slow requests exceed their budget, the broker closes the largest connection of the client that holds the most
-   bytes. That client reconnects and retries the request. A slow client is therefore never disconnected because of
-   clients that hold more memory than it does.
+   bytes. That client reconnects and retries the request. A slow client is therefore never disconnected while another
+   client holds more memory.
 5. Once decoded into objects, a large request takes many times its wire size. Only a few such requests are therefore
    handled at once, and `long_requests` shares the permits fairly among clients.
 """

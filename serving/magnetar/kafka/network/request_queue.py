@@ -4,8 +4,9 @@
 2. A large request reserves memory from a budget shared by all connections as soon as its length is known. If the budget
    is exhausted, the connection stops reading, which blocks the client. `request_memory.py` has the rules for clients
    that send slowly.
-3. A client that has begun a request must finish it, or send another SMALL_BYTES of it, within each UNFINISHED_S.
-   Intervals in which the broker stopped reading the connection do not count.
+3. Once a client has begun to send a request, it must make progress in every interval of UNFINISHED_S: it must either
+   finish the request or send another SMALL_BYTES. Intervals in which the broker stopped reading the connection do not
+   count.
 """
 
 from __future__ import annotations

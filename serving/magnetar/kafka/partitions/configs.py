@@ -3,10 +3,11 @@
 1. Clients receive every setting that a Kafka 2.8 topic has, because some programs fail if a setting is missing.
    They receive the settings of later Kafka releases only for topics that have set them.
 2. Values that a client sets are validated, and are stored and returned verbatim.
-3. `retention.ms`, `retention.bytes` and `cleanup.policy` are translated into the topic's policy. The policy can also be
-   changed outside the Kafka protocol, in which case clients see the policy's values. `max.message.bytes` and
-   `message.timestamp.type` take effect when messages are published. The settings for tiered storage change the policy
-   if the cluster has an object store when they are set. All other settings have no effect.
+3. `retention.ms`, `retention.bytes` and `cleanup.policy` are translated into the topic's policy, which is Magnetar's
+   own form of these settings. If an operator changes the policy directly, Kafka clients see the policy's values.
+   `max.message.bytes` and `message.timestamp.type` take effect when messages are published. The settings for tiered
+   storage change the policy only if the cluster has an object store at the time when a client sets them. All other
+   settings have no effect.
 4. A topic with `cleanup.policy=compact` keeps all of its messages.
 
 Pure: this module does no I/O.
@@ -66,7 +67,7 @@ class SettingSource(IntEnum):
 
 
 class SettingChange(IntEnum):
-    """What IncrementalAlterConfigs does to a setting. The last two change lists."""
+    """What IncrementalAlterConfigs does to a setting. APPEND and SUBTRACT change a list."""
 
     SET = 0
     DELETE = 1
@@ -241,7 +242,7 @@ def check_batch_size(settings: Mapping[str, str], message_bytes_max: int) -> Non
 
 
 def is_compacted(settings: Mapping[str, str]) -> bool:
-    """Returns whether the topic is compacted, so that messages are never deleted, either by age or on request."""
+    """Returns whether the topic is compacted, in which case its messages are never deleted, by age or on request."""
     return _words(settings.get(CLEANUP, "")) == ["compact"]
 
 

@@ -2,11 +2,11 @@
 
 1. A producer belongs to the newest connection that has used it. If older connections could still use it, unread
    requests from a lost connection could overtake the batches that the client resends.
-2. A producer that sends no batches for `IDLE_S` is closed at its shard, so that an idle application does not keep
-   shards in use.
-3. Batches without a producer id are attributed to a producer that belongs to their connection. Later connections reuse
-   that producer's id. A shard remembers each id for an hour, so new ids would pile up if an application opened a
-   connection for every message, as some do.
+2. A producer that sends no batches for `IDLE_S` is unregistered from its shard, so that an idle application does not
+   keep shards in use.
+3. The broker attributes batches without a producer id to a producer that it creates for their connection. Later
+   connections reuse that producer's id, because a shard remembers each id for an hour. Some applications open a
+   connection for every message, and would otherwise fill the shard's memory with ids.
 """
 
 from __future__ import annotations

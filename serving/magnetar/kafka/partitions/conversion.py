@@ -18,7 +18,10 @@ from magnetar.wire.kafka_encoding import SLICE, records_of_body
 
 KEPT_BYTES_MAX = 32 << 20
 BATCH_BYTES = 230
-"""The memory cost of a cached batch in addition to its records. The records of a single message are often smaller."""
+"""The memory cost of a cached batch in addition to its records.
+
+For a batch with one message, this often exceeds the size of the records.
+"""
 
 
 class ConvertedBatches:

@@ -77,7 +77,8 @@ class ProducedBatch:
             self.response["error_message"] = why
             if self.retries is not None and error in RETRIABLE:
                 self.retries.failed(self.checksum)
-            on_response, self._on_response = self._on_response, _nothing  # Lets the rest of the request be freed.
+            # Drop the callback, so that the rest of the request can be freed.
+            on_response, self._on_response = self._on_response, _nothing
             on_response()
 
 
@@ -85,7 +86,7 @@ class KafkaOpening:
     """A Kafka producer that is open at a shard. It turns the shard's callbacks into responses for its batches."""
 
     older_client = ""
-    """Always empty, because the shards of a topic with partitions are never split or merged."""
+    """Always empty. The field concerns splits and merges, which never happen in a topic with partitions."""
 
     def __init__(self, shard: ServedShard, producer_id: bytes, epoch: int, opening: int) -> None:
         self.shard = shard
@@ -191,7 +192,10 @@ class PartitionProducer:
         return task
 
     async def open(self, shard: ServedShard, epoch: int, opening: int) -> None:
-        """Opens the producer at the shard. Raises RpcError; if it is fenced, the previous opening is unchanged."""
+        """Opens the producer at the shard.
+
+        Raises RpcError. If the shard rejects the producer as fenced, the producer keeps its previous opening.
+        """
         await shard.may_open_producers()
         opened = KafkaOpening(shard, self._order.producer_id, epoch, opening)
         try:
@@ -227,9 +231,10 @@ class PartitionProducer:
     def take(
         self, batch: ProducedBatch, *, has_capacity: bool, append_time_ms: int | None, size_bytes_max: int
     ) -> Verdict:
-        """Passes the batch to the log or completes its response, and returns the verdict.
+        """Checks the batch's sequence numbers, and returns the verdict.
 
-        Does neither if the verdict is SUPERSEDED, which means that a newer connection uses the producer.
+        The batch is either passed to the log, or gets its response immediately. Neither happens if the verdict is
+        SUPERSEDED, which means that a newer connection uses the producer.
 
         Args:
             has_capacity: Whether the log accepts new batches.

@@ -34,7 +34,7 @@ class PartitionRead:
     Attributes:
         next_offset: The offset at which the next read continues.
         error: The error to return instead of records.
-        is_full: Whether more data is available than fits.
+        is_full: Whether more data is available than fits into the response.
         messages_max: No further batch is added once this many messages have been read.
         cold_read: The read from the object store that this partition waits for. It outlives the request.
     """
@@ -108,8 +108,9 @@ class PartitionRead:
     async def _check_beyond_end(self, shard: ServedShard) -> None:
         """Handles an offset beyond the end of the log, by first verifying that this broker still owns the shard.
 
-        OFFSET_OUT_OF_RANGE would make the consumer reset its position. The consumer may have received messages from a
-        new owner that this broker does not know about, and must then fetch from that owner.
+        OFFSET_OUT_OF_RANGE would make the consumer reset its position. But the offset may be valid: another broker may
+        have taken over the shard without this broker's knowledge, and may have delivered newer messages to the
+        consumer. The consumer must then fetch from that broker.
         """
         try:
             await shard.check_owned()
@@ -159,7 +160,7 @@ class PartitionRead:
     def fail(self, error: ErrorCode) -> None:
         """Sets the error, unless records were read.
 
-        In that case the records are delivered, and the client's next request gets the error.
+        If records were read, they are delivered, and the client's next request gets the error.
         """
         if self._pieces:
             self.is_full = True

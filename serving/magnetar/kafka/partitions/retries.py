@@ -2,8 +2,9 @@
 
 A client sends several batches without waiting for responses. If one of them fails and the broker accepts the next, the
 retry of the failed batch is stored behind that next batch. The broker therefore remembers the checksums of the failed
-batches, and accepts only their retries, in the original order. It cannot tell whether any other batch was sent before
-or after the client saw the failure. The client then has to reconnect, which makes it resend everything in order.
+batches, and accepts only their retries, in the original order. For any other batch, the broker cannot tell whether the
+client sent it before or after seeing the failure. If such a batch arrives, the broker therefore closes the connection.
+The client reconnects and resends everything in order.
 
 Pure: this module does no I/O.
 """

@@ -5,23 +5,24 @@
 - The sequence is epoch << 47 | n, where n counts the records since the epoch began and n mod 2^31 is Kafka's sequence
   number.
 
-n is chosen as the matching value nearest to the previous n, so Kafka's wraparound from 2^31 - 1 to 0 leaves no gap.
-Sequences grow with the epoch, so a batch of a new epoch is never mistaken for a duplicate. The table expects each batch
-to name the last sequence of the previous batch, which Kafka clients do not send. `check` supplies it: it links a batch
-to the last batch that was passed to the log if the sequence numbers are consecutive.
+Many values of n have the same remainder. The value nearest to the previous n is chosen, so Kafka's wraparound from
+2^31 - 1 to 0 leaves no gap. Sequences grow with the epoch, so a batch of a new epoch is never mistaken for a duplicate.
+The table expects each batch to name the last sequence of the previous batch, which Kafka clients do not send. `check`
+fills in that value: if the sequence numbers are consecutive, it names the last batch that was passed to the log.
 
 Rules:
 
-1. A batch is a duplicate only if its offset is known. The table forgets idle producers and then accepts any sequence,
-   so earlier batches may have been skipped. A sequence below the last sequence therefore does not prove that the batch
-   is stored.
+1. A batch is a duplicate only if the table knows the offset at which it was stored. A sequence below the producer's
+   last sequence is not enough proof. The table forgets idle producers and then accepts any sequence from them, so
+   batches with lower sequences may never have been stored.
 2. After a batch is rejected, later batches are "too early" until the rejected batch is resent or a new epoch begins.
-   The exception is a batch whose predecessor is in the table, because another owner may have stored the rejected batch.
-   Batches that are too early get a retriable error, and clients resend them in order. Apache Kafka reports them as out
-   of order, but some clients then begin a new epoch, which invalidates what they have sent to other partitions.
+   The exception is a batch that directly follows the producer's last batch in the table: another owner of the shard may
+   have stored the rejected batch in the meantime. Batches that are too early get a retriable error, and clients resend
+   them in order. Apache Kafka reports them as out of order, but some clients then begin a new epoch, which invalidates
+   the batches that they have sent to other partitions.
 3. A batch may arrive before an earlier batch that the client sent to the shard's previous owner. Such a batch is also
-   too early. Shortly after this broker has taken over the shard, a batch from a producer that the table does not know
-   is too early unless its sequence is 0. Producers start at 0, so earlier batches must exist.
+   too early. This case is also assumed shortly after a takeover, if the table does not know the producer and the
+   batch's sequence is not 0. Producers start at 0, so an earlier batch must exist.
 4. A batch counts as too early for `GAP_S`. After that, the client is assumed to have given up on the missing batch. The
    later batch is then out of order, or is accepted if the table does not know the producer.
 
@@ -60,7 +61,7 @@ class KafkaSequences(NamedTuple):
 
 
 class ChainedBatch(NamedTuple):
-    """A batch's place in the chain of its producer, for the batch's header."""
+    """The producer id and sequences for a batch's stored header, including the previous batch's last sequence."""
 
     producer_id: bytes
     previous: int
@@ -104,7 +105,7 @@ class ProducerOrder:
     def check(
         self, table: ProducerTable, opening: int, sequences: KafkaSequences, now_s: float, taken_s: float = -inf
     ) -> CheckedBatch:
-        """Decides what to do with a batch that arrived through this opening.
+        """Decides what to do with a batch from the producer that is registered with the shard as `opening`.
 
         If the verdict is APPEND, the shard must push the batch immediately afterwards. `taken_s` is the time at which
         this broker took over the shard.
@@ -148,7 +149,11 @@ class ProducerOrder:
 
 
 def _chained(producer_id: bytes, pushed: int, sequences: KafkaSequences) -> ChainedBatch:
-    """Links the batch to the last pushed batch if it follows it, or otherwise to a sequence that the table rejects."""
+    """Converts Kafka's sequence numbers to the sequences of the producer table.
+
+    `pushed` is the last sequence that was passed to the log. If the batch directly follows it, the result names
+    `pushed` as the previous sequence. Otherwise it names a previous sequence that the table rejects.
+    """
     epoch, first, records = sequences
     if pushed == NO_SEQUENCE:
         start = epoch << _EPOCH_SHIFT | first

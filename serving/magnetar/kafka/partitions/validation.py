@@ -2,7 +2,7 @@
 
 Decompressed records take memory that no request budget covers. A compressed batch therefore needs a permit, and the
 permits are shared fairly among client hosts. A batch is first decompressed with a small limit, which nearly all batches
-meet. If it is larger, it waits for one of the few permits for large batches.
+meet. A batch that exceeds the limit waits for one of the few permits for large batches.
 """
 
 from __future__ import annotations
@@ -50,7 +50,7 @@ class BatchValidator:
         """
         header = batch.header
         if header.count > COUNT_MAX:
-            return  # The producer rejects the batch as too large.
+            return  # `PartitionProducer.take` rejects this batch as too large.
         data = memoryview(batch.records)[RECORDS_HEADER_SIZE:]
         try:
             if header.codec:

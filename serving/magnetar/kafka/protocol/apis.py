@@ -157,7 +157,7 @@ class KafkaConnection:
         self._disconnect = disconnect
         self._on_end: list[Callable[[], None]] = []
         self.on_permissions_changed: Callable[[], None] = lambda: None
-        """Stops ongoing work for which the client may have lost permission."""
+        """The callback that stops ongoing work for which the client may have lost permission."""
 
     def disconnect(self, why: str) -> None:
         """Closes the connection immediately. The client reconnects and retries the requests that got no response."""
@@ -237,7 +237,8 @@ class KafkaRequest:
         """Returns the event loop time by which the response is due.
 
         A timeout of 0 means that the client does not wait for the work to finish, not that the work may be skipped.
-        Some clients then report a timeout error as success, so such a request gets the full `most_s`.
+        Such a request gets the full `most_s`. If it timed out at once instead, some clients would report the timeout as
+        success.
         """
         wanted_s = self.body.get("timeout_ms", 0) / 1_000
         return asyncio.get_running_loop().time() + (min(wanted_s, most_s) if wanted_s > 0 else most_s)

@@ -12,7 +12,7 @@ NOT_REQUESTED = -(1 << 31)
 
 
 class Operation(IntFlag):
-    """Kafka's ACL operations, each as the bit with the number of its code."""
+    """Kafka's ACL operations as flags. The operation with code n is bit n."""
 
     READ = 1 << 3
     WRITE = 1 << 4

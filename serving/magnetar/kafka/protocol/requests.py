@@ -42,7 +42,7 @@ class Frames:
 
     @property
     def arrived_bytes(self) -> int:
-        """How much of the next frame has arrived."""
+        """The number of bytes of the next frame that have arrived."""
         return len(self._begun)
 
     def feed(self, received: bytes) -> list[Frame]:
@@ -144,8 +144,8 @@ def unsupported_version(header: RequestHeader) -> list[Any]:
 
 def _written(header: RequestHeader, version: int, response: dict[str, Any]) -> list[Any]:
     pieces = encode_response(header.key, version, response)
-    # An ApiVersions response header never has tagged fields, since the client may not know that the broker supports
-    # them.
+    # An ApiVersions response header never has tagged fields, because the client does not know yet whether the broker
+    # supports tagged fields.
     tags = b"\0" if version >= MESSAGES[header.key].flexible_from and header.key != ApiKey.API_VERSIONS else b""
     size = 4 + len(tags) + sum(map(len, pieces))
     return [size.to_bytes(4, "big") + header.correlation_id + tags, *pieces]

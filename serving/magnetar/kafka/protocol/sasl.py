@@ -99,7 +99,8 @@ class ScramServer:
         assert self._keys is not None
         without_proof, _, proof = message.rpartition(b",p=")
         fields = _fields(self.mechanism, without_proof)
-        # librdkafka before 2.6.1 repeats its own nonce. The proof still covers the server's nonce, so this is safe.
+        # librdkafka before 2.6.1 puts its own nonce in front of the combined nonce. The proof still covers the server's
+        # nonce, so this is safe.
         if fields.get("r") not in (self._nonce, self._client_nonce + self._nonce) or fields.get("c") not in _NOT_BOUND:
             raise _malformed(self.mechanism)
         algorithm, exchanged = _HASHES[self.mechanism], self._exchanged + b"," + without_proof
