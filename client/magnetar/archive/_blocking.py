@@ -29,5 +29,7 @@ def store_requests() -> Iterator[Portal]:
     except StoreUnavailable as error:
         raise RetriableError(f"the object store cannot be read: check the URL and the credentials: {error}") from None
     finally:
-        if not sys.is_finalizing():  # A reader that is left unfinished ends when the loop's thread no longer runs.
+        # If the application leaves a reader unfinished, this block runs at interpreter exit. The loop's thread is gone
+        # by then, so do not wait for it.
+        if not sys.is_finalizing():
             portal.stop()

@@ -123,7 +123,8 @@ def open_topic(
         url: The URL that was given to `magnetar tier set`, or the path of a folder.
         topic: The topic's name.
         id: Selects the topic if several have had this name. `list_topics` returns the ids.
-        description: The number of the description to use instead of the newest.
+        description: An archive holds numbered snapshots of the topic's metadata, called descriptions. This selects one
+            by its number. The default is the newest.
         region: The bucket's region.
         endpoint: The URL of a compatible service.
         allow_http: Allows an endpoint without TLS.

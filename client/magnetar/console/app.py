@@ -99,7 +99,8 @@ def pages_of(
     messages = MessagePages(own.client, shared.searches, shows_messages=permissions.messages)
     live = LivePages(own, shared if permissions.cluster else own, permissions, history)
     pages = {**messages.routes(), **live.routes()}
-    # Without a login, a read-only console must not show every local user the grants that its own token may list.
+    # A console without a login uses its own token for every local user. If it is read-only, it must not show them the
+    # grants that this token may list.
     if user or permissions.changes:
         pages["/access"] = live.access
         navigation.append(("Access", "/access"))

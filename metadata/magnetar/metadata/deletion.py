@@ -10,10 +10,9 @@ from magnetar.metadata.store import MetadataStore, MetadataUnavailable
 
 @asynccontextmanager
 async def deleting(store: MetadataStore, key: str) -> AsyncIterator[None]:
-    """Wraps the transaction that deletes `key`, and suppresses MetadataUnavailable if the key is gone.
+    """Wraps the transaction that deletes `key`, and suppresses MetadataUnavailable if a new read shows the key is gone.
 
-    Without this, the caller would retry a deletion that succeeded and get an error saying that there is nothing to
-    delete.
+    Otherwise the caller would retry a deletion that succeeded, and get an error saying that there is nothing to delete.
     """
     try:
         yield

@@ -75,7 +75,8 @@ class Follower:
     async def _list(self) -> int:
         """Lists the keys and returns the revision after which to watch for changes.
 
-        This is the revision of the first page, so that no change is missed.
+        Later pages are read at later revisions. The watch starts after the revision of the first page, so that it
+        misses no change to a key that was already listed.
         """
         if not self._list_keys:
             revision = (await self._store.range(self._prefix, limit=1)).revision

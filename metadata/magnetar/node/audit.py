@@ -34,7 +34,10 @@ REQUEST_CHARACTERS_MAX = 4_000
 
 _READING = ("List", "Describe", "Explain", "Peek", "Locate", "Read", "Verify", "Plan", "Check", "ClusterHealth")
 _SHOWING = ("Configure", "ClusterLevel", "RecoverLedger")
-"""Admin methods that change nothing if the request contains only names. They then show settings or lost data."""
+"""Admin methods that can both show and change something.
+
+A request that contains only the fields in _NAMES changes nothing, and is not audited.
+"""
 _NAMES = frozenset({"topic", "namespace", "principal", "subject", "ledger_id"})
 
 log = structlog.get_logger("magnetar.audit")

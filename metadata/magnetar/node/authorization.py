@@ -54,16 +54,20 @@ class Caller:
 
 
 class Rule(Enum):
-    """Who may call a method. The rules from TOPIC to OPERATE name the permissions that a client or operator needs."""
+    """Who may call a method.
+
+    Each value describes the rule for the audit log. From TOPIC to OPERATE, the values name the permissions that a
+    client or operator needs. The later values name the servers and operators that may call.
+    """
 
     TOPIC = (
         "any permission on the topic; a method without a topic shows only the topics on which the caller has a "
         "permission"
     )
-    DESCRIBE = "the same, or view or operate, which show all topics"
+    DESCRIBE = "any permission on the topic; or view or operate, which show all topics"
     PRODUCE = "produce, on the topic"
     CONSUME = "consume, on the topic and for the subscription that the request names"
-    SKIP = "the same; or produce, if the request cancels one message that the caller has scheduled"
+    SKIP = "consume, for the subscription; or produce, if the request cancels one message that the caller has scheduled"
     ADMIN = "admin, on the topic or namespace; operate, if the request names none"
     SCHEMAS = "admin, on the topic that a subject names"
     VIEW = "view; operate, if the request changes something"
@@ -260,7 +264,8 @@ def _readable(name: str) -> str:
 def of_certificate(caller: Caller, rule: Rule, resource: Resource | None) -> str | None:
     """Authorizes a server or operator at `internal_listen`, in every access mode. See `Authorize`."""
     role = caller.principal.partition(":")[0]
-    # Brokers forward calls from clients. Only the request shows whether this call is forwarded.
+    # A broker may make a client's call, because brokers forward some client calls to each other. Only the request shows
+    # whether this call is such a forwarded call, so admit it until the request has been read.
     may_be_passed_on = resource is None and role == "broker" and rule in OF_RESOURCES
     if may_be_passed_on or rule in OF_CERTIFICATES.get(role, ()):
         return None

@@ -93,7 +93,9 @@ def _borrowed(descriptor: int) -> Iterator[socket.socket]:
 @contextmanager
 def _duplicated(descriptor: int) -> Iterator[socket.socket]:
     """Duplicates a socket. `socket.dup` cannot be used, because it would also make the original socket blocking."""
-    with _borrowed(descriptor):  # Closing a duplicate of a file, rather than a socket, would release the file's locks.
+    # `_borrowed` raises OSError unless the descriptor is a socket. That check matters, because closing a duplicate of a
+    # file's descriptor would release the process's locks on the file.
+    with _borrowed(descriptor):
         duplicate = os.dup(descriptor)
     try:
         with _borrowed(duplicate) as borrowed:

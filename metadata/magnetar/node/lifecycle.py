@@ -23,7 +23,7 @@ GC_THRESHOLDS = (50_000, 20, 20)
 
 
 MALLOPT_ARENA_MAX = -8
-"""M_ARENA_MAX of glibc's malloc.h."""
+"""The value of the constant M_ARENA_MAX in glibc's malloc.h."""
 ARENAS_MAX = 2
 
 

@@ -2,9 +2,9 @@
 
 The create revision of the key identifies the session, so a transaction can check whether the session still exists. When
 the lease is lost, the server is notified and registers again, either with a new session or, if the key still exists,
-with the old session. The key can still exist because a holder considers its lease lost before the store expires it, and
-because a store that recovers from an outage resets leases to their full TTL. In that case no other process has seen the
-session end.
+with the old session. The key can still exist for two reasons: a holder considers its lease lost before the store
+expires it, and a store that recovers from an outage resets leases to their full TTL. If the key still exists, no other
+process has seen the session end, so it is safe to resume the session.
 """
 
 from __future__ import annotations
@@ -140,8 +140,8 @@ class Registration:
     async def _try_register(self) -> int | None:
         """Tries once to register and returns the session, or None.
 
-        The caller must record the session before its next `await`. The lock that blocks `update` is released on return,
-        and an update that finds no session would not be written.
+        The caller must record the session before its next `await`. Otherwise a waiting `update` could run first, find
+        no session, and skip its write.
         """
         async with self._writing:
             return await self._register_once()

@@ -237,7 +237,7 @@ class ServerStream(Context):
             self._raise_end()
 
     def end(self, why: str) -> None:
-        """See `authorization.OpenStream`."""
+        """Ends the stream with the reason UNAUTHENTICATED. The handler stops as if the connection were lost."""
         self._end_with(common_pb2.ERROR_REASON_UNAUTHENTICATED, why)
 
     def start_over(self, why: str) -> None:
@@ -245,7 +245,7 @@ class ServerStream(Context):
         self._end_with(common_pb2.ERROR_REASON_UNAVAILABLE, why)
 
     def check_permissions(self) -> None:
-        """See `authorization.OpenStream`."""
+        """Rechecks the caller's permissions, which may have changed, and ends whatever is no longer allowed."""
         if self.on_permissions_changed is not None:
             self.on_permissions_changed()
         elif self.needs[0] is not Rule.ANYONE:
@@ -266,7 +266,7 @@ class ServerStream(Context):
             self._task.cancel()
 
     def check_cancelled(self) -> None:
-        """Raises RpcError if the stream was ended and nothing else has cancelled its handler."""
+        """Raises RpcError if the handler was cancelled only because the server ended the stream."""
         if self._end is not None and self._task is not None and self._task.uncancel() == 0:
             self._raise_end()
 
@@ -364,7 +364,8 @@ class Entrance:
         caller = await _identified(caller, self.authorizer, context)
         stream = ServerStream(context, caller, self.authorizer.authorize, self.address_for, self.authorizer.decided)
         if self.rule is not Rule.ANYONE:
-            # A call with a request stream is never forwarded by a broker.
+            # Without a resource, the check admits any broker, which may be forwarding a client's call. Brokers never
+            # forward a call with a request stream, so such a call is checked with an empty resource instead.
             stream.needs = self.rule, Resource() if self.method.client_streaming else None
             stream.check(*stream.needs)
         return stream

@@ -200,8 +200,8 @@ class _Server(ThreadingHTTPServer):
         with self._lock:
             self._waiting.append((request, client_address, time.monotonic()))
         self._begin_waiting()
-        # Apply the limit only after trying to start the connection. Otherwise one address could fill the queue and lock
-        # out other addresses, whose connections need not wait.
+        # Check the length of the queue only after trying to start the connection. Otherwise one address could fill the
+        # queue, and connections from other addresses would be closed although they could start at once.
         with self._lock:
             is_full = len(self._waiting) > WAITING_MAX
             last = self._waiting.pop() if is_full else None

@@ -2,7 +2,8 @@
 
 `tls_dir` holds `tls.crt`, `tls.key` and `ca.crt`. The files are reloaded every RELOAD_S. New connections use the new
 certificate, and open connections are unaffected. The old certificate stays in use if the files are unusable or only
-partly written, or if peers would reject the new certificate for a reason that does not apply to the old one.
+partly written. It also stays in use if the new certificate fails a check that the old one passed, such as being signed
+by the CA in `ca.crt`.
 """
 
 from __future__ import annotations
@@ -198,8 +199,8 @@ class ServerCertificate:
     def _check_not_worse(self, new: _Loaded) -> None:
         """Raises TlsError if the new certificate fails a check that the current one passed.
 
-        A check that both certificates fail is ignored, because a certificate that is only shown to clients need not be
-        signed by `ca.crt`.
+        A check that both certificates fail is ignored, because the failure may be intended. For example, a certificate
+        that is only shown to clients need not be signed by `ca.crt`.
         """
         for check, problem in new.problems.items():
             if check not in self._loaded.problems:

@@ -119,7 +119,7 @@ def claims_of(token: str, rules: JwtRules, now_s: float) -> JwtClaims:
 
 
 def check_signature(token: str, claims: JwtClaims, key: VerificationKey) -> None:
-    """Raises TokenProblem."""
+    """Verifies the token's signature with this key. Raises TokenProblem if it is wrong."""
     if claims.algorithm not in key.algorithms:
         raise TokenProblem(f"the token's algorithm is not that of the key: alg=`{_shown(claims.algorithm)}`")
     try:

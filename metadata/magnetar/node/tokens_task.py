@@ -36,14 +36,15 @@ DOCUMENT_BYTES_MAX = 64 << 10
 REMEMBERED_MAX = 10_000
 SIGNATURES_PER_S = 1_000
 SIGNATURES_PER_S_OF_ADDRESS = 200
-"""The signature checks per second for one address.
+"""The maximum number of signature checks per second for one IP address.
 
 A whole company may share one address, so callers over the limit are told to retry instead of being rejected.
 """
 FORGED_PER_S_OF_ADDRESS = 100
-"""The invalid signatures per second for one address, after which the connections that sent them must wait.
+"""The maximum number of invalid signatures per second from one IP address.
 
-The rest of the address's budget is left for its other callers.
+Beyond it, the connections that sent invalid signatures are told to retry. Other connections from the same address can
+still use the remaining signature checks.
 """
 RETRY_AFTER_MS = 1_000
 
@@ -180,7 +181,7 @@ class JwtTokens:
                 continue
 
     async def read(self) -> None:
-        """Raises KeysUnreadable."""
+        """Reads the provider's keys and starts using them. Raises KeysUnreadable."""
         self._is_read = False
         begun_s = self._now_us() / 1e6
         try:
@@ -198,7 +199,10 @@ def _address(peer: str) -> str:
 
 
 class _NoRedirect(urllib.request.HTTPRedirectHandler):
-    """Disables redirects, with which the responding server could send this broker to any host that it can reach."""
+    """Disables HTTP redirects.
+
+    Otherwise the server could make this broker send requests to any host that it reaches.
+    """
 
     def redirect_request(self, *_: Any) -> None:
         return None
@@ -235,7 +239,7 @@ def _token_in(file: str) -> str:
 
 
 def _content(source: str, access: KeysAccess) -> bytes:
-    """Raises KeysUnreadable."""
+    """Returns the JWKS document from a file or an HTTPS URL. Raises KeysUnreadable."""
     deadline = time.monotonic() + RESPONSE_S_MAX
     content = b""
     try:

@@ -9,7 +9,7 @@ REASONS_MAX = 20
 
 
 def number_of(number: int, noun: str) -> str:
-    """1, "ledger" -> "1 ledger"; 2 -> "2 ledgers"."""
+    """Formats a count with its noun, such as "1 ledger" or "2 ledgers"."""
     return f"{number:,} {noun}" if number == 1 else f"{number:,} {noun}s"
 
 

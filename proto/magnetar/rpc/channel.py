@@ -17,15 +17,15 @@ MESSAGE_BYTES_MAX = 8 << 20
 """The hard limit on the size of one frame, on every channel."""
 
 CONNECTION_OPTIONS: Options = (
-    # A proxy set in the environment is meant for web traffic. It would reject connections between servers, or see their
-    # traffic.
+    # Ignore any proxy that is set in the environment, which is meant for web traffic. Such a proxy would reject the
+    # connections between servers, or could read their traffic.
     ("grpc.enable_http_proxy", 0),
     # Without pings, a connection to a host that lost power hangs until TCP gives up, about 15 minutes later. etcd
     # closes connections that ping more often than every 5 s.
     ("grpc.keepalive_time_ms", 10_000),
     ("grpc.keepalive_timeout_ms", 5_000),
     ("grpc.http2.max_pings_without_data", 0),
-    # Callers have their own backoff between attempts, which is usually longer than this.
+    # Keep gRPC's reconnect delay short. Callers have their own backoff between attempts, which is usually longer.
     ("grpc.initial_reconnect_backoff_ms", 50),
     ("grpc.max_reconnect_backoff_ms", 1_000),
     # Despite its name, this is not a delay but the timeout of one connection attempt.
@@ -34,7 +34,7 @@ CONNECTION_OPTIONS: Options = (
     ("grpc.dns_min_time_between_resolutions_ms", 1_000),
     # A broken connection is not shared with the channel that replaces it.
     ("grpc.use_local_subchannel_pool", 1),
-    # Only the caller knows whether a request may be sent again.
+    # Disable gRPC's retries, because only the caller knows whether a request may be sent again.
     ("grpc.enable_retries", 0),
 )
 """Channel options for any server, including etcd."""

@@ -14,7 +14,7 @@ _UNITS = {
 }  # fmt: skip
 BYTES_MAX = 1 << 60
 UNNAMED_RATE_MIN = 1000
-"""A smaller number without a unit is unlikely to be meant as bytes per second."""
+"""The smallest rate that is accepted without a unit. A smaller number is unlikely to be meant as bytes per second."""
 
 
 def parse_rate(text: str) -> int:

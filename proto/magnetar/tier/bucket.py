@@ -24,7 +24,10 @@ if TYPE_CHECKING:
 
 REQUEST_TIMEOUT = timedelta(seconds=120)
 RETRIES = 3
-"""Quick retries of a request, which hide that the server has closed a pooled connection. Callers handle outages."""
+"""The number of immediate retries of a request.
+
+They cover the case that the server has closed a pooled connection. Callers handle longer outages.
+"""
 PAGE_OBJECTS = 1_000
 REASON_LENGTH_MAX = 400
 
@@ -61,7 +64,8 @@ class BucketStore:
         try:
             await self._client.put_async(name, data, mode="create", use_multipart=False)
         except AlreadyExistsError:
-            # S3 also reports a conflict with a concurrent upload, which may still fail.
+            # S3 also reports this error if a concurrent upload is in progress, and that upload may still fail. Check
+            # that the object really exists.
             await self._client.head_async(name)
             return False
         return True

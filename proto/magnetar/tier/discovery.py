@@ -98,8 +98,9 @@ def _generations(description: ArchiveDescription) -> list[list[int]]:
 async def retained_shards(store: ObjectStore, topic: DescribedTopic) -> list[tuple[ShardObjects, Span]]:
     """Returns the retained objects of each shard, with ancestors first.
 
-    Descendants are listed first, because a cluster may still be uploading. A shard uploads only after its ancestors
-    have finished, so if its listing has an object, the later listings of its ancestors are complete.
+    The store is listed in the opposite order, descendants first, because a cluster may still be uploading. A shard
+    uploads only after its ancestors have finished uploading. So if a shard's listing has an object, the ancestors'
+    listings, which are made afterwards, are complete.
     """
 
     async def survey(shard_id: int) -> tuple[ShardObjects, Span]:
@@ -114,5 +115,6 @@ async def retained_shards(store: ObjectStore, topic: DescribedTopic) -> list[tup
 
 def subject_suffix(subject: str, topic: str) -> str:
     """Returns `-value` or `-key` if the subject is named after the topic, and "" otherwise."""
-    names = topic, topic.rpartition("/")[2]  # The subjects of the namespace that Kafka clients use have no prefix.
+    # In the namespace that Kafka clients use, subjects are named after the short topic name.
+    names = topic, topic.rpartition("/")[2]
     return next((suffix for suffix in ("-value", "-key") for name in names if subject == name + suffix), "")

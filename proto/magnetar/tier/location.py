@@ -44,7 +44,9 @@ def _split(kind: str, text: str) -> SplitResult:
         raise InvalidLocation(f"the {kind} must have at most {URL_LENGTH_MAX} characters, and no control characters")
     try:
         url = urlsplit(text)
-        _ = url.port  # A secret with a slash makes the text before it look like a host and an invalid port.
+        # Reading the port raises ValueError for a URL such as s3://KEY:SEC/RET@bucket. The check for credentials below
+        # would miss such a URL, because the slash ends the host part before the @.
+        _ = url.port
     except ValueError:
         raise InvalidLocation(f"the {kind} cannot be parsed: check its host and port") from None
     if "@" in url.netloc or url.query or url.fragment:

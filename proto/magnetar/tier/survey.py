@@ -1,9 +1,10 @@
 """Determines from the store alone which messages a shard's archive retains, and reads them in order.
 
-A listing may include objects that were trimmed but not yet deleted. The retained messages begin at the highest offset
-that a marker or the newest object's `log_start` gives as the start of the log. An object that is missing below that
-offset was trimmed, and one that is missing above it is a *gap*. Only the shard's record can show that the newest
-objects are missing.
+A listing may include objects that were trimmed but not yet deleted. Two sources give the offset at which the log
+starts: the trim markers in the store (see `names.py`), and the field `log_start` in the newest object's header. The
+retained messages begin at the higher of these offsets. An object that is missing below that offset was trimmed, and one
+that is missing above it is a *gap*. If the newest objects are missing, this module cannot tell. Only the shard's
+metadata record shows that they should exist.
 """
 
 from __future__ import annotations
@@ -114,7 +115,10 @@ class ShardObjects:
         return None
 
     async def last_where(self, first: int, holds: Callable[[ArchiveHeader], bool]) -> ArchiveHeader | None:
-        """Returns the last readable header that meets a condition, which must also hold for all earlier headers."""
+        """Returns the last readable header that meets a condition, by binary search.
+
+        If a header meets the condition, all earlier headers must meet it too.
+        """
         numbers, found = self.between(first), None
         while numbers:
             middle = len(numbers) // 2
@@ -126,9 +130,10 @@ class ShardObjects:
         return found
 
     async def retained(self, first: int = 0, start_offset: int = 0) -> Span:
-        """Returns the objects that are not known to be trimmed. The arguments are lower bounds for the result.
+        """Returns the objects that are not known to be trimmed.
 
-        The offsets end with the last readable header, whereas the numbers include any damaged objects after it.
+        The result starts no earlier than object `first` and offset `start_offset`. Its offsets end with the last
+        readable header, whereas its object numbers include any damaged objects after that header.
         """
         first, start = max(first, self.trimmed_below[0]), max(start_offset, self.trimmed_below[1])
         numbers = self.between(first)
@@ -144,7 +149,8 @@ class ShardObjects:
             oldest = await self.first_readable(self.between(first))
         if oldest is None:
             return Span(first, end, start, start)
-        # Numbers may have been skipped. Each object has a message, which limits how many objects can be missing.
+        # An unused object number does not always mean a missing object. Every object has at least one message, so no
+        # more objects can be missing before the oldest one than there are offsets between `start` and that object.
         start = min(start, oldest.first_offset)
         return Span(max(first, oldest.number - (oldest.first_offset - start)), end, start, last.end_offset)
 

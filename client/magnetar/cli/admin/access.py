@@ -44,7 +44,7 @@ class AccessModeOption(enum.StrEnum):
 
 
 def _actions(text: str) -> list[str]:
-    """Parses produce,consume. Raises typer.BadParameter."""
+    """Parses a comma-separated list of actions, such as `produce,consume`. Raises typer.BadParameter."""
     actions = [action.strip() for action in text.split(",")]
     for action in actions:
         if action not in ACTIONS:
@@ -206,7 +206,10 @@ def mode(
     server: ServerOption = DEFAULT_SERVER,
     timeout: TimeoutOption = DEFAULT_TIMEOUT_S,
 ) -> None:
-    """Shows or sets the access mode: requests without a grant are rejected (enforce), logged (observe) or allowed."""
+    """Shows or sets the access mode.
+
+    Requests without a grant are rejected (enforce), logged (observe) or allowed (off).
+    """
 
     async def body(client: Client) -> AccessStatus:
         return await client.admin.access.mode(None if mode is None else mode.value, dry_run=dry_run)

@@ -77,7 +77,9 @@ def verify(
     topic: TopicArgument,
     accept_loss: Annotated[
         bool,
-        typer.Option("--accept-loss", help="Replace damaged objects from the bookies, or give up their messages."),
+        typer.Option(
+            "--accept-loss", help="Replace damaged objects from the bookies. Messages with no copy there are lost."
+        ),
     ] = False,
     dry_run: DryRunOption = False,
     output: OutputOption = Output.table,
@@ -106,7 +108,9 @@ def restore(
     topic: TopicArgument,
     as_topic: Annotated[str | None, typer.Option("--as", metavar="TOPIC", help="The name of the new topic.")] = None,
     id: Annotated[int | None, typer.Option(min=0, help="The topic's id, if several have had its name.")] = None,
-    description: Annotated[int | None, typer.Option(min=0, help="Use this description instead of the newest.")] = None,
+    description: Annotated[
+        int | None, typer.Option(min=0, help="Number of the topic's metadata snapshot to use. Default: the newest.")
+    ] = None,
     accept_loss: Annotated[bool, typer.Option("--accept-loss", help="Skip missing and damaged messages.")] = False,
     region: RegionOption = "",
     endpoint: EndpointOption = "",

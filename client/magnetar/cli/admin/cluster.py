@@ -120,7 +120,9 @@ def check_rollout(
     bookies: Annotated[
         int | None,
         typer.Option(
-            "--bookies", min=1, help="Number of bookies that remain. Those numbered N or higher would be removed."
+            "--bookies",
+            min=1,
+            help="Number of bookies that remain. With 3, those whose ids end in 3 or more are removed.",
         ),
     ] = None,
     output: OutputOption = Output.table,

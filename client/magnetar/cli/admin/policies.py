@@ -124,7 +124,7 @@ VALUES = {
         lambda period: "never" if period is None else _shown_period(period) if period else "at once",
     ),
     "local_retention": _period("Remove archived segments from the bookies at this age.", "none"),
-    "local_bytes": _size("Remove archived segments earlier while a shard has more on the bookies.", "no limit"),
+    "local_bytes": _size("Remove archived segments early while a shard exceeds this size on bookies.", "no limit"),
 }
 """The policy values by their field names in PolicyDescription, which are also the names of the options."""
 

@@ -300,7 +300,7 @@ def ddl(
 
 
 def _schema(file: Path, type: SchemaTypeOption | None) -> Schema:
-    """Raises typer.BadParameter."""
+    """Reads a schema from a file. Raises typer.BadParameter if its type is unknown or it is not UTF-8."""
     from magnetar.client import Schema
 
     kind = type or _TYPES.get(file.suffix)

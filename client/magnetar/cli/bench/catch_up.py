@@ -25,7 +25,7 @@ if TYPE_CHECKING:
     from magnetar.client import Client
 
 BACKLOG_BYTES = 512_000_000
-"""Several times the default size of a broker's cache."""
+"""The default size of the backlog, which is several times the default size of a broker's cache."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -21,13 +21,13 @@ if TYPE_CHECKING:
     from magnetar.client import Client
 
 BACKLOG_BYTES = 32_000_000
-"""Fits into the default size of a broker's cache."""
+"""The default size of the backlog, which fits into a broker's cache at its default size."""
 SUBSCRIPTIONS_MAX = 1000
 
 
 @dataclass(frozen=True, slots=True)
 class Consume(Load):
-    """Each pass creates subscriptions at the start of the topic, and consumes all messages on each of them."""
+    """A load that repeatedly creates subscriptions at the start of the topic, and consumes all messages on each."""
 
     size: int
     bytes: int

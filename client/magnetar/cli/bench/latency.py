@@ -12,7 +12,7 @@ from magnetar.cli.bench.subcommand import RateOption, SizeOption, subcommand
 
 @dataclass(frozen=True, slots=True)
 class Latency(Publish):
-    """Publishes each message individually."""
+    """A load that publishes each message individually."""
 
     subcommand = "latency"
 

@@ -25,7 +25,7 @@ GRPC_PROBE_BLOCK_BYTES = 1 << 20
 
 @dataclass(frozen=True, slots=True)
 class Limits:
-    """Measured by `probe_disk` and `probe_grpc`."""
+    """The speeds of the disk and of gRPC, as measured by `probe_disk` and `probe_grpc`."""
 
     disk_mb_per_s: float
     grpc_frames_per_s: float

@@ -12,7 +12,10 @@ CLOCK_TICKS_PER_S = os.sysconf("SC_CLK_TCK")
 
 @dataclass(frozen=True, slots=True)
 class ProcessFigures:
-    """Figures of a process from /proc; zeros if it cannot be read. `written`: bytes written to disks."""
+    """The resource usage of a process, read from /proc.
+
+    All figures are zero if they cannot be read. `written` is the number of bytes written to disks.
+    """
 
     cpu_s: float = 0.0
     rss_mb: float = 0.0

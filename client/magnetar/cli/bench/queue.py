@@ -27,7 +27,7 @@ CONSUMERS_MAX = 1000
 
 @dataclass(frozen=True, slots=True)
 class Queue(Load):
-    """Each pass creates a queue at the start of the topic, and consumes and acknowledges all messages."""
+    """A load that repeatedly creates a queue at the start of the topic, and consumes and acknowledges all messages."""
 
     size: int
     bytes: int

@@ -60,7 +60,8 @@ def target(server: str | None, size: ClusterSize, data_dir: Path) -> Iterator[Ta
 def _folder(data_dir: Path) -> Iterator[Path]:
     """Provides a locked directory on a disk and deletes it afterwards.
 
-    Unlocked directories were left by killed runs, and are deleted first.
+    A running benchmark holds the lock on its directory, so any unlocked directory was left by a killed run, and is
+    deleted first.
     """
     import fcntl  # Imported here, because `magnetar --help` loads this module on Windows too.
 

@@ -46,8 +46,8 @@ BATCH_MESSAGES = 1000
 QUEUE_BATCH_MESSAGES = 100
 """The batch size for queues.
 
-It is smaller than for streams because, while the reader of a pipe stalls, other consumers can take over buffered
-messages but not the messages in the batch.
+It is smaller than for streams. If the program that reads the output stalls, buffered messages are released to other
+consumers, but the messages of the current batch are not.
 """
 WAIT_S = 0.5
 """After this long without a message, --no-wait checks whether more messages are coming."""

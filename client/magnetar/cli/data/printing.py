@@ -1,9 +1,9 @@
 """Prints messages on stdout and tracks which of them the reader of a pipe has consumed.
 
 Writing to a pipe does not mean that the data was read: if a backlog is piped into `head -1`, all but one line is lost
-with the pipe. Messages therefore count as read only when they have left the pipe and the reader is still alive
-READER_LIVES_S later, because a program that exits early has often read more than it used. For files and terminals,
-messages count as read once they are written.
+with the pipe. Even leaving the pipe is not enough, because a program that exits early has often read more than it used.
+Messages therefore count as read only if they have left the pipe and the reader is still alive READER_LIVES_S later. For
+files and terminals, messages count as read once they are written.
 
 Sockets are treated as pipes, because some programs, such as Node.js programs, give their child processes a socket as
 standard output. Windows cannot inspect pipes, so there they are treated as files.
@@ -78,8 +78,8 @@ class Stdout:
 
     def taken_bytes(self) -> int:
         """Returns how many of the written bytes have left the pipe."""
-        # A socket reports more than the number of waiting bytes, so data may count as read later than it was, but never
-        # earlier.
+        # For a socket, the kernel reports more waiting bytes than there really are. Data may therefore count as read
+        # later than it was read, but never earlier.
         request = termios.TIOCOUTQ if self._is_socket else termios.FIONREAD
         waiting = fcntl.ioctl(self._descriptor, request, struct.pack("i", 0))
         return self.written_bytes - int(struct.unpack("i", waiting)[0])

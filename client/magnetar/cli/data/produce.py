@@ -168,7 +168,7 @@ def _show(topic: str, stored: int, due: datetime | None, output: Output, *, dry_
 
 
 def _due_time(at: str | None, after: float | None) -> datetime | None:
-    """Raises CommandFailed."""
+    """Returns the delivery time that --at or --after selects, if any. Raises CommandFailed."""
     if at is not None and after is not None:
         raise CommandFailed("--at and --after both set the delivery time: use one of them", EXIT_USAGE)
     if at is not None:

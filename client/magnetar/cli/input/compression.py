@@ -20,8 +20,8 @@ BLOCK_BYTES = 1 << 20
 ZSTD_SLICE_BYTES = 1 << 10
 """The input size per zstd call.
 
-It must be small, because zstd can compress 128 KiB into 4 bytes and returns all output for a slice at once. With this
-size, that output is at most 32 MiB.
+It must be small, because 4 bytes of input can expand to 128 KiB, and each call returns all its output at once. With
+this size, one call returns at most 32 MiB.
 """
 ZSTD_WINDOW_BYTES_MAX = 128 << 20
 GZIP = b"\x1f\x8b"

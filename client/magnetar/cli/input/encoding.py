@@ -64,7 +64,8 @@ class Decoder:
     def _may_be_a_mark(self) -> bool:
         """Returns whether more bytes are needed to detect the encoding.
 
-        A complete line does not wait for more bytes, unless zero bytes suggest that it is not really a complete line.
+        If the data already ends a line, it is decoded without waiting, so that typed input is sent at once. The
+        exception is data with zero bytes, which may be UTF-16 that was cut off in the middle of a character.
         """
         return len(self._first) < 4 and (b"\n" not in self._first or b"\0" in self._first)
 

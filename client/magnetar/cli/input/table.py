@@ -1,7 +1,8 @@
 """Finds the header of a CSV file, its column separator, and its key column.
 
-Titles and export details may precede the header. If there is no key column to search for, only rows that cannot be a
-header are skipped: a row with a separator but only one value, a comment with one value, and Excel's `sep=;`.
+Titles and export details may precede the header. If the user named a key column, the header is the row that contains
+that name. Otherwise the header is the first row that could be one. Three kinds of rows cannot: a row with a separator
+but only one value, a comment with one value, and Excel's `sep=;` line.
 
 Pure: this module does no I/O.
 """
@@ -26,7 +27,11 @@ NOT_DOUBLED = 'a quote inside a quoted field has to be doubled, as in "5"" pipe"
 IS_FENCE = "is the fence of a code block: remove it, and the one at the end"
 _QUOTED = re.compile(rb'"[^"]*"')
 _SEPARATED = re.compile(rb",|[;\t|](?! )")
-"""Matches a column separator. A semicolon followed by a space is common in prose but rare between columns."""
+"""Matches a column separator.
+
+A semicolon, tab or bar that is followed by a space does not count, because that is common in prose but rare between
+columns.
+"""
 _SEPARATOR_LINE = re.compile(rb'"?sep=(.)"?', re.IGNORECASE)
 
 

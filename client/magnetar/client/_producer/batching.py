@@ -6,7 +6,8 @@ are small when the producer is idle and large under load, without a timer. Seque
 pulled, so they are consecutive within each batch.
 
 Until it is stored, a batch may have to be divided. This happens if its shard is split, or if an earlier producer with
-the same name has already stored some of its messages. Receipts find their new batch through `moved`.
+the same name has already stored some of its messages. The attribute `Batch.moved` then tells each receipt which batch
+has its message now.
 
 Pure: this module does no I/O.
 """
@@ -81,7 +82,7 @@ class Batch(Completion):
     """A batch of one producer's messages for one shard, from its first message until it is stored.
 
     Attributes:
-        size: The bytes that count against the batch's limit and the producer's budget.
+        size: The bytes that count against the batch's limit and the producer's `max_pending_bytes`.
         limit: The maximum `size`, or -1 once the batch is sealed.
         slot: The slot of the batch's keyless messages.
         due: Whether the open batch can be sent without waiting for more messages.
@@ -90,8 +91,9 @@ class Batch(Completion):
         numbered: Whether the application supplied the sequence numbers, in which case they must be kept.
         data: The encoded batch. The columns are empty once it is set.
         previous: The last sequence number of the preceding batch for this shard, as encoded in `data`.
-        parent_last: The last sequence number under which the batch may be stored in a parent shard, or -1 if it is not
-            stored there. The broker reports whether it is stored there when the producer opens the child shard.
+        parent_last: Set if the batch was sent to a shard that was then split or merged before it responded. This is the
+            batch's last sequence number as it was sent to that parent shard, and otherwise -1. When the producer opens
+            the child shard, the broker reports whether the parent stored the batch.
         sent_to: The shard to which the batch was sent under `parent_last`.
         shard: The shard in which the batch is or will be stored.
         offset: The offset of the first message once it is stored, or None if unknown.
@@ -222,7 +224,10 @@ class Batch(Completion):
             self.previous = previous
 
     def renumber(self, first: int) -> None:
-        """Assigns new sequence numbers to an encoded batch. `put_behind` then sets its place in the chain."""
+        """Assigns new sequence numbers to an encoded batch.
+
+        Call `put_behind` afterwards to set its `previous` field.
+        """
         self.first, self.last = first, first + self.count - 1
         self.previous = first - 1
         self.data = restamp(self.data, previous=self.previous, last=self.last)
@@ -315,7 +320,7 @@ def _message(
 
 
 def cost_of(payload_size: int, key: bytes | None, properties_bytes: int, event_time_us: int | None) -> int:
-    """Returns the bytes that a message is charged against the budget."""
+    """Returns a message's *cost*: the bytes that it counts against `max_pending_bytes`."""
     cost = payload_size + MESSAGE_OVERHEAD + properties_bytes
     if key is not None:
         cost += len(key)

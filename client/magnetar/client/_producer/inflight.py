@@ -1,10 +1,11 @@
 """Tracks the batches that a producer has sent to one shard and that are not yet confirmed.
 
 These batches form a *chain*: each has a field `previous` with the last sequence number of the batch before it. The
-broker appends a batch only if `previous` is the last sequence number that the broker accepted from this producer. The
-chain therefore records what was sent since the producer was last opened at the shard, and in which order. When the
-producer loses its *handle* (its attachment to the shard's broker), it opens the shard again. The broker's response says
-what is stored, and the producer resends the rest. No batch is sent out of order, or twice on the same handle.
+broker appends a batch only if `previous` is the last sequence number that the broker accepted from this producer. To
+fill in that field, `ProducerChain` records what was sent since the producer was last opened at the shard, and in which
+order. When the producer loses its *handle* (its attachment to the shard's broker), it opens the shard again. The
+broker's response says what is stored, and the producer resends the rest. No batch is sent out of order, or twice on the
+same handle.
 
     OPEN(last) ──send──▶ in flight ──store──▶ done
         ▲                   │ lost
@@ -26,7 +27,7 @@ from magnetar.client._producer.batching import NO_SEQUENCE, Batch
 from magnetar.client.errors import MagnetarError
 
 REMEMBERED_BATCHES = 16
-"""The number of stored batches whose offsets are remembered, in order to report them for duplicates."""
+"""The number of stored batches whose offsets are remembered, so that a resent message gets its original offset."""
 
 
 class ParentRange(NamedTuple):
@@ -49,7 +50,8 @@ class Known(Enum):
 class ProducerChain:
     """The unconfirmed batches of one producer in one shard.
 
-    Methods that report completed batches return them, and these batches no longer count against the producer's budget.
+    Methods that complete batches return those batches, so that the caller can subtract them from the producer's
+    unconfirmed bytes.
 
     Attributes:
         sent_last: The last sequence number that was sent or stored, which is the next batch's `previous`.
@@ -117,10 +119,8 @@ class ProducerChain:
     def renumber(self, last: int, next_sequence: int) -> int:
         """Avoids the sequence numbers up to `last`, which an earlier producer with this name has used.
 
-        This applies only if none of this chain's batches is stored.
-
-        Call this before `opened`. Batches that the library numbered get new sequence numbers if theirs are already
-        used. Returns the next free sequence number.
+        Call this before `opened`, and only if none of this chain's batches is stored. Batches that the library numbered
+        get new sequence numbers if their numbers are already used. Returns the next free sequence number.
         """
         self.lost()
         if all(batch.numbered or batch.first > last for batch in self._resend):
@@ -160,9 +160,9 @@ class ProducerChain:
         self._in_flight.append(batch)
 
     def runs(self, batch: Batch) -> list[tuple[Known, list[int]]]:
-        """Groups a batch's messages into runs according to what the chain knows about them.
+        """Groups consecutive messages of a batch by whether they are new, already sent, or stored in a parent shard.
 
-        Only batches that the application numbered can have runs other than NEW.
+        Messages can be anything other than new only if the application supplied their sequence numbers.
         """
         if not batch.numbered or (batch.first > self.sent_last and not self.parents):
             return [(Known.NEW, [])]

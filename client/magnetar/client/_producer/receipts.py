@@ -131,7 +131,7 @@ class Receipt:
     __slots__ = ("_batch", "_index", "_seen")
 
     def __init__(self, batch: Batch, index: int) -> None:
-        # `Producer.send_nowait` sets the same fields without this call.
+        # `Producer.send_nowait` sets the same fields without calling this constructor. Keep the two in sync.
         self._batch = batch
         self._index = index
         self._seen: Batch | None = None

@@ -89,7 +89,10 @@ class ScheduledSends:
         self._new_producer = new_producer
         self._opening: asyncio.Task[ScheduleProducer] | None = None
         self._waiting = 0
-        """Calls that wait for the schedule to open, or have not resumed since. No other call overtakes them."""
+        """The number of calls that are waiting for the schedule to open, or have not resumed since it opened.
+
+        No other call overtakes them.
+        """
         self._numbering = Numbering()
         """Validates sequence numbers.
 
@@ -157,7 +160,7 @@ class ScheduledSends:
     async def drain(self) -> None:
         """Waits until every message sent before this call is confirmed or has failed."""
         drained = None
-        # Each deletion of the schedule in the meantime leads to a new opening task.
+        # Loop, because the schedule may be deleted during the wait, and is then opened again by a new task.
         while (opening := self._opening) is not None and opening is not drained:
             # When this wait returns, the calls that were waiting for the schedule have sent their messages.
             await asyncio.wait({opening})

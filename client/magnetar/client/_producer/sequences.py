@@ -1,8 +1,8 @@
 """Validates the sequence numbers that an application assigns to the messages of a named producer.
 
-A shard remembers only a producer's last sequence number, and treats every lower number as stored. A message that was
-skipped, for example because `send_nowait` raised QueueFull, must therefore not be sent after later messages: it would
-count as stored and be lost.
+A shard remembers only a producer's last sequence number, and treats every lower number as stored. Suppose that message
+5 is skipped, for example because `send_nowait` raised QueueFull, and message 6 is stored. If message 5 were sent now,
+the shard would discard it as a duplicate, and it would be lost. This module rejects such a message.
 
 Pure: this module does no I/O.
 """

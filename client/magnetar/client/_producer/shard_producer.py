@@ -191,8 +191,8 @@ class ShardProducer(ShardLink[ProduceStream]):
             producer.next_sequence = max(producer.next_sequence, parent.last + 1)
         if 0 < opened.stored_epoch < producer.epoch:
             # The shard's last messages come from an earlier producer with the same name. This producer may have got its
-            # first sequence number from a former owner of the shard, which did not know of those messages. Its numbers
-            # would then collide with theirs, so renumber its batches.
+            # first sequence number from a former owner of the shard, which did not know of those messages. Both
+            # producers would then use the same numbers, so renumber this producer's batches.
             producer.next_sequence = self.chain.renumber(opened.last_sequence, producer.next_sequence)
         ended = self.chain.opened(opened.last_sequence, recent, opened.window_bytes, parents)
         ended += self._end_covered(opened, parents)

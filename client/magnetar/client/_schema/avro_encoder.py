@@ -228,7 +228,7 @@ def _null(value: Any, out: bytearray) -> None:
 
 
 def _boolean(value: Any, out: bytearray) -> None:
-    # Comparing also accepts NumPy's booleans, 0 and 1.
+    # A comparison is used instead of a type check, so that NumPy's booleans, 0 and 1 are accepted too.
     if type(value) is not bool and (isinstance(value, Collection) or value not in (False, True)):
         raise _expected("a boolean", value)
     out.append(1 if value else 0)
@@ -364,7 +364,8 @@ def _union(branches: list[_Branch]) -> Write:
     by_type: dict[type, list[_Branch]] = {}
     containers = [branch for branch in branches if branch.fields is not None or branch.name == "map"]
     if numeric := [branch for branch in branches if {Decimal, int, float} & {*branch.native_types}]:
-        # A time would accept a whole Decimal as its number of units, and the consumer would then read a time.
+        # Offer a Decimal only to the numeric branches. A timestamp branch would accept a whole Decimal as a number of
+        # milliseconds, and the consumer would read a time instead of a number.
         by_type[Decimal] = sorted(numeric, key=lambda one: _distance(one, Decimal))
 
     def candidates(value: Any) -> list[_Branch]:

@@ -37,8 +37,8 @@ def _limited(read: Any) -> Any:
     def read_short(data: bytes, writer: Mapping[str, Any], *others: Any) -> Any:
         if len(data) > DECIMAL_BYTES_MAX:
             raise ValueError(f"a decimal number has more than {DECIMAL_BYTES_MAX} bytes")
-        # fastavro rounds to the declared precision, which some writers exceed. A byte holds fewer than three digits, so
-        # a precision of three digits per byte never rounds.
+        # fastavro rounds to the declared precision, but some writers exceed that precision. A byte holds fewer than
+        # three decimal digits, so a precision of three digits per byte prevents any rounding.
         return read(data, {**writer, "precision": 3 * len(data) + 1}, *others)
 
     return read_short

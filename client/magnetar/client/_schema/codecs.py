@@ -53,12 +53,13 @@ class WriterSchema:
             fastavro, known = _library("fastavro"), dict[str, Any]()
             readers = fastavro.read.LOGICAL_READERS
             for used in (*self._named.values(), self._schema):
-                # Some libraries allow a field default of the wrong type. Reading does not need the writer's defaults,
-                # so such errors are ignored.
+                # Some libraries accept a schema in which a field's default has the wrong type. Reading does not need
+                # the writer's defaults, so fastavro is told to ignore invalid defaults.
                 self._parsed = fastavro.parse_schema(
                     with_limits(used.text, readers), named_schemas=known, _ignore_default_error=True
                 )
-            # For deep values, the Python reader raises an error where the compiled reader would crash the process.
+            # For deeply nested values, fastavro's pure-Python reader raises an error, whereas its compiled reader would
+            # crash the process.
             module = _library("fastavro._read_py") if is_deep(self._parsed, known) else fastavro
             self._read = module.schemaless_reader
         return self._read(BytesIO(data), self._parsed, reader)

@@ -36,7 +36,8 @@ def decoded_payload(values: Values, writers: Mapping[int, WriterSchema | None], 
 class SchemaReader:
     """Fetches and caches the writer schemas for one consumer.
 
-    `arrived` is called when a fetch finishes. `failed` is called if the fetch failed, and the next check retries it.
+    `arrived` is called when a fetch finishes, and `failed` when a fetch fails. The next call of `has_schemas` retries a
+    failed fetch.
     """
 
     def __init__(

@@ -18,9 +18,9 @@ ATTEMPT_S_MAX = 5.0
 ATTEMPT_S_MIN = 0.001
 
 CHANGE_S_MAX = 15.0
-"""The time that one broker has to apply a change if other brokers are known.
+"""The time that one broker has to apply a change before the client tries another broker, if it knows any.
 
-It allows for the time that the broker may spend waiting for other brokers.
+This is longer than ATTEMPT_S_MAX, because the broker may itself have to wait for other brokers.
 """
 
 SILENCE_S_MAX = 1.0
@@ -163,9 +163,10 @@ class Brokers:
 
 
 def _clearer(before: BrokerError | None, refused: BrokerError) -> BrokerError:
-    """Returns the more informative failure.
+    """Returns the more informative of two failures.
 
-    A failure from a real broker is preferred, then a failure other than a timeout, and then the newer failure.
+    A failure from a broker is preferred to one from a server that is not a broker. Next, any failure is preferred to a
+    timeout. Otherwise the newer failure is returned.
     """
     if before is None or before.no_broker != refused.no_broker:
         return refused if before is None or before.no_broker else before

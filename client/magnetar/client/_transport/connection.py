@@ -47,8 +47,9 @@ BATCHES_PER_FRAME_MAX = 128
 
 SMALL_FRAME_BYTES = 64 << 10
 GATHER_S = 0.005
-"""How long to collect batches after a small frame. A frame costs the client, broker and bookies as much as tens of
-small batches. Applications that send one message at a time, or at a high rate, never wait.
+"""How long to collect batches after a small frame. The fixed cost of a frame, for the client, the broker and the
+bookies, equals that of tens of small batches. Applications that send one message at a time, or at a high rate, never
+wait.
 """
 
 UNANSWERED_MAX = 2 * BATCHES_PER_FRAME_MAX
@@ -281,7 +282,7 @@ class ProduceStream(BrokerStream[ProducerHandle]):
         self._unanswered: dict[int, float] = {}
         """The send time for each handle with a batch that awaits a response, oldest first."""
         self._awaited = 0
-        """The last handle in a small frame, while that frame awaits its response."""
+        """The number of the last handle in a small frame while that frame awaits its response, and otherwise 0."""
         self._answered = asyncio.Event()
         super().__init__(rpc, address, ended)
 
@@ -405,7 +406,8 @@ class ProduceStream(BrokerStream[ProducerHandle]):
             )
         for number in (*columns[0], *[error.handle for error in errors]):
             self._unanswered.pop(number, None)
-        # Check before the handles get their responses, so that batches sent in reaction do not prolong the wait.
+        # Check this before the handles get their responses. A response may make the application queue a new batch,
+        # which would otherwise keep the writer waiting for more.
         if self._has_gathered(columns[0]):
             self._answered.set()
         for number, first, last, offset in zip(*columns, strict=True):
@@ -429,8 +431,9 @@ class ConsumeStream(BrokerStream[ConsumerHandle]):
     def __init__(self, rpc: BrokerRpc, address: str, ended: Callable[[], None]) -> None:
         self._waiting: dict[int, None] = {}
         self._last_asked = 0
-        """The newest handle that has added anything to a frame. A handle's first item is its open request, and handles
-        send these in order.
+        """The highest handle number whose open request has been put into a frame.
+
+        Handles send their open requests in order, so the broker has been told of all lower numbers too.
         """
         self._closing: dict[int, bool] = {}
         """Handles to close, and whether each is opened again."""
@@ -447,8 +450,9 @@ class ConsumeStream(BrokerStream[ConsumerHandle]):
     def request(self, number: int, answered: Callable[[broker_pb2.AckResult], None]) -> int:
         """Allocates a request id for the handle. `answered` is called with the result.
 
-        The callback is not called if the handle or the stream ends first. By then the client may have retried the
-        request on another broker, whose stream uses the same id numbers.
+        The callback is not called if the handle or the stream ends first. The client may then retry the request on
+        another broker, whose stream uses the same id numbers, and a late result must not be mistaken for the result of
+        the retry.
         """
         request_id = self._next_request
         self._next_request += 1

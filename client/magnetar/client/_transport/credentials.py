@@ -24,7 +24,7 @@ from magnetar.rpc.channel import ChannelTls
 from magnetar.v1 import common_pb2
 
 TOKEN_BYTES_MAX = 12 << 10
-"""Brokers accept 16 KiB of metadata per call."""
+"""The maximum size of a token. Brokers accept 16 KiB of gRPC metadata per call, which includes the token."""
 
 TokenLike: TypeAlias = str | os.PathLike[str] | Callable[[], str | Awaitable[str]]
 
@@ -157,7 +157,7 @@ def credentials(
 
 
 def _read_pair(folder: NamedFile) -> tuple[bytes, bytes]:
-    """The certificate and its key. Raises InvalidArgument."""
+    """Reads the certificate and its key from a folder. Raises InvalidArgument."""
     certificate, key = folder.path / "tls.crt", folder.path / "tls.key"
     try:
         # Pass an empty password. Otherwise OpenSSL would prompt on the terminal for an encrypted key.

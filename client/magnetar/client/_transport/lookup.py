@@ -102,8 +102,10 @@ class Layout:
     def is_older(self, other: Layout) -> bool:
         """Returns whether this layout is older than `other`.
 
-        A topic that was deleted and recreated restarts its epochs at 1. Because broker clocks differ, the new topic may
-        appear to have been created before the deleted topic.
+        A topic that was deleted and recreated restarts its epochs at 1. Layouts with different creation times are
+        therefore compared by those times. Because broker clocks differ, the new topic may appear to have been created
+        before the deleted topic, so a layout counts as older only if its creation time is earlier by more than
+        CLOCKS_DIFFER_US.
         """
         if self.created_us and other.created_us and self.created_us != other.created_us:
             return self.created_us < other.created_us - CLOCKS_DIFFER_US
@@ -287,7 +289,7 @@ class _Watch:
         self._tried: set[str] = set()
         self._silent: set[str] = set()
         self._better: str | None = None
-        """A bystander, a broker without a shard of the topic, that has just responded."""
+        """The address of a bystander (a broker that serves no shard of the topic) that has just responded, if any."""
         self._address = ""
         self._stream: RpcStream | None = None
         self._suspecting: asyncio.Task[None] | None = None
@@ -346,8 +348,8 @@ class _Watch:
     async def _following(self, stream: RpcStream, address: str) -> bytes | None:
         """Returns the next frame, or None if the stream ends or the watch should move from an owner to a bystander.
 
-        A bystander that does not respond may be the owner that was just lost, so the current watch stays open while the
-        bystander is probed.
+        The current watch stays open while the bystander is probed. The bystander may not respond at all, because a
+        broker that has just crashed also serves no shards.
         """
         bystanders = self._bystanders() if address in self._owners else []
         if not bystanders:
@@ -383,6 +385,9 @@ class _Watch:
 
 
 def _may_be_typo(topic: str, similar: str) -> bool:
-    """Returns False for another tenant's topic, and for names that differ only in their numbers, such as device-7."""
+    """Returns whether a new topic's name may be a misspelling of the existing topic `similar`.
+
+    It is not if the topics belong to different tenants, or differ only in their numbers, like device-7 and device-8.
+    """
     is_same_tenant = topic.partition("/")[0] == similar.partition("/")[0]
     return is_same_tenant and re.sub(r"\d+", "0", topic) != re.sub(r"\d+", "0", similar)

@@ -11,10 +11,10 @@ the link retries indefinitely. Timeouts do not end the link either: if work is p
 `timeout` seconds, `_timed_out` reports this to the application and the link continues.
 
 A new layout (the list of a topic's shards and their owners) may name a different owner. A link that is not open, or
-whose owner is unresponsive, moves to the new owner immediately. Any other link waits HINT_GRACE_S for another layout or
-a redirect, and then stays for as long as its broker confirms that it owns the shard. The link does not trust the layout
-alone, because the layout may be several seconds out of date. If a consumer left the true owner, messages that its
-application is still processing would go to other consumers.
+whose owner is unresponsive, moves to the new owner immediately. Any other link first waits HINT_GRACE_S for another
+layout or a redirect. It then asks its current broker repeatedly, and stays for as long as that broker confirms that it
+still owns the shard. The link does not trust the layout alone, because the layout may be several seconds out of date.
+If a consumer left the true owner, messages that its application is still processing would go to other consumers.
 """
 
 from __future__ import annotations
@@ -45,13 +45,13 @@ from magnetar.runtime.backoff import ExponentialBackoff
 from magnetar.runtime.shielding import shield
 
 HINT_GRACE_S = 0.3
-"""After a layout names another owner, an open link waits this long before it asks its broker."""
+"""After a layout names another owner, an open link waits this long before asking its broker who owns the shard."""
 
 CONFIRM_EVERY_S = 1.0
-"""The interval at which the link asks again. An owner that was replaced takes some time to find that out."""
+"""The interval at which the link repeats that question, because a replaced owner takes time to notice the change."""
 
 CONFIRMATIONS_MAX = 60
-"""After this many confirmations the link ignores the layout."""
+"""If the broker confirms its ownership this many times, the link treats the layout as out of date and stops asking."""
 
 SILENCE_S = 1.0
 """After this long without progress, and then at this interval, the client requests the layout and checks the broker
@@ -60,8 +60,8 @@ that pushes it.
 
 LIMIT_REFUSALS_MAX = 3
 """A new producer or consumer fails after this many refusals by a connection limit. The retries give the broker time to
-notice that another connection has just closed. Once any of its links has been open, all of them keep retrying, so that
-the producer or consumer survives a failover, a split and a merge.
+notice that another connection has just closed. The limit no longer applies once any link of the producer or consumer
+has been open. A running producer or consumer therefore survives a failover, a split and a merge.
 """
 
 BLOCKED_S = 1.0

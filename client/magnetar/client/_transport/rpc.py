@@ -130,7 +130,7 @@ class GrpcRpc:
         return await self._send(address, method, request, deadline - time(), bearing(newer))
 
     async def _send(self, address: str, method: str, request: bytes, timeout_s: float, metadata: CallMetadata) -> Any:
-        # Do not store gRPC objects in variables: see `_outcome`.
+        # Do not store gRPC objects in local variables, which a traceback would keep alive (see `_outcome`).
         return await _outcome(
             self._channel(address).unary_unary(method)(request, timeout=timeout_s, metadata=metadata), address
         )
@@ -232,7 +232,7 @@ class GrpcStream:
                 await call.code()
 
     async def _start(self) -> None:
-        """Raises BrokerError if the stream is closed."""
+        """Starts the call unless it has started. Raises BrokerError if the stream is closed."""
         if self._begin is not None and self._source is not None:
             self._token = await self._source.current()
         begin, self._begin = self._begin, None

@@ -39,7 +39,8 @@ def subscription_changes(client: Client, topic: str, name: str) -> Changes:
             raise ValueError(f"{until!r} is not a time: use one such as 2026-12-20 13:00")
         if id and one is None:
             raise ValueError(f"{id!r} is not a message id: use one such as 7:88123")
-        # Acknowledgements since the preview change which messages are oldest, so the wrong messages would be lost.
+        # If messages were acknowledged since the preview, other messages are now the oldest, and skipping by count
+        # would drop messages that the user has not seen.
         seen = str(await acknowledged()) if count else ""
         if not dry_run and seen != values.get("seen", ""):
             raise ValueError(

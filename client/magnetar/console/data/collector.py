@@ -1,4 +1,7 @@
-"""Collects the history while the console runs, even with no page open, because charts are needed after the fact."""
+"""Collects the history for the charts while the console runs, even if no page is open.
+
+Users often open a chart only after something has gone wrong.
+"""
 
 from __future__ import annotations
 
@@ -19,14 +22,18 @@ SAVED_S = 300.0
 """Interval between saves of the history. It is also saved on shutdown."""
 
 OLD_S = 300.0
-"""A busy cluster is queried less often. Its last response counts as current up to this age."""
+"""The age up to which a cached response is still recorded as the current traffic.
+
+A response can be this old because `QueryCache` queries a busy cluster less often.
+"""
 
 
 async def collect(client: Client, responses: QueryCache, history: TrafficHistory) -> None:
     """Collects until cancelled. Pages share the cached responses, so the cluster is queried only once."""
     while True:
         await look(client, responses, history)
-        # Wake in the middle of each step, so that no step is skipped however long a poll takes.
+        # The history has one point per fixed time step. Wake in the middle of each step, so that no step is skipped
+        # however long a poll takes.
         await asyncio.sleep(FINE.step_s - (now_s() - FINE.step_s / 2) % FINE.step_s)
 
 

@@ -1,7 +1,8 @@
 """The history behind the console's charts: traffic, backlogs and events.
 
-Its size is bounded: SERIES_MAX series at three resolutions take 8 MB. Above that number, the series that are no longer
-among the busiest or the furthest behind are evicted first.
+Its size is bounded: SERIES_MAX series at three resolutions take 8 MB. A series is the traffic of one topic or the
+backlog of one subscription. If there are too many, the series that are no longer among the busiest topics or the
+largest backlogs are evicted first.
 
 Pure: this module does no I/O.
 """

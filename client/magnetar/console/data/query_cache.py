@@ -24,7 +24,10 @@ ASKED_AT_ONCE = 8
 SEARCHES_AT_ONCE = 3
 SHARE_MIN = 50
 LARGE_QUERY_S = 30.0
-"""A query that is repeated this rarely is large, such as listing all topics, and may take as long as its interval."""
+"""A query with at least this refresh interval counts as large, such as listing all topics.
+
+The timeout of a large query is its refresh interval.
+"""
 
 RETRY_S = 5.0
 """Delay before a failed query is retried."""

@@ -24,7 +24,9 @@ def avro_value(text: str, payload: bytes) -> bytes:
     """Decodes a payload to JSON with the given Avro schema. Raises ValueError or SchemaMismatch."""
     schema = Schema.avro(text)
     values, writer = values_of(schema), WriterSchema(schema, {})
-    if schema_id_of(payload):  # Either the id is from another registry, or the data only looks like an id.
+    # The payload seems to start with a schema id. Either it has an id from another registry, or the data merely looks
+    # like one.
+    if schema_id_of(payload):
         try:
             return as_json(values.decoded(writer, payload[PREFIX_BYTES:]))
         except SchemaMismatch:

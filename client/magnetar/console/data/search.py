@@ -1,7 +1,7 @@
 """Plans a message search: which messages of a topic it reads next, and which matches it shows.
 
-1. A search reads each shard in windows, backwards from the newest message or forwards from a position. The windows grow
-   while nothing matches.
+1. A search reads each shard in ranges of offsets called *windows*, backwards from the newest message or forwards from a
+   position. The windows grow while nothing matches.
 2. The search stops when it has enough matches, reaches the end, or hits a limit. Messages that were not searched, and
    matches that were not shown, are left for the next search, which starts exactly there.
 

@@ -117,7 +117,8 @@ class Searches:
             if rest:
                 left = left_of(whole, rest, is_backward=is_backward)
                 if not is_backward and not isinstance(start, MessageId):
-                    left = {**whole, **left}  # Shards that were created since have the newer messages.
+                    # Shards that were created since the earlier search stopped have newer messages, so search them too.
+                    left = {**whole, **left}
             elif isinstance(start, MessageId):
                 left = from_message(whole, start)
             elif isinstance(start, datetime):

@@ -13,7 +13,10 @@ TAKEN_S = 60.0
 """How long a browser may stop reading a response, for example because the download is paused."""
 
 WAITING_MAX = 100
-"""Maximum connections from one address without a complete request. Another connection closes the oldest."""
+"""The maximum number of connections from one address that have not sent a complete request.
+
+If the address opens one more, the oldest of these connections is closed.
+"""
 
 
 class BrowserConnection(H11Protocol):
@@ -27,7 +30,7 @@ class BrowserConnection(H11Protocol):
         waiting = {one._waiting.when(): one for one in own if one._waiting}
         if len(waiting) > WAITING_MAX:
             oldest = waiting[min(waiting)]
-            oldest._end_waiting()  # The close is reported later, and the connection must not count until then.
+            oldest._end_waiting()  # Stop counting the connection now, because asyncio reports the close only later.
             oldest.transport.abort()
 
     def connection_lost(self, exc: Exception | None) -> None:

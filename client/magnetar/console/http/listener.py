@@ -9,7 +9,10 @@ from weakref import WeakKeyDictionary
 BACKLOG = 128
 
 OF_AN_ADDRESS_MAX = 500
-"""Maximum open connections from one address. More are closed at once, as many systems allow a process 1,024 files."""
+"""The maximum number of open connections from one address. Further connections are closed at once.
+
+Many systems allow a process only 1,024 open files, and one address must not use them all.
+"""
 
 
 class Port(socket.socket):

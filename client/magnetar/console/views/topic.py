@@ -99,7 +99,11 @@ def topic_page(
 
 
 def topic_actions(topic: str, subscriptions: Seen[list[SubscriptionSummary]]) -> list[tuple[str, str]]:
-    """Returns the links to a topic's actions. Only dead-letter topics have the `redrive` subscription."""
+    """Returns the links to a topic's actions.
+
+    The link for republishing dead letters appears if the topic has the subscription `redrive`, which only dead-letter
+    topics have.
+    """
     has_letters = any(one.subscription == "redrive" for one in subscriptions.value or ())
     return [
         ("Publish a test message", change_path(topic_path(topic), "publish")),

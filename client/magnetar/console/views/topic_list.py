@@ -159,7 +159,7 @@ def _row(name: str, row: TopicRow, rates: Mapping[str, TopicTraffic] | None) -> 
 
 
 def _rates(name: str, rates: Mapping[str, TopicTraffic] | None) -> tuple[Cell, Cell]:
-    """Returns a topic's rate cells. Rates are known only for the busiest topics, as others have little traffic."""
+    """Returns a topic's rate cells. The cluster reports rates only for its busiest topics."""
     found = None if rates is None else rates.get(name)
     if found is None:
         return Cell("-", is_number=True), Cell("-", is_number=True)

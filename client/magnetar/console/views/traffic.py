@@ -113,7 +113,8 @@ def _drawn(
         return []
     drawn = chart(title, kept, shown, end_s, resolution.step_s)
     if drawn is None:
-        # Keep the links to the other time spans, because the finest resolution gets points first.
+        # Show an empty chart instead of none, so that the links to the other time spans remain. A shorter span may
+        # already have data.
         drawn = Chart(title, (), empty="There is not enough data for this time span yet.")
     return [replace(drawn, span=resolution.name, spans=[one.name for one in RESOLUTIONS])]
 

@@ -33,8 +33,8 @@ class WatchPosition:
     1. A stream starts at the revision after the last completely delivered revision.
     2. The fragments of a large response are held until the last fragment arrives, and are dropped if the stream breaks
        first.
-    3. Only responses for this watch advance the position. A stream-wide progress response does not, because etcd before
-       3.5.8 can send it ahead of events with lower revisions.
+    3. Only responses for this watch advance the position. A progress response for the whole stream is ignored, because
+       etcd before 3.5.8 can send such a response ahead of events with lower revisions.
 
     Pure: this class does no I/O.
     """

@@ -19,7 +19,10 @@ HISTORY_CHANGES_MAX = 10_000
 HISTORY_BYTES_MAX = 32 << 20
 REVISIONS_PER_EVENT_MAX = 256
 _KEY_BEGINS = "\n"
-"""The separator before each key. A key that contains it can only cause a harmless spurious wakeup."""
+"""The separator before each key in the text that `HistoryWatch.on_append` searches.
+
+If a key contains the separator, a watch may be woken needlessly, which is harmless.
+"""
 
 
 class History:

@@ -3,8 +3,8 @@
 A lease whose holder is in this process is *held*: it lives until it is revoked or the store closes. It needs no
 deadline, because the holder and the store can only crash or be suspended together. A lease whose holder is in another
 process has a deadline that only `keep_alive` extends. The engine checks for expired leases every TICK_S. If a check is
-more than LATE_S late, this process was suspended and holders could not reach it, so every lease is reset to its full
-TTL.
+more than LATE_S late, this process was suspended. Holders could not renew their leases during that time, so every lease
+is reset to its full TTL.
 """
 
 from __future__ import annotations

@@ -17,7 +17,7 @@ log = structlog.get_logger("magnetar.access")
 
 
 async def read_mode(store: MetadataStore, keyspace: Keyspace) -> AccessMode:
-    """Raises DamagedRecord, MetadataUnavailable."""
+    """Reads the cluster's access mode. Raises DamagedRecord or MetadataUnavailable."""
     found = await store.get(keyspace.access_mode())
     return AccessMode.OFF if found is None else decode_mode(found.value)
 

@@ -64,7 +64,10 @@ FORMAT = 1
 LINE_BYTES_MAX = 4 << 20
 """The maximum line length, which fits a record with the largest value that a metadata store accepts."""
 SMALL_IDS_SKIPPED = 1 << 20
-"""The number of schema ids and Kafka node ids to skip. It is small because clients have only 31 bits for them."""
+"""The number of schema ids and Kafka node ids that a restore skips.
+
+It is much smaller than IDS_SKIPPED, because clients have only 31 bits for these ids.
+"""
 SMALL_IDS_SKIPPED_AGAIN = 16
 """The number of additional schema ids and Kafka node ids to skip for each minute of the backup's age."""
 SKIP_AGAIN_US = 60_000_000
@@ -115,7 +118,7 @@ def _line(content: object) -> bytes:
 
 
 def parse_header(line: bytes) -> BackupHeader:
-    """Raises BackupUnusable."""
+    """Parses the first line of a backup. Raises BackupUnusable."""
     found = _parsed(line)
     if not isinstance(found, dict) or "magnetar_backup" not in found:
         raise BackupUnusable("the file was not created by `magnetar cluster backup`")

@@ -2,14 +2,16 @@
 
 Since the backup, owners may have uploaded segments and evicted them from the bookies. For each shard, a restore:
 
-1. Extends the archive to the newest intact object. Otherwise its messages would be lost and their offsets reused.
-2. Moves the archive's start past deleted objects, but only if a marker or a later header shows that they were trimmed.
-   Any other missing object stays in the range, so that readers get an error instead of skipping messages.
-3. Unlinks the ledgers that the archive covers completely, even open ones, because bookies may no longer have them. If
-   no ledger remains, the log continues at the end of the archive.
+1. Extends the recorded archive to the newest intact object. Otherwise the messages that were archived after the backup
+   would be lost, and their offsets reused.
+2. Moves the archive's start past deleted objects, but only if a trim marker in the store or the header of a later
+   object shows that retention deleted them. Any other missing object stays in the range, so that readers get an error
+   instead of skipping messages.
+3. Removes from the shard's record (*unlinks*) the ledgers that the archive covers completely, even open ones, because
+   bookies may no longer have them. If no ledger remains, the log continues at the end of the archive.
 
-Nothing is written to the store, and tiering stays paused until an operator takes the store over. A restore can
-therefore be rehearsed while the original cluster is running.
+Nothing is written to the store, and tiering stays paused until an operator runs `magnetar tier resume --take-over`. A
+restore can therefore be rehearsed while the original cluster is running.
 """
 
 from __future__ import annotations
@@ -40,7 +42,7 @@ SHARDS_AT_ONCE = 8
 
 
 class ArchiveCatchUp:
-    """Computes the changes to restored records that no server uses yet.
+    """Computes the changes to the restored shard records. No server may be using the records yet.
 
     Attributes:
         damaged: The topics whose archives have missing or damaged objects.
@@ -90,7 +92,10 @@ class ArchiveCatchUp:
         return [*changes, Put(found.key, encode_shard(record))]
 
     async def _ignore_damaged_end(self, shard: ShardObjects, recorded_next: int) -> None:
-        """Ignores damaged objects at the end, whose upload may have failed, so that their ledger stays linked."""
+        """Ignores damaged objects at the end of the archive, which may be left from a failed upload.
+
+        Their ledger then stays in the shard's record, and the messages are read from the bookies.
+        """
         while shard.numbers and shard.numbers[-1] >= recorded_next:
             head = await shard.head(shard.numbers[-1])
             if head is not None and not await shard.damage(head):
@@ -175,7 +180,7 @@ def _archive_of(span: Span, archive: Archive, oldest: ArchiveHeader | None, newe
 async def _without_open(
     record: ShardRecord, end: int, shard: ShardObjects, newest: ArchiveHeader | None
 ) -> ShardRecord:
-    """Unlinks the open ledger, and the ledger that was linked in advance, if the archive covers them completely."""
+    """Unlinks the open ledger and the ledger that follows it, if the archive covers them completely."""
     current = record.segments[0] if record.segments else Segment(0, record.start_offset)
     if current.messages or end <= current.first_offset:
         return record

@@ -252,8 +252,8 @@ async def restore(
         await filling.flush()
     except MetadataUnavailable:
         if await store.get(instance) is None:
-            # Fail only if the key is missing. If it exists, the restore is complete despite the error, and a second
-            # attempt would be rejected.
+            # Fail only if the instance id was not stored. If it was, the restore is complete despite the error, and a
+            # second attempt would be rejected.
             raise
     return result
 
@@ -276,7 +276,8 @@ async def _checked_tier(contents: _Contents, location: TierLocation | None) -> T
                 raise BackupError(f"{len(ids)} clusters in this object store have topics of the backup: check --tier")
             tier.store_id = ids.pop()
         if tier.held_claim or location is not None:
-            # A wrong bucket or an empty mount point would look like a store to which nothing was uploaded.
+            # Check that the cluster's file exists. Otherwise a wrong bucket or an empty mount point would look like a
+            # store to which nothing was uploaded.
             await objects.read(cluster_name(tier.store_id), 0, 1)
     return tier
 

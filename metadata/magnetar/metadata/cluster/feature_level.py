@@ -16,7 +16,7 @@ class ClusterTooNew(MetadataError):
 
 
 async def read_level(store: MetadataStore, keyspace: Keyspace) -> int:
-    """Raises MetadataUnavailable."""
+    """Reads the cluster's feature level. Raises MetadataUnavailable."""
     found = await store.get(keyspace.level())
     return FIRST_LEVEL if found is None else decode_counter(found.value)
 

@@ -29,8 +29,8 @@ async def join_cluster(
 
     Args:
         new_cluster: Whether to create the cluster even if the store holds another cluster.
-        is_secure: Whether the caller has an internal port for servers. If so, access control is enforced in a cluster
-            that it creates.
+        is_secure: Whether the calling server has a TLS port for other servers. If such a server creates the cluster,
+            access control is enforced from the start.
     """
     if await store.get(keyspace.instance()) is None and not new_cluster:
         others = (await store.range(CLUSTERS_PREFIX, limit=1)).items

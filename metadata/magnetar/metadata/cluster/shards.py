@@ -226,8 +226,8 @@ class ShardMetadata:
             The claimed shards, or an empty list if any of them has a live owner or has changed since it was read.
 
         Raises:
-            MetadataUnavailable: The outcome is unknown, so read the shards again. A later claim by the same session
-                then prevents this claim from being applied.
+            MetadataUnavailable: The outcome is unknown, so read the shards again. This claim may still be in flight,
+                but it can no longer be applied once the same session has claimed the shards again.
         """
         marks = [rng.randbytes(MARK_BYTES) for _ in snapshots]
         txns = [
@@ -457,8 +457,8 @@ class ShardMetadata:
 
     async def _check_new_owner(self, owner: Owner | None, silence: _Silence) -> None:
         if owner is not None and owner != self.record.owner and not await self._is_alive(owner, silence):
-            # The outcome is now known: the transaction requires that session to be alive, so it can no longer be
-            # applied.
+            # The outcome is now known. The transaction requires the new owner's session to be alive, and that session
+            # has ended, so the transaction can no longer be applied.
             self._outcome_unknown = False
             raise SessionEnded(owner, "the session of the new owner has expired")
 
@@ -481,8 +481,8 @@ class ShardMetadata:
         if snapshot is None:
             raise OwnershipLost(self.shard_id, None, self.epoch)
         record = snapshot.record
-        # Compare the broker and not its session, because the record may not yet have the broker's new session in this
-        # epoch.
+        # Compare only the broker id. A broker that lost its session can keep the shard in the same epoch under a new
+        # session, and the record may not have the new session yet.
         if record.epoch != self.epoch or record.owner is None or record.owner.broker_id != self.session.broker_id:
             raise OwnershipLost(self.shard_id, record.owner, record.epoch)
 

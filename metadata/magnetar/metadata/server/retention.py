@@ -13,7 +13,7 @@ HISTORY_REVISIONS_MAX = 200_000
 HISTORY_BYTES_MAX = 1 << 30
 SAMPLE_EVERY_S = 5.0
 SAMPLES_MAX = 1000
-"""Enough samples to cover HISTORY_S."""
+"""The maximum number of samples that are kept, which is enough to cover HISTORY_S."""
 COMPACT_REVISIONS_MIN = 256
 """The minimum number of revisions that a compaction removes."""
 

@@ -47,7 +47,7 @@ class ServedWatch:
     progress_notify: bool = False
     synced: bool = False
     has_sent: bool = False
-    """Whether events were sent since the last progress responses."""
+    """Whether events were sent to this watch since the stream last sent its periodic progress responses."""
 
     @property
     def keys_bytes(self) -> int:

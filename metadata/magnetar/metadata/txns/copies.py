@@ -20,9 +20,9 @@ is the position in the ledger's list of bookies that the copy will fill. The ele
 5. After a lost response, the caller reads again. A claim belongs to the caller if it contains the random value (`mark`)
    that the caller chose. A copy is finished if its task no longer exists or has been replaced by a different task.
 
-A replicator that has lost its claim does no harm. It may still add entries to its own store, but the ledger's record no
-longer names its bookie, so its next garbage collection deletes the entries and rejects adds while doing so. The new
-target verifies its own copy.
+A replicator that has lost its claim does no harm. It may still add entries to its own bookie, but the ledger's record
+no longer names that bookie. The bookie's next garbage collection therefore deletes the entries, and the bookie rejects
+further adds to the ledger during the deletion. The new target verifies its own copy.
 
 A bookie that completes its own copy (`task.completes`) is already named in the record and needs no claim.
 
@@ -159,8 +159,8 @@ def is_claim_of(record: LedgerRecord, task: CopyTask) -> bool:
 def finish(keyspace: Keyspace, ledger: StoredLedger, task: StoredTask) -> CopyTxn:
     """Builds the transaction that finishes a copy. Call this after every entry has been verified on the target.
 
-    The task remains and needs another target if there are fragments that the target could not fill, or that have a
-    second vacant slot.
+    The task is deleted, unless the target could not fill every fragment, or a fragment has a second vacant slot. In
+    those cases the task remains, and needs another target.
     """
     old = ledger.record
     compares = [_same(keyspace, ledger), _same_task(keyspace, task)]

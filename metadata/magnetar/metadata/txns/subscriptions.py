@@ -44,9 +44,9 @@ def sought(
     `mark` is a random value shared by all requests for this seek.
 
     Seeks are numbered by `record.seeks`. A shard's cursor stores the number of the last seek that it applied, and the
-    shard ignores any seek whose number is not greater. After a restore from a backup, cursors may have applied seeks
-    that the restored record lacks, so shards would ignore the record's next number. To stay above those seeks, the
-    numbers continue from a value derived from the layout epoch, which each restore increases by EPOCHS_SKIPPED.
+    shard ignores any seek whose number is not greater. After a restore from a backup, the record's number is out of
+    date, and cursors may have applied higher numbers. Shards would then ignore the next seek. To prevent that, the next
+    number is at least a value that is derived from the layout epoch, which each restore increases by EPOCHS_SKIPPED.
     """
     restored_seeks = topic.layout_epoch // EPOCHS_SKIPPED * EPOCHS_SKIPPED
     return replace(
