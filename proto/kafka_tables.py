@@ -12,10 +12,10 @@ import zipfile
 from typing import Any
 
 OFFERED = {
-    "Produce": (0, 9),
-    "Fetch": (4, 12),
-    "ListOffsets": (1, 6),
-    "Metadata": (0, 11),
+    "Produce": (0, 12),
+    "Fetch": (4, 17),
+    "ListOffsets": (1, 10),
+    "Metadata": (0, 13),
     "OffsetCommit": (2, 8),
     "OffsetFetch": (1, 7),
     "FindCoordinator": (0, 3),
@@ -26,26 +26,26 @@ OFFERED = {
     "DescribeGroups": (0, 5),
     "ListGroups": (0, 4),
     "SaslHandshake": (0, 1),
-    "ApiVersions": (0, 3),
+    "ApiVersions": (0, 4),
     "CreateTopics": (2, 7),
     "DeleteTopics": (1, 6),
     "DeleteRecords": (0, 2),
-    "InitProducerId": (0, 4),
+    "InitProducerId": (0, 5),
     "DescribeAcls": (0, 2),
     "DescribeConfigs": (1, 4),
     "AlterConfigs": (0, 2),
-    "DescribeLogDirs": (1, 2),
+    "DescribeLogDirs": (1, 4),
     "SaslAuthenticate": (0, 2),
     "CreatePartitions": (0, 3),
     "DeleteGroups": (0, 2),
     "IncrementalAlterConfigs": (0, 1),
     "ListPartitionReassignments": (0, 0),
     "OffsetDelete": (0, 0),
-    "DescribeCluster": (0, 1),
+    "DescribeCluster": (0, 2),
 }
 """The lowest and highest version of each API.
 
-The highest versions are those of Kafka 2.8, because some clients infer the broker's release from the versions of a few
+The highest versions are those of Kafka 4.0, because some clients infer the broker's release from the versions of a few
 APIs, or have the release as a setting, and then expect every API version of that release.
 """
 
@@ -54,7 +54,7 @@ DOCSTRING = '''"""Kafka's messages by API key. Pure. `make kafka-tables` generat
 ANY = 32767
 FIXED = {"bool", "int8", "int16", "uint16", "int32", "uint32", "int64", "float64", "uuid"}
 ZEROS = {"bool": False, "string": "", "bytes": b"", "uuid": bytes(16)}
-NAMES = {"ThrottleTimeMs": 0, "ErrorCode": 0, "RecordErrors": [], "OfflineReplicas": []}
+NAMES = {"ThrottleTimeMs": 0, "ErrorCode": 0, "RecordErrors": [], "OfflineReplicas": [], "IsFenced": False}
 """The fields that may be omitted although their definition has no default."""
 
 

@@ -12,8 +12,10 @@ from magnetar.kafka.handlers.produce import ProduceRequests
 from magnetar.kafka.network.response_memory import UnreadResponses
 from magnetar.kafka.partitions.conversion import ConvertedBatches
 from magnetar.kafka.partitions.lookup import ReadablePartitions
+from magnetar.kafka.partitions.topic_ids import TopicIds
 from magnetar.kafka.partitions.validation import BatchValidator
 from magnetar.kafka.protocol.apis import ApiKey, KafkaConnection, KafkaRequest
+from testing.broker_world import KEYSPACE
 from testing.record_batches import KafkaRecord, read_records
 
 if TYPE_CHECKING:
@@ -28,9 +30,10 @@ class KafkaReader:
         self.converted = ConvertedBatches()
         self.unread = UnreadResponses()
         readable = ReadablePartitions(broker)
+        topic_ids = TopicIds(broker.topics, broker.topics._store, KEYSPACE, broker.settings.kafka_namespace)
         self._handlers = {
             **ProduceRequests(broker).handlers(),
-            **FetchRequests(broker, readable, self.converted, self.unread).handlers(),
+            **FetchRequests(broker, readable, topic_ids, self.converted, self.unread).handlers(),
             **OffsetRequests(readable).handlers(),
         }
 

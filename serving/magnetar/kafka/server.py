@@ -34,6 +34,7 @@ from magnetar.kafka.network.node_ids import node_number
 from magnetar.kafka.network.request_memory import RequestMemory
 from magnetar.kafka.partitions.conversion import ConvertedBatches
 from magnetar.kafka.partitions.lookup import ReadablePartitions
+from magnetar.kafka.partitions.topic_ids import TopicIds
 from magnetar.kafka.protocol.apis import ApiKey, Handlers
 from magnetar.metadata.cluster.cluster_records import ClusterRecords
 from magnetar.metadata.cluster.feature_level import feature_blocker
@@ -108,7 +109,8 @@ class KafkaServer:
     def _parts(self, broker: Broker, node: int) -> Handlers:
         """Collects the handlers of all components. The server advertises exactly these APIs to clients."""
         handlers: Handlers = {}
-        cluster = MetadataHandler(broker, self._store, self._keyspace, node, handlers)
+        topic_ids = TopicIds(broker.topics, self._store, self._keyspace, broker.settings.kafka_namespace)
+        cluster = MetadataHandler(broker, topic_ids, node, handlers)
         produce = ProduceRequests(broker)
         readable = ReadablePartitions(broker)
         coordinator = self._coordinator = Coordinator(broker)
@@ -116,7 +118,7 @@ class KafkaServer:
             cluster.handlers(),
             SaslHandler(broker.access).handlers(),
             produce.handlers(),
-            FetchRequests(broker, readable, ConvertedBatches(), self._memory.unread_responses).handlers(),
+            FetchRequests(broker, readable, topic_ids, ConvertedBatches(), self._memory.unread_responses).handlers(),
             OffsetRequests(readable).handlers(),
             GroupHandler(coordinator, cluster).handlers(),
             OffsetHandler(broker, coordinator).handlers(),

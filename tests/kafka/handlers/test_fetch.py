@@ -331,7 +331,7 @@ async def test_no_message_of_a_time_is_known_only_to_the_owner(reader, shard, mo
 async def test_a_time_is_found_in_and_between_batches(reader, produce, shard):
     assert await reader.offset_at(-1) == await reader.offset_at(-2) == (0, 0, -1)
     assert await reader.offset_at(5) == (0, -1, -1)
-    assert await reader.offset_at(-3) == (ErrorCode.UNSUPPORTED_VERSION, -1, -1), "what newer versions ask for"
+    assert await reader.offset_at(-6) == (ErrorCode.UNSUPPORTED_VERSION, -1, -1), "what newer versions ask for"
     for codec, times in ((0, [1000, 3000, 2000]), (1, [5000]), (4, [7000, 9000])):
         await reader.publish(record_batch([KafkaRecord(b"x", timestamp=time) for time in times], codec=codec))
     async with produce() as native:

@@ -72,6 +72,28 @@ async def test_lookups_agree_with_a_scan_of_all_timestamps(cluster, broker, monk
             assert await KafkaReader(broker).offset_at(wanted) == (0, *min(matches, default=(-1, -1)))
             if ending == "stop" and not start:
                 assert len({await shard.log.segment_at(offset) for offset in reads}) == bool(matches)
+    for start in (20, 40, 60, 66, 69, 71, 72):
+        await shard.log.delete_below(start)
+        highest = max(times[start:], default=-1)
+        expected = (times.index(highest, start), highest) if times[start:] else (-1, -1)
+        assert await KafkaReader(broker).offset_at(list_offsets.MAX_TIMESTAMP) == (0, *expected)
+
+
+async def test_the_highest_timestamp_is_found_without_reading_other_segments(broker, monkeypatch):
+    await broker.topics.create(TOPIC, 1, Partitions())
+    shard, reader = await partition_at(broker), KafkaReader(broker)
+    assert await reader.offset_at(list_offsets.MAX_TIMESTAMP) == (0, -1, -1)
+    for times in ([5, 7], [3, 9, 9], [9, 1]):
+        await reader.publish(record_batch([KafkaRecord(b"x", timestamp=time) for time in times]))
+        await end_segment(shard)
+    reads, read = [], shard.log.read
+    monkeypatch.setattr(shard.log, "read", lambda offset: reads.append(offset) or read(offset, max_bytes=1))
+    assert await reader.offset_at(list_offsets.MAX_TIMESTAMP) == (0, 3, 9)
+    assert reads == [2]
+    await shard.log.delete_below(6)
+    assert await reader.offset_at(list_offsets.MAX_TIMESTAMP) == (0, 6, 1)
+    assert await reader.offset_at(list_offsets.EARLIEST_LOCAL) == (0, 6, -1)
+    assert await reader.offset_at(list_offsets.LATEST_TIERED) == (0, -1, -1)
 
 
 @pytest.mark.parametrize("level", [6, 7])

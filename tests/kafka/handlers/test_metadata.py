@@ -43,7 +43,7 @@ async def test_another_library_describes_the_cluster(broker, bootstrap):
 
 async def test_who_looks_for_a_controller_learns_that_this_is_a_broker(broker, bootstrap):
     async with RawKafkaClient(bootstrap) as client:
-        asked = {"include_cluster_authorized_operations": False, "endpoint_type": 2}
+        asked = {"include_cluster_authorized_operations": False, "endpoint_type": 2, "include_fenced_brokers": False}
         response = await client.ask(ApiKey.DESCRIBE_CLUSTER, **asked)
     assert response["error_code"] == ErrorCode.MISMATCHED_ENDPOINT_TYPE
     assert "bootstrap.servers" in response["error_message"]

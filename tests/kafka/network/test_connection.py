@@ -134,7 +134,7 @@ async def test_an_unknown_version_of_api_versions_is_answered_in_version_0() -> 
     assert number == 5
     assert decode_response(18, 0, body, 0, len(body)) == {
         "error_code": 35,
-        "api_keys": [{"api_key": 18, "min_version": 0, "max_version": 3}],
+        "api_keys": [{"api_key": 18, "min_version": 0, "max_version": 4}],
     }
 
 

@@ -6,7 +6,7 @@ MESSAGES = {
     0: Messages(
         "Produce",
         0,
-        9,
+        12,
         9,
         (
             Field("transactional_id", "string", first=3, nullable_from=3, default=None),
@@ -56,21 +56,56 @@ MESSAGES = {
                                 ),
                             ),
                             Field("error_message", "string", first=8, nullable_from=8, default=None),
+                            Field(
+                                "current_leader",
+                                "struct",
+                                first=10,
+                                tag=0,
+                                default=None,
+                                fields=(
+                                    Field("leader_id", "int32", first=10, default=-1),
+                                    Field("leader_epoch", "int32", first=10, default=-1),
+                                ),
+                            ),
                         ),
                     ),
                 ),
             ),
             Field("throttle_time_ms", "int32", first=1, default=0),
+            Field(
+                "node_endpoints",
+                "[]struct",
+                first=10,
+                tag=0,
+                default=[],
+                fields=(
+                    Field("node_id", "int32", first=10),
+                    Field("host", "string", first=10),
+                    Field("port", "int32", first=10),
+                    Field("rack", "string", first=10, nullable_from=10, default=None),
+                ),
+            ),
         ),
     ),
     1: Messages(
         "Fetch",
         4,
-        12,
+        17,
         12,
         (
             Field("cluster_id", "string", first=12, nullable_from=12, tag=0, default=None),
-            Field("replica_id", "int32", default=-1),
+            Field("replica_id", "int32", last=14, default=-1),
+            Field(
+                "replica_state",
+                "struct",
+                first=15,
+                tag=1,
+                default=None,
+                fields=(
+                    Field("replica_id", "int32", first=15, default=-1),
+                    Field("replica_epoch", "int64", first=15, default=-1),
+                ),
+            ),
             Field("max_wait_ms", "int32"),
             Field("min_bytes", "int32"),
             Field("max_bytes", "int32", default=2147483647),
@@ -81,7 +116,13 @@ MESSAGES = {
                 "topics",
                 "[]struct",
                 fields=(
-                    Field("topic", "string"),
+                    Field("topic", "string", last=12),
+                    Field(
+                        "topic_id",
+                        "uuid",
+                        first=13,
+                        default=b"\x00\x00\x00\x00\x00\x00\x00\x00\x00\x00\x00\x00\x00\x00\x00\x00",
+                    ),
                     Field(
                         "partitions",
                         "[]struct",
@@ -92,6 +133,13 @@ MESSAGES = {
                             Field("last_fetched_epoch", "int32", first=12, default=-1),
                             Field("log_start_offset", "int64", first=5, default=-1),
                             Field("partition_max_bytes", "int32"),
+                            Field(
+                                "replica_directory_id",
+                                "uuid",
+                                first=17,
+                                tag=0,
+                                default=b"\x00\x00\x00\x00\x00\x00\x00\x00\x00\x00\x00\x00\x00\x00\x00\x00",
+                            ),
                         ),
                     ),
                 ),
@@ -101,7 +149,13 @@ MESSAGES = {
                 "[]struct",
                 first=7,
                 fields=(
-                    Field("topic", "string", first=7),
+                    Field("topic", "string", first=7, last=12),
+                    Field(
+                        "topic_id",
+                        "uuid",
+                        first=13,
+                        default=b"\x00\x00\x00\x00\x00\x00\x00\x00\x00\x00\x00\x00\x00\x00\x00\x00",
+                    ),
                     Field("partitions", "[]int32", first=7),
                 ),
             ),
@@ -115,7 +169,13 @@ MESSAGES = {
                 "responses",
                 "[]struct",
                 fields=(
-                    Field("topic", "string"),
+                    Field("topic", "string", last=12),
+                    Field(
+                        "topic_id",
+                        "uuid",
+                        first=13,
+                        default=b"\x00\x00\x00\x00\x00\x00\x00\x00\x00\x00\x00\x00\x00\x00\x00\x00",
+                    ),
                     Field(
                         "partitions",
                         "[]struct",
@@ -174,12 +234,25 @@ MESSAGES = {
                     ),
                 ),
             ),
+            Field(
+                "node_endpoints",
+                "[]struct",
+                first=16,
+                tag=0,
+                default=[],
+                fields=(
+                    Field("node_id", "int32", first=16),
+                    Field("host", "string", first=16),
+                    Field("port", "int32", first=16),
+                    Field("rack", "string", first=16, nullable_from=16, default=None),
+                ),
+            ),
         ),
     ),
     2: Messages(
         "ListOffsets",
         1,
-        6,
+        10,
         6,
         (
             Field("replica_id", "int32"),
@@ -200,6 +273,7 @@ MESSAGES = {
                     ),
                 ),
             ),
+            Field("timeout_ms", "int32", first=10),
         ),
         (
             Field("throttle_time_ms", "int32", first=2, default=0),
@@ -226,7 +300,7 @@ MESSAGES = {
     3: Messages(
         "Metadata",
         0,
-        11,
+        13,
         9,
         (
             Field(
@@ -267,7 +341,7 @@ MESSAGES = {
                 "[]struct",
                 fields=(
                     Field("error_code", "int16", default=0),
-                    Field("name", "string", default=None),
+                    Field("name", "string", nullable_from=12, default=None),
                     Field(
                         "topic_id",
                         "uuid",
@@ -292,6 +366,7 @@ MESSAGES = {
                 ),
             ),
             Field("cluster_authorized_operations", "int32", first=8, last=10, default=-2147483648),
+            Field("error_code", "int16", first=13, default=0),
         ),
     ),
     8: Messages(
@@ -591,7 +666,7 @@ MESSAGES = {
     18: Messages(
         "ApiVersions",
         0,
-        3,
+        4,
         3,
         (
             Field("client_software_name", "string", first=3),
@@ -795,7 +870,7 @@ MESSAGES = {
     22: Messages(
         "InitProducerId",
         0,
-        4,
+        5,
         2,
         (
             Field("transactional_id", "string", nullable_from=0, default=None),
@@ -944,7 +1019,7 @@ MESSAGES = {
     35: Messages(
         "DescribeLogDirs",
         1,
-        2,
+        4,
         2,
         (
             Field(
@@ -960,6 +1035,7 @@ MESSAGES = {
         ),
         (
             Field("throttle_time_ms", "int32", default=0),
+            Field("error_code", "int16", first=3, default=0),
             Field(
                 "results",
                 "[]struct",
@@ -983,6 +1059,8 @@ MESSAGES = {
                             ),
                         ),
                     ),
+                    Field("total_bytes", "int64", first=4, default=-1),
+                    Field("usable_bytes", "int64", first=4, default=-1),
                 ),
             ),
         ),
@@ -1174,11 +1252,12 @@ MESSAGES = {
     60: Messages(
         "DescribeCluster",
         0,
-        1,
+        2,
         0,
         (
             Field("include_cluster_authorized_operations", "bool"),
             Field("endpoint_type", "int8", first=1, default=1),
+            Field("include_fenced_brokers", "bool", first=2),
         ),
         (
             Field("throttle_time_ms", "int32", default=0),
@@ -1195,6 +1274,7 @@ MESSAGES = {
                     Field("host", "string"),
                     Field("port", "int32"),
                     Field("rack", "string", nullable_from=0, default=None),
+                    Field("is_fenced", "bool", first=2, default=False),
                 ),
             ),
             Field("cluster_authorized_operations", "int32", default=-2147483648),

@@ -19,7 +19,7 @@ from __future__ import annotations
 import asyncio
 from contextlib import suppress
 from math import inf
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, NamedTuple
 from weakref import WeakKeyDictionary
 
 from magnetar.kafka.network.quotas import ClientQuotas, throttle
@@ -27,10 +27,13 @@ from magnetar.kafka.network.response_memory import UnreadResponses
 from magnetar.kafka.partitions.conversion import ConvertedBatches
 from magnetar.kafka.partitions.lookup import ReadablePartitions
 from magnetar.kafka.partitions.reader import PartitionRead
-from magnetar.kafka.protocol.apis import ApiKey, Handlers, KafkaConnection, KafkaRequest, Response
+from magnetar.kafka.partitions.topic_ids import TopicIds
+from magnetar.kafka.protocol.apis import ApiKey, Handlers, KafkaConnection, KafkaRequest, Message, Response
 from magnetar.kafka.protocol.errors import ErrorCode
 from magnetar.kafka.protocol.slices import in_slices
+from magnetar.metadata.store import MetadataError
 from magnetar.shard.limits.pacer import Reservations
+from magnetar.shard.shard import ServedShard
 
 if TYPE_CHECKING:
     from magnetar.broker.broker import Broker
@@ -63,6 +66,14 @@ A higher number would read data that does not fit into the response.
 """
 
 
+class _TopicRead(NamedTuple):
+    """A topic of a request. `name` is empty if the request has a topic id that could not be resolved."""
+
+    name: str
+    topic_id: bytes | None
+    reads: list[PartitionRead]
+
+
 class FetchRequests:
     """The handler for Fetch requests, which follows the rules in the module docstring."""
 
@@ -70,11 +81,13 @@ class FetchRequests:
         self,
         broker: Broker,
         partitions: ReadablePartitions,
+        topic_ids: TopicIds,
         converted: ConvertedBatches,
         unread: UnreadResponses,
     ) -> None:
         self._broker = broker
         self._partitions = partitions
+        self._topic_ids = topic_ids
         self._converted = converted
         self._unread = unread
         self._quotas = ClientQuotas(broker.accounts)
@@ -92,10 +105,9 @@ class FetchRequests:
         wait_s_max, begin_s = LARGE_WAIT_S if request.is_large else WAIT_S_MAX, loop.time()
         until_s = begin_s + min(max(body["max_wait_ms"], 0) / 1000, wait_s_max)
         topics = [
-            (topic["topic"], await self._open(request, topic, begin_s + OPEN_ALL_S))
-            async for topic in in_slices(body["topics"], SLICE)
+            await self._open(request, topic, begin_s + OPEN_ALL_S) async for topic in in_slices(body["topics"], SLICE)
         ]
-        reads = [read for _, partitions in topics for read in partitions]
+        reads = [read for topic in topics for read in topic.reads]
         capacity_bytes = min(max(body["max_bytes"], 1), self._unread.next_bytes_max)
         reservations = None
         if shard := next((read.shard for read in reads if read.shard is not None), None):
@@ -124,28 +136,47 @@ class FetchRequests:
         return {
             "throttle_time_ms": throttle(request, wait_s),
             "responses": [
-                {"topic": name, "partitions": [read.build_response() async for read in in_slices(partitions, SLICE)]}
-                for name, partitions in topics
+                {
+                    "topic": topic.name,
+                    "topic_id": topic.topic_id,
+                    "partitions": [read.build_response() async for read in in_slices(topic.reads, SLICE)],
+                }
+                for topic in topics
             ],
         }
 
-    def _check_permissions(self, request: KafkaRequest, topics: list[tuple[str, list[PartitionRead]]]) -> None:
+    def _check_permissions(self, request: KafkaRequest, topics: list[_TopicRead]) -> None:
         """Rechecks the client's permissions, which may have changed during the wait."""
-        for name, partitions in topics:
-            if not request.allows(f"{self._broker.settings.kafka_namespace}/{name}"):
+        for name, _, partitions in topics:
+            if name and not request.allows(f"{self._broker.settings.kafka_namespace}/{name}"):
                 for read in partitions:
                     read.fail(ErrorCode.TOPIC_AUTHORIZATION_FAILED)
 
-    async def _open(self, request: KafkaRequest, topic: dict[str, object], due_s: float) -> list[PartitionRead]:
-        name, asked = topic["topic"], topic["partitions"]
-        assert isinstance(name, str)
-        assert isinstance(asked, list)
+    async def _open(self, request: KafkaRequest, topic: Message, due_s: float) -> _TopicRead:
+        topic_id, asked = topic.get("topic_id"), topic["partitions"]
+        name = topic["topic"] if topic_id is None else await self._name_of(topic_id, due_s)
         numbers = [one["partition"] for one in asked]
-        shards = await self._partitions.open(request, name, numbers, uses=True, due_s=due_s)
-        return [
+        shards: dict[int, ServedShard | ErrorCode]
+        if isinstance(name, ErrorCode):
+            shards = dict.fromkeys(numbers, name)
+            name = ""
+        else:
+            shards = await self._partitions.open(request, name, numbers, uses=True, due_s=due_s, topic_id=topic_id)
+        reads = [
             PartitionRead(one["partition"], shards[one["partition"]], one["fetch_offset"], one["partition_max_bytes"])
             async for one in in_slices(asked, SLICE)
         ]
+        return _TopicRead(name, topic_id, reads)
+
+    async def _name_of(self, topic_id: bytes, due_s: float) -> str | ErrorCode:
+        """Returns the topic's name, or the error for its partitions."""
+        if name := self._topic_ids.known_name(topic_id):
+            return name
+        try:
+            async with asyncio.timeout_at(due_s):
+                return await self._topic_ids.name_of(topic_id) or ErrorCode.UNKNOWN_TOPIC_ID
+        except (MetadataError, TimeoutError):
+            return ErrorCode.NOT_LEADER_OR_FOLLOWER
 
     async def _read(self, reads: list[PartitionRead], capacity_bytes: int) -> None:
         waiting = [read for read in reads if read.has_more]

@@ -1,4 +1,4 @@
-"""Handles ListOffsets, which returns a partition's start offset, its end offset, or the offset for a timestamp.
+"""Handles ListOffsets, which returns the offset for a timestamp, or a special offset such as a partition's end.
 
 For a timestamp, the result is the first message with that timestamp or a later one. See `partitions/time_search.py`.
 """
@@ -9,6 +9,7 @@ import asyncio
 from typing import NamedTuple
 from weakref import WeakKeyDictionary
 
+from magnetar.kafka.partitions.highest_timestamp import highest_timestamp
 from magnetar.kafka.partitions.lookup import ReadablePartitions
 from magnetar.kafka.partitions.time_index import TimeIndex
 from magnetar.kafka.partitions.time_search import FoundOffset, TimeSearch
@@ -22,6 +23,11 @@ from magnetar.shard.shard import ServedShard
 
 LATEST = -1
 EARLIEST = -2
+MAX_TIMESTAMP = -3
+EARLIEST_LOCAL = -4
+"""Requests the first offset that is on bookies."""
+LATEST_TIERED = -5
+"""Requests the last offset that is in the object store."""
 
 SEARCH_S = 10.0
 """The time limit for all partitions of a request.
@@ -76,9 +82,8 @@ class OffsetRequests:
 
     async def _of_partition(self, asked: Message, shard: ServedShard | ErrorCode, budget: _Budget) -> Message:
         number = asked["partition_index"]
-        # An unsupported special value, such as MAX_TIMESTAMP. Without an error, the client would conclude that no
-        # message exists.
-        if asked["timestamp"] < EARLIEST:
+        # Without an error for an unknown special value, the client would conclude that no message exists.
+        if asked["timestamp"] < LATEST_TIERED:
             return {"partition_index": number, "error_code": ErrorCode.UNSUPPORTED_VERSION}
         if isinstance(shard, ErrorCode):
             return {"partition_index": number, "error_code": shard}
@@ -90,11 +95,18 @@ class OffsetRequests:
         return {"partition_index": number, "offset": found.offset, "timestamp": found.timestamp}
 
     async def _find(self, shard: ServedShard, timestamp: int, budget: _Budget) -> FoundOffset:
-        """Returns the offset for a timestamp, LATEST or EARLIEST. Raises LogError or RpcError."""
+        """Returns the offset for a timestamp or a special value. Raises LogError or RpcError."""
         if timestamp == LATEST:
             return FoundOffset(await shard.position(Anchor.LATEST))
         if timestamp == EARLIEST:
             return FoundOffset(shard.log.kept_from)
+        if timestamp == EARLIEST_LOCAL:
+            return FoundOffset(max(shard.log.kept_from, shard.log.record.start_offset))
+        if timestamp == LATEST_TIERED:
+            archive = shard.log.record.archive
+            return FoundOffset(archive.end_offset - 1) if archive else FoundOffset()
         index = self._indexes.setdefault(shard, TimeIndex())
+        if timestamp == MAX_TIMESTAMP:
+            return await highest_timestamp(shard, index)
         search = TimeSearch(shard, index, timestamp)
         return await search.find(UNBOUNDED_BYTES_MAX // budget.partitions, budget.began_s + EARLIER_S)

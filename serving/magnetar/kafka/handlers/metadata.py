@@ -6,21 +6,19 @@ no leader, and clients retry.
 
 from __future__ import annotations
 
-import hashlib
 from collections.abc import AsyncIterator, Mapping
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
 from magnetar.catalog.errors import rpc_error_of
 from magnetar.catalog.partitions import Partitions, partition_shards
+from magnetar.kafka.partitions.topic_ids import NO_ID, TopicIds
 from magnetar.kafka.protocol.apis import ApiKey, Handler, Handlers, KafkaRequest, Message, Response
 from magnetar.kafka.protocol.errors import ErrorCode
 from magnetar.kafka.protocol.operations import NOT_REQUESTED, cluster_operations, topic_operations
 from magnetar.kafka.protocol.slices import in_slices
-from magnetar.metadata.cluster.instance import cluster_instance
-from magnetar.metadata.model.keyspace import Keyspace
 from magnetar.metadata.model.records import TopicPurpose, TopicRecord
-from magnetar.metadata.store import MetadataStore, MetadataUnavailable
+from magnetar.metadata.store import MetadataUnavailable
 from magnetar.node.authorization import Rule
 from magnetar.node.rpc import RpcError
 from magnetar.node.settings import is_every_interface
@@ -34,6 +32,8 @@ if TYPE_CHECKING:
 
 TOPICS_MAX = 10_000
 """The maximum number of topics in one response when a client asks for all topics."""
+BY_ID_FROM = 12
+"""The first Metadata version in which a response can omit the name of a topic."""
 NO_LEADER = -1
 BROKERS = 1
 """The DescribeCluster endpoint type for brokers, as opposed to controllers."""
@@ -57,21 +57,12 @@ class KafkaNode:
 class MetadataHandler:
     """Handles the discovery requests. `handlers` holds all handlers of the server, which ApiVersions advertises."""
 
-    def __init__(
-        self,
-        broker: Broker,
-        store: MetadataStore,
-        keyspace: Keyspace,
-        node: int,
-        handlers: Mapping[int, Handler],
-    ) -> None:
+    def __init__(self, broker: Broker, topic_ids: TopicIds, node: int, handlers: Mapping[int, Handler]) -> None:
         self._broker = broker
-        self._store = store
-        self._keyspace = keyspace
+        self.topic_ids = topic_ids
         self._node = node
         self._all = handlers
         self._namespace = broker.settings.kafka_namespace
-        self._instance = ""
         self._listed: list[TopicRecord] = []
         """The most recent listing of the namespace's topics. It is empty if there are too many to cache."""
 
@@ -100,7 +91,7 @@ class MetadataHandler:
             return {"error_code": code, "error_message": problem, "cluster_id": "", "brokers": []}
         return {
             "error_message": None,
-            "cluster_id": await self._cluster_id(),
+            "cluster_id": await self.topic_ids.cluster_id(),
             "controller_id": min(node.number for node in nodes.values()),
             "brokers": _brokers(nodes, "broker_id"),
             "cluster_authorized_operations": _cluster_operations(request),
@@ -116,13 +107,15 @@ class MetadataHandler:
         return {"topics": []}
 
     async def _metadata(self, request: KafkaRequest) -> Response:
-        cluster_id, nodes = await self._cluster_id(), self.nodes(request.connection.local)
+        cluster_id, nodes = await self.topic_ids.cluster_id(), self.nodes(request.connection.local)
         asked = request.body["topics"]
         if asked is None or (not asked and request.version == 0):
-            topics = [self._topic(request, record, nodes) async for record in self.visible(request)]
+            topics = [await self._topic(request, record, nodes) async for record in self.visible(request)]
         else:
-            names = dict.fromkeys(topic["name"] for topic in asked)
-            topics = [await self._asked(request, name, nodes) async for name in in_slices(names)]
+            topics = [
+                await (self._asked(request, key, nodes) if isinstance(key, str) else self._by_id(request, key, nodes))
+                async for key in in_slices(dict.fromkeys(map(_name_or_id, asked)))
+            ]
         return {
             "brokers": _brokers(nodes, "node_id"),
             "cluster_id": cluster_id,
@@ -130,11 +123,6 @@ class MetadataHandler:
             "topics": topics,
             "cluster_authorized_operations": _cluster_operations(request),
         }
-
-    async def _cluster_id(self) -> str:
-        if not self._instance:
-            self._instance = await cluster_instance(self._store, self._keyspace)
-        return self._instance
 
     # --- brokers ---
 
@@ -207,7 +195,21 @@ class MetadataHandler:
             return _absent(name, _NOT_FOUND.get(refused.reason, ErrorCode.LEADER_NOT_AVAILABLE))
         if record.purpose is TopicPurpose.SCHEDULE:
             return _absent(name, ErrorCode.UNKNOWN_TOPIC_OR_PARTITION)
-        return self._topic(request, record, nodes)
+        return await self._topic(request, record, nodes)
+
+    async def _by_id(self, request: KafkaRequest, topic_id: bytes, nodes: Mapping[str, KafkaNode]) -> Message:
+        """Describes the topic that has this id. An error does not reveal the topic's name."""
+        name = None if request.version >= BY_ID_FROM else ""
+        absent: Message = {"name": name, "topic_id": topic_id, "partitions": []}
+        try:
+            record = await self.topic_ids.find(topic_id)
+        except MetadataUnavailable:
+            return absent | {"error_code": ErrorCode.LEADER_NOT_AVAILABLE}
+        if record is None:
+            return absent | {"error_code": ErrorCode.UNKNOWN_TOPIC_ID}
+        if not request.allows(record.topic):
+            return absent | {"error_code": ErrorCode.TOPIC_AUTHORIZATION_FAILED}
+        return await self._topic(request, record, nodes)
 
     async def _find(self, request: KafkaRequest, topic: str) -> TopicRecord:
         """Returns the topic's record, creating the topic if that is allowed. Raises RpcError."""
@@ -230,21 +232,23 @@ class MetadataHandler:
         wanted = self._broker.settings.kafka_auto_create and request.body.get("allow_auto_topic_creation", True)
         return wanted and request.connection.allows(Rule.PRODUCE, topic)
 
-    def _topic(self, request: KafkaRequest, record: TopicRecord, nodes: Mapping[str, KafkaNode]) -> Message:
+    async def _topic(self, request: KafkaRequest, record: TopicRecord, nodes: Mapping[str, KafkaNode]) -> Message:
         leaders = [self.leader(shard_id, nodes) for shard_id in partition_shards(record)]
         operations = NOT_REQUESTED
         if request.body.get("include_topic_authorized_operations"):
             operations = topic_operations(request.connection, record.topic)
         return {
             "name": record.topic.rpartition("/")[2],
-            "topic_id": _topic_id(self._instance, record),
+            "topic_id": await self.topic_ids.id_of(record),
             "partitions": [_partition(number, leader) for number, leader in enumerate(leaders)],
             "topic_authorized_operations": operations,
         }
 
-    async def topic_id(self, record: TopicRecord) -> bytes:
-        await self._cluster_id()
-        return _topic_id(self._instance, record)
+
+def _name_or_id(asked: Message) -> str | bytes:
+    """Returns the topic id if the request has one. Clients then send a name that is null or empty."""
+    topic_id: bytes = asked.get("topic_id", NO_ID)
+    return asked["name"] or ("" if topic_id == NO_ID else topic_id)
 
 
 def _cluster_operations(request: KafkaRequest) -> int:
@@ -257,12 +261,6 @@ def _node(number: int, address: str, local: str) -> KafkaNode:
     if is_every_interface(host) and local:
         host = split_address(local)[0]
     return KafkaNode(number, host.strip("[]"), port)
-
-
-def _topic_id(instance: str, record: TopicRecord) -> bytes:
-    """Returns the Kafka topic id, which is unique because shard ids are never reused."""
-    cluster = hashlib.sha256(instance.encode()).digest()[:8]
-    return cluster + min(shard.shard_id for shard in record.shards).to_bytes(8, "big")
 
 
 def _brokers(nodes: Mapping[str, KafkaNode], number: str) -> list[Message]:

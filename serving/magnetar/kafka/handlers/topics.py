@@ -31,6 +31,7 @@ from magnetar.kafka.partitions.configs import (
     shown_topic,
     tiering_after,
 )
+from magnetar.kafka.partitions.topic_ids import NO_ID
 from magnetar.kafka.protocol.apis import RULES, ApiKey, Handlers, KafkaRequest, Message, Response
 from magnetar.kafka.protocol.errors import ErrorCode
 from magnetar.kafka.protocol.slices import in_slices
@@ -49,7 +50,6 @@ GROUP_RESOURCE = 32
 
 DEFAULT = -1
 """The value that clients send to request the default number of partitions or replicas."""
-NO_ID = bytes(16)
 
 RESPONSE_S = 30.0
 """The maximum duration of a request. The client's timeout applies if it is shorter."""
@@ -119,7 +119,7 @@ class TopicRequests:
             record, topic_id = with_partitions(TopicRecord(topic, 0, ()), partitions), NO_ID
         else:
             record = await self._topics.create(topic, count, partitions, caller=request.connection.caller)
-            topic_id = await self._cluster.topic_id(record)
+            topic_id = await self._cluster.topic_ids.id_of(record)
         shown = [_setting(one) for one in self._shown_topic(record)]
         return {"topic_id": topic_id, "num_partitions": count, "replication_factor": 1, "configs": shown}
 
@@ -153,10 +153,10 @@ class TopicRequests:
         return {"responses": await _each(request, asked, delete, ("name", "topic_id"))}
 
     async def _name_of(self, topic_id: bytes) -> str:
-        async for record, _revision in self._topics.beginning_with(f"{self._settings.kafka_namespace}/"):
-            if record.shards and await self._cluster.topic_id(record) == topic_id:
-                return record.topic.rpartition("/")[2]
-        raise TopicProblem(ErrorCode.UNKNOWN_TOPIC_ID, "no topic has this id: list the topics again")
+        record = await self._cluster.topic_ids.find(topic_id)
+        if record is None:
+            raise TopicProblem(ErrorCode.UNKNOWN_TOPIC_ID, "no topic has this id: list the topics again")
+        return record.topic.rpartition("/")[2]
 
     # --- settings ---
 

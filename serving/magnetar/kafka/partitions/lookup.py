@@ -14,9 +14,11 @@ import structlog
 
 from magnetar.catalog.errors import rpc_error_of, topic_name
 from magnetar.catalog.partitions import partition_shards
+from magnetar.kafka.partitions.topic_ids import has_id
 from magnetar.kafka.protocol.apis import KafkaRequest
 from magnetar.kafka.protocol.errors import ErrorCode
 from magnetar.metadata.model.records import TopicRecord
+from magnetar.node.rpc import RpcError
 from magnetar.shard.shard import ServedShard
 from magnetar.v1 import common_pb2
 
@@ -59,7 +61,14 @@ class ReadablePartitions:
         """The shards that did not open in time for the last request."""
 
     async def open(
-        self, request: KafkaRequest, topic: str, numbers: Iterable[int], *, uses: bool, due_s: float = inf
+        self,
+        request: KafkaRequest,
+        topic: str,
+        numbers: Iterable[int],
+        *,
+        uses: bool,
+        due_s: float = inf,
+        topic_id: bytes | None = None,
     ) -> dict[int, ServedShard | ErrorCode]:
         """Returns the shard or the error code for each partition number, opening shards as needed.
 
@@ -67,6 +76,7 @@ class ReadablePartitions:
             uses: Whether the client reads messages, which freezes the topic's set of partitions from now on.
             due_s: The event loop time at which the request stops waiting for the metadata store and for shards that are
                 being opened.
+            topic_id: The id that the topic must have, if the client asked for the topic by id.
         """
         numbers = dict.fromkeys(numbers)  # A request may repeat a partition thousands of times.
         try:
@@ -76,9 +86,13 @@ class ReadablePartitions:
             topics = self._broker.topics
             if asyncio.get_running_loop().time() >= due_s and topics.known_layout(full_name) is None:
                 return dict.fromkeys(numbers, ErrorCode.NOT_LEADER_OR_FOLLOWER)
+            if topic_id is not None and not has_id(await topics.get(full_name), topic_id):
+                return dict.fromkeys(numbers, ErrorCode.UNKNOWN_TOPIC_ID)
             record = await (topics.with_partitions(full_name) if uses else topics.get(full_name))
         except Exception as error:
-            return dict.fromkeys(numbers, self._error(error, topic))
+            is_deleted = isinstance(error, RpcError) and error.reason == common_pb2.ERROR_REASON_TOPIC_NOT_FOUND
+            code = ErrorCode.UNKNOWN_TOPIC_ID if is_deleted and topic_id is not None else self._error(error, topic)
+            return dict.fromkeys(numbers, code)
         shards, now_s = self._shards(record), asyncio.get_running_loop().time()
         found: dict[int, ServedShard | ErrorCode] = {}
         closed: list[int] = []
