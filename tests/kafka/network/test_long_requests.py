@@ -28,6 +28,7 @@ REQUESTS = {
     ApiKey.DESCRIBE_GROUPS: {"groups": NAMES, "include_authorized_operations": False},
     ApiKey.DELETE_GROUPS: {"groups_names": NAMES},
     ApiKey.LIST_OFFSETS: READING | {
+        "timeout_ms": 0,
         "topics": [{"name": name, "partitions": [{"partition_index": 0, "timestamp": -1}]} for name in NAMES],
     },
     ApiKey.OFFSET_COMMIT: {
