@@ -33,6 +33,7 @@ class NameKind(Enum):
     """The kinds of objects in a topic's folder, with the patterns of their names."""
 
     OBJECT = re.compile(rf"(?P<shard_id>{_NUMBER})/(?P<number>{_NUMBER})\.mgs")
+    STAGED = re.compile(rf"(?P<shard_id>{_NUMBER})/(?P<number>{_NUMBER})\.mgs{re.escape(STAGED_SUFFIX)}")
     BELOW = re.compile(rf"(?P<shard_id>{_NUMBER})/below-(?P<number>{_NUMBER})-(?P<offset>{_NUMBER})")
     DELETED = re.compile(rf"(?P<shard_id>{_NUMBER})/deleted")
     DESCRIPTION = re.compile(rf"about/(?P<number>{_NUMBER})\.json")

@@ -35,6 +35,24 @@ async def test_acknowledged_objects_are_deleted_a_day_after_their_marker(tiered)
     await eventually(lambda: log.is_empty)
 
 
+async def test_an_unfinished_replacement_is_kept_as_long_as_its_object_would_be(tiered):
+    await tiered.publish(3)
+    log, names, objects = await tiered.evicted(), tiered.bucket.names(), tiered.bucket.objects
+    await log.delete_below(4)
+    await eventually(lambda: log.start_offset == 4)
+    objects[names[0] + ".new"] = objects[names[0]]
+    for name in names[1:]:
+        objects[name + ".new"] = objects.pop(name)
+    await tiered.sweep()
+    assert len(tiered.bucket.names()) == 4
+    await tiered.sweep(days_later=1)
+    assert tiered.bucket.names() == [names[2] + ".new"]
+    await tiered.client.admin.topics.delete(TOPIC)
+    await tiered.sweep()
+    await tiered.sweep(days_later=1)
+    assert not tiered.bucket.names("/topics/")
+
+
 @pytest.mark.parametrize("local_bytes", [1, 25_000, 0])
 async def test_retention_by_size_counts_each_message_once(tiered, local_bytes):
     await tiered.policy(local_retention=3600, local_bytes=local_bytes)

@@ -19,7 +19,7 @@ from magnetar.metadata.cluster.linearizable import compare_with_present
 from magnetar.metadata.model.codec import decode_shard, decode_topic
 from magnetar.metadata.model.keyspace import Keyspace
 from magnetar.metadata.store import MetadataStore, MetadataUnavailable, absent, unchanged
-from magnetar.tier.names import NameKind, TopicFolder, parse_name, topics_prefix
+from magnetar.tier.names import STAGED_SUFFIX, NameKind, TopicFolder, parse_name, topics_prefix
 from magnetar.tier.store import ObjectInfo, StoreUnavailable
 
 
@@ -29,7 +29,8 @@ class _Listed:
 
     folder: TopicFolder
     shard_id: int
-    objects: list[int] = field(default_factory=list)
+    objects: set[int] = field(default_factory=set)
+    staged: set[int] = field(default_factory=set)
     markers: list[Marker] = field(default_factory=list)
     descriptions: list[ObjectInfo] = field(default_factory=list)
 
@@ -66,7 +67,9 @@ class Sweeper:
                     yield listed
                 listed = _Listed(name.folder, name.shard_id)
             if name.kind is NameKind.OBJECT:
-                listed.objects.append(name.number)
+                listed.objects.add(name.number)
+            elif name.kind is NameKind.STAGED:
+                listed.staged.add(name.number)
             elif name.kind is NameKind.DESCRIPTION:
                 listed.descriptions.append(found)
             else:
@@ -86,17 +89,22 @@ class Sweeper:
             first, marker = record.archive.first, folder.below_marker(shard_id, record.archive.first, record.log_start)
             if record.topic != folder.topic:
                 return True  # A copy of this cluster has used the same shard id.
-        plan = plan_sweep(listed.objects, listed.markers, first, old_us, is_restored=is_restored)
+        # A staged replacement may be the only copy of its object, so it is kept for as long as that object would be.
+        numbers = sorted(listed.objects | listed.staged)
+        plan = plan_sweep(numbers, listed.markers, first, old_us, is_restored=is_restored)
         for contradicted in plan.contradicted:
             await self._delete(contradicted.name)
         if plan.marks:
             self._check_writable()
             await self._tier.create(marker, b"")
         for number in plan.objects:
-            await self._delete(folder.object(shard_id, number))
+            if number in listed.staged:
+                await self._delete(folder.object(shard_id, number) + STAGED_SUFFIX)
+            if number in listed.objects:
+                await self._delete(folder.object(shard_id, number))
         for finished in plan.finished:
             await self._delete(finished.name)
-        return len(plan.objects) < len(listed.objects)
+        return len(plan.objects) < len(numbers)
 
     async def _sweep_descriptions(self, listed: _Listed, old_us: int, *, has_objects: bool) -> None:
         stored, is_restored = await self._read(self._keyspace.topic(listed.folder.topic))

@@ -70,7 +70,7 @@ class Verification:
         await self._check_description(folder, archived[0])
         for record in archived:
             if self.replaces:
-                await self._finish_staged(ShardObjects(store, folder, record.shard_id))
+                await self._finish_staged(ShardObjects(store, folder, record.shard_id), record.archive.first)
             archive, shard = record.archive, await ShardObjects.listed(store, folder, record.shard_id)
             async for found in shard.walk(Span(archive.first, archive.next, archive.start_offset, archive.end_offset)):
                 span = found.span if isinstance(found, Gap) else Span.of(found.header)
@@ -123,13 +123,13 @@ class Verification:
         await self._create(name + STAGED_SUFFIX, data)
         await self._install(name, data)
 
-    async def _finish_staged(self, shard: ShardObjects) -> None:
-        """Finishes interrupted replacements, except those of objects that are intact by now."""
+    async def _finish_staged(self, shard: ShardObjects, first: int) -> None:
+        """Finishes interrupted replacements, except those of objects that are intact or trimmed by now."""
         store = self.tier.access
         listing = store.list(shard.folder.shard_prefix(shard.shard_id))
         for staged in [found.name async for found in listing if found.name.endswith(STAGED_SUFFIX)]:
             name = staged.removesuffix(STAGED_SUFFIX)
-            if (parsed := parse_name(name)) is None or name != shard.name(parsed.number):
+            if (parsed := parse_name(name)) is None or name != shard.name(parsed.number) or parsed.number < first:
                 continue
             await ensure_writable(store, self.rng)
             if (head := await shard.head(parsed.number)) is not None and not await shard.damage(head):
