@@ -23,6 +23,7 @@ from magnetar.managed_log.segments.chain import drop_oldest
 from magnetar.managed_log.tiered_reads import TieredReads
 from magnetar.metadata.cluster.shards import ShardChange
 from magnetar.tier.objects import decode_head
+from magnetar.tier.survey import ShardObjects
 
 
 async def _nothing(*_: Any) -> None:
@@ -49,6 +50,10 @@ def no_verification() -> None:
         return decode_head(built).header
 
     Offloader._verify = planted
+
+
+def evict_without_checksums() -> None:
+    ShardObjects.damage = _nothing
 
 
 def delete_after_a_failed_commit() -> None:
@@ -164,6 +169,7 @@ def time_lookup_on_bookies_only() -> None:
 PLANTS: dict[str, Callable[[], None]] = {
     "evict before commit": evict_before_commit,
     "no verification": no_verification,
+    "evict without checksums": evict_without_checksums,
     "delete after a failed commit": delete_after_a_failed_commit,
     "commit that ignores a trim": commit_that_ignores_a_trim,
     "unconditional put": unconditional_put,

@@ -160,6 +160,7 @@ class TierSimulation(Simulation):
             self._jump_clocks,
             self._restore,
             self._copy,
+            self._damage_object,
         ]
         drill = drills[self.seed % len(drills)]
         self.world.transcript.note("drill", drill.__name__)
@@ -237,6 +238,21 @@ class TierSimulation(Simulation):
                 for payload in MESSAGES:
                     if [one.payload for one in await consumer.receive_batch(1, timeout=HEALED_S)] != [payload]:
                         self._fail("skipped: a consumer passed a missing object")
+
+    async def _damage_object(self, client: Client) -> None:
+        """Damages an object between its commit and the eviction of its segment, and later puts back a copy."""
+        await client.admin.topics.policy(HISTORY, local_retention=3600)
+        await self._restart_brokers()  # No owner may still follow the former policy.
+        async with client.producer(HISTORY) as producer:
+            await producer.send(b"new")
+        await client.admin.tier.offload(HISTORY, wait=True)
+        name = self.bucket.names_of(self.records[self.history])[-1]
+        intact = data, created_us = self.bucket.objects[name]
+        self.bucket.objects[name] = data[:-1] + bytes([data[-1] ^ 1]), created_us
+        await client.admin.topics.policy(HISTORY, local_retention=0)
+        await asyncio.sleep(10)
+        self.bucket.objects[name] = intact
+        await self._until(lambda: self.records[self.history].segments, "eviction: it does not resume after a repair")
 
     async def _jump_clocks(self, client: Client) -> None:
         for name in self.world.hosts:

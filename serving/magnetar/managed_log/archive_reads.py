@@ -28,6 +28,7 @@ from magnetar.runtime.shielding import shield
 from magnetar.tier.names import TopicFolder
 from magnetar.tier.objects import HEAD_BYTES_MAX, DamagedObject, ObjectHead, decode_blocks, decode_head
 from magnetar.tier.store import ObjectMissing, StoreUnavailable
+from magnetar.tier.survey import ShardObjects
 from magnetar.v1.tier_pb2 import ArchiveHeader
 from magnetar.wire.entry import MalformedEntry, split_entry
 
@@ -41,6 +42,10 @@ PROBES_MAX = 16
 READS_MAX = 256
 """The maximum number of different offsets that are being read in one log."""
 FETCHED_KEPT_S = 10.0
+TIMES_KEPT = 256
+"""The number of lookups by time whose results are kept."""
+WHOLE_OBJECT = -1
+"""The position in a report of damage that was found by checking a whole object."""
 
 Entries = asyncio.Future[list[StoredEntry]]
 HeaderTest = Callable[[ArchiveHeader], bool]
@@ -68,6 +73,7 @@ class ArchiveReads:
         self._reading: dict[int, Entries] = {}
         self._fetched: dict[int, Entries] = {}
         self._ranges = deque[_Range](maxlen=RANGES_KEPT)
+        self._offsets_by_time: dict[int, int] = {}
         shard.on_lost.append(self._stop)
 
     @property
@@ -190,21 +196,29 @@ class ArchiveReads:
         self._tier.headers.put(name, head)
         return head
 
-    async def check_stored(self, offset: int, end_offset: int) -> None:
-        """Checks that the store still has the objects for these offsets, with their full size."""
+    async def check_intact(self, offset: int, end_offset: int) -> None:
+        """Reads all objects that hold these offsets from the store, and verifies their checksums and ranges."""
         head = await self.head_at(offset)
-        while True:
-            last = head.body_at + head.header.body_bytes - 1
-            async with self._using(head.header.number, last) as name:
-                if not await self._tier.read(name, last, 1):
-                    raise DamagedObject("the object is truncated")
-            if head.header.end_offset >= end_offset:
-                return
-            head = await self.head(head.header.number + 1)
+        shard = ShardObjects(self._tier, self._folder, self._shard.shard_id)
+        number = head.header.number
+        while offset < end_offset:
+            async with self._using(number, WHOLE_OBJECT):
+                stored = await shard.head(number)  # A cached header would hide damage to the stored one.
+                if stored is None:
+                    raise DamagedObject("it is missing or has a damaged header")
+                if not stored.header.first_offset <= offset < stored.header.end_offset:
+                    raise DamagedObject(f"it does not hold offset {offset}")
+                async with self._tier.checks.transfer(stored.header.body_bytes):
+                    if damage := await shard.damage(stored):
+                        raise DamagedObject(damage)
+            number, offset = number + 1, stored.header.end_offset
+
+    @property
+    def _folder(self) -> TopicFolder:
+        return TopicFolder(self._tier.record.store_id, self._shard.record.topic, self._archive.topic_created_us)
 
     def _name(self, number: int) -> str:
-        folder = TopicFolder(self._tier.record.store_id, self._shard.record.topic, self._archive.topic_created_us)
-        return folder.object(self._shard.shard_id, number)
+        return self._folder.object(self._shard.shard_id, number)
 
     @asynccontextmanager
     async def _using(self, number: int, position: int) -> AsyncIterator[str]:
@@ -299,14 +313,26 @@ class ArchiveReads:
         )
 
     async def offset_at(self, time_us: int) -> int:
+        """Returns the first offset published at or after the time. The offset may have been trimmed since.
+
+        Repeating a recent lookup reads no object. A caller can therefore wait for the store before it acquires a lock.
+        """
         archive = self._archive
         if time_us <= archive.start_time_us:
             return archive.start_offset
         if time_us > archive.end_time_us:
             return archive.end_offset
+        if time_us not in self._offsets_by_time:
+            self._offsets_by_time[time_us] = await self._search_time(time_us)
+            if len(self._offsets_by_time) > TIMES_KEPT:
+                del self._offsets_by_time[next(iter(self._offsets_by_time))]
+        return self._offsets_by_time[time_us]
+
+    async def _search_time(self, time_us: int) -> int:
+        end_offset = self._archive.end_offset
         head = await self.first_where(lambda one: one.last_time_us >= time_us, lambda one: one.first_time_us < time_us)
         if head is None:
-            return archive.end_offset
+            return end_offset
         block = bisect_left(head.header.index, time_us, key=lambda row: row.time_us)
         entries = await self._blocks(head, block - 1, block) if block else []
         return next((one.first_offset for one in entries if one.publish_time_us >= time_us), head.row(block).offset)

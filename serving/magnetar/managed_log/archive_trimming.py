@@ -33,17 +33,18 @@ class ArchiveTrimmer:
         self._trimmer = trimmer
 
     async def evict(self) -> None:
-        """Evicts the segments that are due, after checking that their objects still exist.
+        """Evicts the segments that are due, each after checking that its objects are intact.
 
-        Hours may have passed since the upload. A lifecycle rule may have removed an object, or an operator may have
-        moved the archive to another store and left an object behind.
+        Hours may have passed since the upload. The store may have damaged an object, a lifecycle rule may have removed
+        it, or an operator may have moved the archive to another store and left it behind.
         """
         while self._tier.may_write and (segments := await self._trimmer.evictable()):
+            location = self._tier.location
+            await self._reads.check_intact(segments[0].first_offset, segments[0].end_offset)
             await self._tier.confirm()
-            if not self._tier.may_write:
+            if not self._tier.may_write or self._tier.location != location:
                 return
-            await self._reads.check_stored(segments[0].first_offset, segments[-1].end_offset)
-            if not await self._trimmer.evict(segments[-1].end_offset):
+            if not await self._trimmer.evict(segments[0].end_offset):
                 return
 
     async def trim(self) -> None:

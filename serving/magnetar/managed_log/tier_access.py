@@ -31,6 +31,8 @@ from magnetar.v1.tier_pb2 import TIER_STATE_ACTIVE, TierLocation, TierRecord
 
 READS_MAX = 8
 UPLOADS_MAX = 2
+CHECKS_MAX = 2
+"""The maximum number of objects that are being checked for an eviction."""
 CONFIRM_ATTEMPTS = 8
 HEADERS_BYTES_MAX = 32 << 20
 ERROR_REPORTED_S = 300.0
@@ -138,6 +140,7 @@ class TierAccess:
         self.own_claim = inf
         self.headers = HeaderCache()
         self.uploads = _Lane(UPLOADS_MAX, settings.upload_bytes_per_s)
+        self.checks = _Lane(CHECKS_MAX, settings.upload_bytes_per_s)
         self._reads = _Lane(READS_MAX, settings.read_bytes_per_s)
         self._metadata = metadata
         self._keyspace = keyspace

@@ -112,6 +112,35 @@ async def test_a_frozen_store_delays_neither_a_takeover_nor_other_subscriptions(
     assert await waiting == tiered.sent[3]
 
 
+@pytest.mark.parametrize("is_split", [False, True])
+async def test_a_seek_into_the_archive_holds_no_lock_while_it_reads_the_store(tiered, monkeypatch, is_split):
+    await tiered.publish(3)
+    times = [message.publish_time for message in await tiered.messages()]
+    shard = tiered.broker.served.get((await tiered.evicted()).shard_id)
+    if is_split:
+        await tiered.client.admin.topics.split(TOPIC)
+    locked, read = [], tiered.broker.tier.access.read_archived
+
+    async def watched_read(*arguments):
+        locked.append(shard._subscription_changes.locked() or shard._cursor_moves.locked())
+        return await read(*arguments)
+
+    monkeypatch.setattr(tiered.broker.tier.access, "read_archived", watched_read)
+    monkeypatch.setattr(
+        dispatcher_task.DispatchTask, "_run", lambda _: asyncio.Event().wait()
+    )  # Only the lookups read the store.
+    await tiered.client.admin.subscriptions.create(TOPIC, "s", start=times[1])
+    assert shard.log.cursors["s"].floor == 1
+    await tiered.client.admin.subscriptions.seek(TOPIC, "s", times[5])
+    assert shard.log.cursors["s"].floor == 5
+    async with tiered.client.stream_consumer(TOPIC, subscription="s") as consumer:
+        await consumer.seek(times[3])
+        assert shard.log.cursors["s"].floor == 3
+    assert locked
+    assert not any(locked)
+    assert not shard.log.awaited_cursors
+
+
 @pytest.mark.parametrize("is_stale", [True, False])
 async def test_a_descendant_that_asks_about_a_cold_start_causes_no_trim_or_delay(tiered, monkeypatch, is_stale):
     subscriptions = tiered.client.admin.subscriptions

@@ -113,14 +113,28 @@ async def test_an_upload_that_arrives_damaged_is_not_committed(tiered):
     assert await tiered.read() == tiered.sent
 
 
-async def test_a_segment_whose_object_has_vanished_is_not_evicted(tiered):
+@pytest.mark.parametrize("damage", ["missing", "body", "header", "swapped"])
+async def test_a_segment_whose_object_is_damaged_stays_on_the_bookies_until_it_is_repaired(tiered, damage):
+    await tiered.new_broker(part_bytes=400)
     await tiered.policy(local_retention=3600)
-    await tiered.publish(2)
+    await tiered.publish(2, 4)
     await tiered.client.admin.tier.offload(TOPIC, wait=True)
-    await tiered.bucket.delete(tiered.bucket.names()[0])
+    objects, name, log = tiered.bucket.objects, tiered.bucket.names()[-1], await tiered.log()
+    await log._archive().reads.head(parse_name(name).number)  # The intact header is now in the cache.
+    data, created_us = objects.pop(name)
+    if damage == "swapped":
+        objects[name] = objects[tiered.bucket.names()[-1]]
+    elif damage != "missing":
+        at = 20 if damage == "header" else len(data) - 50
+        objects[name] = data[:at] + bytes([data[at] ^ 1]) + data[at + 1 :], created_us
     await tiered.policy(local_retention=0)
-    await eventually(tiered.broker.tier.access.damage)
-    assert not (await tiered.log()).has_evicted
+    await eventually(lambda: tiered.broker.tier.access.damage() or log.record.start_offset == 8)
+    assert log.record.start_offset == 4
+    assert any(name in problem for problem in (await tiered.client.admin.cluster.health()).problems)
+    await tiered.client.admin.tier.verify(TOPIC, accept_loss=True)
+    await tiered.evicted()
+    assert await tiered.read() == tiered.sent
+    assert not (await tiered.client.admin.tier.status()).problems
 
 
 async def test_an_empty_mount_point_is_an_outage_and_receives_no_uploads(tiered):

@@ -10,8 +10,10 @@ from __future__ import annotations
 
 import asyncio
 from collections import deque
-from collections.abc import Callable, Iterable, Mapping, Sequence
-from contextlib import suppress
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mapping, Sequence
+from contextlib import asynccontextmanager, suppress
+from functools import partial
+from typing import TypeVar
 
 from magnetar.catalog.drained_records import AncestorState
 from magnetar.catalog.errors import RETRY_AFTER_MS, subscription_not_found
@@ -59,6 +61,11 @@ LATEST_BEFORE_S = 10.0
 """A subscription that starts at the latest message never skips a message published this long or longer after the
 subscription was created, no matter how late the shard's owner learns of the subscription.
 """
+
+LOOKUPS_MAX = 4
+"""How often a subscription's start is looked up in the archive while seeks keep changing it."""
+
+Record = TypeVar("Record", bound=SubscriptionRecord | None)
 
 Consumers = Mapping[str, Sequence[str]]
 """Names of the attached consumers by subscription. A stream's active consumer is first. Unnamed consumers are ""."""
@@ -151,9 +158,7 @@ class SubscribedShard:
             record = await self._open_record(name, kind, start if create else None, former)
             if self._cold_start_us(record) is None:
                 return await self._open_subscription(record, began_us)
-        await self.subscription_changed(name, record)  # This waits for the object store without holding the lock.
-        async with self._subscription_changes:
-            record = await self._open_record(name, kind, start if create else None, former)
+        async with self._changing(partial(self._open_record, name, kind, start if create else None, former)) as record:
             return await self._open_subscription(record, began_us)
 
     async def _open_subscription(self, record: SubscriptionRecord, began_us: int) -> Subscription:
@@ -252,15 +257,30 @@ class SubscribedShard:
         Args:
             reported: The record that a watch reported.
         """
-        async with self._subscription_changes:
-            record = await self._topics.subscriptions.current(self.topic, name, reported)
-            if record is None or (time_us := self._cold_start_us(record)) is None:
-                await self._follow(name, record)
-                return
-            self.log.awaited_cursors.add(name)
-        await self.log.offset_at(time_us)  # If the object store hangs, this does not block the other subscriptions.
-        async with self._subscription_changes:
-            await self._follow(name, await self._topics.subscriptions.current(self.topic, name))
+        async with self._changing(partial(self._topics.subscriptions.current, self.topic, name, reported)) as record:
+            await self._follow(name, record)
+
+    @asynccontextmanager
+    async def _changing(self, load: Callable[[], Awaitable[Record]]) -> AsyncIterator[Record]:
+        """Holds `_subscription_changes`, and yields a subscription's record that was loaded while the lock was held.
+
+        If the record's start is in the archive, the lock is first released while the start is looked up, so that an
+        object store that hangs does not block the other subscriptions. The log remembers the result.
+        """
+        looked_up_us = None
+        for _ in range(LOOKUPS_MAX):
+            async with self._subscription_changes:
+                record = await load()
+                time_us = None if record is None else self._cold_start_us(record)
+                if record is None or time_us is None or time_us == looked_up_us:
+                    yield record
+                    if record is not None:
+                        self.log.awaited_cursors.discard(record.name)
+                    return
+                self.log.awaited_cursors.add(record.name)
+            await self.log.offset_at(time_us)
+            looked_up_us = time_us
+        raise unavailable("seeks keep moving the subscription: try again", retry_after_ms=RETRY_AFTER_MS)
 
     def _cold_start_us(self, record: SubscriptionRecord) -> int | None:
         """Returns the time that `_ensure_cursor` may have to look up in the object store, if there is one."""
@@ -328,10 +348,9 @@ class SubscribedShard:
         A seek that was already made here with the same `mark` (a unique request ID) is not repeated. Raises
         RpcError(SUBSCRIPTION_NOT_FOUND).
         """
-        async with self._subscription_changes:
-            # Read the current record. A stale record could hide an earlier seek of the whole subscription, which would
-            # then be applied later and undo this seek.
-            record = await self._topics.subscriptions.current(self.topic, name)
+        # Read the current record. A stale record could hide an earlier seek of the whole subscription, which would then
+        # be applied later and undo this seek.
+        async with self._changing(partial(self._topics.subscriptions.current, self.topic, name)) as record:
             if record is None:
                 raise subscription_not_found(self.topic, name)
             await self._ensure_cursor(record)
@@ -402,14 +421,12 @@ class SubscribedShard:
             RpcError: NOT_OWNER, SUBSCRIPTION_NOT_FOUND or UNAVAILABLE.
         """
         is_whole = bool(mark) and not isinstance(position, AtOffset)
+        if isinstance(position, AtTime) and self.log.is_cold_time(position.time_us):
+            await self.log.offset_at(position.time_us)  # The log remembers the result, so no lock waits for the store.
+            _check_attached(subscription, consumer)
         if not is_whole and await self._was_resharded():
             await self.subscription_changed(subscription.name)
-            # The closed consumer may have retried the seek on another connection and consumed further. Applying the
-            # seek now would move it back.
-            if not subscription.is_attached(consumer):
-                raise unavailable(
-                    f"the consumer was closed: open it and seek again (subscription=`{subscription.name}`)"
-                )
+            _check_attached(subscription, consumer)
         if not is_whole or not await self._was_resharded():
             async with self._cursor_moves:
                 await self._leave_all(subscription.name)
@@ -417,8 +434,8 @@ class SubscribedShard:
             if not is_whole or not await self._was_resharded():
                 return attached
             # The topic was resharded during the seek, and its new shards may already have delivered messages.
-        async with self._subscription_changes:
-            record = await self._topics.subscriptions.seek(self.topic, subscription.name, position, mark)
+        store_seek = partial(self._topics.subscriptions.seek, self.topic, subscription.name, position, mark)
+        async with self._changing(store_seek) as record:
             moved = await self._ensure_cursor(record, by=consumer)
         return moved or subscription.sought_before(consumer)
 
@@ -665,3 +682,13 @@ class SubscribedShard:
 
     def consumers(self) -> Consumers:
         return {name: subscription.consumers for name, subscription in self.subscriptions.items()}
+
+
+def _check_attached(subscription: Subscription, consumer: ConsumerPort) -> None:
+    """Refuses a delayed seek of a consumer that was closed in the meantime.
+
+    The consumer may have retried the seek on another connection and consumed further. Applying the seek now would move
+    it back.
+    """
+    if not subscription.is_attached(consumer):
+        raise unavailable(f"the consumer was closed: open it and seek again (subscription=`{subscription.name}`)")
