@@ -194,7 +194,8 @@ def _plain(value: object) -> Any:
         case Decimal() if value.is_finite():
             if value == value.to_integral_value():
                 return int(value)
-            return float(value) if Decimal(repr(float(value))) == value else str(value)  # Nothing is rounded.
+            # Use a float only if that rounds nothing.
+            return float(value) if Decimal(repr(float(value))) == value else str(value)
         case datetime():
             in_utc = value.replace(tzinfo=UTC) if value.tzinfo is None else value.astimezone(UTC)
             return in_utc.isoformat().replace("+00:00", "Z")

@@ -119,7 +119,8 @@ class Pipeline:
         if isinstance(to, str) or not hasattr(to, "write"):
             return full_topic(to)  # type: ignore[arg-type]  # It raises InvalidArgument if `to` is not a str.
         for other in self.sinks.keys() - {to.name}:
-            # With two sinks for one table, each would mistake the other's result numbers for its own, and lose results.
+            # A sink stores the number of the last result that it has written. If two sinks shared one table, each would
+            # mistake the other's number for its own, and skip results.
             if _place(other) == _place(to.name):
                 raise InvalidArgument(
                     f"two targets refer to the same table: use the same path for both: {other}, {to.name}"

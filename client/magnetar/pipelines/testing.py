@@ -88,7 +88,10 @@ def _row(topic: str, number: int, key: str | None, columns: Row | Deletion) -> I
 
 
 def _has_types(value: object) -> bool:
-    """Returns whether a value needs a schema. A datetime does not: it stands for the text of a plain JSON message."""
+    """Returns whether a value has a type that only a message with a schema can carry.
+
+    A datetime does not count, because it is treated as ISO 8601 text in a plain JSON message.
+    """
     if isinstance(value, Mapping | list):
         return any(map(_has_types, value.values() if isinstance(value, Mapping) else value))
     return isinstance(value, Decimal | date | time | UUID | bytes) and not isinstance(value, datetime)

@@ -21,7 +21,10 @@ from magnetar.pipelines._model.value_types import BLOB, JSON, ValueType, arrow_t
 
 
 def with_tags(columns: TopicColumns, rows: RowGroup) -> RowGroup:
-    """Returns the rows with a tag on each value that these columns would take for the other type of its union."""
+    """Returns the rows with a tag on each union value that would otherwise be misread.
+
+    Text would be misread as hexadecimal bytes in a BLOB column, and bytes as text in a JSON column.
+    """
     shapes = {name: one for name, one in columns.shape.fields.items() if name in columns.types and _has_union(one)}
     if not shapes:
         return rows
@@ -45,7 +48,9 @@ def _has_union(shape: Shape) -> bool:
 def _tagged(value: Any, type: ValueType, shape: Shape) -> Any:
     if shape.is_bytes_or_text:
         if type == BLOB and isinstance(value, str):
-            return {"string": value}  # This does not fit, whereas the plain text might be read as hexadecimal.
+            # The tagged value is rejected as not fitting the column. Untagged text might be accepted as hexadecimal
+            # bytes.
+            return {"string": value}
         return {"bytes": value.hex()} if type == JSON and isinstance(value, bytes) else value
     item = type.item_type if pa.types.is_map(type) else type.value_type if pa.types.is_list(type) else type
     others = shape.items or NO_RULES

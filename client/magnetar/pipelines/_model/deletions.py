@@ -1,8 +1,8 @@
 """Deletions: results that remove a key from their target, and the rule for passing on the deletions of an input topic.
 
-A deletion in an input topic contains only its message key. A step passes it on only while the step's results have the
-keys of their input messages. Otherwise, if a step read orders and wrote customers, the deletion of order 7 would remove
-customer 7 from the target.
+A deletion in an input topic contains only its message key. A step passes the deletion on only if every result of the
+step so far has had the same key as its input message. Consider a step that reads orders and writes customers. Without
+this rule, the deletion of order 7 would remove customer 7 from the target.
 
 Pure: this module does no I/O.
 """

@@ -45,7 +45,8 @@ class InputRow(NamedTuple):
 
     Attributes:
         place: The row's location for error messages. If empty, `topic`, `shard` and `offset` are used.
-        is_new: Whether no earlier run has processed the row. Other rows are used only to refill windows.
+        is_new: False if an earlier run has already processed the row. Such a row is read again only to refill the
+            windows that were still open.
         sent: The original payload, if it differs from `payload`. Dead letters carry the original.
         value: The decoded value if the message has a schema, in which case `payload` is the value as JSON.
     """
@@ -89,8 +90,8 @@ class Targets(Protocol):
 def step_result(payload: bytes, key: str | bytes | None, event_time_us: int | None) -> StepResult:
     """Builds a result.
 
-    Raises ValueError if the result is too large to publish. Once such a result was committed, every later run would try
-    to publish it and fail.
+    Raises ValueError if the result is too large to publish. The size must be checked now. If a result that is too large
+    were committed, every later run would try to publish it and fail.
     """
     if size_with_key(payload, key) > MESSAGE_BYTES_MAX:
         raise ValueError("a result with its key is larger than 5 MiB")

@@ -32,21 +32,21 @@ from magnetar.pipelines._model.value_types import (
 )
 
 LONG_BYTES = 2000
-"""A shorter payload cannot contain a number or a nesting depth that Python's parser rejects."""
+"""The payload size below which no number can be too long, and no nesting too deep, for Python's parser."""
 
 _NESTED, _LONG_NUMBER = 500, "[0-9]{1000}"
 
 _EXACT = float(1 << 53)
-"""A DOUBLE cannot tell larger integers apart."""
+"""The largest integer up to which a DOUBLE represents every integer exactly."""
 
 _CONSTANT = re.compile(rb"[:,\[]\s*-?(?:NaN|Inf)")
-"""Arrow's parser accepts more spellings of these constants than Python's parser."""
+"""Matches NaN and infinity, for which Arrow's parser accepts more spellings than Python's parser."""
 
 _TINY = re.compile(rb"[eE]-0*[1-9][0-9]{2}")
-"""Arrow's parser silently reads a number with such an exponent as zero if it is too small for a DOUBLE."""
+"""Matches an exponent of -100 or less. Arrow's parser silently reads a number that is too small for a DOUBLE as 0."""
 
 _MINUS_ZERO = re.compile(rb"-0\s*[,}\]]")
-"""In a column of type DOUBLE, this integer is 0.0 for Python and DuckDB, and -0.0 for Arrow's parser."""
+"""Matches the integer -0. In a DOUBLE column, Python and DuckDB read it as 0.0, but Arrow's parser as -0.0."""
 
 _MINUS_ZERO_BITS = -(1 << 63)
 """The bits of -0.0 read as a signed integer, which is the lowest 64-bit integer."""
@@ -105,7 +105,8 @@ def _is_plain(type: ValueType) -> bool:
 def _are_objects(payloads: pa.Array) -> bool:
     """Returns whether every payload is UTF-8 and looks like an object without surrounding whitespace.
 
-    The payloads are parsed as lines of one text. An object cannot span two such lines, because `}` followed by `{` is
+    The payloads are later parsed as the lines of one text, and each line must yield exactly one row. This check ensures
+    that every line starts with `{` and ends with `}`. No object can then span two lines, because `}` followed by `{` is
     not valid inside a JSON value. If the parser finds as many objects as lines, each line therefore holds exactly one
     object.
     """

@@ -70,7 +70,9 @@ def object_of(payload: bytes, parse: Callable[[str], Any] = from_json) -> dict[s
     try:
         row = parse(payload.decode())
     except (ValueError, RecursionError):
-        if schema_id := schema_id_of(payload):  # A payload that fits its schema has been converted to JSON by now.
+        # A payload that fits its schema has been converted to JSON by now, so one that still has a schema id does not
+        # fit.
+        if schema_id := schema_id_of(payload):
             raise ValueError(f"the payload does not fit schema {schema_id}, or there is no such schema") from None
         raise ValueError("the payload is not JSON") from None
     if not isinstance(row, dict):

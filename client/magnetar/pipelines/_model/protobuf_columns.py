@@ -33,7 +33,7 @@ _KINDS: Mapping[int, ValueType] = {
     FieldDescriptor.CPPTYPE_STRING: VARCHAR,
     FieldDescriptor.CPPTYPE_UINT64: UBIGINT,
 }
-"""All other field types are integers, except for messages."""
+"""The column types of Protobuf field types. The field types that are not listed are integers or messages."""
 
 _KNOWN: Mapping[str, ValueType] = {
     "google.protobuf.Timestamp": TIMESTAMPTZ,
@@ -51,7 +51,10 @@ class ProtobufTypes:
         self._parts_left = parts_max
 
     def of(self, schema: Schema) -> TopicSchema:
-        """Describes the outermost message. The result is empty if there are several, or the schema cannot be read."""
+        """Returns the columns of the schema's outermost message, which is the one that no other message uses.
+
+        The result is empty if there are several such messages, or if the schema cannot be read.
+        """
         try:
             messages = descriptor_of(schema, self._named).message_types_by_name.values()
         except ValueError:  # The schema imports a file that this program does not have.

@@ -116,7 +116,8 @@ def _holding_scalar(known: ValueType, value: Any, *, widens: bool) -> ValueType 
 def _is_exact(type: ValueType, own: ValueType, value: Any, plain: Any) -> bool:
     """Returns whether a type holds a value, whose own type is `own` and whose JSON form is `plain`."""
     if is_number(own) and not is_number(type):
-        return type == VARCHAR and isinstance(plain, str) and math.isfinite(value)  # A decimal that a row had as text.
+        # A text column accepts a decimal only if the input row had that decimal as text.
+        return type == VARCHAR and isinstance(plain, str) and math.isfinite(value)
     if (is_number(type) and not is_number(own)) or (type == BLOB and own != BLOB):
         return False
     if type == DOUBLE and isinstance(plain, LongNumber):

@@ -30,7 +30,7 @@ def encode_value(value: Any) -> bytes:
 
 
 def decode_value(stored: bytes) -> Any:
-    """The inverse of `encode_value`."""
+    """Decodes a value that `encode_value` has encoded."""
     return _untagged(json.loads(stored[1:])) if stored.startswith(TAGGED) else json.loads(stored)
 
 

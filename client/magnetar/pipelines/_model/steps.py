@@ -46,7 +46,7 @@ class EachStep:
 
 @dataclass(frozen=True, slots=True)
 class StreamInput:
-    """A topic whose rows SQL sees once.
+    """A topic that SQL reads as a stream: a query sees each of its rows once.
 
     Attributes:
         name: The name of the stream in SQL.

@@ -1,4 +1,4 @@
-"""Decides in which type results travel to a column that a sink's table already has.
+"""Decides in which type results are passed to a sink for a column that already exists in the sink's table.
 
 The sink converts the values from this type to the type of the column. The choice depends on the table alone, so whether
 a value is accepted does not depend on the values before it.
@@ -29,10 +29,10 @@ _SUBSTITUTES = {str(pa.float32()): DOUBLE, str(INTERVAL): VARCHAR}
 
 
 def type_for(column: Column) -> ValueType:
-    """Returns the type of the results for a column, or NULL if the first value has to decide.
+    """Returns the type in which results are passed for a column, or NULL if the first value determines the type.
 
-    Stored results hold bytes as hexadecimal text, so only the returned type distinguishes bytes from real text. A
-    binary column accepts both bytes and text.
+    The latter applies to a binary column, which accepts both bytes and text. Results are stored as JSON, where bytes
+    are hexadecimal text, so only this type tells the sink whether a string stands for bytes or for real text.
     """
     type = pa.list_(BLOB) if column.declared == "bytea[]" else stored_type(column.type, _SUBSTITUTES)
     if pa.types.is_nested(type):

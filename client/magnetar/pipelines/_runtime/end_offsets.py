@@ -1,8 +1,8 @@
 """Tracks whether shards hold messages that this process has not received, according to the shard owners.
 
-A connection that breaks silently looks like a shard without new rows, and the same is true of a connection whose
-messages are waiting while this process is stalled. Windows must not close in either case, because some of their rows
-may still arrive. The pipeline therefore polls the owners for their end offsets, through any broker.
+A shard may seem to have no new rows although it has some: its connection may have broken silently, or this process may
+have stalled with messages waiting. Windows must not close in either case, because some of their rows may still arrive.
+The pipeline therefore polls the shards' owners for their end offsets, through any broker.
 
 Pure: this module does no I/O.
 """

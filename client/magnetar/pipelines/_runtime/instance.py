@@ -1,5 +1,7 @@
 """The active instance of a pipeline: reads rows, runs the steps, commits, and publishes the results.
 
+A *commit* atomically appends changes to the pipeline's state topic, or *changelog* (see `_state/changelog.py`).
+
 Each row is processed exactly once because the new positions, the state changes and the results form a single commit.
 Results are published after the commit, with sequence numbers, and a topic accepts each number only once. After a crash,
 the next instance reads from the committed positions and republishes the results that may not have arrived.
@@ -45,16 +47,19 @@ IDLE_S = 1.0
 """How long a commit is deferred if only positions have changed."""
 
 ACK_S = 1.0
-"""Interval between acknowledgements.
+"""Interval between acknowledgements of input messages.
 
-They are infrequent because each one costs the cluster a write. This is safe, because a restart takes its positions from
-the last commit and not from the subscription.
+They are infrequent because each one costs the cluster a write. Acknowledging late is safe, because a restart takes its
+positions from the last commit and not from the subscription.
 """
 
 TRIM_S = 30.0
 
 TABLE_S = 0.2
-"""How long stream rows wait for the next table row before the cluster is asked whether that row still exists."""
+"""How long to wait for an expected table row before asking the cluster whether that row still exists.
+
+The stream rows that may need the table row wait in the meantime.
+"""
 
 DEAD_LETTERS_S = 60.0
 """Minimum interval between reports about dead letters."""
@@ -136,7 +141,10 @@ class PipelineInstance:
         await self._finish()
 
     async def _check_queries(self) -> None:
-        """Checks the queries of a first start, so that a rejected pipeline leaves no subscription that retains rows."""
+        """Checks the queries on a pipeline's first start, before any subscription is created.
+
+        Otherwise a rejected pipeline would leave behind subscriptions that retain rows.
+        """
         from magnetar.pipelines._runtime.samples import sample_if_exists
         from magnetar.pipelines._sql.queries import Queries
 
@@ -247,8 +255,9 @@ class PipelineInstance:
             if changes := await self._receive(tables[0], timeout_s=TABLE_S):
                 await self._work_on(changes)
             else:
-                # The expected rows may have been deleted. Commit before checking, because the ack floor moves past
-                # deleted rows only once the rows before them are acknowledged.
+                # The expected rows may have been deleted. The check detects that by the subscription's ack floor, which
+                # moves past deleted rows only once the rows before them are acknowledged. So commit and acknowledge
+                # first.
                 await self._commit()
                 ends = await self._sources.still_expected(ends)
 

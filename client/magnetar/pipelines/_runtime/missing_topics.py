@@ -16,7 +16,10 @@ from magnetar.pipelines._state.store import COLUMNS, PIPELINE, PipelineState, na
 from magnetar.pipelines.pipeline import Pipeline
 
 AWAITED = "awaited"
-"""The state key of the topics that were missing. All their rows are newer than the pipeline, whatever `--from` says."""
+"""The key in the state that lists the input topics that did not exist.
+
+All rows of such a topic are newer than the pipeline, so it is read from its beginning, whatever `--from` says.
+"""
 
 
 async def find_missing_topics(client: Client, pipeline: Pipeline, state: PipelineState) -> list[str]:

@@ -29,8 +29,8 @@ PUBLISHED_BYTES = 16 << 20
 SEND_ITERATIONS = 3
 """The number of event loop iterations needed to send results.
 
-The pipeline yields this many times before it continues. Otherwise the thread that processes the next rows would delay
-the results, because the interpreter runs one thread at a time.
+The pipeline yields to the event loop this many times before it processes the next rows. That processing runs in another
+thread and competes for Python's GIL, which would delay the results.
 """
 
 AT_ONCE_S = 1.0

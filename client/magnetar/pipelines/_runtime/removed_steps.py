@@ -94,7 +94,8 @@ async def note_topics(client: Client, pipeline: Pipeline, state: PipelineState, 
                 f"the pipeline has read {topic} before, but not as a table: rename the pipeline, or reset it with: "
                 f"magnetar pipelines reset {pipeline.name} --from earliest"
             )
-    # A table that no query reads now may be added back. Its stored rows stay valid until it is read as a stream.
+    # Keep the tables that no query reads now in the list, because they may be added back. Their stored rows stay valid
+    # unless the topic is read as a stream in the meantime.
     former = [topic for topic in known if topic not in pipeline.topics and state.rows(POSITIONS + topic)]
     tables = [*pipeline.tables, *former]
     for key, value in (("topics", topics), ("tables", tables)):

@@ -70,7 +70,7 @@ class ReceivedRows(RowGroup):
 
 
 def of_one_batch(messages: Sequence[Message], start: int) -> Sequence[Message]:
-    """Returns a run of consecutive messages of one batch, starting at `start`. The run may not be the longest."""
+    """Returns consecutive messages of one batch, starting at `start`. More messages of that batch may follow them."""
     batch, first = messages[start].batch, messages[start].index
     count = min(len(batch) - first, len(messages) - start)
     while messages[start + count - 1].batch is not batch or messages[start + count - 1].index != first + count - 1:

@@ -17,7 +17,7 @@ class RunOptions:
 
     start: Position | None
     drop: Collection[str]
-    """An instance clears this once it has deleted the state."""
+    """The steps and topics whose state is to be deleted. An instance clears this once it has deleted that state."""
     memory: str | None
     wait: bool
     report: Callable[[str], None]

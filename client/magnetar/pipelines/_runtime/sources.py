@@ -81,7 +81,8 @@ class PipelineSources:
             return []
         source = self._sources[topic[0]]
         found = await source.receive_batch(GROUP_ROWS_MAX, timeout=timeout_s)
-        # The other consumer's shards stay as they were, because its last messages may not have been processed yet.
+        # Tables and streams have separate consumers. Update only this consumer's shards, because the last messages of
+        # the other consumer may not have been processed yet.
         self._shards = self._shards | {one.topic: self._received(one) for one in core_of(source).by_topic}
         self._steps.layout(self._shards)
         is_reached = self._is_reached()
@@ -105,8 +106,7 @@ class PipelineSources:
 
     @property
     def ends_known_at(self) -> float:
-        """The monotonic time up to which the shards that were read to the end are known to have had no more
-        messages."""
+        """The monotonic time at which the shards that were read to the end were last known to have no more messages."""
         return self._ends.known_at
 
     @property
@@ -146,8 +146,8 @@ class PipelineSources:
     def unreached(self, ends: Mapping[TopicShard, int]) -> dict[TopicShard, int]:
         """Returns the end offsets below which messages may still arrive.
 
-        Only offsets are compared. A consumer's report that it is at the end of a shard is not reliable, because it also
-        appears to be there while messages are on their way to it.
+        Only offsets are compared. A consumer's own report that it is at the end of a shard is not used, because the
+        consumer also reports that while messages are still in flight.
         """
         return {
             shard: end

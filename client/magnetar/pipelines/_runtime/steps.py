@@ -37,11 +37,14 @@ GROUP_BYTES = 32 << 20
 """A group also ends once its results reach this size, because they are all held in memory."""
 
 RETIRED_S = 7 * 86_400
-"""How long the position in a deleted shard is kept. An old layout may still list the shard."""
+"""How long the position in a shard is kept after the shard was deleted, since a stale layout may still list it."""
 
 ROWS, RESULTS = "rows", "results"
 DEAD_LETTERS, LATE_ROWS, MISSING_ROWS = "dead_letters", "late_rows", "missing_rows"
-"""These counters are also kept in the state. Missing rows were deleted before the pipeline could read them."""
+"""The names of the counters that are also kept in the state.
+
+Missing rows are rows that were deleted before the pipeline could read them.
+"""
 
 
 class StepsOfRun:
@@ -87,7 +90,8 @@ class StepsOfRun:
     def next_in(self, topic: str, shard: int) -> int:
         """Returns the next offset to process in a shard.
 
-        The event loop may call this while steps run in a thread: it never overwrites an offset that the steps recorded.
+        The event loop may call this while steps run in a thread, because this method never overwrites an offset that
+        the steps have recorded.
         """
         if (following := self._next.get((topic, shard))) is None:
             row = self._state.rows(f"position/{topic}").get(str(shard))
@@ -129,8 +133,8 @@ class StepsOfRun:
         """Returns the messages up to which shards can be acknowledged, once the positions are committed.
 
         Each message is returned only once. The rows of a closed window are included only after a commit has recorded
-        that the window is closed. That commit is delayed if the window had no results. Until then, the next run would
-        reopen that window and need its rows.
+        that the window is closed. Without that commit, the next run would reopen the window and need its rows again.
+        The commit can come some time after the window has closed, if the window had no results.
         """
         found = []
         for (topic, shard), taken in self._taken.items():

@@ -1,10 +1,11 @@
 """Decides on the first window in which a step counts the rows of each topic.
 
 1. A step of a new pipeline counts all rows.
-2. A step that is added later starts with the first window that is complete in all shards. Rows that the pipeline has
-   already processed are not read again, and each shard may have reached a different event time. The step learns a
-   shard's time from its next row, or learns that the shard has no more rows. No window closes before this is known for
-   all shards, because the step waits for shards with a backlog.
+2. A step that is added later starts with the first window that is complete in all shards. Earlier windows would be
+   incomplete, because rows that the pipeline has already processed are not read again. Each shard may have reached a
+   different event time. For each shard, the step either learns that time from the next row, or learns that the shard
+   has no more rows. Windows wait for every shard that has a backlog, so no window closes before the step has learned
+   this about all shards.
 3. If a step starts to read a topic later, the topic's rows count in windows that are still open. Other rows are
    skipped.
 
@@ -20,7 +21,10 @@ from typing import Literal, TypeAlias
 from magnetar.pipelines._sql.watermark import NEVER
 
 Phase: TypeAlias = Literal["empty", "partly", "whole"]
-"""Progress of a step that was added later: it has no rows yet, some shard positions are unknown, or all are known."""
+"""How much a step that was added later knows about its first window.
+
+`empty`: it has seen no rows. `partly`: the positions of some shards are unknown. `whole`: all positions are known.
+"""
 
 
 class Beginnings:

@@ -81,7 +81,11 @@ class TableVersions(OpenRows):
         super().add(rows)
 
     def take_changes(self) -> tuple[list[tuple[int, VersionId, int]], list[VersionId]]:
-        """Returns the changes since the last call: INDEX, id and AFTER of new versions, and the ids of removed ones."""
+        """Returns the versions that were added and removed since the last call.
+
+        Each added version is given as its INDEX, its id and its AFTER value (see `window_buffer.py`), and each removed
+        version as its id.
+        """
         changes = self._new, self._forgotten
         self._new, self._forgotten = [], []
         return changes

@@ -1,6 +1,7 @@
 """Tables of a pipeline: SQL sees the newest row of each key of a topic.
 
-The rows are in the pipeline's state, since their topic may delete them. DuckDB has a copy.
+The rows are stored in the pipeline's state, because retention may delete them from their topic. DuckDB holds a copy for
+the queries.
 """
 
 from __future__ import annotations

@@ -18,15 +18,17 @@ The query can join it with *surrounding* streams, whose rows it sees from shortl
 5. The step waits for a sealed shard (one that was split or merged) until it has been read to its end and its child
    shards are known. A child starts with its parent's watermark, or with the lowest watermark if it has several parents.
    Otherwise, a window could close after the parent's last row and before the child's first row.
-6. No window closes before this machine's clock has reached its limit. Publish times never decrease, so after a broker's
-   clock was briefly ahead, the publish times of its shards stay at a point in the future. Without this rule, the window
-   at that point would close, and all rows until then would be late.
-7. A row without a value in its time column has the time of its message, which says nothing about the age of the other
-   rows. It therefore neither advances the watermark nor keeps its shard from being idle. If it is more than a day ahead
-   of the watermark, as in an import of old rows, no window accepts it.
-8. A run with `wait=False` ends before any shard has been silent long enough for rule 3. At the end of such a run,
-   publish times therefore decide which shards are idle. An idle shard is assumed to have the newest watermark of its
-   stream. Rule 4 does not apply, because the next run may continue an import of old rows, which would then be late.
+6. No window closes before this machine's clock has reached its limit. This guards against a broker whose clock was
+   briefly ahead. Publish times never decrease, so the publish times of that broker's shards stay at a point in the
+   future. Without this rule, the windows up to that point could close, and all rows that arrive before that point is
+   really reached would be late.
+7. A row without a value in its time column gets the time of its message, which says nothing about the event times of
+   the other rows. Such a row therefore neither advances the watermark nor keeps its shard from being idle. If its time
+   is more than a day ahead of the watermark, as in an import of old rows, no window accepts it.
+8. A run with `wait=False` ends before any shard has been silent long enough for rule 3. At the end of such a run, a
+   shard therefore counts as idle if its last row was published long enough ago. An idle shard is assumed to have the
+   newest watermark of its stream. Rule 4 does not apply. The next run may continue an import of old rows, and advancing
+   the time would make those rows late.
 
 Example:
     marks = StepWatermarks(WindowSize(MINUTE, MINUTE), {"clicks": StreamTime()})
@@ -52,8 +54,10 @@ NEVER = -(1 << 62)
 """A time that is earlier than every real time."""
 
 WITHOUT_ROWS = NEVER + 1
-"""The watermark of a shard that has a parent without rows. It is stored because that parent may be deleted before the
-next run. Another parent's watermark would then decide alone, and rows would be late that were not late before.
+"""The watermark of a shard that has a parent without rows. It is just above NEVER, so that it is stored.
+
+The parent may be deleted before the next run. If nothing were stored, the shard would then inherit the watermark of its
+other parent, and rows would be late that were not late before.
 """
 
 IDLE_S_MIN = 10.0
@@ -125,12 +129,18 @@ class StepWatermarks:
         self.inputs = inputs
         self.closed_us = closed_us
         self._begin_us = NEVER if size.closed_before(closed_us) == closed_us else closed_us
-        """Set if the window length changed. The first new window is shortened, as an old window covered earlier rows.
+        """The time before which rows do not count, or NEVER.
+
+        This is set if the window length has changed since the last run. The first new window is shortened, because a
+        window of the old length has already covered the earlier rows.
         """
         self._newest = NEVER
         """The watermark of the windowed stream."""
         self._around, self._around_since = NEVER, 0.0
-        """The first time of a row that does not advance `_newest`, and since when the windowed stream is silent."""
+        """The first time of a row that does not advance `_newest`, and since when the windowed stream has been idle.
+
+        Rule 4 uses them while the windowed stream has had no row.
+        """
         self._first_published_us = -NEVER
         """The oldest publish time that this run has read. A shard without rows has been idle since then."""
         self._shards: dict[str, dict[int, ShardTime]] = {stream: {} for stream in inputs}

@@ -132,7 +132,8 @@ class PipelineLog:
         assert self._producer is not None
         rows = self.state.changed_rows
         changes, oldest, messages = await _computed(rows, self._prepare)
-        # Without the flush, the commit would briefly wait for the response to earlier results sent to the same broker.
+        # Flush, because the client would otherwise hold the commit back briefly while earlier results that were sent to
+        # the same broker await their response.
         ids, _ = await asyncio.gather(self._producer.send_many(messages), self._producer.flush())
         offset = ids[0].offset
         if offset is None:

@@ -113,7 +113,7 @@ def encode(
 
 
 def encode_part(part: CommitPart) -> bytes:
-    """The inverse of `decode_part`."""
+    """Encodes one part of a commit as a message payload, which `decode_part` reads."""
     facts = {**part._asdict(), "format": FORMAT}
     del facts["changes"]
     return _stream(part.changes, json.dumps(facts))
@@ -184,7 +184,7 @@ def _groups(changes: Sequence[Change]) -> Iterator[Sequence[Change]]:
 
 
 def _pieces(change: Change) -> Iterator[Change]:
-    """The inverse of `_joined` for one change."""
+    """Divides a change with a large row into pieces, which `_joined` puts together again."""
     whole = _stream([change], "")
     for at in range(0, len(whole), WHOLE_BYTES_MAX):
         is_last = at + WHOLE_BYTES_MAX >= len(whole)

@@ -27,9 +27,9 @@ async def describe_all_shards(client: Client, topic: str, subscription: str) -> 
 async def confirmed_ends(client: Client, topic: str, subscription: str) -> dict[int, int]:
     """Returns an end offset for each shard. Every message that was confirmed before this call is below these offsets.
 
-    A description of the subscription would not do, because it may come from a replaced owner or miss a recent split.
-    This function uses the dry run of a seek instead, for which each owner confirms that it still owns its shard and
-    that the layout is complete.
+    A description of the subscription is not reliable enough, because it may come from a replaced owner or miss a recent
+    split. This function uses the dry run of a seek instead, for which each owner confirms that it still owns its shard
+    and that the layout is complete.
 
     Raises:
         RetriableError: An owner or the metadata store did not respond, or the subscription has to be created again.

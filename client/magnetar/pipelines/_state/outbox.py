@@ -29,9 +29,9 @@ def is_sink(target: str) -> bool:
 def add_results(state: PipelineState, target: str, results: Sequence[StepResult]) -> None:
     """Adds results to the outbox, giving each the next number of its target.
 
-    Results for a topic are first sorted by slot (key hash), which groups them by shard. A producer's batch goes to one
-    shard and needs consecutive numbers, so without sorting nearly every result would form its own batch. The order
-    within each key is preserved.
+    Results for a topic are first sorted by slot (key hash), which groups them by shard. A result's number is used as
+    its sequence number, and a producer's batch holds consecutive sequence numbers for one shard. Without sorting,
+    nearly every result would therefore form its own batch. The order within each key is preserved.
     """
     if not results:
         return

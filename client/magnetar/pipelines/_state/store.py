@@ -2,8 +2,8 @@
 
 The state is divided into *spaces*, each of which maps keys to values:
 
-- `pipeline`: `life` (the random id of this state) and `generation` (which each reset increases), which together name
-  the producers and subscriptions; the input topics and tables; the host.
+- `pipeline`: The input topics and tables, the host, `life` (the random id of this state) and `generation` (a number
+  that each reset increases). The names of the producers and subscriptions are built from the last two.
 - `position/<topic>`: The next offset, by shard id.
 - `state/<step>`: The function's `state` dict, with keys as JSON. For the values, see `_model/state_values.py`.
 - `columns`: The columns that queries see, by topic.
@@ -45,10 +45,13 @@ UNAVAILABLE = "away"
 """Key, in the `pipeline` space, of the names of the unavailable targets."""
 
 LOG_BYTES_MIN = 64 << 20
-"""A smaller log is not compacted."""
+"""The changelog size below which the changelog is not compacted."""
 
 BESIDE_ROWS_MAX = 64 << 10
-"""Upper bound on the overhead of a commit beyond its rows. Any excess is due to the keys of the rows."""
+"""The upper bound for the estimated overhead of a commit, which is its size minus the size of its rows.
+
+A larger difference comes from the keys of the rows, and is not overhead.
+"""
 
 MEMORY_BYTES_MAX = 64 << 20
 """Bytes of rows kept in memory. Small rows use up to ten times their size. Above this limit, the spaces that grow with

@@ -57,7 +57,7 @@ class StateSummary(NamedTuple):
 
     @classmethod
     def decode(cls, facts: Mapping[str, Any]) -> StateSummary:
-        """The inverse of `_asdict`, after a round trip through JSON."""
+        """Restores a summary from the JSON form of `_asdict()`."""
         return cls(**facts)
 
     def state(self) -> PipelineState:

@@ -40,7 +40,10 @@ from magnetar.pipelines._state.summary import StateSummary
 
 LOOKS = 4
 CHECK_S = 0.5
-"""Interval between checks. Several are needed, because an instance stays listed for a moment after it exits."""
+"""The interval between checks whether a pipeline is running.
+
+Several checks are needed, because an instance stays listed for a moment after it exits.
+"""
 
 
 @dataclass(frozen=True, slots=True)
@@ -135,7 +138,8 @@ async def reset_pipeline(client: Client, name: str, start: Position) -> None:
             with suppress(TopicNotFound):  # The next run creates the topic and the subscription.
                 await _place(client, topic, subscription, EARLIEST if topic in tables else start)
         await _store_reset(producer, newest, summary)
-        # Cover two generations, because the previous reset may have been interrupted before this deletion.
+        # Delete the subscriptions of the last two generations, because the previous reset may have been interrupted
+        # before this step.
         await _delete_subscriptions(client, state, name, range(generation - 2, generation))
 
 

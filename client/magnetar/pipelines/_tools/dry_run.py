@@ -16,7 +16,7 @@ from magnetar.pipelines._state.store import PipelineState
 from magnetar.pipelines.pipeline import Pipeline
 
 LATER_S = 1e9
-"""After this time all windows have closed."""
+"""A time in seconds that is so late that all windows have closed by then."""
 
 
 class DryRun:

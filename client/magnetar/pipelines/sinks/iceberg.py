@@ -231,7 +231,8 @@ def _number(table: Table, writer: str) -> int:
     number = int(table.metadata.properties.get(_property(writer), 0))
     ancestors = list(ancestors_of(table.current_snapshot(), table.metadata))
     current = {snapshot.snapshot_id for snapshot in ancestors}
-    # The chain of ancestors ends at an expired snapshot, so snapshots older than this may be ancestors too.
+    # Following the ancestors stops at the first expired snapshot. A snapshot that is older than the last ancestor found
+    # may therefore be an ancestor too, and is treated as one.
     oldest_ms = ancestors[-1].timestamp_ms if ancestors else 0
     for snapshot in sorted(table.snapshots(), key=lambda one: (one.timestamp_ms, one.sequence_number), reverse=True):
         after, _, last = ((snapshot.summary and snapshot.summary[_property(writer)]) or "").partition("-")

@@ -29,10 +29,13 @@ _TYPES = {bool: pa.bool_(), int: pa.int64(), Decimal: pa.float64(), str: pa.stri
 
 @contextmanager
 def adding_fields(existing: Sequence[Column], rows: pa.Table) -> Iterator[pa.Schema]:
-    """Yields the schema of the rows for `needed_columns`, in which JSON that extends a struct has the extended type.
+    """Yields the schema of the rows, in which each JSON column that adds fields to a struct has the extended struct
+    type.
 
-    The block must convert the rows. If it rejects some, a rejected row may have decided the type of a new field, and
-    other rows may have failed only because of that type. The error then names no rows, so the writer divides the write.
+    Pass the schema to `needed_columns`, and convert the rows inside the `with` block. If the conversion rejects some
+    rows, it is unclear which rows are at fault: a rejected row may have decided the type of a new field, and other rows
+    may have failed only because of that type. The error is therefore changed to name no rows, which makes the sink
+    writer retry with smaller writes.
     """
     schema, types = rows.schema, {column.name: column.type for column in existing}
     for name, stored in matching_names(rows.column_names, types).items():

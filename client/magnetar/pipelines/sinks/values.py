@@ -26,7 +26,7 @@ import pyarrow as pa
 from magnetar.pipelines.sinks.column_types import is_json, is_list, matching_names
 
 Converter = Callable[[Any], Any]
-"""Converts a value that is not None. Raises one of UNFIT if the conversion would change the value."""
+"""A function that converts a value other than None. It raises an exception in UNFIT if the value would change."""
 
 UNFIT = (ValueError, TypeError, ArithmeticError, RecursionError)
 
@@ -34,7 +34,7 @@ TIME_TEXT = {b"type": b"time"}
 """Metadata that marks a nested text field whose values are converted with `to_time_text`."""
 
 _NUMBER = re.compile(r"[+-]?(?!0[0-9])(([0-9]+\.?[0-9]*|\.[0-9]+)([eE][+-]?[0-9]{1,4})?|Infinity)|NaN")
-"""Text that stands for a number. Text with leading zeros, such as the postal code 00501, does not."""
+"""Matches text that stands for a number. Text with leading zeros, such as the postal code 00501, does not match."""
 
 _TIME_BELOW_MICROSECONDS = re.compile(r"\.[0-9]{6}0*[1-9]")
 _BELOW_MICROSECONDS = re.compile(r"[.,][0-9]{6}0*[1-9]")
