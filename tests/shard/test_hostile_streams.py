@@ -134,7 +134,7 @@ async def test_a_stream_is_not_read_while_many_requests_wait_for_its_handles_to_
             await calls.resolve()
         assert not end.done()
         cluster.disk.set()
-        assert (await end).message == "hello may be sent only once"
+        assert (await end).message == "the hello message may be sent only once"
 
 
 @pytest.mark.slow

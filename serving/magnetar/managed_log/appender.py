@@ -1,22 +1,26 @@
 """Appends to a shard's log: groups batches into entries, writes them to the open ledger, and rolls ledgers.
 
-To *link* a ledger is to add it to the shard's metadata record. An entry is *confirmed* once enough bookies (storage
+Each segment of the log is stored in one ledger, and to *roll* is to end that ledger and continue in a new one. To
+*link* a ledger is to add it to the shard's metadata record. An entry is *confirmed* once enough bookies (storage
 servers) have fsynced it and all earlier entries.
 
 The write side has these states and transitions:
 
 - CLOSED: No ledger is open. When a batch is waiting, a ledger is linked and the state becomes OPEN.
 - OPEN: Entries are written to the ledger. The state becomes LEAVING when the ledger is full, is too old or has to end,
-  and LOST when the writer reports that it has lost the ledger.
-- LEAVING: The ledger takes no more entries, and its last entries are being confirmed. The state becomes OPEN in the
-  next ledger if one was linked earlier, CLOSED once the ledger's end is recorded in the metadata, or LOST.
-- LOST: This broker recovers the ledger. The state becomes OPEN or CLOSED, or the shard is released.
+  and LOST when the ledger's writer reports that it can no longer write to the ledger.
+- LEAVING: The ledger takes no more entries, and its last entries are being confirmed. If the next ledger was linked in
+  advance, the state then becomes OPEN with that ledger. Otherwise it becomes CLOSED once the ledger's end is recorded
+  in the metadata. If the writer fails in the meantime, the state becomes LOST.
+- LOST: This broker recovers the ledger, that is, fences it and finds its last entry. The state becomes OPEN or CLOSED,
+  or the shard is released.
 - FINISHED: The log is being closed, or the shard was sealed by a split or merge and accepts no more messages.
 
 Rules:
 
-1. No entry is written to a ledger until the transaction that links the ledger has returned and the last entry of the
-   previous ledger is confirmed (or the recovery of the previous ledger is recorded in the metadata).
+1. Two conditions must hold before the first entry is written to a ledger. The transaction that links the ledger has
+   returned. And the previous ledger's end is certain, because its last entry is confirmed or its recovery is recorded
+   in the metadata.
 2. A ledger is closed only after the appender has permanently stopped writing to it.
 3. Batching needs no timer: while few entries are in flight, queued batches are sent immediately. Otherwise they wait
    until they fill an entry.
@@ -63,7 +67,8 @@ LAST_TIME_ATTEMPTS = 5
 class PendingBatch:
     """A batch that is waiting to be appended.
 
-    It contributes `count` messages, chosen by `selection` (empty means all). `context` is reserved for the caller.
+    The batch adds `count` messages to the log. `selection` is a bitmap of those messages within the batch, and is empty
+    if all of them are added. `context` is reserved for the caller.
     """
 
     __slots__ = ("context", "count", "data", "first_offset", "selection", "size")
@@ -128,7 +133,7 @@ class Appender:
 
     Attributes:
         end_offset: The offset after the last confirmed message.
-        decodes_native: Whether native batches are decoded to learn their timestamps.
+        decodes_native: Whether batches from native (non-Kafka) producers are decoded to learn their timestamps.
         _next_offset: The offset after the last message that was passed to a ledger writer.
         _last_time_us: The publish time of the last entry passed to a ledger writer. No later entry gets an earlier
             time.
@@ -172,7 +177,9 @@ class Appender:
     # --- used by other parts ---
 
     def view(self, record: ShardRecord) -> ShardRecord:
-        """Returns the shard record as readers must see it, including the ledger that is already being written."""
+        """Returns the shard record as readers must see it, including a new ledger that is being written before the
+        switch to it is committed.
+        """
         return record if self._ending is None else self._ending.move_on(record)[0]
 
     @property
@@ -206,7 +213,9 @@ class Appender:
 
     @property
     def lacks_space(self) -> bool:
-        """Whether the open ledger has confirmed entries, and later entries are blocked by read-only bookies."""
+        """Whether the open ledger has confirmed entries, but its later entries are blocked because bookies are
+        read-only.
+        """
         return self._writer is not None and self._writer.lac != NO_ENTRY and self._writer.lacks_space
 
     def append(self, batch: PendingBatch) -> None:
@@ -232,7 +241,7 @@ class Appender:
         self._wake_if_due()
 
     def end_for_space(self) -> None:
-        """Ends the open segment even though entries are pending.
+        """Ends the open segment without waiting for its pending entries, so that a trim can free space on full bookies.
 
         Recovery closes the ledger before the pending entries, which are then written to the next ledger.
         """
@@ -271,7 +280,10 @@ class Appender:
         return ClosedSegment(self._segment_end(closed.length), closed)
 
     def sealed(self) -> None:
-        """Called after `finish`, once the end of the last ledger is recorded. The log continues without an appender."""
+        """Called after `finish`, once the end of the last ledger is recorded.
+
+        From then on, the log serves only reads and acknowledgements.
+        """
         assert self.state is WriteState.FINISHED
         self._writer = None
 
@@ -289,7 +301,7 @@ class Appender:
 
     @property
     def last_time_us(self) -> int:
-        """The newest publish time that is known."""
+        """The newest publish time that the appender knows."""
         return self._last_time_us
 
     @property

@@ -1,10 +1,11 @@
 """Reads a log from its archive in the object store.
 
-The shard's record holds only a range of object numbers. An offset or a time is found by a binary search over the
-headers of the objects, and a sequential reader continues with the next number.
+The *archive* is the part of the log that was uploaded, as consecutively numbered objects. The shard's record holds only
+the range of those numbers. An offset or a time is found by a binary search over the headers of the objects, and a
+sequential reader continues with the next number.
 
-A missing object is never taken for a trimmed one, because consumers would then skip its messages. Only the shard's
-record says what was trimmed.
+A missing object is reported as damage. If it were assumed to have been trimmed, consumers would skip its messages. Only
+the shard's record says what was trimmed.
 """
 
 from __future__ import annotations
@@ -35,7 +36,7 @@ from magnetar.wire.entry import MalformedEntry, split_entry
 READ_BYTES_MAX = 4 << 20
 READS_AHEAD = 2
 PARSED_BYTES_MAX = 1 << 20
-"""How much is parsed before other tasks get a turn."""
+"""The number of bytes that are parsed before yielding to the event loop."""
 RANGES_KEPT = 32
 PROBES_MAX = 16
 """The number of neighbouring objects that a search tries on each side of a damaged object."""
@@ -52,7 +53,9 @@ HeaderTest = Callable[[ArchiveHeader], bool]
 
 
 class _Range(NamedTuple):
-    """The offsets of a recent read, its first publish time, and the number of the object that continues it."""
+    """The offsets of a recent read, its first publish time, and the number of the object with the offsets that
+    follow.
+    """
 
     first_offset: int
     end_offset: int
@@ -111,8 +114,8 @@ class ArchiveReads:
     def fetch(self, offset: int) -> Entries:
         """Starts a read into the cache for a caller that cannot wait and calls again later.
 
-        The future has the first entry and is kept for a while, so that the caller makes progress even if the cache has
-        dropped that entry again.
+        The future's result is the first entry that was read. The future is kept for FETCHED_KEPT_S, so that the caller
+        makes progress even if the cache has dropped that entry again.
         """
 
         async def first_entry() -> list[StoredEntry]:
@@ -136,7 +139,7 @@ class ArchiveReads:
 
     def _begin(self, offset: int, max_bytes: int | None) -> Entries:
         if len(self._reading) >= READS_MAX:
-            raise TierUnavailable("too many reads of this shard are waiting for the store")
+            raise TierUnavailable("too many reads of this shard are waiting for the object store")
         size_bytes = max_bytes or min(READ_BYTES_MAX, self._cache.ahead_bytes // (READS_AHEAD + 1))
         reading = self._reading[offset] = asyncio.ensure_future(self._read(offset, size_bytes))
 
@@ -162,7 +165,8 @@ class ArchiveReads:
         except ArchiveDamaged:
             if end == first + 1:
                 raise
-            found = await self._blocks(head, first, first + 1)  # The damage may be in a later block.
+            # The damage may be in a later block, so try to read only the first block.
+            found = await self._blocks(head, first, first + 1)
         self._shard.check_served()
         entries = [entry for entry in found if entry.end_offset > offset]
         for entry in entries:
@@ -170,7 +174,7 @@ class ArchiveReads:
         return entries
 
     async def _blocks(self, head: ObjectHead, first: int, end: int) -> list[StoredEntry]:
-        """Returns the entries of these blocks that have offsets."""
+        """Returns the entries of these blocks, except for entries that hold no messages."""
         entries, parsed_bytes = [], 0
         start, length = head.byte_range(first, end)
         async with self._using(head.header.number, start) as name:
@@ -227,7 +231,7 @@ class ArchiveReads:
             if not self._tier.record.store_id:
                 await self._tier.confirm()
             if not self._tier.record.store_id:
-                raise StoreUnavailable("the cluster has no record of its store")
+                raise StoreUnavailable("the cluster has no object store configured")
             name = self._name(number)
             try:
                 yield name
@@ -237,7 +241,7 @@ class ArchiveReads:
                 if number < self._archive.first:
                     raise OffsetTrimmed(self._shard.record.log_start - 1, self._shard.record.log_start) from None
                 await self._tier.check_identity()
-                cause = "it does not exist" if isinstance(error, ObjectMissing) else str(error)
+                cause = "the object does not exist" if isinstance(error, ObjectMissing) else str(error)
                 raise self._damaged(name, position, cause) from error
             self._tier.set_damage(name, position, "")
         except (StoreUnavailable, MetadataError) as error:
@@ -257,8 +261,8 @@ class ArchiveReads:
         """Returns the first object that meets a condition, which must also hold for all later objects.
 
         Args:
-            is_first: Whether a header that meets the condition proves that no earlier object does. The search then
-                succeeds even if the preceding object is damaged.
+            is_first: Returns whether a matching header proves by itself that no earlier object matches. In that case
+                the search does not need the preceding object, and succeeds even if that object is damaged.
             guess: The object to try first.
         """
         low, high, found = self._archive.first, self._archive.next, None
@@ -338,10 +342,11 @@ class ArchiveReads:
         return next((one.first_offset for one in entries if one.publish_time_us >= time_us), head.row(block).offset)
 
     async def skip_older(self, offset: int, timestamp_ms: int) -> int:
-        """Returns the offset after the objects, from `offset` on, whose Kafka timestamps are all too small.
+        """Skips the objects from `offset` on whose Kafka timestamps are all too small, and returns the next offset.
 
-        The last header of each aligned block of 2^level objects has a bound for the whole block. The search skips the
-        largest block that it can, so the number of headers that it reads grows with the logarithm of the archive.
+        Objects are grouped into aligned blocks of 2^level objects. The header of a block's last object has the largest
+        timestamp of the whole block. The search skips the largest block that it can, so the number of headers that it
+        reads is logarithmic in the number of objects.
         """
         number, end, level_max = (await self.head_at(offset)).header.number, self._archive.next, BLOCK_LEVELS - 1
         while number < end and level_max >= 0:
@@ -349,7 +354,9 @@ class ArchiveReads:
             try:
                 last = (await self.head(min(number + (1 << level), end) - 1)).header
             except ArchiveDamaged:
-                last = ArchiveHeader()  # The match may precede the damaged object.
+                # Do not fail yet, because the match may precede the damaged object. An empty header makes the search
+                # try a smaller block.
+                last = ArchiveHeader()
             if level < len(last.block_max_ms) and last.block_max_ms[level] < timestamp_ms:
                 number, offset = last.number + 1, last.end_offset
             else:

@@ -1,7 +1,10 @@
 """Evicts archived segments from the bookies, and trims the archive.
 
-This module does the parts that need the object store. `Trimmer` commits the changes, and checks their conditions again
-when it does. A trim changes only the shard's record. The sweeper deletes the objects later (`broker/tier/sweep.py`).
+The *archive* is the part of a log that was uploaded to the object store. To *evict* a segment is to delete it from the
+bookies once it is archived.
+
+This module does the work that needs the object store. `Trimmer` then checks the conditions again and commits the
+changes. A trim changes only the shard's record. The sweeper deletes the objects later (`broker/tier/sweep.py`).
 """
 
 from __future__ import annotations
@@ -48,7 +51,7 @@ class ArchiveTrimmer:
                 return
 
     async def trim(self) -> None:
-        """Drops the oldest objects, as far as retention allows.
+        """Drops the oldest objects, if the retention rules allow it.
 
         An object is kept while its segment is still on the bookies.
         """
@@ -59,7 +62,9 @@ class ArchiveTrimmer:
         spare_bytes = await self._spare_bytes(archive, floor) if rules.retention_bytes else 0
 
         def may_drop(offset: int, end_bytes: int, last_time_us: int) -> bool:
-            """Applies the retention rules to all messages below the offset, as if they were one segment."""
+            """Returns whether the retention rules allow dropping all messages below the offset, treated as one
+            segment.
+            """
             start = archive.start_offset
             below = Segment(0, start, archive.start_time_us, offset - start, end_bytes - archive.start_bytes)
             oldest = OldestSegments([below], last_time_us, spare_bytes, record.kept_from)
@@ -78,7 +83,10 @@ class ArchiveTrimmer:
                 await self._trimmer.trim_archive(archive, kept.header, rules)
 
     async def _spare_bytes(self, archive: Archive, floor: int | None) -> int:
-        """Returns the bytes in both tiers that no subscription needs. A partly needed object is not counted."""
+        """Returns the bytes on bookies and in the archive that no subscription needs.
+
+        A partly needed object is not counted.
+        """
         if floor is not None and floor < archive.end_offset:
             if floor <= archive.start_offset:
                 return 0

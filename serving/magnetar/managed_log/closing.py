@@ -6,10 +6,10 @@
   same owner, and costs one transaction.
 - `hand_off`: HandOffTask calls it when the shard moves to another broker. It leaves closed ledgers and an empty ledger
   for the new owner. It costs one transaction, during which producers wait.
-- `seal`: ReshardTask seals the shard when other shards take over its slots. Only appends end: the data ledgers are
-  closed, and consumers continue. It is part of one transaction.
-- `retire`: Retirement retires a sealed shard when nothing is left in it. It leaves nothing, and is part of one
-  transaction.
+- `seal`: ReshardTask calls it when a split or merge replaces the shard. Only appends end: the data ledgers are closed,
+  and consumers continue. The change is part of the split's or merge's transaction.
+- `retire`: Retirement calls it when a sealed shard has no messages left. It leaves nothing. The change is part of the
+  transaction that removes the shard from its topic.
 - `recover_and_close`: Takeovers calls it when the shard of a dead broker was claimed and no client needs it yet. It
   leaves closed ledgers and the same owner, and costs a recovery of each open ledger.
 - `delete`: ServedShards calls it when the topic is deleted. It leaves nothing, and costs one transaction for every 16
@@ -18,7 +18,7 @@
   fenced the log's ledgers. It leaves open ledgers that hold everything that was confirmed, and the next owner has to
   recover them.
 - `release`: The log calls it when another broker has claimed the shard or a component of the log has failed. The result
-  and the cost are the same as for `abandon`, and the broker is notified.
+  and the cost are the same as for `abandon`, but the broker is also notified.
 
 `close`, `close_idle` and `hand_off` store everything that was accepted before they return, so there is nothing to
 recover when the log is next opened. No broker appends to a shard whose record says SEALED, because its end is final.
@@ -54,8 +54,8 @@ class FinishedCursors:
     Attributes:
         state: The encoded entries that hold the complete state.
         inline: The same state, if it is small enough for the shard record. The cursor ledger is then deleted.
-        closed: If the state is too large for `inline`, the uncommitted CLOSED record of the cursor ledger, or None if
-            the ledger was not open.
+        closed: The uncommitted CLOSED record of the cursor ledger. It is None if the state is inline or the ledger was
+            not open.
     """
 
     state: tuple[bytes, ...]
@@ -96,8 +96,8 @@ def closing_change(
     1. A segment with messages is closed. If the segment has no messages, its ledger is deleted.
     2. Ledgers that were linked in advance are empty, so they are deleted.
     3. The cursor ledger is closed, or deleted if its state fits into the record.
-    4. `new_ledger` becomes the last segment, but only after a segment that was open. No ledger is created for a shard
-       without producers, because thousands of such shards are handed off at once when a broker stops.
+    4. If a segment was open, `new_ledger` becomes the last segment. Otherwise the shard has no active producers and
+       gets no new ledger. That saves thousands of ledgers when a stopping broker hands off its idle shards.
 
     Args:
         ledgers: The ledgers that the record links through `next_ledger`, `cursor_ledger` and `next_cursor`.

@@ -1,4 +1,7 @@
-"""Closes a log: stores everything that it has accepted, then commits the owner's last change. See `closing`."""
+"""Closes a log: stores everything that it has accepted, then commits the owner's last change.
+
+`closing.py` lists the ways in which a log can end.
+"""
 
 from __future__ import annotations
 
@@ -25,7 +28,7 @@ INHERITED_BYTES_MAX = 2 << 20
 
 @dataclass(frozen=True, slots=True)
 class _Finished:
-    """Everything that the log accepted. It is durable, but its ledgers are not yet recorded as closed."""
+    """The final state of a log. All accepted data is durable, but the ledgers are not yet recorded as closed."""
 
     segment: ClosedSegment | None
     cursors: FinishedCursors

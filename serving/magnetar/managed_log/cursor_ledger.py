@@ -7,17 +7,17 @@ Rules:
 
 1. One group of changes is stored at a time. Changes that are queued in the meantime form the next group and share one
    future.
-2. The shard record determines the stored state. The state is `inline_cursors`, or the entries of `cursor_ledger`
-   starting at its last complete snapshot, or empty. The first ledger of a shard without any state is linked directly as
-   `cursor_ledger`.
+2. The shard record determines the stored state. If the record has `inline_cursors`, those bytes are the state. If it
+   has a `cursor_ledger`, the state is that ledger's entries from the last complete snapshot onward. If it has neither,
+   the state is empty. The first ledger of a shard without any state is linked directly as `cursor_ledger`.
 3. A roll has four steps. (1) A new ledger is linked as `next_cursor`, while changes are still written to the old
    ledger. (2) When nothing is in flight, a snapshot is taken, and nothing more is written to the old ledger. (3) The
    parts of the snapshot are stored in the new ledger. (4) One transaction makes the new ledger the `cursor_ledger`,
    deletes the old ledger and clears the inline state. The futures of the changes in the snapshot then complete. A crash
    before (4) leaves the old state intact, and a crash after (4) leaves the new state intact.
-4. While this broker owns the shard, the state in memory is at least as new as the stored state. If the writer loses its
-   ledger, nothing needs to be read back: the broker stores the state from memory with a roll, whose transactions fail
-   if another broker owns the shard.
+4. While this broker owns the shard, the state in memory is at least as new as the stored state. If the ledger is
+   *lost*, which means that its writer can no longer write to it, nothing needs to be read back. The broker rolls the
+   ledger, which stores the state from memory. The roll's transactions fail if another broker owns the shard.
 """
 
 from __future__ import annotations
@@ -50,7 +50,8 @@ class CursorLedger:
         producer_snapshot: Returns the chunks of the producer table and the offset up to which they are complete.
         _finishing: Whether the log is being closed, so that no cursor may change.
         _storing: The futures of the groups that are being stored. There are several only after a ledger was lost.
-        _broken: Whether the ledger was lost or is being replaced. A roll stores the groups that were sent to it.
+        _broken: Whether the ledger was lost or is being replaced. The next roll stores the changes that were sent to
+            that ledger.
     """
 
     def __init__(
@@ -120,7 +121,10 @@ class CursorLedger:
         return self.persist_changes()
 
     def roll(self) -> None:
-        """Requests a new ledger, to move off the open ledger's bookies. Call it repeatedly until that has happened."""
+        """Requests a new ledger, to move off the open ledger's bookies.
+
+        Call this repeatedly until the ledger has been replaced.
+        """
         if self._writer is not None:
             self._roll_requested = True
             self.store_snapshot()
@@ -168,8 +172,9 @@ class CursorLedger:
     def _take_waiting(self) -> bool:
         """Marks the queued group as being stored, and returns whether a snapshot was requested with it.
 
-        Take the table's changes after this call. They may by then include newer changes. Those are stored early, but
-        their future completes only with the next group. A group whose ledger was lost stays in `_storing` until a roll.
+        Call `CursorTable.take` after this method. The table may by then hold changes that belong to the next group.
+        Those changes are stored early, but their future completes only with the next group. If the ledger is lost, the
+        group stays in `_storing` until a roll has stored it.
         """
         if self._queued is not None:
             self._storing.append(self._queued)
@@ -228,8 +233,9 @@ class CursorLedger:
     def _must_roll(self, writer: WriterTask) -> bool:
         """Returns whether the ledger must be rolled before the next write.
 
-        Below the hard size limit, a full ledger is rolled only if the next ledger is already linked. Changes therefore
-        continue to be written to the current ledger while the metadata store is unresponsive.
+        Linking a ledger needs the metadata store. A full ledger is therefore rolled only once the next ledger is
+        linked, or at the hard size limit. Until then, changes continue to be written even if the metadata store is
+        unresponsive.
         """
         too_long = writer.length >= self._shard.settings.segment_bytes_hard
         return too_long or (self._is_full(writer) and self._shard.record.next_cursor != 0)
@@ -278,8 +284,8 @@ class CursorLedger:
             new.abandon()
             await self._shard.change(self._drop_next)
             await retry.wait()
-        # After this change, a new owner no longer fences the old ledger. The old ledger's bookies can then no longer
-        # tell whether this broker owns the shard, so `writer` must stop exposing that ledger.
+        # `writer` is used to ask the bookies whether a new owner has fenced the ledger. After the change below, a new
+        # owner would no longer fence the old ledger, so `writer` must stop returning the old ledger's writer.
         self._broken = True
         await self._shard.change(self._make_current)
         if self._writer is not None:

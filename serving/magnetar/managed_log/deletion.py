@@ -1,4 +1,4 @@
-"""Deletes a shard by changing only its metadata. Bookies delete the entries of ledgers that have no record.
+"""Deletes a shard by changing only its metadata. Bookies later delete the entries of ledgers that have no record.
 
 No ledger is recovered or read, so deletion works whatever state the ledgers are in. Each step is one transaction that
 removes some ledgers from the shard's record and deletes their records. A crash between two steps leaves a smaller
@@ -15,14 +15,18 @@ from magnetar.metadata.model.records import LedgerPurpose, LedgerRecord, LedgerS
 from magnetar.metadata.store import OPERATIONS_MAX
 
 OPERATIONS_BESIDE = 4
-"""Operations set aside in a transaction that deletes ledgers: for the shard record, a page, and a reserve."""
+"""The operations in a ledger-deleting transaction that are not available for ledgers.
+
+They cover the shard record, a page of its segment list, and a safety margin.
+"""
 
 
 def fitting(ledgers: list[LedgerRecord]) -> int:
     """Returns how many of these ledgers one transaction can delete.
 
-    Each ledger costs one operation for its record and one for the index key of each bookie that it involves, including
-    the target of a copy task that is claimed in the meantime.
+    Each ledger costs one operation for its record, and one operation for each bookie that lists the ledger in its
+    index. One more bookie is allowed for, because re-replication may start to copy the ledger to a new bookie in the
+    meantime.
     """
     capacity = OPERATIONS_MAX - OPERATIONS_BESIDE
     for position, ledger in enumerate(ledgers):
@@ -74,7 +78,8 @@ async def _ledgers_of(metadata: ShardMetadata, segments: tuple[Segment, ...]) ->
 async def _delete_linked(metadata: ShardMetadata, ledger_id: int, unlinked: ShardRecord) -> None:
     if ledger_id == 0:
         return
-    # For a closed ledger only the id matters: the transaction deletes the stored record or checks that there is none.
+    # A placeholder record is enough for a closed ledger, because only its id matters. The transaction deletes the
+    # stored record or checks that there is none.
     closed = LedgerRecord(ledger_id, metadata.shard_id, LedgerPurpose.CURSOR, LedgerState.CLOSED, 0, b"", 0, 0, ())
     gone = metadata.ledgers.get(ledger_id, closed)
     await metadata.update(lambda: ShardChange(replace(unlinked, owner=metadata.record.owner), delete_ledgers=(gone,)))

@@ -65,7 +65,7 @@ class UploadBlocked(LogError):
 
 
 class LogDamaged(LogError):
-    """The stored entries contradict the records. Must never happen."""
+    """The stored entries contradict the records. This indicates a bug or corrupt data."""
 
 
 class LogUndecided(LogError):

@@ -116,7 +116,7 @@ class ManagedLog:
         on_released: Callable[[Released], None],
         placement: PlacementSource | None = None,
     ) -> ManagedLog:
-        """Takes over the log of a shard that `metadata` has claimed, and recovers its open ledgers.
+        """Takes over the log of a shard that this broker has claimed through `metadata`, and recovers its open ledgers.
 
         `on_released` is called once when the shard is lost, even if the loss is detected during this call. Raises
         LogReleased, LogUndecided (retriable), ReadFailed (retriable) or LogDamaged.
@@ -128,7 +128,10 @@ class ManagedLog:
         return opened
 
     async def _advance_to_start(self) -> None:
-        """Acknowledges trimmed messages, which the cursors in a restored metadata backup may still wait for."""
+        """Acknowledges the messages that were already trimmed.
+
+        Cursors from a restored metadata backup may lack these acks.
+        """
         for cursor in list(self.cursors.values()) if self.record.archive.next else ():
             if cursor.floor < self.start_offset:
                 await self._stored(self.ack(cursor.name, floor=self.start_offset))
@@ -137,8 +140,8 @@ class ManagedLog:
         """Durably rewinds cursors that are beyond the end of the log, before any message gets an offset there.
 
         A cursor can be beyond the end only after a data loss that an operator accepted. New messages then reuse the
-        lost offsets. Without the rewind, subscriptions would skip new messages, and the producer table would be
-        considered complete for offsets that it does not cover.
+        lost offsets. Without the rewind, subscriptions would skip the new messages. The last snapshot of the producer
+        table would also appear to include the new messages, so the next owner would not detect duplicates of them.
         """
         end, table = self.end_offset, self._cursors.table
         beyond = [
@@ -164,7 +167,7 @@ class ManagedLog:
         on_released: Callable[[Released], None],
         placement: PlacementSource | None = None,
     ) -> ManagedLog:
-        """Opens the log of a shard that the previous owner has handed off to `metadata`. No recovery is needed.
+        """Opens the log of a shard that the previous owner has handed off to this broker. No recovery is needed.
 
         Raises the same errors as `open`.
         """
@@ -179,8 +182,9 @@ class ManagedLog:
     async def recover_and_close(metadata: ShardMetadata, parts: LogParts, *, accept_loss: bool = False) -> None:
         """Recovers and closes the ledgers that the previous owner left open, without opening the log.
 
-        `metadata` must have claimed the shard, and remains its owner, as after `close_idle`. `accept_loss` means that
-        an operator accepts the loss of the entries that no bookie returns. Raises the same errors as `open`.
+        This broker must have claimed the shard through `metadata`. It remains the owner, as after `close_idle`.
+        `accept_loss` means that an operator accepts the loss of the entries that no bookie returns. Raises the same
+        errors as `open`.
         """
         shard = OwnedShard(metadata, parts, lambda released: None)
         try:
@@ -270,7 +274,7 @@ class ManagedLog:
     def published_about_us(self, offset: int) -> int:
         """Estimates the publish time of a message without reading it. Returns 0 if the time is not known.
 
-        The estimate is usually too early, by less than the age of a segment.
+        The estimate is usually too early, by at most the time that the message's segment spans.
         """
         return self._source.published_about_us(offset)
 
@@ -319,7 +323,9 @@ class ManagedLog:
         try:
             found_us = await self._reads.last_time_us()
         except OffsetTrimmed:
-            found_us = 0  # The last message was trimmed meanwhile, and the trim stored its time in the record.
+            # The last message was trimmed meanwhile. The trim has stored the message's publish time in the shard
+            # record.
+            found_us = 0
         return max(found_us, self.record.floor_time_us, self.record.archive.end_time_us)
 
     # --- reading ---
@@ -435,8 +441,8 @@ class ManagedLog:
     def time_us(self) -> int:
         """Returns the time that determines when delays expire.
 
-        The time starts at this broker's wall clock, but no earlier than the time at which a previous owner delayed
-        messages, and then advances monotonically. Neither a clock jump nor a new owner with a different clock can
+        The time starts at this broker's wall clock, or at the time when a previous owner last delayed messages if that
+        is later. From there it advances monotonically. Neither a clock jump nor a new owner with a different clock can
         therefore lengthen a delay.
         """
         began_us, began = self._delay_time
@@ -453,7 +459,7 @@ class ManagedLog:
     def expiry_time_us(self) -> int:
         """Like `age_time_us`, but no later than the object store's clock if the log has an archive.
 
-        A wrong clock on the cluster's own hosts can therefore not expire years of archived messages.
+        A wrong clock on the cluster's own hosts therefore cannot expire years of archived messages.
         """
         tier, now_us = self._shard.tier, self.age_time_us()
         return min(now_us, tier.access.store_time_us()) if tier is not None and self.record.archive else now_us
@@ -589,7 +595,7 @@ class ManagedLog:
     def end_acknowledged(self) -> bool:
         """Ends the open segment if it is fully acknowledged, and returns whether it did so.
 
-        This lets a trim delete the segment, which matters because a closed log frees no space.
+        A trim can then delete the segment. No trim runs while a log is closed, so call this before closing an idle log.
         """
         return self._trimmer.end_acknowledged()
 
@@ -618,10 +624,11 @@ class ManagedLog:
             self._end_ledgers(is_due)
 
     def _end_lacking_racks(self) -> None:
-        """Ends the open ledgers that have spanned fewer racks than possible for `lacking_rack_s`.
+        """Ends the open ledgers that have used fewer racks than are available for longer than `lacking_rack_s`.
 
         When the only bookie of a rack restarts, writers replace it with a bookie of another rack and never switch back.
-        The delay prevents a bookie that keeps restarting from causing many small segments.
+        Only a new ledger uses that rack again. Waiting for `lacking_rack_s` prevents a bookie that keeps restarting
+        from causing many small segments.
         """
         shard, now = self._shard, self._loop.time()
         since = self._lacks_rack_since = {
@@ -633,7 +640,7 @@ class ManagedLog:
             self._end_ledgers(lambda ledger: ledger.ledger_id in due)
 
     def _end_outdated(self) -> None:
-        """Ends the open ledgers that do not match the placement policy, once a ledger that does can be created."""
+        """Ends the open ledgers that do not match the placement policy, once a matching ledger can be created."""
         shard = self._shard
         wanted = shard.client.replication(shard.placement)
 
@@ -712,7 +719,7 @@ class ManagedLog:
         return self._archive().reads.fetch(offset)
 
     async def skip_archived(self, offset: int, timestamp_ms: int) -> int:
-        """Returns the offset after the evicted messages that are known to have smaller timestamps.
+        """Skips the evicted messages whose timestamps are known to be too small, and returns the next offset.
 
         Raises the same errors as `read`.
         """
@@ -766,7 +773,7 @@ class ManagedLog:
         return self._closing.sealing()
 
     async def sealed(self, part: ShardTxn, revision: int) -> None:
-        """Records that the reshard was applied with this part, which makes the end of the log final.
+        """Records that the reshard transaction with this part was applied. The end of the log is then final.
 
         `revision` is the revision of the transaction, or 0 if it is not known. Raises LogReleased.
         """
@@ -782,8 +789,9 @@ class ManagedLog:
     def retiring(self) -> AbstractAsyncContextManager[ShardTxn]:
         """Returns a context manager that yields the transaction part that deletes this sealed, empty shard.
 
-        Nothing else changes the shard's records until the context exits. Unless the transaction was rejected, abandon
-        the log inside the context. Raises LogReleased, OwnershipLost, OutcomeUnknown or MetadataUnavailable.
+        Nothing else changes the shard's records until the context exits. If the transaction was applied or its outcome
+        is unknown, abandon the log inside the context. Raises LogReleased, OwnershipLost, OutcomeUnknown or
+        MetadataUnavailable.
         """
         return self._closing.retiring()
 

@@ -3,12 +3,12 @@
 A ledger must have no gaps. When an operator accepts that entries are permanently lost, placeholder entries called
 substitutes are stored in their place.
 
-In a data ledger, one entry of the kind LOST covers the offsets of all messages in a run of lost entries, and the other
-substitutes are control entries. Offsets have no gaps, so the lost offsets can be derived from the entries around the
-run or from the bounds of the segment.
+In a data ledger, each run of lost entries is replaced by one entry of the kind LOST, which covers the offsets of all
+messages in the run, and by control entries, which hold no messages. Offsets have no gaps, so the lost offsets can be
+derived from the entries around the run or from the bounds of the segment.
 
-In a cursor ledger, the substitute is a delta without changes. It interrupts a snapshot that has lost a part, so that
-the snapshot is ignored.
+In a cursor ledger, the substitute is a delta without changes. If the lost entry was a part of a snapshot, the replay
+finds this delta in place of that part, and ignores the incomplete snapshot.
 
 Pure: this module does no I/O.
 """
@@ -22,7 +22,7 @@ from magnetar.metadata.model.records import LedgerPurpose, LedgerRecord, Segment
 from magnetar.wire.entry import encode_control, encode_lost, peek_entry
 
 UNKNOWN_OFFSET = -1
-"""Stands for the first offset of a ledger that was linked in advance."""
+"""The first offset of a ledger that was created in advance as the next segment, whose first offset is not recorded."""
 
 
 def lost_offsets(segment: Segment | None, before: bytes | None, after: bytes | None) -> tuple[int, int]:
@@ -48,7 +48,7 @@ def substitutes(
 ) -> Sequence[bytes]:
     """Returns the payloads of `count` entries that replace the lost entries between `before` and `after`.
 
-    Returns one payload if messages were lost but no entry is known to have held them.
+    If `count` is 0 although messages were lost, returns one payload that covers their offsets.
     """
     if ledger.purpose is LedgerPurpose.CURSOR:
         # Even if no entry is known to be lost, the ledger may have had further entries. At least one substitute is

@@ -1,6 +1,7 @@
 """Decides what a shard uploads and evicts, and how the range of its archive changes.
 
-To *evict* a segment is to remove it from the bookies while it stays in the archive. `offloading_task.py` has the steps.
+A shard's *archive* is the range of numbered objects that hold its uploaded segments. To *evict* a segment is to remove
+it from the bookies while it stays in the archive. `offloading_task.py` has the steps.
 
 Pure: this module does no I/O.
 """
@@ -32,7 +33,7 @@ class Header(Protocol):
 
 
 def is_due(segment: Segment, rules: RetentionRules, now_us: int) -> bool:
-    """Returns whether the policy asks for an upload of the segment, whose age is that of its first message."""
+    """Returns whether the policy asks for an upload of the segment. A segment's age counts from its first message."""
     if rules.offload_after_us is None or not segment.messages:
         return False
     return not rules.offload_after_us or segment.first_time_us + rules.offload_after_us <= now_us
@@ -45,13 +46,16 @@ def is_fully_archived(record: ShardRecord) -> bool:
 
 
 def part_bytes(segment_bytes: int, part_bytes_max: int) -> int:
-    """Returns the size that cuts a segment into the fewest equal parts."""
+    """Returns the part size that divides a segment into as few equal parts as possible."""
     parts = max(1, -(-segment_bytes // part_bytes_max))
     return -(-segment_bytes // parts)
 
 
 def block_maxima(number: int, max_ms: int, previous: Sequence[int]) -> list[int]:
-    """Returns `ArchiveHeader.block_max_ms`, given that of the previous object, which is empty if unknown."""
+    """Returns an object's `ArchiveHeader.block_max_ms`.
+
+    `previous` is the previous object's value, or empty if unknown.
+    """
     before = [*previous, *[UNKNOWN_MS] * BLOCK_LEVELS]
     return [max(max_ms, before[level]) if number % (1 << level) else max_ms for level in range(BLOCK_LEVELS)]
 
@@ -81,7 +85,7 @@ def evicted_part(record: ShardRecord, local: Sequence[Segment]) -> tuple[Segment
 
 
 def with_object(record: ShardRecord, header: Header, topic_created_us: int) -> Archive | None:
-    """Returns the archive after the commit of a verified object, or None if the object does not continue it."""
+    """Returns the archive after the commit of a verified object, or None if that is not the archive's next object."""
     archive = record.archive
     if header.number != archive.next:
         return None
@@ -119,9 +123,9 @@ def after_trim(record: ShardRecord, offset: int, rules: RetentionRules) -> Archi
     """Returns the archive after the segments below the offset were trimmed from the bookies.
 
     A trim that ends within the archive leaves the archive unchanged, because finding the new first object would require
-    reading the object store. A trim beyond the archive's end skips one object number, which an uncommitted upload of
-    the trimmed messages may have used. Skipping the number puts that object below `first`, where the sweeper deletes
-    it.
+    reading the object store. A trim beyond the archive's end skips one object number, because an upload of the trimmed
+    messages may have stored an object under that number without committing it. That object is then below the archive's
+    `first` number, so the sweeper (`broker/tier/sweep.py`) deletes it.
     """
     if offset < record.archived_below or (not record.archive.next and rules.offload_after_us is None):
         return record.archive

@@ -1,15 +1,16 @@
 """Uploads a shard's closed segments to the object store, oldest first.
 
-1. The shard waits until its ancestors are archived and it is listed in a topic description in the store. The store
-   therefore always has the history of each key without holes.
-2. The next part of a segment is stored under the archive's next number, unless an object with that number exists.
-   Nothing is ever overwritten, and no failure deletes anything.
+1. The upload waits until the shards that this shard replaced in splits and merges (its ancestors) are fully uploaded,
+   and until the topic's description in the store lists this shard. The store therefore always has the history of each
+   key without holes.
+2. A segment is uploaded in one or more parts. The next part is stored as an object with the next number of the shard's
+   *archive*, unless an object with that number exists. Nothing is ever overwritten, and no failure deletes anything.
 3. The object is read back and compared with the ledger. An object that already existed may come from a former owner,
    and may end at a different offset than this owner's part.
 4. The shard's record is changed to include the object. This step fails for an owner that has been replaced.
 
-`archive_trimming.py` then evicts the segment, and later trims the object. All of this runs in the background, so that
-appends, takeovers and trims never wait for the store.
+`archive_trimming.py` then deletes the segment from the bookies, and later drops the object when its retention ends. All
+of this runs in the background, so that appends, takeovers and trims never wait for the store.
 """
 
 from __future__ import annotations
@@ -45,7 +46,7 @@ log = structlog.get_logger("magnetar.tier")
 
 
 class _Job:
-    """Background work that each tick starts unless it is running. `problem` says why its last run failed."""
+    """Background work that each tick starts unless it is already running. `problem` says why the last run failed."""
 
     def __init__(self, shard: OwnedShard, name: str, work: Callable[[], Awaitable[None]]) -> None:
         self._shard = shard
@@ -81,7 +82,7 @@ class _Job:
 
 
 class Offloader:
-    """The archive of one log. It is created when the log first needs it.
+    """Runs the uploads, evictions and archive trims of one log. It is created when the log first needs it.
 
     Attributes:
         requested_below: The offset up to which an operator has asked for an upload, whatever the policy says.
@@ -129,10 +130,12 @@ class Offloader:
                 self._check_writable()
                 self._is_uploading = True
                 if folder is None or segment.end_offset > prepared_below:
-                    async with self._tier.uploads.transfer(0):  # A shard that has to wait uses none of the rate.
+                    # Take a place among the concurrent uploads, but charge no bytes to the rate limit, because the
+                    # upload may turn out to be blocked.
+                    async with self._tier.uploads.transfer(0):
                         self._check_writable()
-                        # The description covers only the messages so far. Later messages may use newer schemas, so
-                        # their upload has to be prepared again.
+                        # The topic description that is written to the store covers only the messages so far. Later
+                        # messages may use newer schemas, so their upload has to be prepared again.
                         record = self._shard.record
                         prepared_below = max((one.end_offset for one in record.segments), default=0)
                         folder = await self._prepare(record)
@@ -155,7 +158,10 @@ class Offloader:
 
     def _check_writable(self) -> None:
         if not self._tier.may_write:
-            cause = self._tier.store_error or "tiering is paused, or the broker has not claimed the store yet"
+            cause = (
+                self._tier.store_error
+                or "tiering is paused, or the broker has not yet verified that only this cluster uses the store"
+            )
             raise UploadBlocked(f"the object store cannot be written: {cause}")
 
     async def _upload_part(self, folder: TopicFolder, segment: Segment, size_bytes: int) -> None:
@@ -202,7 +208,9 @@ class Offloader:
             if is_full and header.first_offset < header.end_offset < segment.end_offset:
                 break
         if not record.archived_below == header.first_offset < header.end_offset <= segment.end_offset:
-            raise ReadFailed(f"a segment does not hold the offsets in its record (ledger=`{segment.ledger_id}`)")
+            raise ReadFailed(
+                f"a segment does not hold the offsets that its metadata lists (ledger=`{segment.ledger_id}`)"
+            )
         header.ends_segment = header.end_offset == segment.end_offset
         bounds = segment.timestamps or await asyncio.to_thread(bounds_of_entries, payloads)
         header.timestamps.max_ms, header.timestamps.ahead_ms = bounds.max_ms, bounds.ahead_ms
@@ -220,11 +228,11 @@ class Offloader:
             return wanted
         header, entries = decode_object(stored)
         if (header.shard_id, header.number) != (wanted.shard_id, wanted.number):
-            raise DamagedObject("its header belongs to another object")
+            raise DamagedObject("the header belongs to another object")
         if header.end_offset <= wanted.log_start == wanted.first_offset:
-            return header  # Its messages were trimmed, so the commit only skips its number.
+            return header  # The object's messages have been trimmed, so the commit will only skip the object's number.
         if (header.first_offset, header.ledger_id) != (wanted.first_offset, wanted.ledger_id):
-            raise DamagedObject(f"it begins at offset {header.first_offset} of ledger {header.ledger_id}")
+            raise DamagedObject(f"the object begins at offset {header.first_offset} of ledger {header.ledger_id}")
         local = self._local.ledger_entries(header.first_offset)
         with_messages = (entry async for entry in local if peek_entry(entry.payload).message_count)
         for entry in entries:

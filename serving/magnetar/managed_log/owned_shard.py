@@ -64,7 +64,10 @@ class TierParts:
 
 @dataclass(frozen=True, slots=True)
 class LogParts:
-    """The dependencies that all logs of a broker share. See CursorTable for `stores_returned`."""
+    """The dependencies that all logs of a broker share.
+
+    `stores_returned` returns whether all brokers can store delivery counts and delays.
+    """
 
     ledgers: LedgerClient
     ids: IdBlocks
@@ -228,7 +231,7 @@ class OwnedShard:
             listener(self.record)
 
     async def changed_by_reshard(self, part: ShardTxn, revision: int) -> None:
-        """Adopts a reshard's change through `ShardMetadata.adopt_part`. Raises LogReleased."""
+        """Applies the change that a committed split or merge made to the shard's records. Raises LogReleased."""
         try:
             await self.metadata.adopt_part(part, revision, on_unknown=self._store_is_silent)
         except OwnershipLost as lost:
@@ -236,7 +239,7 @@ class OwnedShard:
         self._has_changed()
 
     def with_copies(self, change: ShardChange) -> ShardChange:
-        """Adds copy tasks for the under-replicated entries of the ledgers that the change closes.
+        """Adds re-replication tasks for the under-replicated entries of the ledgers that the change closes.
 
         The tasks are written in the same transaction, so a crash cannot lose them.
         """
@@ -357,9 +360,9 @@ class OwnedShard:
     async def begin_recovery(self, ledger_id: int, on_silence: Callable[[], None] | None = None) -> LedgerRecord | None:
         """Marks a ledger of this shard IN_RECOVERY, so that the current owner can recover it.
 
-        Returns the ledger's record, or None if the ledger is not open. The ledger's epoch is raised only as far as the
-        epoch that the shard's next owner would get. A broker that claims the shard in the meantime is therefore not
-        fenced out, and can recover the ledger too.
+        Returns the ledger's record, or None if the ledger is not open. Bookies reject requests from epochs below the
+        ledger's epoch. That epoch is raised only as far as the epoch that the shard's next owner would get. A broker
+        that claims the shard in the meantime is therefore not fenced out, and can recover the ledger too.
         """
 
         def build(record: ShardRecord) -> ShardChange | None:
@@ -421,7 +424,7 @@ class OwnedShard:
         try:
             await self.metadata.verify()
         except OwnershipLost as lost:
-            if self._ended is not None:  # This owner's last change gave up the shard.
+            if self._ended is not None:  # The shard was not taken away: this broker gave it up with its last change.
                 raise LogReleased(self.shard_id, self._ended) from None
             self._claimed_by(lost.owner)
 

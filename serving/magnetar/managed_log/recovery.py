@@ -6,13 +6,14 @@ full.
 
 1. The ledgers that are not closed (the open data ledger, the next ledger that was linked in advance, and the cursor
    ledger) are recovered concurrently.
-2. The open ledger ends where its last entry ends. The next ledger is kept if its first entry begins exactly there,
-   because it was then written after all earlier entries were confirmed. Otherwise none of its entries was ever
-   confirmed. If the metadata was restored from a backup, the open ledger ends where the next ledger begins: since the
-   backup, the owner may have recovered the open ledger without its last entries and resent those entries to the next
-   ledger.
+2. The open ledger ends where its last entry ends. The next ledger is kept only if its first entry begins exactly at
+   that offset. An owner writes to the next ledger only after all entries of the open ledger are confirmed, so a next
+   ledger that begins elsewhere has no confirmed entries. The exception is metadata that was restored from a backup.
+   Since the backup, the owner may have recovered the open ledger without its last entries and resent those entries to
+   the next ledger. In that case the open ledger is ended where the next ledger begins.
 3. One transaction closes the ledgers, records their message counts, unlinks and deletes the empty ones, and drops
-   `next_cursor`, whose roll did not complete. No new ledger is created until the first append or acknowledgement.
+   `next_cursor`, a new cursor ledger that the previous owner had not finished switching to. No new ledger is created
+   until the first append or acknowledgement.
 4. The cursors are rebuilt from the cursor ledger, which is fenced by then, or from the inline state.
 
 A shard that was handed off needs no recovery. Its ledgers are closed, except for the last one, which is empty and
@@ -172,7 +173,10 @@ class _Plan:
         self.last_time_us = 0
 
     def build(self, record: ShardRecord) -> ShardChange:
-        """Returns the change with the current owner, because the broker may have renewed its session meanwhile."""
+        """Returns the change.
+
+        It names the shard's current owner record, because the broker may have renewed its session.
+        """
         return replace(self.change, record=replace(self.change.record, owner=record.owner))
 
     def end_current(self, ledger_id: int, found: _Data | None) -> None:
@@ -261,9 +265,10 @@ async def _gather_all(
 async def _accept_losses(shard: OwnedShard, current_id: int) -> tuple[_Data | None, _Data | None]:
     """Recovers the open ledger and the next ledger, accepting the loss of entries.
 
-    Entries are written to the next ledger only after all entries of the previous ledger are confirmed. So if one ledger
-    has lost messages, the other shows which offsets those messages had. Without this information, the entries after a
-    lost tail would appear never to have been confirmed.
+    Entries are written to the next ledger only after all entries of the previous ledger are confirmed. If one of the
+    two ledgers has lost messages, the other ledger therefore shows which offsets those messages had. Otherwise, if the
+    open ledger had lost its last entries, the next ledger would not begin at its end, and would be discarded as
+    unconfirmed.
     """
     next_id = shard.record.next_ledger
     try:
@@ -390,7 +395,7 @@ async def _replay_ledger(shard: OwnedShard, ledger: LedgerRecord, replay: Cursor
         replay_entry(payload, replay)
         await asyncio.sleep(0)  # A replay can take seconds; without yielding, the broker would lose its session.
     if start and not replay.snapshot_id:
-        # A part of the snapshot was lost and its substitute interrupts the snapshot, so an older snapshot applies.
+        # A part of this snapshot was lost and replaced by an empty entry, so continue with an older snapshot.
         replay.table = CursorTable()
         for payload in await _payloads(reader, 0, ledger.last_entry):
             replay_entry(payload, replay)

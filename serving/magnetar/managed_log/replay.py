@@ -17,7 +17,7 @@ BATCH_BYTES = 2048
 """Replaying one batch takes about as long as reading this many bytes, because batches are parsed one by one."""
 
 SNAPSHOTS_SHARE = 16
-"""Snapshots within one data ledger take at most 1/SNAPSHOTS_SHARE of the bytes that are appended."""
+"""Limits the snapshots that are taken during one data ledger to 1/SNAPSHOTS_SHARE of the bytes that are appended."""
 
 
 class ReplayLimit:

@@ -1,7 +1,7 @@
 """Reads a log from its bookies: locates the segment and the entry for an offset, and reads ahead.
 
-Concurrent readers of the same offset share one read. The entries are put into the catch-up region of the cache. Nothing
-beyond the end of the log, which is the last confirmed message, is ever returned.
+Concurrent readers of the same offset share one read. The entries are put into the part of the cache that is reserved
+for catch-up reads. Nothing beyond the end of the log, which is the last confirmed message, is ever returned.
 """
 
 from __future__ import annotations
@@ -39,7 +39,7 @@ FILLED = 0.9
 
 
 class SegmentSource(Protocol):
-    """Reads a log's segments from one place: the bookies, the archive, or both (`tiered_reads.py`).
+    """Reads a log's segments from the bookies, the archive, or both (`tiered_reads.py`).
 
     The asynchronous methods raise ReadFailed, or OffsetTrimmed for messages that this source no longer has.
     """
@@ -274,7 +274,11 @@ class SegmentReads:
         return await self._search(lambda: self._chain.segment_at(offset))
 
     async def learn_sizes(self, offset: int) -> None:
-        """Loads the pages needed to know how many bytes the log holds above the offset. Raises ReadFailed."""
+        """Loads the pages of the segment list (see `segments/chain.py`) that are needed to know how many bytes the log
+        holds above the offset.
+
+        Raises ReadFailed.
+        """
         await self._search(lambda: self._chain.sized_at(offset))
 
     async def _search(self, look: Callable[[], Segment | PageNeeded | None]) -> Segment | None:
@@ -382,8 +386,9 @@ class SegmentReads:
     def published_about_us(self, offset: int) -> int:
         """Estimates the publish time of a message from data in memory. Returns 0 if the time is not known.
 
-        The estimate is the time of an earlier entry in the same segment, at worst its first entry. For the oldest
-        segments of a long log, the estimate is later than the real time.
+        The estimate is the time of an earlier entry in the same segment, at worst its first entry. The oldest segments
+        of a long log are not listed in the shard record. For their messages, the oldest listed segment is used, so the
+        estimate is later than the real time.
         """
         segment = self._chain.listed_at(offset)
         if segment is None:

@@ -24,9 +24,10 @@ class LogSettings:
         entries_before_grouping: The number of small entries in flight beyond which batches wait until they fill an
             entry.
         cursor_ledger_bytes: The minimum size at which a cursor ledger is rolled.
-        cursor_ledger_snapshots: A cursor ledger also grows to this multiple of its snapshot size before it is rolled,
-            so that large state is not copied often.
-        replay_bytes: The approximate maximum that the next owner reads to rebuild the producer table.
+        cursor_ledger_snapshots: A cursor ledger is not rolled until it is this many times as large as its snapshot.
+            Each roll copies the snapshot, so this keeps a large snapshot from being copied often.
+        replay_bytes: The approximate maximum number of bytes that the shard's next owner reads to rebuild the producer
+            table.
         replay_pause_s: The minimum interval between snapshots of the producer table. It takes precedence over
             `replay_bytes`.
         inline_bytes: The maximum size of cursor state that is stored in the shard record on a clean close.

@@ -50,8 +50,10 @@ class TierSettings:
     Attributes:
         default_folder: The store to use if none was set, or "".
         keep_deleted_s: How long objects stay in the store after the sweeper has marked them for deletion.
-        poll_s: The interval at which a broker reads the tier record.
-        claim_s: The interval between claims. A claim allows writes for twice as long.
+        poll_s: The interval at which a broker reads the tier record, which holds the cluster's settings and state for
+            tiered storage.
+        claim_s: The interval at which the cluster renews its *claim*, the proof that no copy of the cluster writes to
+            the same store (see `broker/tier/claims.py`). A claim allows writes for twice this interval.
         survey_s: The interval at which one broker looks for overdue uploads and evictions.
     """
 
@@ -111,7 +113,7 @@ class _Lane:
             async with asyncio.timeout(wait_s_max):
                 await self._slots.acquire()
         except TimeoutError:
-            raise StoreUnavailable("too many requests are waiting for the store") from None
+            raise StoreUnavailable("too many requests are waiting for the object store") from None
         try:
             wait_s = self._throttle.wait_s(self._loop.time())
             self._throttle.spend(size_bytes, self._loop.time())
@@ -122,13 +124,14 @@ class _Lane:
 
 
 class TierAccess:
-    """The cluster's tier record as this broker knows it, and an `ObjectStore` for the location in that record.
+    """Caches the cluster's tier record, and provides an `ObjectStore` for the location in that record.
 
     Attributes:
         record: The record, which is empty while there is none or it has not been read. Do not modify it.
         wanted: Set once this broker has a use for tiered storage.
-        own_claim: The first claim that this process began. Earlier claims allow no writes, because this cluster may be
-            a copy that inherited them with the original's metadata. `broker/tier/claims.py` explains claims.
+        own_claim: The number of the first claim on the store that this process began (see `broker/tier/claims.py`).
+            Earlier claims do not allow this process to write. This cluster may be a copy of another cluster, in which
+            case those claims belong to the original and were only copied with its metadata.py` explains claims.
     """
 
     def __init__(
@@ -160,7 +163,10 @@ class TierAccess:
             self._adopt(parse_record(TierRecord, found.value), found.mod_revision)
 
     async def confirm(self) -> tuple[TierRecord, Compare]:
-        """Returns the current record, and a compare that holds while it is unchanged. Raises MetadataUnavailable."""
+        """Returns the current record, and a transaction condition that holds while it is unchanged.
+
+        Raises MetadataUnavailable.
+        """
         for _ in range(CONFIRM_ATTEMPTS):
             record, same = self.record, unchanged(self._keyspace.tier(), self._revision)
             if (await compare_with_present(self._metadata, self._keyspace, same)).succeeded:
@@ -169,7 +175,7 @@ class TierAccess:
         raise MetadataUnavailable("the record of the object store is outdated or keeps changing")
 
     async def change(self, record: TierRecord, same: Compare, *others: Operation) -> bool:
-        """Stores the record if the compare from `confirm` still holds. Raises MetadataUnavailable."""
+        """Stores the record if the condition from `confirm` still holds. Raises MetadataUnavailable."""
         put = Put(self._keyspace.tier(), record.SerializeToString(deterministic=True))
         result = await self._metadata.txn([same], [put, *others])
         if result.succeeded:
@@ -214,8 +220,9 @@ class TierAccess:
     async def check_identity(self) -> None:
         """Raises StoreUnavailable unless this broker sees the cluster's store.
 
-        A claim does not prove that, because another broker may have finished it. On a host that has not mounted the
-        shared folder, an upload would pass its verification and exist only on that host's disk.
+        A successful claim does not prove this, because another broker may have made the claim's requests. If the store
+        is a shared folder that this host has not mounted, an upload would pass its verification but exist only on this
+        host's disk.
         """
         try:
             await self.read(cluster_name(self.record.store_id), 0, 1)
@@ -274,7 +281,7 @@ class TierAccess:
 
     @property
     def store_error(self) -> str:
-        """A recent error of the store after which no request of the same kind has succeeded, or ""."""
+        """The last recent error of the store, or "" if a request of the same kind has succeeded since."""
         since = self._loop.time() - ERROR_REPORTED_S
         return next((text for text, seen_at in self._errors.values() if seen_at > since), "")
 

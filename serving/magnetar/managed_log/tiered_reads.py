@@ -14,9 +14,9 @@ from magnetar.metadata.model.records import Segment
 class TieredReads:
     """The `SegmentSource` for both tiers. `archive` is called only if the log has an archive.
 
-    The source for the bookies reports an evicted segment as trimmed, and an eviction can happen during any read. Each
-    method therefore checks the shard's record after that source has responded, and falls back to the archive if the
-    segment was evicted.
+    A segment can be *evicted* (deleted from the bookies after its upload) during any read, and the bookie source then
+    reports it as trimmed. After each response from the bookie source, the methods therefore check the shard's record,
+    and fall back to the archive if the segment was evicted.
     """
 
     def __init__(self, shard: OwnedShard, bookies: SegmentSource, archive: Callable[[], SegmentSource]) -> None:

@@ -3,17 +3,19 @@
 1. `segments/retention.py` computes the trim offset. Messages may be dropped once all subscriptions have durably
    acknowledged them and they have been retained for as long as the topic's policy requires.
 2. A segment is deleted only if the last durable snapshot of the producer table (the state for detecting duplicates)
-   covers it, because the next owner rebuilds the table from that snapshot and the messages after it. If this is the
-   only thing that prevents a deletion, a snapshot is written first. A sealed shard has no producer table.
+   covers it, because the next owner rebuilds the table from that snapshot and the messages after it. If an outdated
+   snapshot is the only thing that prevents a deletion, a snapshot is written first. A sealed shard has no producer
+   table.
 3. Ledgers are deleted in the transaction that unlinks them. Bookies delete the entries of ledgers that have no record.
 4. Cursors can move and the policy can change while a trim reads metadata, so both are checked again when the
    transaction is built. From then on, no cursor may be placed below `start_offset`, because messages below the start of
    the log could never be acknowledged.
-5. The open segment is also deleted once it is fully acknowledged. It is ended for this purpose if it is large enough or
-   if bookies are short of space. In the second case, producers may be waiting on entries that no bookie accepts, and
-   the segment is ended before those entries.
-6. An eviction unlinks segments in the same way, whatever the cursors say, because the archive has their messages. The
-   start of the log then stays where it is. Nothing in this module waits for the object store (`archive_trimming.py`).
+5. An open segment cannot be deleted, so a fully acknowledged open segment is ended if it is large enough or if bookies
+   are short of space. If bookies are short of space, producers may be waiting for entries that no bookie accepts. The
+   segment then ends before those entries, and they are written to the next segment.
+6. An *eviction* deletes segments from the bookies after they were uploaded to the object store. It unlinks them like a
+   trim, but ignores the cursors, because the messages remain readable. The start of the log then stays where it is.
+   Nothing in this module waits for the object store (`archive_trimming.py`).
 """
 
 from __future__ import annotations
@@ -71,7 +73,7 @@ class Trimmer:
 
     @property
     def may_trim(self) -> bool:
-        """Whether the rules and all cursors are known."""
+        """Whether the retention rules and all cursors are known, which trimming requires."""
         return self.knows_rules and not self.is_held and not self.awaited_cursors
 
     @property
@@ -162,7 +164,11 @@ class Trimmer:
             self._busy = False
 
     async def trim_archive(self, archive: Archive, kept: Header | None, rules: RetentionRules) -> None:
-        """Drops the objects of this archive that precede `kept`, or all of them, if the conditions still hold."""
+        """Drops the archive's objects that precede `kept`, or all objects if `kept` is None.
+
+        Does nothing if the archive, the cursors or the retention rules have changed so that the objects are still
+        needed.
+        """
 
         def build(record: ShardRecord) -> ShardChange | None:
             if record.archive.first != archive.first or (kept is None and record.archive != archive):

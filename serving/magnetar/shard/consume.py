@@ -2,15 +2,15 @@
 
 A *handle* is the number by which the stream identifies one consumer or reader on one shard.
 
-One task reads and handles frames, and another task writes responses and deliveries. Opening a handle can take a long
-time, because the broker may have to take over the shard. Each open therefore runs in its own task, and requests for a
-handle wait until the handle is open.
+One task reads and handles frames, and another task writes responses and deliveries. A client *opens* a handle to start
+consuming a shard. That can take a long time, because the broker may have to take over the shard. Each open therefore
+runs in its own task, and requests for a handle wait until the handle is open.
 
 Rules:
 
-1. A client that does not read blocks only itself. Its deliveries stop at the outbox's limit, and the broker stops
-   reading from the client while more than RESPONSES_MAX responses are unsent, or more than STREAM_WAITING_MAX requests
-   are waiting for their handles to open.
+1. A client that does not read blocks only itself. Its deliveries stop when the stream's outgoing queue (`outbox.py`) is
+   full. The broker also stops reading from the client in two cases: while more than RESPONSES_MAX responses are unsent,
+   and while more than STREAM_WAITING_MAX requests are waiting for their handles to open.
 2. An error on a handle closes only that handle. The broker drops later requests for the handle until it is opened
    again, and responds to acknowledgements with an error. A frame that cannot be parsed or that violates the protocol
    closes the stream.
@@ -60,7 +60,7 @@ STREAM_WAITING_MAX = 10_000
 """Limit on waiting requests across all handles of a stream. Above it, the broker stops reading from the client."""
 
 ITEMS_MAX = 50_000
-"""Maximum number of items per frame. The broker handles them without yielding, so all other clients wait."""
+"""Maximum number of items per frame. It is limited because all other clients wait while a frame is handled."""
 
 RESPONSES_MAX = 10_000
 """Limit on unsent responses plus acknowledgements that are not yet durable. Above it, the broker stops reading from the
@@ -180,7 +180,7 @@ class OpenConsumer:
                 self,
                 RpcError(
                     common_pb2.ERROR_REASON_UNSUPPORTED_VERSION,
-                    "the next messages were published by Kafka clients, which this client cannot read: upgrade it",
+                    "this client is too old to read the next messages, which Kafka clients published: upgrade it",
                 ),
             )
 
@@ -306,8 +306,8 @@ class ConsumeSession:
         self._has_delivered: dict[int, None] = {}
         """Handles that have delivered messages since the outbox was last full."""
         self._resuming: asyncio.Handle | None = None
-        # Kept in start order, which makes cancelling them all cheap: each cancelled task is then first in the queue of
-        # the lock that it waits for, so the lock need not search for it.
+        # A dict keeps the tasks in start order. Cancelling them in that order is cheap, because each task is then first
+        # in the queue of the lock that it waits for, and the lock need not search for it.
         self._tasks: dict[asyncio.Task[None], None] = {}
         self._acks_in_flight = 0
         self._waiting_requests = 0
@@ -320,7 +320,7 @@ class ConsumeSession:
         if frame is None:
             return
         if not frame.HasField("hello") or len(frame.ListFields()) != 1:
-            raise _violation("the first frame of a stream must contain only a hello")
+            raise _violation("the first frame of a stream must contain only the hello message")
         self._knows_limits = LIMITS in frame.hello.features
         self.can_release = DELIVERY in frame.hello.features
         self.reads_kafka_records = KAFKA in frame.hello.features
@@ -347,7 +347,7 @@ class ConsumeSession:
             if frame is None:
                 return
             if frame.HasField("hello"):
-                raise _violation("hello may be sent only once")
+                raise _violation("the hello message may be sent only once")
             self._act_on(frame)
 
     async def _read_frame(self) -> broker_pb2.ConsumeRequest | None:
@@ -437,8 +437,8 @@ class ConsumeSession:
         positions = nack.positions if nack.HasField("positions") else None
         durable = consumer.of_subscription().nack(consumer, _nacked(nack), positions)
         if nack.request_id:
-            # The response is ordered with deliveries, so any delivery that arrives before it was sent before the broker
-            # knew of the nack.
+            # The response is queued in order with the deliveries. The client then knows that any delivery before the
+            # response was sent before the broker saw the nack.
             self._respond_when(
                 durable, nack.request_id, lambda result: self.outbox.respond_in_order(nack.handle, result)
             )
@@ -499,21 +499,22 @@ class ConsumeSession:
         kind = _subscription_type(request.type)
         if request.key_ordered and kind is not SubscriptionType.QUEUE:
             raise invalid_argument(
-                f"key_ordered applies only to queue subscriptions: open the stream without it (subscription=`{name}`)"
+                f"key_ordered applies only to queue subscriptions: omit it for a stream (subscription=`{name}`)"
             )
         shard = await self._broker.shard(topic, request.shard_id)
         if consumer.state is not OpenConsumerState.OPENING:
             # The client has closed the consumer, and may also have deleted the subscription. Continuing could recreate
             # a subscription that nobody uses.
             return
-        pacer = self._apply_limits(consumer, topic)  # A rejected consumer must not create a subscription.
+        # Check the limits first, because a rejected consumer must not create a subscription.
+        pacer = self._apply_limits(consumer, topic)
         start = start_position_from_message(request.start)
         subscription = await shard.subscription(name, kind, start, create=True, former=request.subscription_id)
         if request.positions > subscription.positions:
-            # The consumer has seen a seek that this broker has not. If this broker is a former owner, it would deliver
-            # from the old position. The mismatch alone does not prove that this broker was replaced, because the
-            # current owner can also know of fewer seeks: after a restore, or if the previous owner did not store the
-            # last seek.
+            # The consumer has seen a seek that this broker has not. Another broker may have taken over the shard, and
+            # this broker would then deliver from the old position. The ownership has to be checked, because the
+            # rightful owner can also lack a seek: after a restore from a backup, or if the previous owner did not store
+            # the last seek.
             await shard.confirm_owner()
         await subscription.wait_to_attach(request.consumer, stands_by=request.stands_by)
         # During the wait, the shard may have moved or the subscription may have been deleted. Those events close only
@@ -546,7 +547,11 @@ class ConsumeSession:
             consumer.opened(reader.start())
 
     def _apply_limits(self, consumer: OpenConsumer, topic: str) -> ConsumerPacer:
-        """Counts the connection until the consumer closes, and returns its pacer. Raises RpcError at a limit."""
+        """Counts the connection towards the connection limits until the consumer closes.
+
+        Returns the object that applies rate limits to the consumer's deliveries. Raises RpcError if a connection limit
+        is reached.
+        """
         throttle = self._broker.accounts.connect(self._stream.caller, topic, knows_limits=self._knows_limits)
         consumer.pacer = ConsumerPacer(
             throttle, lambda: consumer.has_capacity(not consumer.full), splits_batches=self._knows_limits
@@ -710,7 +715,8 @@ class ConsumeSession:
     def _resume_deliveries(self) -> None:
         """Resumes the handles that were waiting for outbox capacity, a few at a time.
 
-        Resuming a handle costs a check of its shard, which is wasted if the first few handles fill the outbox again.
+        Each resumed handle makes its shard look for messages to deliver. If all handles resumed at once, most of that
+        work would be wasted, because the first few handles can fill the outbox again.
         """
         self._resuming = None
         for handle in list(islice(self._held_back, LET_IN_AT_ONCE)):

@@ -284,7 +284,8 @@ class BrokerMetrics:
             registry=registry,
         )
         self.hand_offs.labels("stayed")
-        self.refusals.labels("internal")  # An alert detects the first increment only if the series already exists.
+        # Create the series now, because an alert on its increase would miss the increment that creates it.
+        self.refusals.labels("internal")
         self._add_groups(registry)
 
     def _add_groups(self, registry: CollectorRegistry) -> None:
@@ -299,7 +300,7 @@ class BrokerMetrics:
         self.refusals.labels(name).inc()
 
     def watch(self, **values: Callable[[], int]) -> None:
-        """Sets the functions that return the values of these gauges and plain counters."""
+        """Sets the functions from which these gauges and counters read their values."""
         for name, value in values.items():
             getattr(self, name).set_function(value)
 

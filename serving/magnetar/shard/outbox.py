@@ -5,15 +5,15 @@ caught up or has reached the end of the shard.
 
 Rules:
 
-1. A frame holds at most FRAME_BYTES_MAX bytes, or exactly one delivery. Clients process a frame one kind of item at a
-   time (see `Kind`). Items of the same handle therefore share a frame only as long as they were queued in the order of
-   their kinds, and the remaining items wait for the next frame.
+1. A frame holds at most FRAME_BYTES_MAX bytes, or exactly one delivery. Clients process a frame's items grouped by
+   kind, in the order of `Kind`, which may differ from the order in which they were queued. If that would reorder two
+   items of one handle, the later item waits for the next frame.
 2. Responses to acknowledgements are unordered and can go into any frame.
 3. Deliveries count toward the buffer size until they are written. The outbox becomes full at BUFFER_BYTES_MAX and stays
    full until half of that amount has been written.
 4. An unsent caught-up notice is dropped when a message is delivered on its handle.
-5. When deliveries are dropped, no notice may imply that they arrived. Otherwise the client would consider the shard
-   fully read.
+5. When a handle's unsent deliveries are dropped, so are its unsent caught-up and end-of-shard notices. Otherwise the
+   client would consider the shard fully read.
 """
 
 from __future__ import annotations
@@ -246,8 +246,9 @@ def _drop(notices: dict[int, _Item], handle: int) -> None:
 def _delivery_bytes(delivery: Deliver) -> int:
     """Estimates the size of a delivery.
 
-    The selection is counted because it can be far larger than its batch: its size depends on the message count, which
-    is only what the producer claimed.
+    The estimate includes the selection, which is the bitmap of the messages to deliver. Its size depends on the message
+    count in the batch's header. The broker does not verify that count, so the selection can be far larger than the
+    batch.
     """
     return len(delivery.batch.data) + len(delivery.selection) + NUMBER_BYTES * len(delivery.redeliveries) + ITEM_BYTES
 

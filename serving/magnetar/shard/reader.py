@@ -66,8 +66,8 @@ class ShardReader:
         shard.check_served()
         log = shard.log
         try:
-            # The client is told the end offset of the log and may stop reading there, so that offset must not come from
-            # a broker that has been replaced.
+            # The client is told the end offset of the log and may stop reading there, so first verify that no other
+            # broker has taken over the shard and appended more messages.
             await shard.check_end()
             offset = await offset_of(log, start)
         except LogReleased as error:

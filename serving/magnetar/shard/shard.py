@@ -1,9 +1,8 @@
 """A shard served by this broker: its log, its producer table and its subscriptions.
 
 The subscriptions are in `subscriptions/shard_subscriptions.py`. This module connects the three parts and makes no
-decisions itself. The producer table, which detects duplicate batches, is rebuilt from the log when the shard is opened,
-and then tracks the log: when a group of batches becomes durable, it is first added to the table and then reported to
-its producers.
+decisions itself. The producer table, which detects duplicate batches, is rebuilt from the log when the shard is opened.
+From then on, each group of batches that becomes durable is first added to the table and then reported to its producers.
 """
 
 from __future__ import annotations
@@ -38,8 +37,8 @@ from magnetar.wire.batch import parse_header, slots
 RETURN_S = 300.0
 """How long producers have to reconnect after a shard is opened, before the broker may forget them.
 
-If this broker's clock is ahead, active producers appear to have been idle for a long time. Forgetting them immediately
-would let the batches that they resend be stored twice.
+If this broker's clock is ahead of the previous owner's clock, active producers appear to have been idle for a long
+time. If the broker forgot them immediately, the batches that they resend would be stored twice.
 """
 
 log = structlog.get_logger("magnetar.shard")
@@ -62,7 +61,7 @@ class ProducerPort(Protocol):
         """Reports that the producer is open. No batch that was sent earlier can be stored from now on."""
 
     def stored(self, first_sequence: int, last_sequence: int, first_offset: int, size_bytes: int) -> None:
-        """Reports that a pushed batch is durable."""
+        """Reports that a batch that was passed to the log is durable."""
 
     def pause(self) -> None:
         """Makes the producer drop further batches without a response. A call to `end` follows."""
@@ -103,8 +102,8 @@ class ServedShard(SubscribedShard):
         owner: The address of the new owner, set as soon as a hand-off begins.
         used_at: The event loop time at which a client last requested the shard or was last seen using it.
         is_resharding: Whether a split or merge is in progress. The shard is not moved or closed during that time.
-        taken_at: The event loop time at which this broker took over the shard, or -inf if the shard had only been
-            closed on this broker because it was idle.
+        taken_at: The event loop time at which this broker took over the shard. It is -inf if this broker already owned
+            the shard and only reopened it after an idle period.
         schedule: The task that publishes due messages, if this shard holds scheduled messages.
     """
 
@@ -173,7 +172,9 @@ class ServedShard(SubscribedShard):
             raise shard_sealed(self.shard_id)
         self._follow_layout()
         if (rules := self._topics.known_retention(self.topic)) is not None:
-            self.log.keeping = rules  # A new quota, or the quota of a shard that has just arrived, applies at once.
+            # Apply the backlog quota now, without waiting for the periodic check. It may have changed, or the shard may
+            # have just been opened.
+            self.log.keeping = rules
         if (over_quota := self.quota.admit()) is not None:
             raise over_quota
         if self.log.record.parents and producer.older_client:
@@ -297,7 +298,7 @@ class ServedShard(SubscribedShard):
 
     @property
     def in_use(self) -> bool:
-        """A producer, consumer or reader is attached, a request is in progress, or a scheduled message is due soon."""
+        """Whether a client is attached, a request is in progress, or a scheduled message is due soon."""
         return bool(
             self._open_producers
             or self.readers
@@ -322,7 +323,9 @@ class ServedShard(SubscribedShard):
         self.release(self.release_reason)
 
     def expect_no_consumers(self) -> None:
-        """Tells the queues not to wait for consumers to reconnect, because the shard was idle when it was closed."""
+        """Tells the queues not to wait for consumers to reconnect, because the shard had no consumers when it was
+        closed as idle.
+        """
         self.taken_at = -math.inf
         self.expect_consumers({})
 
@@ -422,7 +425,8 @@ async def rebuild_producers(shard_log: ManagedLog) -> ProducerTable:
         for entry in entries:
             for batch in entry.batches:
                 if batch.selection:
-                    continue  # Partial batches are written by the cluster itself and are in no producer's chain.
+                    # A batch with a selection was appended by a broker, not by a producer, so it is not deduplicated.
+                    continue
                 header = parse_header(batch.batch, check=False)
                 stored = PersistedBatch(
                     header.producer_id, header.epoch, header.first_sequence, header.last, batch.first_offset

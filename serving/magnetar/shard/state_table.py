@@ -4,7 +4,7 @@
    marker byte deletes the key.
 2. A value appears in `table` only once it is durable, so readers never see a value that a new owner would not find.
 3. A full table accepts no new keys. Existing keys can still be updated using reserve capacity, so a client that fills
-   the table does not block other clients.
+   the table does not keep other clients from updating their keys.
 4. When the log grows to several times the size of the table, every value is written again. The earlier messages are
    then acknowledged in the topic's only subscription, and trimming frees them.
 """
@@ -81,10 +81,10 @@ class StateLog:
         self._next_opening = next_opening
         self._rewrite_bytes_min = rewrite_bytes_min
         self._last = -1
-        """Sequence of the last change."""
+        """The sequence number of the last change."""
         self._waiting: deque[tuple[Mapping[bytes, bytes | None], asyncio.Future[None]]] = deque()
         self.changing: Counter[bytes] = Counter()
-        """Keys in `_waiting`."""
+        """For each key, the number of its changes that are not durable yet."""
         self._refused: RpcError | None = None
         self._table_bytes = 0
         self._log_bytes = 0
@@ -221,7 +221,8 @@ class StateLog:
         needed = max(self._rewrite_bytes_min, REWRITE_FACTOR * self._table_bytes)
         if self._log_bytes > needed and not self._rewriting:
             self._rewriting, self._log_bytes = True, 0
-            # The rewrite can begin at this change, because all changes still in flight have higher offsets.
+            # The rewrite treats this change as its starting offset. Everything below that offset is already in `table`,
+            # because all changes that are still in flight have higher offsets.
             asyncio.get_running_loop().call_soon(self._rewrite, list(self.table), first_offset)
 
     def pause(self) -> None:
@@ -243,8 +244,9 @@ class StateLog:
     def _rewrite(self, keys: list[bytes], begin: int) -> None:
         """Rewrites the values of the next chunk of `keys`. After the last chunk, the log before `begin` is not needed.
 
-        A key with a change in flight is skipped: the change is written after `begin` anyway, and rewriting the old
-        value would overwrite the change. The old value must stay in the log until that change is stored.
+        A key with a change in flight is skipped. That change is written after `begin` anyway, and rewriting the old
+        value would overwrite the change. The log before `begin` is kept until that change is stored, because until then
+        it holds the key's only durable value.
         """
         chunk: dict[bytes, bytes | None] = {}
         size_bytes, skips = 0, False

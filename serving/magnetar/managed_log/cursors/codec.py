@@ -32,7 +32,7 @@ _TYPE_TO_STORED = {
 _TYPE_FROM_STORED: dict[int, SubscriptionType] = {int(stored): kind for kind, stored in _TYPE_TO_STORED.items()}
 
 NO_CHANGES = cursor_pb2.CursorEntry(delta=cursor_pb2.CursorDelta()).SerializeToString()
-"""The substitute for a lost entry (see `losses.py`)."""
+"""The empty entry that is stored in place of a permanently lost entry (see `losses.py`)."""
 
 
 class DamagedCursorEntry(ValueError):

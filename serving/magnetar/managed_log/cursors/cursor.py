@@ -62,7 +62,11 @@ class AckBeyondEnd(InvalidAck):
 
 @dataclass(frozen=True, slots=True)
 class CursorCreated:
-    """Creates a cursor, replacing any with a different subscription id. For the same id, only the type changes."""
+    """A change that creates a cursor.
+
+    It replaces an existing cursor that has a different subscription id. If the id is the same, only the cursor's type
+    changes.
+    """
 
     subscription: str
     subscription_id: int
@@ -157,7 +161,7 @@ class Cursor:
     Attributes:
         seeks: The number of the last subscription-wide seek that was applied to this cursor.
         positions: The number of seeks applied to this cursor, including seeks of this shard only. It never decreases,
-            so it distinguishes a message that failed before a seek from a message that failed after the seek.
+            so a consumer can use it to tell deliveries of an offset before and after a seek apart.
         returned: The delivery counts and delays of messages to be redelivered. The dispatcher ends the delays when they
             expire.
         outgoing: The messages that are being published, if this is the cursor of a schedule topic.
@@ -207,10 +211,10 @@ class Cursor:
         return self._end_of_run(offset) if offset in self._acked else offset
 
     def unacked_selection(self, first_offset: int, count: int, selection: bytes = ALL) -> bytes | None:
-        """Returns the selection of a stored batch's unacknowledged messages, or None if all are acknowledged.
+        """Returns a bitmap of the unacknowledged messages in a stored batch, or None if all are acknowledged.
 
-        The `count` messages starting at `first_offset` are either the whole batch or the messages in the stored
-        `selection`.
+        The batch has `count` messages in the log, starting at `first_offset`. If only a part of the batch was appended
+        to the log, `selection` is the bitmap of that part.
         """
         end = first_offset + count
         acked = self._acked.range_cardinality(max(first_offset, self.floor), end) if end > self.floor else 0
@@ -242,7 +246,7 @@ class Cursor:
         return offset + low
 
     def _ack(self, floor: int, ranges: Sequence[Range]) -> bool:
-        """Returns whether anything became acknowledged."""
+        """Applies an acknowledgement, and returns whether any message was newly acknowledged."""
         before = (self.floor, len(self._acked))
         for start, end in ranges:
             if end > self.floor:
@@ -284,15 +288,16 @@ class Cursor:
     def _apply_outgoing(self, outgoing: OutgoingList) -> None:
         self.outgoing = outgoing
         if outgoing.offsets:
-            # Message numbers are derived from the clock in microseconds, so the first number serves as the list's time.
+            # The first message number of an outgoing list is derived from the clock in microseconds, so it tells when
+            # the list was stored.
             self._pass_time(outgoing.first_number)
 
     def _pass_time(self, time_us: int) -> None:
         """Ends the delays that had already expired when a change was stored.
 
-        If expired delays piled up while stored changes are replayed, each change to a schedule's messages would have to
-        search through all of them. Delays with slots are left alone: there are few of them, and the dispatcher needs to
-        see them expire.
+        Otherwise expired delays would pile up while a schedule topic's stored changes are replayed, and each further
+        change would have to search through all of them. The delays of a key-ordered queue, which have slots, are not
+        ended here. There are few of them, and the dispatcher needs to see them expire.
         """
         if not self.returned.slots:
             self.returned.end_due(time_us)
@@ -341,7 +346,10 @@ def _serialized(bitmap: BitMap64) -> Iterator[bytes]:
 
 
 def _narrow(selection: bytes, mask: bytearray) -> bytes:
-    """Returns the selection reduced to the messages whose mask byte is 1. Each selected message has one mask byte."""
+    """Removes from a selection bitmap the messages whose mask byte is not 1.
+
+    Each selected message has one mask byte.
+    """
     kept = bytearray(len(selection))
     position = 0
     for at, byte in enumerate(selection):
@@ -355,7 +363,7 @@ def _narrow(selection: bytes, mask: bytearray) -> bytes:
 class _WaitingAck:
     """The acknowledgements and redeliveries of one cursor that are waiting to be stored.
 
-    Their order does not matter, because an acknowledged message is never redelivered.
+    The order in which they arrived does not matter, because an acknowledged message is never redelivered.
     """
 
     __slots__ = ("floor", "outgoing", "ranges", "returned", "slots", "time_us")
@@ -440,7 +448,10 @@ class CursorTable:
     def create(
         self, subscription: str, subscription_id: int, type: SubscriptionType, floor: int, seeks: int = 0
     ) -> bool:
-        """Creates the cursor and returns whether a change must be stored, which is False if it already exists."""
+        """Creates the cursor.
+
+        Returns whether a change must be stored, which is not the case if the cursor already exists.
+        """
         found = self.cursors.get(subscription)
         if found is not None and (found.subscription_id, found.type) == (subscription_id, type):
             return False
@@ -480,7 +491,7 @@ class CursorTable:
         return to_store
 
     def set_outgoing(self, subscription: str, done: Sequence[Range], outgoing: OutgoingList) -> None:
-        """Acknowledges the published messages `done` and sets the next list.
+        """Acknowledges the scheduled messages `done`, which have been published, and sets the next list to publish.
 
         The caller may publish the new list only after this change is stored.
         """

@@ -1,12 +1,14 @@
 """A cursor's redelivery state: the delivery count and the delay of each message that was nacked or released.
 
+A consumer *releases* its unacknowledged messages when it closes or disconnects.
+
 Rules:
 
 1. Counts are bit-sliced: bitmap number p (a *plane*) contains the offsets whose count has bit p set, so a few bitmap
    operations update the counts of a whole batch. A message has a count from when it is first nacked or released until
    it is acknowledged.
 2. A nacked or released message is *delayed* until it is due and the change is stored. The next consumer therefore never
-   sees a count that a new owner of the shard would not know.
+   sees a delivery count that could be lost if this broker crashed.
 3. Due times are rounded up (`due_at`). Messages that failed together are therefore redelivered together, and a cursor
    has few distinct due times.
 
@@ -40,7 +42,7 @@ DELAYED_FEW = 10_000
 
 DUE_STEP_US = 100_000
 SUSPECT_COUNT = 2
-"""At or above this delivery count, a message whose last consumer was lost is treated as a possible poison message."""
+"""The delivery count from which a message is a possible poison message if its last consumer disconnected holding it."""
 
 PART_MESSAGES_MAX = 32_768
 """The maximum number of messages in one stored change. It bounds the size however scattered the offsets are."""
@@ -93,11 +95,12 @@ class Redeliveries:
     Attributes:
         delayed: All messages that may not be delivered yet.
         delays: The same messages by due time. The time 0 means as soon as the change is stored.
-        lost: The messages whose last consumer was lost while holding them.
+        lost: The messages whose last consumer disconnected while holding them.
         slots: The slots of the delayed messages in a key-ordered queue.
         time_us: The time at which the newest delay began.
         broker_is_full: Whether the broker has too many delayed messages, which makes DELAYED_FEW the limit.
-        _times: A heap of the keys of `delays`, including some stale keys. A schedule has thousands of keys.
+        _times: A heap of the keys of `delays`, including some stale keys. The cursor of a schedule topic has thousands
+            of keys.
         _unstored: The messages whose changes are waiting to be stored.
         _storing: The messages whose changes are being stored.
     """
@@ -198,7 +201,7 @@ class Redeliveries:
     def end_due(self, now_us: int) -> list[tuple[int, BitMap64]]:
         """Ends every expired delay, and returns the due times in ascending order with their messages.
 
-        This is for schedules, whose messages have no slots and may be delayed for longer than DELAY_MAX_US.
+        This is for schedule topics, whose messages have no slots and may be delayed for longer than DELAY_MAX_US.
         """
         ended, held = [], []
         while (due_us := self.first_us) is not None and due_us <= now_us:
@@ -260,7 +263,7 @@ class Redeliveries:
     def delayed_beyond(self, now_us: int) -> BitMap64:
         """Returns the messages that are not yet due.
 
-        This can differ from `delayed`, because delays are ended only while a consumer is connected.
+        This can differ from `delayed`, which still includes due messages while no consumer is connected.
         """
         return BitMap64.union(BitMap64(), *(offsets for due_us, offsets in self.delays.items() if due_us > now_us))
 

@@ -3,11 +3,12 @@
 A *schedule* is a companion topic that holds scheduled messages until they are due. The broker that owns its shard then
 publishes them to the target topic, one list at a time.
 
-1. A list is stored before any of its messages is published. The next list follows once all of those messages are stored
-   in their topic and acknowledged in this cursor. A new owner therefore finds the list and republishes the remainder.
-2. Each message has a number, which the target topic uses to deduplicate it. Numbers increase, and a list never starts
-   below the current time in microseconds. The clock therefore keeps numbers from being reused, even if the cursor that
-   holds the last number is lost.
+1. A list is stored before any of its messages is published. The next list is started only after all of those messages
+   are stored in the target topic and acknowledged in this cursor. A new owner therefore finds the list and republishes
+   the remainder.
+2. Each message has a sequence number, which the target topic uses to deduplicate it. Numbers increase, and a list never
+   starts below the current time in microseconds. The clock therefore keeps numbers from being reused, even if the
+   cursor that holds the last number is lost.
 
 Pure: this module does no I/O.
 """
@@ -38,7 +39,7 @@ class OutgoingList:
         return self.first_number + len(self.offsets)
 
     def followed_by(self, offsets: Sequence[int], now_us: int, *, to_itself: bool = False) -> OutgoingList:
-        """Returns the list that follows this list."""
+        """Returns the next list, whose sequence numbers follow those of this list."""
         return OutgoingList(max(self.next_number, now_us), tuple(offsets), to_itself)
 
     def behind(self, number: int) -> OutgoingList:

@@ -4,12 +4,13 @@ Rules:
 
 1. The segments of a shard are contiguous and do not overlap. Every closed segment holds messages. Only the last segment
    may be open, and it may be empty.
-2. The shard record lists the newest segments. When SEGMENTS_PER_PAGE closed segments precede the last two, they are
-   moved into a *page*, a separate metadata record that only trimming changes. The last two segments stay in the shard
-   record, and at least one of them is closed, so the end of the log can be determined without reading a page.
+2. The shard record lists the newest segments. Older segments are listed in *pages*, which are separate metadata records
+   that only trimming changes. A page is created whenever the shard record lists SEGMENTS_PER_PAGE closed segments
+   before its last two. The last two segments stay in the shard record, and at least one of them is closed, so the end
+   of the log can be determined without reading a page.
 3. The chain begins at the record's `start_offset`, which is the first offset of the oldest segment. If there is no
-   segment, this is also the end of the log. The log itself begins earlier if it has segments that are only in
-   the object store.
+   segment, this is also the end of the log. Segments that are only in the object store are not part of the chain, so
+   the log may begin before the chain does.
 
 Pure: this module does no I/O.
 """
@@ -32,7 +33,7 @@ TRIM_SEGMENTS_MAX = 16
 PAGES_CACHED_MAX = 8
 SEGMENT_BYTES_CEILING = 2 << 30
 RETAINED_PARTS = 256
-"""A long log is kept in about this many segments."""
+"""The segment size grows with the log, so that a long log has about this many segments."""
 
 Pages = tuple[tuple[int, tuple[Segment, ...]], ...]
 
@@ -115,7 +116,9 @@ class Chain:
         return self._pages.get(record.first_page) or PageNeeded(record.first_page)
 
     def sized_at(self, offset: int) -> Segment | PageNeeded | None:
-        """Like `segment_at`, but first requests every page whose size is unknown, so that `bytes_above` can use it."""
+        """Like `segment_at`, but first raises PageNeeded for every page whose size is unknown, so that `bytes_above`
+        can use it.
+        """
         pages = range(self._record.first_page, self._record.first_page + self._record.pages)
         unread = next((page for page in pages if page not in self._page_bytes), None)
         return self.segment_at(offset) if unread is None else PageNeeded(unread)
@@ -181,7 +184,7 @@ def _last_of(segments: Sequence[Segment], holds: Callable[[Segment], bool]) -> S
 
 
 def _bytes_above(segments: Sequence[Segment], offset: int) -> int:
-    """The bytes of closed segments above the offset."""
+    """Returns the bytes of the closed segments above the offset."""
     above = sum(segment.bytes for segment in segments if segment.first_offset >= offset)
     for segment in segments:
         if segment.first_offset < offset < segment.end_offset:
@@ -313,8 +316,8 @@ class OpenSegment(NamedTuple):
     """The state of the ledger that is being appended to.
 
     Attributes:
-        exhausted: Whether the ledger has so many fragments that it has to end.
-        asked: Whether trimming or a drain has requested that the ledger end.
+        exhausted: Whether the ledger has changed its bookies so often that it has to end.
+        asked: Whether trimming or the draining of a bookie has requested that the ledger end.
         waiting: Whether messages are queued or in flight.
     """
 

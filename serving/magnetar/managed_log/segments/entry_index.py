@@ -60,7 +60,10 @@ class EntryIndex:
             self._recent.popitem(last=False)
 
     def with_offset(self, offset: int, end_entry: int) -> Bracket:
-        """Brackets the last entry that begins at or before the offset, among the entries 0..end_entry-1."""
+        """Returns the range that contains the last entry that begins at or before the offset.
+
+        Only ids below `end_entry` are considered.
+        """
         known = self._recent.get(offset)
         if known is not None and known < end_entry:
             return Bracket(known, known + 1)
@@ -71,7 +74,10 @@ class EntryIndex:
         return Bracket(low, self._ids[at] if at < len(self._ids) else end_entry)
 
     def since(self, time_us: int, end_entry: int) -> Bracket:
-        """Brackets the first entry published at or after the time. The id `end_entry` stands for no such entry."""
+        """Returns the range that contains the first entry published at or after the time.
+
+        The id `end_entry` means that there is no such entry.
+        """
         at = bisect_left(self._times, time_us)
         low = self._ids[at - 1] if at else 0
         return Bracket(low, (self._ids[at] if at < len(self._ids) else end_entry) + 1)

@@ -3,10 +3,10 @@
 1. Messages that a subscription has not acknowledged are retained.
 2. `retention_us` and `retention_bytes` retain messages even after all subscriptions have acknowledged them. If both are
    set, a message is dropped when it is too old or when `retention_bytes` of data follow it.
-3. If there is no subscription, no message is acknowledged. Each message is retained for `unsubscribed_us`, or for the
-   TTL if that is shorter, and beyond that for as long as the retention rules require. `retention_bytes` also limits
-   these messages.
-4. Messages that were deleted by request are dropped regardless of the retention rules.
+3. If there is no subscription, nothing acknowledges messages. Each message is then retained for `unsubscribed_us`, or
+   for the TTL if that is shorter. If rule 2 retains the message for longer, rule 2 applies. `retention_bytes` limits
+   the size of the log in this case too.
+4. Messages that were deleted by request (Kafka's DeleteRecords) are dropped regardless of the retention rules.
 5. Only whole segments are dropped, so up to one extra segment is retained.
 
 Pure: this module does no I/O.
@@ -43,7 +43,8 @@ class RetentionRules:
 
     Attributes:
         exact_retention: Whether `retention_us` limits the age of messages even if there is no subscription.
-        offload_after_us: See `TieringPolicy`, also for the fields that follow. None means never.
+        offload_after_us: The age at which segments are uploaded. `TieringPolicy` describes this field and the fields
+            that follow. None means never.
     """
 
     retention_us: int = 0

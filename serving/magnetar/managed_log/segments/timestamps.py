@@ -1,4 +1,4 @@
-"""Tracks bounds for the timestamps in the open segment, with which a search by timestamp skips most of a log.
+"""Tracks bounds for the timestamps in the open segment. A search by timestamp uses the bounds to skip segments.
 
 A message's timestamp is its event time, or its publish time if it has none. A Kafka batch has its largest timestamp in
 its header, which the Kafka port has verified. A native batch has to be decoded to find its timestamps, so native
@@ -72,7 +72,9 @@ def bounds_of_entries(payloads: Iterable[memoryview]) -> TimestampBounds:
 
 
 def batch_timestamps(batch: EntryBatch, publish_time_ms: int, wanted: int) -> list[int]:
-    """Returns the timestamps that Kafka clients see in a batch, or an upper bound for each if none reaches `wanted`.
+    """Returns the timestamp that Kafka clients see for each message of a batch.
+
+    If all timestamps are below `wanted`, the result may contain an upper bound for them instead.
 
     The maximum timestamp in a Kafka header is used only if the records cannot be decoded, because earlier releases
     stored whatever the client put there.
@@ -88,11 +90,13 @@ def batch_timestamps(batch: EntryBatch, publish_time_ms: int, wanted: int) -> li
                 data = decompress_records(header.codec, records[RECORDS_HEADER_SIZE:], BODY_BYTES_MAX)
                 if (largest := header.first_timestamp + largest_timestamp_delta(data, header.count)) < wanted:
                     return [largest] * batch.count
-                # Event times cannot be used here, because they omit timestamps that are not valid dates.
+                # Use the records' own timestamps. Their decoded event times omit any timestamp that is not a valid
+                # date.
                 return [header.first_timestamp + delta for delta in timestamp_deltas(data, header.count)]
         times = BatchBody(batch.batch, parse_header(batch.batch, check=False), selection=batch.selection).event_times
     except MalformedBatch:
-        return [fallback] * batch.count  # The consumer that fetches the batch will get the error.
+        # The search does not fail on a malformed batch. The consumer that fetches the batch will get the error.
+        return [fallback] * batch.count
     if times is None:
         return [publish_time_ms] * batch.count
     return [publish_time_ms if time_us is None else time_us // 1000 for time_us in times]

@@ -2,9 +2,9 @@
 
 A dispatcher is a state machine that `DispatchTask` drives in a loop:
 
-1. The caller reports events by calling methods: a consumer attaches or detaches, grants credit or acknowledges, a read
-   completes, or the cursor is moved. The dispatcher only reads the cursor (the stored record of what is acknowledged),
-   so the caller must update the cursor before it calls `acked`.
+1. The caller reports events by calling methods: a consumer attaches or detaches, grants credit (asks for more messages)
+   or acknowledges, a read completes, or the cursor is moved. The dispatcher only reads the cursor (the stored record of
+   what is acknowledged), so the caller must update the cursor before it calls `acked`.
 2. The caller runs one *pass* by calling `dispatch()`, which returns effects: deliveries, at most one read of the log,
    and notices for consumers. The dispatcher already counts these effects as done, so the caller must carry out all of
    them, in order.
@@ -15,8 +15,8 @@ delivered when the scan reaches it, or that a consumer returns later, is remembe
 needed. Every offset is therefore in exactly one of these states:
 
 - Acknowledged: the cursor has recorded its acknowledgement.
-- Not examined: at or above `position`. As the one exception, such a message can also be pending, if a consumer received
-  it from the shard's previous owner and reported that when it attached.
+- Not examined: at or above `position`. The only exception is a message that a consumer received from the shard's
+  previous owner and reported when it attached. That message is pending even though the scan has not reached it.
 - Pending: delivered to exactly one consumer, which has not acknowledged or nacked it yet.
 - Waiting: below `position`, and due to be delivered or redelivered, lowest offset first.
 - Delayed: nacked by a consumer. It waits for its due time, and also until the nack is stored, because a crash would
@@ -58,7 +58,7 @@ class CursorView(Protocol):
         """The number of subscription-wide seeks that the cursor has applied."""
 
     def next_unacked(self, offset: int, /) -> int:
-        """The first offset at or above this one that is not acknowledged."""
+        """Returns the first unacknowledged offset at or above the given offset."""
 
     def unacked_selection(self, first_offset: int, count: int, /) -> bytes | None:
         """Returns a selection of the unacknowledged offsets in the range, or None if all are acknowledged."""
@@ -68,7 +68,7 @@ class LoadedBatch:
     """A batch that was read from the log, with the messages from `first_offset` to `end_offset - 1`.
 
     Attributes:
-        slots: The slot of each message. Only a key-ordered dispatcher sets this and the next two attributes.
+        slots: The slot (key hash) of each message. Only a key-ordered dispatcher sets this and the next two attributes.
         owners: For each message, the index of the consumer that its slot is assigned to.
         owners_of: The version of the slot assignment from which `owners` was computed.
     """
@@ -121,27 +121,30 @@ class Read(NamedTuple):
 
 
 class CaughtUp(NamedTuple):
-    """Everything below `offset` was delivered, and nothing more is stored."""
+    """Effect: tell the consumer that everything below `offset` was delivered, and that no more messages are stored."""
 
     consumer: int
     offset: int
 
 
 class Activated(NamedTuple):
-    """A consumer on standby became the active one."""
+    """Effect: tell a standby consumer that it has become the active consumer."""
 
     consumer: int
     next_offset: int
 
 
 class Deactivated(NamedTuple):
-    """The active consumer is on standby from now on."""
+    """Effect: tell the active consumer that it is on standby from now on."""
 
     consumer: int
 
 
 class EndReached(NamedTuple):
-    """The shard is sealed and ends at `offset`. Every message was delivered to this consumer or is acknowledged."""
+    """Effect: tell the consumer that the shard is sealed and ends at `offset`.
+
+    Every message was delivered to this consumer or is acknowledged.
+    """
 
     consumer: int
     offset: int
@@ -152,7 +155,7 @@ Effect = Deliver | Read | Notice
 
 
 class WaitReason(Enum):
-    """Why nothing is being delivered.
+    """A reason why a subscription delivers nothing.
 
     Other programs depend on these values, because `magnetar why` prints them. The descriptions are in
     `subscriptions/explain.py`.
@@ -201,7 +204,10 @@ class Waiting(NamedTuple):
 
 
 class LoadedBatches:
-    """Batches by offset. Beyond LOADED_BYTES_MAX the oldest are dropped, but never those of the last load."""
+    """A cache of batches by offset.
+
+    Above LOADED_BYTES_MAX the oldest batches are dropped, but never the batches of the most recent read.
+    """
 
     __slots__ = ("_batches", "_firsts", "size_bytes")
 
@@ -214,7 +220,7 @@ class LoadedBatches:
         return len(self._batches)
 
     def find(self, offset: int) -> LoadedBatch | None:
-        """The batch that contains this offset, if it is loaded."""
+        """Returns the batch that contains this offset, or None if that batch is not loaded."""
         at = bisect_right(self._firsts, offset) - 1
         if at < 0:
             return None
@@ -305,7 +311,8 @@ class Dispatch:
             active. Reads and deliveries carry the epoch, so that those from before a restart can be discarded.
         reading: The read in progress. Its result is dropped if the cursor epoch changes before it completes.
         barred: A bit set of the slots (key hashes) that must not be delivered yet. After a split or merge, older
-            messages with the same keys may still be unacknowledged in the shard's ancestors, and those come first.
+            messages with the same keys may still be unacknowledged in the shard's ancestors, and must be consumed
+            first.
         is_consumed: Whether the shard is sealed and all its messages are durably acknowledged.
     """
 
@@ -368,7 +375,7 @@ class Dispatch:
         self._restart(offset)
 
     def bar(self, slots: int) -> None:
-        """Sets the slots, as a bit set, for which the shard's ancestors block ordered delivery."""
+        """Sets the slots that must not be delivered until the shard's ancestors are consumed, as a bit set."""
         self.barred = slots
 
     @property
@@ -410,7 +417,7 @@ class Dispatch:
         raise NotImplementedError
 
     def has_more(self, end_offset: int) -> bool:
-        """Whether something is left to deliver, and no read of it is in progress."""
+        """Returns whether messages are left to deliver and no read of them is in progress."""
         return self.reading is None and not self._at_end(end_offset)
 
     def check(self, end_offset: int) -> None:
@@ -441,11 +448,11 @@ class Dispatch:
         return self.position >= end_offset
 
     def _receivers(self) -> Iterable[DispatchConsumer]:
-        """The consumers that get messages."""
+        """Returns the consumers that may receive messages."""
         return self.consumers.values()
 
     def _finished(self, end_offset: int) -> Iterable[DispatchConsumer]:
-        """The consumers to which everything up to the end was delivered."""
+        """Returns the consumers that have received everything up to the end of the log."""
         return ()
 
     def _notify_caught_up(self, end_offset: int, effects: list[Effect]) -> None:
@@ -473,7 +480,7 @@ class Dispatch:
         self.position = max(self.position, min(self.cursor.next_unacked(self.position), end_offset))
 
     def _unacked(self, batch: LoadedBatch) -> int:
-        """Bits of the batch's messages that are not acknowledged."""
+        """Returns a bit set of the batch's unacknowledged messages."""
         selection = self.cursor.unacked_selection(batch.first_offset, batch.count)
         if selection is None:
             return 0

@@ -33,8 +33,8 @@ class DispatchTask:
     Args:
         carry_out: Sends an effect to its consumer.
         trimmed: Called when the requested offset has been deleted from the log.
-        passed: Called with the offsets of messages to skip, because no bookie has them or because they are meant only
-            for another subscription.
+        passed: Called with the offsets of messages to skip, either because no bookie has them or because they are dead
+            letters that were republished for another subscription only.
         failed: Called when the task has failed.
 
     Attributes:
@@ -65,7 +65,7 @@ class DispatchTask:
         self._task: asyncio.Task[None] | None = None
 
     def start(self) -> None:
-        """Starts the task, which follows the log from now on."""
+        """Starts the task, which from now on delivers new messages as they are appended to the log."""
         if self._task is None:
             self._log.on_end.append(self.wake)
             self._task = asyncio.create_task(self._run(), name=f"dispatch shard {self._log.shard_id}")
@@ -102,7 +102,9 @@ class DispatchTask:
                     await self._woken.wait()
                 await asyncio.sleep(0)
         except LogReleased:
-            return  # Nothing has to be reported here, because a released shard notifies its consumers itself.
+            # Nothing has to be reported here. When the broker gives up a shard, the shard itself notifies its
+            # consumers.
+            return
         except Exception:
             log.exception("dispatch failed", shard=self._log.shard_id)
             reason = common_pb2.ERROR_REASON_INTERNAL
@@ -138,13 +140,14 @@ class DispatchTask:
             core.read_failed(read)
             self.problem = str(error)
             log.warning("read failed", shard=self._log.shard_id, offset=read.offset, problem=self.problem)
-            if is_last_try and isinstance(error, ArchiveDamaged):  # Damage in transit would have passed by now.
+            # If the data had only been corrupted in transit, one of the retries would have succeeded.
+            if is_last_try and isinstance(error, ArchiveDamaged):
                 self._failed(RpcError(common_pb2.ERROR_REASON_ARCHIVE_DAMAGED, self.problem))
         else:
             self.problem = ""
-            # A cached read does not suspend, so yield to other tasks here. They may fill the buffer that this read was
-            # meant for. Without the capacity check that follows, thousands of consumers could each keep batches that
-            # cannot be delivered.
+            # A cached read does not suspend, so yield to other tasks here. Those tasks may fill the outgoing buffer of
+            # the consumer that this read was for. Without the capacity check that follows, thousands of consumers could
+            # each keep batches that cannot be delivered.
             await asyncio.sleep(0)
             if not entries[0].batches:
                 core.read_failed(read)

@@ -13,7 +13,7 @@ from typing import Protocol
 
 CREDIT_MESSAGES_MAX = (1 << 31) - 1
 CREDIT_BYTES_MAX = (1 << 47) - 1
-"""The most unused credit that a handle may have."""
+"""The maximum unused credit of one consumer."""
 
 CONSUMER_UNACKED_MAX = 50_000
 """Maximum number of unacknowledged messages per consumer of a queue subscription, in one shard."""
@@ -22,11 +22,13 @@ SUBSCRIPTION_UNACKED_MAX = 200_000
 """Maximum number of unacknowledged messages across all consumers of a subscription, in one shard."""
 
 TIME_SLICE_MESSAGES_MAX = 10_000
-"""Maximum number of messages that a queue consumer receives before the next one is served, whatever its credit."""
+"""Maximum number of messages that a queue consumer receives before the next consumer is served, however much credit it
+has.
+"""
 
 
 class InvalidCredit(ValueError):
-    """The credit is empty or negative, or exceeds the maximum of a handle."""
+    """The credit is empty or negative, or exceeds the maximum for one consumer."""
 
 
 class Credits:
@@ -101,10 +103,11 @@ class Unpaced:
 
 
 def share(undelivered: int, consumers: int) -> int:
-    """Returns how many messages each consumer receives per time slice: an equal share of the undelivered messages.
+    """Returns the size of a *time slice*: how many messages a consumer receives before the next consumer is served.
 
-    With a long backlog, a share consists of whole batches, so each batch is sent only once. The last messages are
-    spread across all consumers.
+    A time slice is an equal share of the undelivered messages. With a long backlog, a share consists of whole batches,
+    so each batch is sent only once. With a short backlog, shares are small, so the messages are spread across all
+    consumers.
     """
     return max(1, min(TIME_SLICE_MESSAGES_MAX, -(-undelivered // consumers)))
 

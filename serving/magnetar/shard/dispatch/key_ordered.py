@@ -8,15 +8,17 @@ its slot. Rules:
    move.
 2. A slot is *draining* while some of its messages are pending at a consumer that it is not assigned to. No message of
    the slot is delivered until those messages are acknowledged or released.
-3. A message is held back if its slot is draining, if an earlier message of its slot is waiting, or if its consumer has
-   no *allowance* (it is out of credit or holds too many messages). These messages wait together with the messages to be
-   redelivered, and go out lowest offset first, each to the consumer of its slot. The next message delivered from a slot
-   is therefore always its earliest unacknowledged message.
-4. A delayed message causes later messages of its slot to be withheld. Its slot is stored with the delay, so a new owner
-   need not read the message first. Only messages that were nacked before their slot was known have to be read. Messages
-   withheld behind a delay are kept apart from the waiting messages. Otherwise one failing key would soon reach the
-   limit on waiting messages (rule 6 below), which stops all keys.
-5. Slots that are blocked by the shard's ancestors are withheld in the same way, starting with their first message.
+3. A message has to wait in three cases: its slot is draining, an earlier message of its slot is waiting, or its
+   consumer has no *allowance* (the consumer is out of credit or holds too many messages). These messages are kept
+   together with the messages to be redelivered. All waiting messages are delivered lowest offset first, each to the
+   consumer of its slot. A slot's messages are therefore always delivered in offset order.
+4. A delayed message causes later messages of its slot to be withheld. The message's slot is stored with the delay, so a
+   new owner of the shard knows which slot to withhold without reading the message. The exception is a message that was
+   nacked before its slot was known, which the new owner has to read. Messages withheld behind a delay are kept apart
+   from the waiting messages. Otherwise one failing key would soon reach the limit on waiting messages (rule 6 below),
+   which stops all keys.
+5. After a split or merge, a slot is blocked until its older messages in the shard's ancestors are consumed. All
+   messages of such a slot are withheld.
 6. The dispatcher scans past blocked messages to find deliverable ones. This *look-ahead* stops when `look_ahead()`
    messages are waiting. Below that limit, no slot blocks another. So that one busy key cannot use up the limit, new
    messages are withheld if their slot already has `slot_waiting_max` waiting messages.
@@ -64,7 +66,10 @@ LOOK_AHEAD_STEP = 1_000
 """Minimum number of messages examined per step, even at the look-ahead limit. This avoids tiny deliveries."""
 
 WITHHELD_SPAN_MAX = 4_000_000
-"""How many offsets beyond the first withheld message are examined. This bounds the memory used by withheld messages."""
+"""The scan stops this many offsets after the first withheld message.
+
+This bounds the memory used by withheld messages.
+"""
 
 BLOCKED_PARTS_MAX = 40_000
 """A second bound on the memory used by withheld messages, for when ancestor shards block many slots.
@@ -78,8 +83,8 @@ SLOT_PART = 65_536
 DELAYED_READ_MAX = 1_000
 """Maximum number of delayed messages with an unknown slot that are read before delivery starts.
 
-More can exist only if the subscription was not key-ordered when they were nacked. In that case all delays end
-immediately instead.
+There can be more only if the subscription was not key-ordered when the messages were nacked. In that case the messages
+are not read, and all delays end immediately.
 """
 
 RELEASED_MAX = 1_000
@@ -98,7 +103,7 @@ class KeyOrderedDispatch(QueueDispatch):
         keyless: The delayed messages that are known to have no key.
         delayed_count: The number of delayed messages whose slot is known.
         limits: The per-slot limits of the consumers that have one.
-        busy: The slots whose messages are withheld until a consumer with a limit holds fewer of them.
+        busy: The slots whose messages are withheld because their consumer has reached its per-slot limit.
         withheld: By slot, the messages that are blocked by ancestors, or that follow a delayed or withheld message.
             They do not count as waiting, and some may already be acknowledged.
         withheld_from: A lower bound on the offsets of all withheld messages.
@@ -153,7 +158,8 @@ class KeyOrderedDispatch(QueueDispatch):
         super().rejoin(consumer, held)
         if consumer not in self.assignment.index:
             self.assignment.join(consumer)
-        self.limit_slots(consumer, 0)  # The consumer's next credit sets the limit again.
+        # Remove the per-slot limit. The consumer sends it again with its next credit grant.
+        self.limit_slots(consumer, 0)
         self._rebuild_indices()
 
     def limit_slots(self, consumer: int, messages_max: int) -> None:
@@ -205,7 +211,7 @@ class KeyOrderedDispatch(QueueDispatch):
         return pack_slots(offsets, {offset: self.slots[offset] for offset in offsets if offset not in self.unknown})
 
     def look_ahead(self) -> int:
-        """Number of waiting messages at which looking ahead stops."""
+        """Returns the number of waiting messages at which the look-ahead stops."""
         return min(LOOK_AHEAD_MAX, LOOK_AHEAD_PER_CONSUMER * max(1, len(self.consumers)))
 
     def _at_end(self, end_offset: int) -> bool:
@@ -275,13 +281,16 @@ class KeyOrderedDispatch(QueueDispatch):
             deliveries = self._deliver_new(batch)
             effects.extend(deliveries)
             bytes_max -= len(batch.data) * len(deliveries)
-            # `_deliver_new` holds back every message of a slot that has a delayed message. Those that precede the
+            # `_deliver_new` holds back every message of a slot that has a delayed message. Messages that precede the
             # delayed message need not wait, so deliver them now.
             if self.delayed:
                 bytes_max = self._deliver_ready(bytes_max, effects)
 
     def _deliver_ready(self, bytes_max: int, effects: list[Effect]) -> int:
-        """Delivers waiting messages in offset order, within each consumer's allowance. Returns the bytes left."""
+        """Delivers waiting messages in offset order, within each consumer's allowance.
+
+        Returns the bytes that the pass may still deliver.
+        """
         has_suspect: set[int] = set()
         while bytes_max > 0:
             able = [
@@ -321,7 +330,7 @@ class KeyOrderedDispatch(QueueDispatch):
         return bytes_max
 
     def _admit(self, consumer: DispatchConsumer, batch: LoadedBatch, bits: int) -> tuple[int, int]:
-        """Returns the messages to deliver to the consumer now, and those that were withheld because of its limit."""
+        """Returns the messages to deliver to the consumer now, and the messages that its per-slot limit withholds."""
         start, limit = batch.first_offset, self.limits.get(consumer.id)
         allowed = consumer.pacer.allow(max(min(self._allowance(consumer), bits.bit_count()), 0), batch.message_bytes)
         if limit is None:
@@ -332,7 +341,10 @@ class KeyOrderedDispatch(QueueDispatch):
         return chosen, excess
 
     def _may_look_ahead(self) -> bool:
-        """Returns whether no limit is reached and some consumer has allowance left but no ready messages."""
+        """Returns whether the scan should continue past blocked messages.
+
+        It continues if no look-ahead limit is reached and some consumer could receive messages but has none ready.
+        """
         if len(self.waiting) >= self.look_ahead() or self._gets_nothing_new or self._is_too_far():
             return False
         return any(not self.ready[c.id] and self._allowance(c) > 0 for c in self.consumers.values())
@@ -390,7 +402,7 @@ class KeyOrderedDispatch(QueueDispatch):
             batch.owners_of = self.assignment.version
 
     def _load_held_slots(self) -> bool:
-        """Whether the slots of all pending messages are known; if not, the next missing batch is requested."""
+        """Returns whether the slots of all pending messages are known. If not, requests the next missing batch."""
         while (offset := self.unknown.first()) >= 0:
             batch = self.batches.find(offset)
             if batch is None:
@@ -594,7 +606,7 @@ class KeyOrderedDispatch(QueueDispatch):
         return self.position - self.withheld_from >= span_max
 
     def _release_freed(self) -> None:
-        """Moves the first withheld messages of each freed slot to the waiting messages.
+        """Moves the first withheld messages of each slot in `freed` to the waiting messages.
 
         Messages stay withheld if their slot already has waiting messages, if an earlier message is delayed, or if the
         slot's consumer is at its limit.

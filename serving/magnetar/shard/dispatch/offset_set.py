@@ -23,12 +23,12 @@ _VALUES = bytes.maketrans(b"01", b"\0\1")
 
 
 def ones(count: int) -> int:
-    """`count` bits, all set."""
+    """Returns an integer whose lowest `count` bits are set."""
     return (1 << count) - 1
 
 
 def lowest(bits: int, count: int) -> int:
-    """The `count` lowest of the set bits, or all of them if there are fewer."""
+    """Returns the lowest `count` set bits, or all set bits if there are fewer."""
     if count <= 0:
         return 0
     if bits.bit_count() <= count:
@@ -44,12 +44,12 @@ def lowest(bits: int, count: int) -> int:
 
 
 def first_bit(bits: int) -> int:
-    """Index of the lowest set bit; -1 if there is none."""
+    """Returns the index of the lowest set bit, or -1 if no bit is set."""
     return (bits & -bits).bit_length() - 1
 
 
 def indices(bits: int) -> list[int]:
-    """Indices of the set bits, ascending."""
+    """Returns the indices of the set bits in ascending order."""
     if not bits:
         return []
     if bits & (bits + 1) == 0:
@@ -72,7 +72,7 @@ def pieces_of(ranges: Iterable[tuple[int, int]]) -> Iterable[tuple[int, int]]:
 
 
 class OffsetSet:
-    """A set of offsets. Ranges are half-open; bits are relative to the offset given with them."""
+    """A set of offsets. Ranges are half-open. In a pair (start, bits), bit i stands for the offset start + i."""
 
     __slots__ = ("_chunks", "_heap", "_size")
 
@@ -111,7 +111,10 @@ class OffsetSet:
         return -1
 
     def pieces(self) -> list[tuple[int, int]]:
-        """(start, bits) of every chunk, ascending. Starts are multiples of CHUNK, bits are never 0."""
+        """Returns (start, bits) for every chunk in ascending order.
+
+        `start` is a multiple of CHUNK, and `bits` is not 0.
+        """
         return [(number << _SHIFT, self._chunks[number]) for number in sorted(self._chunks)]
 
     def add(self, start: int, bits: int) -> None:
@@ -143,7 +146,7 @@ class OffsetSet:
         return removed
 
     def remove_range(self, start: int, end: int) -> int:
-        """Removes start <= offset < end. Returns how many offsets were in the set."""
+        """Removes the offsets with start <= offset < end. Returns how many of them were in the set."""
         before = self._size
         first, last = start >> _SHIFT, (end - 1) >> _SHIFT
         if last - first >= len(self._chunks):
@@ -162,7 +165,7 @@ class OffsetSet:
         return before - self._size
 
     def take_range(self, start: int, end: int) -> list[tuple[int, int]]:
-        """Removes start <= offset < end. Returns the removed offsets as ascending (start, bits) pairs."""
+        """Removes the offsets with start <= offset < end. Returns them as ascending (start, bits) pairs."""
         taken = []
         for piece, bits in self.pieces_between(start, end):
             self.remove(piece, bits)
@@ -170,7 +173,7 @@ class OffsetSet:
         return taken
 
     def window(self, start: int, count: int) -> int:
-        """Bits of the members in start <= offset < start + count."""
+        """Returns a bit set of the members with start <= offset < start + count."""
         chunks = self._chunks
         number, within = start >> _SHIFT, start & _WITHIN
         bits = chunks.get(number, 0) >> within
@@ -195,7 +198,7 @@ class OffsetSet:
         assert set(self._chunks) <= set(self._heap)
 
     def pieces_between(self, start: int, end: int) -> list[tuple[int, int]]:
-        """(start, bits) of the members in start <= offset < end, ascending."""
+        """Returns the members with start <= offset < end as ascending (start, bits) pairs."""
         first, last = start >> _SHIFT, (end - 1) >> _SHIFT
         if last - first >= len(self._chunks):
             numbers = sorted(number for number in self._chunks if first <= number <= last)

@@ -28,12 +28,12 @@ from magnetar.shard.dispatch.offset_set import CHUNK, OffsetSet, first_bit, indi
 from magnetar.shard.dispatch.round_robin import RoundRobin
 
 RANGE_IN_BITS_MAX = 16 * CHUNK
-"""Acknowledged ranges up to this length are joined and handled as bitmaps, longer ones separately as ranges."""
+"""Acknowledged ranges up to this length are merged into bitmaps. Longer ranges are handled one by one."""
 
 DUE_AT_ONCE_MAX = 10_000
 """Delayed messages stay delayed, even if due, while this many messages are waiting.
 
-An isolated offset takes far more memory in the waiting set than in the cursor.
+This saves memory: scattered offsets take far more space in the set of waiting messages than in the cursor.
 """
 
 
@@ -51,12 +51,12 @@ class QueueCursor(CursorView, Protocol):
 class QueueDispatch(Dispatch):
     """Delivers messages to the consumers that have credit, in rotation, giving each an equal share of the backlog.
 
-    If two consumers disconnect while holding a message, the broker treats it as a possible poison message, called a
-    *suspect*. A consumer initially receives only one suspect, because harmless messages that were prefetched along with
-    a poison message become suspects too, and must be tried separately from it. Suspects keep their place in the
-    delivery order, so the messages behind the next suspect also wait. The longer a consumer survives, the more suspects
-    it may hold. With a fixed limit of one, a consumer that collects several messages before acknowledging them would
-    wait forever.
+    If two consumers, one after the other, disconnect while holding a message, the broker treats it as a possible poison
+    message, called a *suspect*. Harmless messages that were prefetched along with a poison message become suspects too.
+    To separate them from the poison message, a consumer initially receives only one suspect at a time. Suspects keep
+    their place in the delivery order, so while a suspect has to wait, the messages behind it wait too. The longer a
+    consumer stays connected, the more suspects it may hold. With a fixed limit of one, a consumer that collects several
+    messages before acknowledging them would wait forever.
 
     Redeliveries go first, lowest offset first. `RoundRobin` keeps the order of the consumers. A pass never iterates
     over all consumers, because there may be thousands.
@@ -86,8 +86,8 @@ class QueueDispatch(Dispatch):
         """Attaches a consumer.
 
         Args:
-            held: The offsets that were delivered to this consumer earlier. It keeps any that are not pending at another
-                consumer.
+            held: The offsets that were delivered to this consumer earlier. The consumer keeps those that are not
+                pending at another consumer.
         """
         assert consumer not in self.consumers
         state = self.consumers[consumer] = DispatchConsumer(consumer)
@@ -119,7 +119,10 @@ class QueueDispatch(Dispatch):
         self._changed.add(consumer)
 
     def rejoin(self, consumer: int, held: Sequence[tuple[int, int]]) -> None:
-        """Reconnects a consumer, with no credit. Pending messages not in `held` never arrived and are redelivered."""
+        """Reconnects a consumer, with no credit.
+
+        Pending messages that are not in `held` never reached the consumer, and are redelivered.
+        """
         state = self.consumers[consumer]
         state.is_lost = state.paused = state.caught_up = state.at_end = False
         state.credits = Credits()
@@ -175,7 +178,7 @@ class QueueDispatch(Dispatch):
         return before - self.unacked
 
     def pending_among(self, consumer: int, ranges: Iterable[tuple[int, int]]) -> BitMap64:
-        """Which of these offsets are pending at the consumer."""
+        """Returns which of these offsets are pending at the consumer."""
         pending = self.consumers[consumer].pending
         return BitMap64(
             piece + index
@@ -197,7 +200,7 @@ class QueueDispatch(Dispatch):
         return [(offset, offset + 1) for offset in sorted(state.suspects)] if self._has_suspect(state) else []
 
     def trust(self) -> bool:
-        """Doubles the suspect limit of consumers that have survived with suspects.
+        """Doubles the suspect limit of each consumer that has stayed connected while holding suspects.
 
         Returns whether any such consumer exists.
         """
@@ -207,7 +210,7 @@ class QueueDispatch(Dispatch):
         return bool(tried)
 
     def slots_of(self, offsets: BitMap64) -> bytes:
-        """Returns what a new owner must know about these messages to keep key order. See CursorRedelivery."""
+        """Returns the slots of these messages for `CursorRedelivery.slots`. Only a key-ordered queue has any."""
         return b""
 
     def limit_slots(self, consumer: int, messages_max: int) -> None:
@@ -223,7 +226,10 @@ class QueueDispatch(Dispatch):
             self._due(*self.cursor.returned.take_due(now_us, capacity))
 
     def end_delays_of(self, held: Iterable[tuple[int, int]], now_us: int) -> None:
-        """Ends the delays of messages that an attaching consumer holds. The former owner delivered them when due."""
+        """Ends the expired delays of messages that an attaching consumer holds.
+
+        The shard's former owner already delivered these messages when their delays expired.
+        """
         offsets = BitMap64()
         for start, end in held:
             offsets.add_range(start, end)
@@ -309,8 +315,8 @@ class QueueDispatch(Dispatch):
     def _gets_nothing_new(self) -> bool:
         """Whether new messages are held back because too many messages are delayed.
 
-        Messages before the last delayed one do not count as new, even if a newly created dispatcher has not examined
-        them yet.
+        A message counts as new only if it follows the last delayed message. This matters for a newly created
+        dispatcher, whose scan has not reached that message yet.
         """
         returned = self.cursor.returned
         return returned.is_full and self.position > returned.delayed.max()
@@ -360,7 +366,9 @@ class QueueDispatch(Dispatch):
             state.suspects.update(start + index for index in self.cursor.returned.suspects(start, bits))
 
     def _may_get(self, consumer: DispatchConsumer) -> bool:
-        """Returns whether the consumer has an allowance, ignoring the subscription-wide unacknowledged limit."""
+        """Returns whether the consumer may receive messages, ignoring the subscription's limit on unacknowledged
+        messages.
+        """
         if consumer.paused or consumer.pacer.is_waiting:
             return False
         return consumer.credits.open and len(consumer.pending) < CONSUMER_UNACKED_MAX
@@ -432,9 +440,9 @@ class QueueDispatch(Dispatch):
     ) -> Deliver | None:
         """Delivers the next messages from one batch, at most `allowed` of them.
 
-        The consumer receives the `left` messages that remain in its time slice, or all of the batch's deliverable
-        messages if they fit into a full time slice of `time_slice` messages. Returns None if nothing is left or the
-        batch must be read first.
+        Normally the consumer receives the `left` messages that remain in its time slice. If the batch has at most
+        `time_slice` deliverable messages, the consumer receives all of them, so that the batch is not sent twice.
+        Returns None if nothing is left or the batch must be read first.
         """
         while (offset := self.waiting.first()) >= 0:
             batch = self.batches.find(offset)
@@ -563,5 +571,5 @@ class QueueDispatch(Dispatch):
 
 
 def lowest_below(bits: int, count: int) -> int:
-    """The bits with an index below count."""
+    """Returns the bits whose index is below `count`."""
     return bits & ones(count) if count > 0 else 0

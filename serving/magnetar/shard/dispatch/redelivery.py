@@ -18,7 +18,7 @@ it are delivered in the meantime.
 """
 
 TRUSTED_AFTER_S = 10.0
-"""How long a consumer must survive while holding suspects before its suspect limit is doubled."""
+"""How long a consumer must stay connected while holding suspects before its suspect limit is doubled."""
 
 DELAYS_CHECKED_S = (0.1, 1.0)
 """Minimum and maximum interval between clock checks while messages are delayed.
@@ -55,7 +55,7 @@ class RedeliveryQueue:
 
     Args:
         task: The dispatch task that redelivers the messages.
-        on_returned: Called with a cause and a count when messages that count as delivered come back unacknowledged.
+        on_returned: Called with a cause and a count when a consumer returns messages that its application had received.
         is_sought: Returns whether a seek is being stored. Nacks are not counted or delayed during that time.
     """
 
@@ -133,14 +133,14 @@ class RedeliveryQueue:
         core.end_delays(now_us)
         self._task.wake()
         if (first_us := self._cursor.returned.first_us) is not None:
-            # The timer is also set for messages that are already due, because each call releases only a limited number
-            # of them.
+            # The timer is set even if messages are already due, because each call redelivers only a limited number of
+            # them.
             least, most = DELAYS_CHECKED_S
             wait_s = min(max((first_us - now_us) / 1e6, least), most)
             self._delay_timer = asyncio.get_running_loop().call_later(wait_s, self.end_delays)
 
     def watch_suspects(self) -> None:
-        """Starts the timer that raises the suspect limit of consumers that survive while holding suspects."""
+        """Starts the timer that raises the suspect limit of consumers that stay connected while holding suspects."""
         if self._trust_timer is None and self._cursor.returned.lost:
             self._trust_timer = asyncio.get_running_loop().call_later(TRUSTED_AFTER_S, self._trust_consumers)
 

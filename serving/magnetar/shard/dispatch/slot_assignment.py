@@ -34,12 +34,12 @@ ONLY = [bytes(SET if byte == index else CLEAR for byte in range(256)) for index 
 
 
 def bits_of(digits: bytes | bytearray) -> int:
-    """The integer whose bit i is set where digit i is "1"."""
+    """Converts a string of binary digits to an integer whose bit i is set if digit i is "1"."""
     return int(digits[::-1], 2)
 
 
 def digits_of(slots: int) -> bytes:
-    """For each slot "1" if its bit is set, else "0"."""
+    """Converts a bit set of slots to one digit per slot: "1" if the slot's bit is set, and otherwise "0"."""
     return f"{slots:0{SLOTS}b}"[::-1].encode()
 
 
@@ -109,7 +109,7 @@ class Assignment:
 
 
 class SlotIndex:
-    """Slots of the messages that are pending or waiting, in the same chunks as an OffsetSet."""
+    """Stores the slot of each pending or waiting message, in chunks with the same boundaries as an OffsetSet's."""
 
     def __init__(self) -> None:
         self._chunks: dict[int, array[int]] = {}

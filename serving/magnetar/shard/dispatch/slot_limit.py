@@ -1,9 +1,9 @@
 """Limits how many unacknowledged messages of one slot a key-ordered consumer holds.
 
-A slot is the 16-bit hash of a message key. A client-side worker handles the messages of a slot one at a time. Without a
-limit, one busy key would fill the worker's buffer, and the worker's idle handlers would never see the other keys. Only
-consumers that ask for a limit have one, because a program that collects many messages before it acknowledges any would
-otherwise wait forever.
+A slot is the 16-bit hash of a message key. A key-ordered worker of the client library runs many handlers concurrently,
+but handles the messages of one slot one at a time. Without a limit, one busy key would fill the worker's buffer, and
+its idle handlers would never get messages with other keys. Only consumers that ask for a limit have one, because a
+program that collects many messages before it acknowledges any would otherwise wait forever.
 
 Pure: this module does no I/O.
 """

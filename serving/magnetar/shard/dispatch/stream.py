@@ -29,7 +29,8 @@ class StreamDispatch(Dispatch):
 
     After a split or merge, the shard is blocked until the messages in its ancestor shards are acknowledged. During that
     time a consumer is eligible only if it has *followed* the ancestors, meaning that it has itself read all of them to
-    their ends. It must have done so since the last seek: its seek count must equal that of this shard's cursor.
+    their ends. Such a consumer already has all older messages, so it preserves their order. A seek invalidates this, so
+    the consumer's seek count must equal the seek count of this shard's cursor.
 
     Attributes:
         is_released: Whether the active consumer was asked to release the shard. It receives nothing more, and detaches
@@ -50,7 +51,8 @@ class StreamDispatch(Dispatch):
 
         Args:
             held: The offsets that were delivered to this consumer earlier. They are not delivered to it again.
-            followed: The seek count under which the consumer read all ancestors to their ends, or None if it did not.
+            followed: The subscription's seek count at the time when the consumer read all ancestors to their ends, or
+                None if it has not read them.
         """
         assert consumer not in self.consumers
         state = DispatchConsumer(consumer)

@@ -76,7 +76,10 @@ class TenantShare:
             self._waiting -= 1
 
     def appended(self, pending: ByteBudget, size_bytes: int) -> None:
-        """Counts a batch until its shard, whose budget is `pending`, has stored everything that it has accepted."""
+        """Counts a batch towards the share until its shard has stored all batches accepted so far.
+
+        `pending` is the shard's budget of bytes that are accepted but not yet stored.
+        """
         self._expire()
         queued = _Queued(self, size_bytes + BATCH_COST_BYTES, self._loop.time() + COUNTED_S)
         self._queued.append(queued)

@@ -42,7 +42,8 @@ class Reservations:
     def reserve(self, messages: int, size_bytes: float, now_s: float) -> float:
         """Reserves tokens for a delivery. Returns 0 if it may be sent, and otherwise the time to wait before retrying.
 
-        A retry keeps its place in the queue even if the delivery has grown. `spend` then charges the difference.
+        A retry keeps the first reservation, and so its place among the waiting clients, even if the delivery has grown.
+        `spend` then charges the difference.
         """
         if self._charge is None:
             self._charge = self._top_up(messages, size_bytes, now_s)

@@ -10,7 +10,7 @@ from collections.abc import Callable
 class ByteBudget:
     """Limits bytes that are accepted but not yet stored.
 
-    `take` never waits, because the data is already in memory; call `capacity` before reading more.
+    `take` never waits, because the data is already in memory; await `capacity` before reading more data.
     """
 
     def __init__(self, limit_bytes: int) -> None:
@@ -61,7 +61,7 @@ class ByteBudget:
         self._holders -= 1
 
     def share(self, least_bytes: int, most_bytes: int) -> int:
-        """The bytes that each holder may use so that all together stay within the limit."""
+        """The bytes that each holder may use, so that all holders together stay within the limit."""
         return min(max(self._limit_bytes // max(self._holders, 1), least_bytes), most_bytes)
 
     async def capacity(self) -> None:

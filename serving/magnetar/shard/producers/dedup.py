@@ -4,8 +4,8 @@ Each shard has one table, rebuilt from its log.
 
 Each message has a sequence number, and the `previous` field of each batch holds the last sequence that its producer
 sent to the shard before that batch. A batch is *pushed* once it is queued in the log, and *persisted* once it is
-durable. An *opening* is one Open request of a producer. A named producer gets a higher *epoch* each time its name is
-registered.
+durable. A producer *opens* the shard before it sends batches, and again after each reconnect. Each such request is an
+*opening*. A named producer gets a higher *epoch* each time its name is registered.
 
 Rules:
 
@@ -15,13 +15,13 @@ Rules:
 3. Opening a producer is a barrier. From then on, batches from lower epochs and from earlier openings are rejected. The
    broker responds to the opening only when all of the producer's pushed batches are persisted. The response is
    therefore final: no batch that was sent earlier can be stored afterwards.
-4. The table at `covered_offset` is a function of the log below that offset. It is rebuilt from a snapshot and the
-   headers of the batches stored since, so the next owner recognises the same duplicates.
+4. The table's stored state depends only on the batches in the log, up to the offset `covered_offset`. It is rebuilt
+   from a snapshot and the headers of the batches stored since, so the next owner recognises the same duplicates.
 5. Producers that have been idle for a long time are forgotten, but never while a stream has them open or a batch is in
    flight. To continue a forgotten chain, a client must open the producer again.
 6. A shard created by a split or merge starts with the sequences that its ancestors stored for each producer (see
-   `inherited.py`). Clients receive these sequences when they open the producer, and do not resend them. Sequences that
-   the child shard stores itself supersede the inherited ones.
+   `inherited.py`). A client receives these sequences when it opens the producer, and does not resend the messages that
+   they cover. Sequences that the child shard stores itself supersede the inherited ones.
 
 Pure: this module does no I/O.
 """
@@ -63,8 +63,10 @@ class Verdict(Enum):
     FENCED = "fenced"
     """A higher epoch of this producer was opened."""
     SUPERSEDED = "superseded"
-    """The same epoch was opened again on another handle or stream. Unlike FENCED, this is not final, because an open
-    request that was delayed on a dead stream must not terminate the producer.
+    """The same epoch was opened again on another handle or stream.
+
+    Unlike FENCED, this is not final, and the client may open the producer again. The newer opening may be only a
+    delayed request from a connection that has since died, which must not terminate the producer.
     """
     MUST_OPEN = "must open"
 
@@ -73,7 +75,7 @@ _APPEND = Verdict.APPEND
 
 
 class ChainLink(Protocol):
-    """A batch's position in the chain, from its header."""
+    """A batch's sequence numbers and the last sequence of the producer's previous batch, from the batch's header."""
 
     @property
     def producer_id(self) -> bytes: ...
@@ -84,7 +86,7 @@ class ChainLink(Protocol):
 
 
 class StoredBatch(NamedTuple):
-    """Sequences first_sequence..last_sequence are stored at the offsets from first_offset on."""
+    """A stored batch: its first and last sequence, and the offset of its first message."""
 
     first_sequence: int
     last_sequence: int
@@ -278,9 +280,10 @@ class ProducerTable:
     def continue_from(self, parents: Iterable[ProducerTable]) -> None:
         """Takes over the opened epochs from the tables of the parent shards. Must be called before the first opening.
 
-        This applies when the broker that owned the parents has split or merged them and now serves this child. No other
-        broker owned the parents in between. A newer connection for a producer name was therefore either opened in the
-        parent tables, or has yet to open the child, which fences the older connection.
+        This applies when the broker that owned the parents has split or merged them and now serves this child. A table
+        normally has to check each epoch in the metadata store, in case a newer connection was opened on another broker.
+        Here no other broker owned the parents in between. A newer connection for a producer name was therefore either
+        opened in the parent tables, or has yet to open the child, and will fence the older connection when it does.
         """
         for parent in parents:
             for producer_id, producer in parent._producers.items():
@@ -394,7 +397,10 @@ class ProducerTable:
         self.covered_offset = end_offset
 
     def states(self) -> Iterator[ProducerState]:
-        """Every producer with batches stored here or in ancestors, as of `covered_offset` when this is called."""
+        """Returns the state of every producer that has batches in this shard or its ancestors.
+
+        The result reflects `covered_offset` at the time of the call.
+        """
         held = [
             (i, p.epoch, p.persisted, p.last_time_us, p.recent[:], p.stored_epoch, p.still_inherited())
             for i, p in self._producers.items()

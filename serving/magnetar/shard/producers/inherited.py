@@ -8,8 +8,8 @@ is the 16-bit hash of a message key.
 2. For each slot, the child takes the higher of the parent's own last sequence and the sequence that the parent
    inherited. Epochs are not compared: a restarted application resends its old sequences under a newer epoch, so a newer
    epoch does not imply a higher sequence.
-3. A single response to opening a producer therefore covers any number of splits and merges. The response is final,
-   because all ancestors are sealed.
+3. When a producer opens the child, the response therefore covers all ancestors, however many splits and merges have
+   happened. The inherited sequences never change, because all ancestors are sealed.
 
 Pure: this module does no I/O.
 """

@@ -17,8 +17,10 @@ from magnetar.catalog.policy import DEFAULT
 
 BUSY_BYTES_PER_S = 1_600_000
 BUSY_BATCHES_PER_S = 350
-"""A shard is sampled if it reaches either rate, which is a tenth of the rate that triggers a split. Both scale with
-`split_above`. Otherwise a shard that splits at a lower rate would have no sample of its busy keys.
+"""A shard is sampled if it reaches either of these rates, each a tenth of the rate that triggers a split.
+
+Both rates scale with the policy's `split_above`. Otherwise a shard that splits at a lower rate would have no sample of
+its busy keys.
 """
 
 WINDOW_US = 1_000_000
@@ -26,7 +28,7 @@ WINDOW_US = 1_000_000
 
 INTERVAL_US = 20_000
 SLOTS_PER_BATCH_MAX = 50
-"""How often a batch is sampled, and how many of its messages are used. This takes a thousandth of a broker's time."""
+"""How often a batch is sampled, and how many of its messages are used. Sampling takes about 0.1% of a broker's time."""
 
 SLOTS_KEPT = 4_096
 HALF_LIFE_US = 60 * 1_000_000
@@ -62,7 +64,7 @@ class SlotSample:
         self._weights: dict[int, float] = {}
         self._observations = 0
         self._unit_us = 0
-        """The time at which one byte had a weight of 1."""
+        """The reference time for weights. A byte stored at this time has a weight of 1, and later bytes weigh more."""
         self._began_us = 0
         self._bytes = self._batches = self._unsampled_bytes = 0
         self._next_us = 0

@@ -1,4 +1,4 @@
-"""The stored form of the producer table: chunks in the cursor ledger's snapshots.
+"""Encodes the producer table in chunks, which are stored with the snapshots of the shard's cursors.
 
 The producer table (`dedup.py`) holds the sequence numbers with which a shard detects duplicate batches.
 """
@@ -15,7 +15,7 @@ from magnetar.v1 import cursor_pb2
 CHUNK_BYTES_MAX = 64 * 1024
 
 UNNAMED_KEPT_US = 600 * 1_000_000
-"""Unnamed producers that have been idle this long may be omitted from a child's table if it would be too large."""
+"""Unnamed producers that have been idle this long may be omitted if a split or merge would create too large a table."""
 
 
 class DamagedProducerTable(ValueError):
@@ -76,7 +76,7 @@ def encoded_chunks(states: Iterable[ProducerState]) -> Iterator[bytes]:
 
 
 def decode_states(chunks: Iterable[bytes]) -> Iterator[ProducerState]:
-    """The states of all chunks. Raises DamagedProducerTable."""
+    """Decodes the producer states from all chunks. Raises DamagedProducerTable."""
     for data in chunks:
         try:
             chunk = cursor_pb2.ProducerTableChunk.FromString(data)

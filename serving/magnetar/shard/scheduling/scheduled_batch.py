@@ -20,7 +20,7 @@ BODY_BYTES_MAX = 16 << 20
 """Maximum size of a batch body. Clients send batches of 1 MiB, or a single message of up to 4 MiB."""
 
 DUE_MAX_US = 250_000_000_000_000_000
-"""The latest due time, in the year 9892. Later times would not fit into every representation."""
+"""The latest due time, in the year 9892. Later times would not fit into all of the date types that hold due times."""
 
 NO_SLOT = -1
 

@@ -5,9 +5,9 @@ A schedule topic holds the scheduled messages of another topic, the target, unti
 Each unacknowledged message of the shard is in exactly one of these states:
 
 - delayed: The cursor holds it until it is due or must be checked again.
-- listed: It is in the cursor's outgoing list and is being published.
+- listed: It is being published. Such messages are stored in the cursor, as the *outgoing list*.
 - due: Its delay is over, and it must be read in order to be published.
-- early: Its delay is over, but it only has to be checked again.
+- early: Its delay is over, but it is not due yet. It must be read again to learn its exact due time (a *recheck*).
 - new: It must be read because it has just arrived, or because a new owner does not know it yet.
 - ready: It has been read, is due, and is waiting for the next outgoing list.
 
@@ -19,8 +19,8 @@ Rules:
 2. A recheck is always scheduled well before the message is due, so rechecks are the least urgent work. The scheduler
    can therefore read due messages first, then new messages, and then early messages.
 3. Due messages are read in offset order, so messages with the same due time become ready in the order in which they
-   were sent. Messages that become due during a scan wait for the next scan. Otherwise they could starve the end of a
-   long log.
+   were sent. Messages that become due during a pass over the log wait for the next pass. Otherwise newly due messages
+   at low offsets could keep the pass from ever reaching the end of a long log.
 4. An outgoing list is sorted by slot, so that each shard of the target topic receives its part in one batch.
 
 Pure: this module does no I/O.
@@ -71,7 +71,7 @@ class ReadAt(NamedTuple):
 
 
 class PublishNext(NamedTuple):
-    """Store the list of these messages, then publish them."""
+    """Step: store the list of these messages, and then publish them."""
 
     messages: Sequence[ScheduledMessage]
 
@@ -97,9 +97,9 @@ class ScheduleCursor(Protocol):
 def look_at(now_us: int, due_us: int) -> int:
     """Returns when to reread a message that is not due yet: its due time rounded up, or an earlier time.
 
-    The cursor stores only this time. So that `first_due` can tell how urgent a recheck is, the last digits of an
-    earlier time encode the shortest possible interval between that time and the message's due time. The digits hold the
-    base-2 logarithm of that interval, measured in steps of DUE_STEP_US.
+    The cursor stores only the returned time, not the due time. But `first_due` needs to know how urgent a recheck is,
+    so an earlier time also encodes how soon after it the message can be due. An earlier time is a multiple of
+    DUE_STEP_US plus n microseconds, which means that the message is due at least DUE_STEP_US * 2^n later.
     """
     if due_us - now_us < EXACT_US:
         return -(-due_us // DUE_STEP_US) * DUE_STEP_US
@@ -232,7 +232,7 @@ class Scheduler:
         return self._cursor.returned.first_us
 
     def first_due_us(self) -> int | None:
-        """Returns the approximate due time of the oldest due message that is not listed yet, or None if none is."""
+        """Returns the approximate due time of the oldest due message that is not being published yet, or None."""
         due = [message.due_us for message in self._ready]
         due += [since for offsets, since in self._due_scans if offsets]
         return min(due, default=None)

@@ -1,8 +1,9 @@
 """Runs the scheduler for one shard of a schedule topic: reads its log and publishes the messages that are due.
 
-A message is acknowledged once its target topic has stored it. An owner that is being replaced may publish its outgoing
-list (the stored list of messages that it is about to publish) at the same time as the new owner. Both use the same
-sequence numbers, so the target topic stores each message only once. The old owner cannot store any further list.
+A message is acknowledged once its target topic has stored it. While the shard moves to another broker, the old owner
+may still publish its outgoing list (the stored list of messages that it is about to publish) at the same time as the
+new owner. Both use the same sequence numbers, so the target topic stores each message only once. The old owner is
+fenced, so it cannot store, and therefore cannot publish, any further list.
 """
 
 from __future__ import annotations
@@ -52,9 +53,11 @@ SCHEDULED_MAX = 1_000_000
 
 SPARSE = 10
 SPARSE_BYTES_MIN = 1 << 30
-"""Compaction thresholds. If the log from the first scheduled message onward exceeds SPARSE_BYTES_MIN and has more than
-SPARSE times as many messages as are still scheduled, the oldest scheduled messages are moved to the end of the log.
-They get new IDs, and messages with the same due time may change order.
+"""Thresholds for compacting the log, which cannot be trimmed beyond its oldest scheduled message.
+
+Compaction starts if the log from that message onward exceeds SPARSE_BYTES_MIN, and fewer than one in SPARSE of its
+messages are still scheduled. The oldest scheduled messages are then moved to the end of the log. They get new IDs, and
+messages with the same due time may change order.
 """
 
 EVER_US = 1 << 63
@@ -76,7 +79,7 @@ class ScheduleTarget(Protocol):
     async def publish(
         self, topic: str, producer: str, messages: Sequence[tuple[int, ScheduledMessage]]
     ) -> tuple[int, str] | None:
-        """Publishes each message under its sequence number.
+        """Publishes the messages with the given sequence numbers, which the target topic uses for deduplication.
 
         Failures other than a permanent rejection are retried until the call is cancelled.
 
@@ -168,7 +171,7 @@ class SchedulerTask:
         return max(0, now_us - min(due, default=now_us)) / 1e6
 
     def refused(self) -> dict[int, str]:
-        """Why messages could not be published, by their offset; at most REFUSED_MAX."""
+        """Returns the reasons why messages could not be published, by offset. At most REFUSED_MAX reasons are kept."""
         cursor = self._log.cursors.get(SCHEDULE_SUBSCRIPTION)
         return {o: why for o, why in self._refused.items() if cursor is not None and not cursor.is_acked(o)}
 
@@ -328,7 +331,7 @@ class SchedulerTask:
             self._postpone(BitMap64([left[number].offset]), problem)
             # Publishing continues only after the outgoing list has been stored without the rejected message. Otherwise
             # a new owner could find the old list and resend the rejected message after a message with a higher number.
-            # The target topic would treat the resent message as a duplicate, and it would be lost.
+            # The target topic would discard the resent message as a duplicate, and the message would be lost.
             outgoing = outgoing.behind(number)
             await shield(self._published([m for n, m in left.items() if n < number], outgoing))
             left = {n: m for n, m in left.items() if n > number}
@@ -371,5 +374,5 @@ class SchedulerTask:
             self._refused[offsets.min()] = problem
 
     def _acknowledge(self, offsets: Iterable[int]) -> None:
-        """Acknowledges lost messages so that they block nothing."""
+        """Acknowledges messages whose data is lost, so that they do not prevent trimming."""
         self._log.ack(SCHEDULE_SUBSCRIPTION, ranges=[(offset, offset + 1) for offset in offsets])

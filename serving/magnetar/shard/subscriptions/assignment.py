@@ -1,12 +1,14 @@
 """Assigns the shards of a stream subscription to its consumers, and decides when a shard moves.
 
-The owner of each shard decides for that shard alone. All owners see the same open shards and, after a short delay, the
-same consumers, so together they produce a balanced assignment without coordinating. While owners see different
-consumers, the assignment is briefly uneven. A shard still has only one active consumer, because only its owner decides.
+The owner of each shard decides for that shard alone. All owners see the same list of the topic's unsealed shards and,
+after a short delay, the same consumers, so together they produce a balanced assignment without coordinating. While
+owners see different consumers, the assignment is briefly uneven. A shard still has only one active consumer, because
+only its owner decides.
 
-If there are more consumers than shards, only the consumers that started first get a shard, so a new standby changes
-nothing. Each consumer reports its start time by its own clock, because every owner must see the same value. A wrong
-clock can cause an unnecessary move, but nothing worse.
+If there are more consumers than shards, only the consumers that started first get a shard, so starting another consumer
+moves no shard. Start times come from the consumers' own clocks. If each owner used the time at which a consumer
+connected to it, the owners could disagree about the order. A wrong clock can cause an unnecessary move, but nothing
+worse.
 
 A shard without an active consumer goes to the chosen consumer immediately. A shard that another consumer holds is moved
 only after the set of consumers has been stable:
@@ -37,8 +39,8 @@ _PRIME = (1 << 61) - 1
 def longest_running(started_us: Mapping[str, int], count: int) -> Collection[str]:
     """Returns the `count` consumers that started first.
 
-    Ties are broken in the same way as in `assigned`, so consumers that report no start time get the same shards from
-    brokers of every version.
+    Older clients report no start time, so they all tie. Ties are broken in the same way as in `assigned`, so that these
+    consumers get the same shards as from older brokers, which ignore start times.
     """
     if len(started_us) <= count:
         return started_us.keys()
@@ -59,7 +61,7 @@ def assigned(shards: Sequence[int], consumers: Collection[str]) -> Mapping[int, 
     return _assigned(tuple(shards), tuple(sorted(set(consumers))))
 
 
-@lru_cache(maxsize=64)  # Every shard of a topic requests the same assignment.
+@lru_cache(maxsize=64)  # Cached because every shard of a topic requests the same assignment.
 def _assigned(shards: tuple[int, ...], consumers: tuple[str, ...]) -> Mapping[int, str]:
     if not consumers:
         return {}
@@ -76,7 +78,8 @@ def _assigned(shards: tuple[int, ...], consumers: tuple[str, ...]) -> Mapping[in
         counts[name] += 1
         if counts[name] > least:
             more -= 1
-        # While some consumers may still get one extra shard, consumers with `least` shards remain candidates.
+        # Each consumer gets `least` shards, and `more` consumers get one extra. A consumer that has `least` shards
+        # remains a candidate only while extra shards are left.
         free = [one for one in free if counts[one] < least + (more > 0)]
     return chosen
 
@@ -102,6 +105,6 @@ class Settling:
 
     @property
     def settled_at(self) -> float:
-        """The time at which the shard may move, unless there is another change before then."""
+        """Returns the time at which the shard may move, unless there is another change before then."""
         is_busy = len(self._moved_at) == MOVES_MAX and self._changed_at - self._moved_at[0] < BUSY_S
         return self._changed_at + (BUSY_SETTLED_S if is_busy else SETTLED_S)

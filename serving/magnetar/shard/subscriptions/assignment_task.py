@@ -1,10 +1,11 @@
 """Moves a shard of a stream subscription to the consumer that `assignment.py` chooses.
 
 1. The shard's owner asks the active consumer to release the shard, and stops sending it messages.
-2. The consumer lets its application finish the messages it holds, closes its handle, and reopens it as a standby.
-3. Once the handle is closed, the chosen consumer becomes active and receives the unacknowledged messages.
-4. If the active consumer has not closed its handle shortly after its release timeout, the owner makes another consumer
-   active anyway.
+2. The consumer lets its application finish the messages it holds, detaches from the shard, and attaches again as a
+   standby.
+3. Once that consumer has detached, the chosen consumer becomes active and receives the unacknowledged messages.
+4. If the active consumer has not detached shortly after its release timeout has expired, the owner makes another
+   consumer active anyway.
 
 Sealed shards and shards that are waiting for their ancestors (see `lineage.py`) are not moved, because preserving key
 order across a split or merge takes precedence over balance. A shard also stays with a consumer that does not support
@@ -29,8 +30,9 @@ from magnetar.shard.dispatch.stream import StreamDispatch
 from magnetar.shard.subscriptions.assignment import Settling, assigned, longest_running
 
 FINISH_MS = 10_000
-"""The time that a consumer has to finish its application's messages from a shard that it is releasing, unless the
-consumer has set its own release timeout.
+"""How long a consumer's application may take to finish its messages when the consumer releases a shard.
+
+A consumer can set its own release timeout instead.
 """
 
 RELEASE_S = 15.0
@@ -60,7 +62,7 @@ class SharingPort(Protocol):
 
     @property
     def started_us(self) -> int:
-        """When the consumer was created, by its own clock, or 0 if its client does not say."""
+        """When the consumer was created, by its own clock, or 0 if its client does not report the time."""
 
     def release(self, within_ms: int) -> None:
         """Asks the consumer to finish its application's messages within this time and then give up the shard."""
@@ -105,7 +107,7 @@ class AssignmentTask:
             self._reading.cancel()
 
     def came_back(self, name: str) -> None:
-        """Records that this consumer was active when it lost the shard, so its application may still hold messages.
+        """Records that this consumer was active before it reconnected, so its application may still hold messages.
 
         After a change of owner, no consumer is active until the new owner has verified that the ancestor shards are
         fully consumed. This consumer then becomes active again.
@@ -156,7 +158,9 @@ class AssignmentTask:
         if active is None or not self._is_balanced_shard or self.core.consumers[active].credits.is_stopped:
             return
         if len(open_shards(layout)) == 1:
-            return  # Moving the only shard would balance nothing, whatever the consumers' clocks say.
+            # With only one shard, a move would not improve the balance, even if another consumer reports an earlier
+            # start time.
+            return
         port = self._ports[active]
         successor = self._assigned(layout, self._ready(list(self._ports)))
         if successor in ("", port.name) or not port.can_release:
@@ -179,7 +183,7 @@ class AssignmentTask:
         return [one for one in consumers if not self.core.consumers[one].credits.is_stopped]
 
     def _assigned(self, layout: TopicRecord, consumers: Sequence[int]) -> str:
-        """The name of the consumer that should have the shard; "" if that is not known."""
+        """Returns the name of the consumer that should have the shard, or "" if that is not known."""
         shards = open_shards(layout)
         started_us = {self._ports[consumer].name: self._ports[consumer].started_us for consumer in consumers}
         return assigned(shards, longest_running(started_us, len(shards))).get(self._log.shard_id, "")

@@ -1,12 +1,12 @@
 """The backlog quota of a shard: how many bytes its slowest subscription may leave unacknowledged.
 
-When the quota is reached, the policy decides what happens:
+When the quota is reached, the topic's policy selects one of two actions:
 
 - Producers are rejected until a tenth of the quota is free. This is decided for each batch, without reading the log.
-- Or subscriptions lose their oldest messages. This happens in a check that runs every few seconds.
+- Subscriptions lose their oldest messages. This happens in a check that runs every few seconds.
 
-The check also reads the parts of a backlog whose size is only estimated (`backlog_size.py`), if that backlog may be
-near the quota.
+The size of a backlog is partly an estimate (`backlog_size.py`). If a backlog may be near the quota, the periodic check
+reads the estimated parts from the log to learn their exact size.
 """
 
 from __future__ import annotations
@@ -83,7 +83,9 @@ class Quota:
         self._update()
         rules, backlogs, reads = self._rules, list(self._backlogs.values()), READS_PER_CHECK
         self._checks += 1
-        first = self._checks % max(1, len(backlogs))  # Rotate the order, because subscriptions share a read limit.
+        # Start with a different subscription each time. The reads of one check are limited, so the last subscriptions
+        # would otherwise never be measured.
+        first = self._checks % max(1, len(backlogs))
         lost: set[str] = set()
         for backlog in backlogs[first:] + backlogs[:first]:
             with suppress(ReadFailed, OffsetTrimmed):  # The next check tries again.

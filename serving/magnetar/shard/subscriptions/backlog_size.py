@@ -2,8 +2,8 @@
 
 The size of a message is its share of the log entry that stores it. A backlog is a list of spans of offsets. The size of
 a span is exact if the span was appended or read while the backlog was tracked. When some of its messages are
-acknowledged, the size becomes an estimate, because those messages may have been the largest or the smallest. Only exact
-sizes can justify dropping messages.
+acknowledged, the size becomes an estimate, because those messages may have been the largest or the smallest. The
+backlog quota drops messages only on the basis of exact sizes.
 
 Pure: this module does no I/O.
 """
@@ -148,7 +148,7 @@ class BacklogSize:
         return None
 
     def droppable_below(self, quota_bytes: int) -> int:
-        """Returns an offset below which no message fits into the quota together with all newer messages."""
+        """Returns an offset below which messages may be dropped, because keeping any of them would exceed the quota."""
         span = self.overflowing(quota_bytes)
         return 0 if span is None else self.cursor.next_unacked(span.begin) + 1
 

@@ -2,8 +2,9 @@
 
 1. While a topic's policy lets subscriptions expire, the owners of its shards write a last-used timestamp about once a
    day into the record of each subscription that has a consumer.
-2. The owner of the topic's first open shard deletes the subscriptions that have expired. Idle time counts from the
-   first timestamp, which that owner writes, so a new policy deletes nothing immediately.
+2. The owner of the topic's first unsealed shard deletes the subscriptions that have expired. That owner also gives a
+   timestamp to each subscription that has none, and idle time counts only from then. Turning on expiry therefore
+   deletes nothing immediately.
 3. A timestamp may be up to a day old. A subscription is therefore deleted up to a day later than the policy specifies,
    and never earlier.
 4. While the policy does not let subscriptions expire, no timestamps are written. A subscription that is used during

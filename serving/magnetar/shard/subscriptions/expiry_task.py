@@ -59,7 +59,7 @@ class UnusedSubscriptions:
         try:
             await self._classify(used, expire_us, now_us)
         except (RpcError, MetadataUnavailable):
-            self.used |= used  # The next call tries again.
+            self.used |= used  # Keep these subscriptions marked as used, so that the next call tries again.
             return
         if is_due:
             self._check_at, self._seen = loop_time + CHECK_INTERVAL_S, set()
@@ -68,7 +68,8 @@ class UnusedSubscriptions:
     async def _classify(self, used: set[str], expire_us: int, now_us: int) -> None:
         decides = first_open(await self._topics.get(self._topic)) == self._shard_id
         for record in await self._topics.subscriptions.all(self._topic):
-            is_used = record.name in used or record.name in self.used  # A consumer may have attached since.
+            # A consumer may have attached since the check began.
+            is_used = record.name in used or record.name in self.used
             after = evaluated(record, expire_us, now_us, is_used=is_used)
             if after == record or not (decides or is_used):
                 continue

@@ -1,7 +1,8 @@
 """Explains why a subscription's messages are not being delivered: causes, most likely first, each with a remedy.
 
-1. The owner of a shard reports *blockers*, each with a reason, the affected consumer and details. A blocker that
-   affects a single consumer counts only if no other consumer could receive the messages (see `blocking`).
+1. The owner of a shard reports *blockers*, each with a reason, the affected consumer and details. A blocker is a
+   condition that holds back messages. A condition that affects a single consumer is reported only if no other consumer
+   could receive the messages (see `blocking`).
 2. Any broker can combine the blockers of all shards (see `explain`), so that each cause is listed once with its total
    number of messages. A stream consumer is on standby if it is not active on any shard.
 3. Having everything acknowledged also counts as a cause, because it explains why a consumer receives nothing.
@@ -46,7 +47,10 @@ class Blocker:
 
 @dataclass(frozen=True, slots=True)
 class Explanation:
-    """One cause. `shard_id` is 0, or `consumer` is empty, if the cause affects several or none in particular."""
+    """One cause.
+
+    `shard_id` is 0 unless exactly one shard is affected, and `consumer` is empty unless one consumer is.
+    """
 
     code: str
     text: str
@@ -88,7 +92,7 @@ _WORDS = {
     ),
     WaitReason.ANCESTORS: (
         "parent shards must be consumed first to preserve key order: {detail}",
-        _PEEK + "` shows what is left there",
+        _PEEK + "` shows the messages that are left in them",
     ),
     WaitReason.SUBSCRIPTION_UNACKED: (
         "consumers hold {messages} without acknowledging them, which is the limit for a subscription",
@@ -105,7 +109,7 @@ _WORDS = {
     ),
     WaitReason.LOOK_AHEAD: (
         "the broker is holding back {messages} behind earlier messages with the same keys, which is the limit",
-        _PEEK + "` shows the earlier ones",
+        _PEEK + "` shows the earlier messages",
     ),
     WaitReason.CONSUMER_UNACKED: (
         "{consumers} received {messages} without acknowledging them, which is the limit for a consumer",
@@ -164,7 +168,7 @@ _WORDS = {
         "consumers dead-lettered {messages}, which can be redriven",
         "`magnetar read {topic} --output json` shows why; `magnetar topics redrive {topic}` publishes them",
     ),
-    WaitReason.SCHEDULED: ("{messages} in {topic} will be published when due", _PEEK + "` shows when that is"),
+    WaitReason.SCHEDULED: ("{messages} in {topic} will be published when due", _PEEK + "` shows when they are due"),
     WaitReason.NOTHING_PUBLISHED: (
         "nothing has been published since the subscription's start position",
         "`magnetar subscriptions seek {topic} {name} --to earliest` delivers what was published before: {messages}",
@@ -201,8 +205,8 @@ def is_stuck(blocking: Iterable[Waiting]) -> bool:
 def limited(blockers: Iterable[Blocker]) -> list[Blocker]:
     """Returns at most CONSUMERS_NAMED_MAX + 1 blockers per reason, ordered by descending message count.
 
-    The last blocker of a reason carries the total of all remaining ones. The limit is needed because a shard can have
-    10,000 consumers.
+    If a reason has more blockers, its last blocker in the result also counts the messages of the omitted blockers. The
+    limit is needed because a shard can have 10,000 consumers.
     """
     by_reason: dict[str, list[Blocker]] = {}
     for blocker in blockers:
@@ -295,7 +299,7 @@ def _words_of(reason: str) -> tuple[str, str]:
 
 
 def _listed(kind: str, names: Sequence[str]) -> str:
-    """("shard", ["3"]) -> "shard 3"; more of them -> "shards 3, 4 and others"."""
+    """Formats a list of names, such as "shard 3" or "shards 3, 4 and others"."""
     if len(names) <= 1:
         return f"{kind} {names[0]}" if names else ""
     shown = ", ".join(names[:CONSUMERS_NAMED_MAX])

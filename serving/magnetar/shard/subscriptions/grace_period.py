@@ -34,7 +34,8 @@ class GracePeriod:
     def expect(self, names: Iterable[str], until: float) -> None:
         """Sets the consumers that have not reconnected yet, and their deadline in event loop time.
 
-        A consumer without a name cannot be recognised when it reconnects, so in that case only the deadline applies.
+        A consumer without a name cannot be recognised when it reconnects, so if one is expected, the period lasts until
+        the deadline.
         """
         self._expected = dict.fromkeys(names)
         self._ends_at = until
@@ -63,12 +64,12 @@ class GracePeriod:
                 self.end()
 
     async def wait_to_attach(self, consumer: str, is_vacant: Callable[[], bool], *, stands_by: bool) -> None:
-        """Waits until this stream consumer may attach, which is after the consumer that was active on the former owner.
+        """Makes a stream consumer wait, so that the consumer that was active on the former owner can attach first.
 
         Args:
             is_vacant: Returns whether no consumer is attached.
-            stands_by: Whether a different consumer was the active one. If the former owner crashed, this is all that is
-                known about the active consumer.
+            stands_by: Whether this consumer reports that it was on standby, which implies that another consumer was
+                active. If the former owner crashed, this report is the only sign that an active consumer is expected.
         """
         active = next(iter(self._expected), None)
 

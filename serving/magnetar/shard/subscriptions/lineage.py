@@ -7,13 +7,14 @@ subscription's progress in a `Drained` record. A key-ordered queue waits per slo
 own slot (the 16-bit hash of its key).
 
 1. All ancestors count, not only the parents, because an empty intermediate shard says nothing about the shards before
-   it. Ancestors count for as long as they are in the layout, and a shard leaves the layout only after its parents.
-2. A record counts only if its `seeks` (the number of subscription-wide seeks applied) equals that of the cursor in the
-   shard itself. Otherwise, a seek that only one of the two shards has applied would let newer messages overtake older
-   ones. Without a record, the whole ancestor counts as unconsumed.
-3. A subscription that started at LATEST after an ancestor was sealed needs nothing from that ancestor, unless a record
-   with the same `seeks` says otherwise. The subscription therefore starts at the end of that ancestor, regardless of
-   clocks.
+   it. Ancestors count for as long as they are in the topic's layout (its list of shards), and a shard leaves the layout
+   only after its parents.
+2. Records and cursors both store `seeks`, the number of subscription-wide seeks that they reflect. An ancestor's record
+   counts only if its `seeks` equals that of this shard's cursor. Otherwise, a seek that only one of the two shards has
+   applied would let newer messages overtake older ones. Without a record, the whole ancestor counts as unconsumed.
+3. If a subscription started at LATEST after an ancestor was sealed, it starts at the end of that ancestor and does not
+   wait for it. This decision does not depend on clocks. The exception is an ancestor whose record has the same `seeks`
+   and says that messages are left.
 4. A record lists the remaining slots only after all messages in its shard have been examined. Otherwise it could
    unblock a slot that still has messages to come. Without such a record, an ancestor blocks all of its slots.
 
@@ -42,7 +43,7 @@ ALL_SLOTS = (1 << SLOTS) - 1
 
 
 class SlotRange(Protocol):
-    """A shard, or its record."""
+    """Any object with a range of slots, such as a shard or a shard's record."""
 
     @property
     def first_slot(self) -> int: ...
@@ -90,7 +91,7 @@ def members(layout: TopicRecord) -> Members:
 
 
 def ancestors(layout: TopicRecord, shard_id: int) -> tuple[LayoutShard, ...]:
-    """The ancestors that are in the layout, by id."""
+    """Returns the shard's ancestors that are still in the layout, by ID."""
     shards = members(layout).shards
     found: dict[int, LayoutShard] = {}
     waiting = [shard_id]
@@ -104,7 +105,10 @@ def ancestors(layout: TopicRecord, shard_id: int) -> tuple[LayoutShard, ...]:
 
 
 def is_older(layout: TopicRecord, shard_id: int, than: int) -> bool:
-    """Returns whether `shard_id` was created by an earlier reshard than `than`, as any ancestor must have been."""
+    """Returns whether the shard `shard_id` was created by an earlier reshard than the shard `than`.
+
+    Only an older shard can be an ancestor.
+    """
     shards = members(layout).shards
     return shard_id in shards and shards[shard_id].born_epoch < shards[than].born_epoch
 
@@ -175,5 +179,5 @@ def slots_of(shard: SlotRange) -> int:
 
 
 def left_in(slots: int, seeks: int) -> Drained:
-    """The record of a sealed shard that has unacknowledged messages in these slots."""
+    """Returns the `Drained` record for a sealed shard that still has unacknowledged messages in these slots."""
     return Drained(seeks, slots.to_bytes((slots.bit_length() + 7) >> 3, "little"))

@@ -1,15 +1,16 @@
 """Tracks a subscription's progress in the ancestors of a shard. `lineage.py` decides which ancestors block the shard.
 
 Ancestors are the shards from which splits and merges created this shard. Their owners store each subscription's
-progress in `Drained` records. The task runs while consumers are attached:
+progress in `Drained` records. The task runs while consumers are attached, and follows these rules:
 
-1. It reads the ancestors' records and then receives their changes, even while no consumer is attached. Otherwise, if
-   the subscription were rewound in the meantime, the next consumer would receive newer messages before older ones.
+1. The task reads the ancestors' records and subscribes to their changes. Changes are still applied after the last
+   consumer has detached. Otherwise, if the subscription were rewound in the meantime, the next consumer would receive
+   newer messages before older ones.
 2. While the shard is holding back messages, the task asks the ancestors' owners to check their progress, immediately
-   and then every ASK_S. This also opens idle shards. A missed change therefore delays messages but never blocks them
-   permanently.
-3. It does not repeat a read or query that another shard on this broker made within the last half of ASK_S. A
-   subscription that is far behind has hundreds of shards waiting for the same ancestors.
+   and then every ASK_S. The request also makes an owner reopen an ancestor that it had closed as idle. A missed change
+   therefore delays messages but never blocks them permanently.
+3. The task does not repeat a read or query that another shard on this broker made within the last half of ASK_S. This
+   matters because a subscription that is far behind has hundreds of shards waiting for the same ancestors.
 4. If a record says that only some slots remain, the task reads that record itself before trusting it, even if other
    shards have already read it. Their copy may predate a seek that the watch has not reported yet.
 5. An ancestor whose state is unknown blocks the shard, so key order does not depend on the metadata store responding.
@@ -35,7 +36,10 @@ RETRY_S = 1.0
 """Delay before retrying when the metadata store does not respond or returns stale data."""
 
 ASKED_MAX = 16
-"""Maximum number of owners queried per round. Further owners are queried once these ancestors are fully consumed."""
+"""Maximum number of owners queried per round.
+
+The owners of further ancestors are queried once the first ancestors are fully consumed.
+"""
 
 READ_MAX = 256
 """Maximum number of records read per round. Each round starts with the least recently read records."""
@@ -135,7 +139,8 @@ class LineageTask:
             self._followed.forget_retired(layout.shards)
             if self.unconsumed is None:
                 self.evaluate()
-            elif not self.unconsumed.keys() <= shards.keys():  # Some ancestors retired; none are ever added.
+            # Some ancestors have left the layout. A shard never gains ancestors.
+            elif not self.unconsumed.keys() <= shards.keys():
                 self._become({ancestor: left for ancestor, left in self.unconsumed.items() if ancestor in shards})
 
     def drained_changed(self, shard_id: int, record: Drained) -> None:
@@ -147,7 +152,8 @@ class LineageTask:
         left = lineage.slots_left(record) & lineage.wanted_slots(self._layout, self._shard_id, self.subscription)
         if left and not before:
             if lineage.is_older(self._layout, shard_id, self._shard_id):
-                self.evaluate()  # If that shard is an ancestor, a seek has rewound the subscription there.
+                # If the record's shard is an ancestor, a seek has rewound the subscription in that shard.
+                self.evaluate()
         elif left != before:
             slots = {**self.unconsumed, shard_id: left}
             self._become({ancestor: of_it for ancestor, of_it in slots.items() if of_it})
@@ -163,7 +169,9 @@ class LineageTask:
 
     def _become(self, unconsumed: dict[int, int]) -> None:
         if unconsumed and self.unconsumed == {}:
-            self._woken.set()  # A seek rewound an ancestor, whose owner may have failed before completing it.
+            # A seek has rewound an ancestor. Query the ancestor's owner, because it may have failed before it completed
+            # the seek.
+            self._woken.set()
         self.unconsumed = unconsumed
         barred = 0
         for left in unconsumed.values():
@@ -244,9 +252,10 @@ class LineageTask:
         """Queries the ancestors' owners, and passes the first ancestor's active consumer on to the others.
 
         The parents of a merge may have different active consumers. A consumer may continue in the merged shard only if
-        it has read all parents itself, or if all their messages are acknowledged. If each consumer leaves its last
-        messages unacknowledged, neither condition is ever met, so the parents are given to a single consumer. All
-        descendants must choose the same consumer, or they would move a parent back and forth between consumers.
+        it has read all parents itself, or if all their messages are acknowledged. If two consumers each read one parent
+        and leave its last messages unacknowledged, neither condition is ever met. All parents are therefore given to a
+        single consumer. All descendants must choose the same consumer, or they would move a parent back and forth
+        between consumers.
         """
         first, *others = unconsumed
         consumer = await self._ask(first, "")

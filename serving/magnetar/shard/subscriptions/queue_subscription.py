@@ -46,7 +46,7 @@ class QueueSubscription(Subscription):
     """A subscription that redelivers nacked messages, and optionally keeps the messages of each key in order.
 
     Args:
-        on_returned: Called with a cause and a count when messages that count as delivered come back unacknowledged.
+        on_returned: Called with a cause and a count when a consumer returns messages that its application had received.
     """
 
     type = SubscriptionType.QUEUE
@@ -76,7 +76,7 @@ class QueueSubscription(Subscription):
         return self._new_queue(key_ordered=False)
 
     def _new_queue(self, key_ordered: bool, replaced: QueueDispatch | None = None) -> QueueDispatch:
-        """A dispatcher at the cursor's floor."""
+        """Creates a dispatcher that starts at the cursor's ack floor."""
         core: QueueDispatch
         if key_ordered:
             core = KeyOrderedDispatch(self._cursor, self._log.record.first_slot, self._log.record.last_slot)
@@ -160,7 +160,7 @@ class QueueSubscription(Subscription):
             self._remove(consumer, taken)
 
     def _remove(self, consumer: int, taken: Sequence[Range] | None) -> None:
-        """Removes a queue consumer and releases its messages. `taken` is as in `detach`; None means disconnected."""
+        """Removes a queue consumer and releases its messages. `taken` has the same meaning as in `detach`."""
         with suppress(CursorNotFound, LogReleased):
             if taken is None:
                 self._returned.add_lost(self._core, consumer)
@@ -217,7 +217,8 @@ class QueueSubscription(Subscription):
                 "level --raise`"
             )
         if positions is not None and positions < self.positions:
-            given = NackedMessages(())  # The seek redelivers these messages, and they may already be in flight.
+            # Ignore the nack. The seek redelivers these messages, and their redelivery may already be in flight.
+            given = NackedMessages(())
         consumer = self._ids[port]
         with self._translating_log_errors():
             durable = self._returned.add(self._core, consumer, given)

@@ -68,19 +68,20 @@ class SubscriptionFacts:
 
     @property
     def blockers(self) -> list[Blocker]:
-        """Why nothing is delivered right now."""
+        """Returns the conditions that are currently holding back messages."""
         return limited(self._blockers())
 
     @property
     def waiting_for(self) -> list[str]:
-        """The blockers, described in words."""
+        """Returns the conditions that are holding back messages, described in words."""
         return [f"shard {blocker.shard_id}: {sentence(blocker)}" for blocker in self.blockers]
 
     @property
     def standstill(self) -> tuple[int, ...] | None:
-        """A progress marker if the subscription has messages to deliver and nothing blocks it, otherwise None.
+        """Returns a value that changes whenever delivery makes progress, for detecting a stuck subscription.
 
-        In a healthy subscription the marker changes within moments.
+        Returns None if the subscription has nothing to deliver or a known condition blocks it. Otherwise, the value of
+        a healthy subscription changes almost immediately.
         """
         core, cursor, end = self.core, self.cursor, self.log.end_offset
         is_held = self.is_sought or self.in_grace_period or self.problem
@@ -90,7 +91,7 @@ class SubscriptionFacts:
 
     @property
     def holders(self) -> Holders:
-        """A function that tells which consumers hold which messages."""
+        """Returns a function that tells which consumers hold which messages."""
         core = self.core
         if isinstance(core, StreamDispatch):
             name, position = self._name(core.active), core.position

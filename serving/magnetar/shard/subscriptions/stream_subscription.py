@@ -25,8 +25,10 @@ from magnetar.shard.subscriptions.subscription import (
 )
 
 UNITED_AFTER_S = 30.0
-"""How long the active consumer of a sealed shard may leave the last messages unacknowledged before the shard passes to
-another consumer that needs all parents of a merge. A longer release timeout of the consumer takes precedence.
+"""How long the active consumer of a sealed shard may leave the shard's last messages unacknowledged.
+
+After this time, the shard may pass to another consumer that has to read all parents of a merge. If the active
+consumer's release timeout is longer, that timeout applies instead.
 """
 
 
@@ -39,7 +41,9 @@ class StreamSubscription(Subscription):
     def __init__(self, shard_log: ManagedLog, name: str, subscription_id: int, grace_ends_at: float = 0.0) -> None:
         super().__init__(shard_log, name, subscription_id, grace_ends_at)
         self._ended: tuple[int, float] | None = None
-        """In a sealed shard: the active consumer that has received every message, and the loop time when it did."""
+        """If the shard is sealed and its active consumer has received every message: that consumer and the event loop
+        time.
+        """
 
     def _first_dispatcher(self) -> StreamDispatch:
         self._assignment = AssignmentTask(self._log, self._cursor, self._ports, self.wake)
@@ -131,7 +135,7 @@ class StreamSubscription(Subscription):
         self._assignment.changed()
 
     def unite(self, consumer: str) -> None:
-        """Moves the sealed shard to this consumer if the active one received the last message UNITED_AFTER_S ago.
+        """Moves the sealed shard to this consumer if the active consumer has had the last message for UNITED_AFTER_S.
 
         This lets one consumer read all parents of a merge, so that it can continue in the merged shard.
         """

@@ -1,9 +1,9 @@
 """One subscription on one shard that this broker serves: its consumers, its dispatcher and its cursor.
 
-Acknowledgements go first to the log, where they take effect in memory immediately and are durable when the future
-completes, and then to the dispatcher. Messages that consumers nack or release take the same path if their delivery
-count or a delay has to be stored. A seek suspends dispatch until the seek is durable. Acknowledgements and nacks that
-arrive during that time are ignored, because they refer to messages delivered before the seek.
+An acknowledgement goes first to the log and then to the dispatcher. In the log it takes effect in memory immediately,
+and it is durable when the returned future completes. Messages that consumers nack or release take the same path if
+their delivery count or a delay has to be stored. A seek suspends dispatch until the seek is durable. Acknowledgements
+and nacks that arrive during that time are ignored, because they refer to messages delivered before the seek.
 
 This module contains the code that both types of subscription share. See `stream_subscription.py` and
 `queue_subscription.py`.
@@ -63,11 +63,14 @@ class ConsumerPort(SharingPort, Protocol):
     def client(self) -> str: ...
     @property
     def opening(self) -> int:
-        """A sequence number that is higher than the number of every consumer that asked to be opened earlier."""
+        """The consumer's place in the order of open requests. A later request has a higher number."""
 
     @property
     def full(self) -> bool:
-        """Whether the outgoing buffer is full. If so, nothing is delivered until `Subscription.has_capacity`."""
+        """Whether the outgoing buffer is full.
+
+        If so, nothing is delivered until `Subscription.has_capacity` is called.
+        """
 
     def deliver(self, delivery: Deliver) -> None: ...
     def caught_up(self, offset: int) -> None: ...
@@ -154,7 +157,8 @@ class Subscription(ABC):
         Args:
             held: The offsets that were delivered to the consumer earlier and that it has neither acknowledged nor
                 nacked.
-            followed: The seek count under which this stream consumer read all ancestors of the shard to their ends.
+            followed: The subscription's seek count at the time when this stream consumer read all ancestors of the
+                shard to their ends.
             nacked: The messages that the consumer nacked without getting a response. Any of them that another consumer
                 now holds, or that are delayed, stay as they are.
             was_active: Whether the consumer was the stream's active consumer on this shard until it lost its handle.
@@ -217,7 +221,10 @@ class Subscription(ABC):
         return ""
 
     def expect_consumers(self, names: Iterable[str], until: float) -> None:
-        """Sets the former owner's consumers, with a stream's active consumer first. See GracePeriod."""
+        """Records which consumers were attached on the shard's former owner.
+
+        A stream's active consumer comes first. See GracePeriod.
+        """
         self._grace.expect([name for name in names if name not in self._named or not name], until)
 
     async def wait_to_attach(self, consumer: str, *, stands_by: bool = False) -> None:
@@ -331,7 +338,10 @@ class Subscription(ABC):
         """
 
     def flushed(self) -> asyncio.Future[None]:
-        """Completes when all earlier acknowledgements are durable. Raises the same errors as `ack`."""
+        """Returns a future that completes when all earlier acknowledgements are durable.
+
+        Raises the same errors as `ack`.
+        """
         with self._translating_log_errors():
             return self._log.ack(self.name)
 
@@ -339,10 +349,10 @@ class Subscription(ABC):
 
     @property
     def positions(self) -> int:
-        """The number of times that the cursor was moved by a seek or the log lost its tail.
+        """The number of seeks of the cursor, plus the number of times that the log lost its last messages.
 
-        Offsets are reused after either event. Without this counter, consumers would mistake new messages for messages
-        that they had already received.
+        After either event, a consumer receives offsets that it has received before. Without this counter, consumers
+        would mistake new messages for messages that they had already received.
         """
         return self._cursor.positions + self._log.record.lost_ends
 
@@ -360,10 +370,11 @@ class Subscription(ABC):
             RpcError: NOT_OWNER, SUBSCRIPTION_NOT_FOUND or UNAVAILABLE.
         """
         with self._translating_log_errors():
-            # The seek may fail while its offset is being looked up, so acknowledgements still take effect until then.
+            # Look up the offset before acknowledgements are suspended. The lookup can fail, and no acknowledgement may
+            # be ignored for a seek that never happens.
             floor = await offset_of(self._log, position)
             if self._log.cursors.get(self.name) is not self._cursor:
-                raise CursorNotFound(self.name)  # It was deleted meanwhile, and perhaps created again.
+                raise CursorNotFound(self.name)  # The subscription was deleted meanwhile, and perhaps created again.
             self._add_seeks(1)
             try:
                 await self._log.seek(self.name, floor, seeks)
@@ -435,7 +446,10 @@ class Subscription(ABC):
             self._notice_consumed()
 
     def pass_below(self, offset: int, *, spares_pending: bool) -> None:
-        """Skips all messages below the offset. With `spares_pending`, messages held by queue consumers are kept."""
+        """Skips all messages below the offset.
+
+        With `spares_pending`, messages that queue consumers hold are not skipped.
+        """
         if self._seeks:
             return
         pending = self._spared_below(offset) if spares_pending else ()
@@ -450,12 +464,16 @@ class Subscription(ABC):
     # --- splits and merges ---
 
     def follow_ancestors(self, topics: TopicCatalog, record: SubscriptionRecord) -> None:
-        """Makes ordered delivery wait until the ancestors are fully consumed. For shards created by a reshard."""
+        """Makes ordered delivery wait until the ancestors are fully consumed.
+
+        Called if a split or merge created the shard.
+        """
         self._lineage = LineageTask(topics, self._log.shard_id, record, self._cursor, self._bar, self._holds_back)
         self._core.bar(ALL_SLOTS)
         layout = topics.known_layout(record.topic)
         if layout is not None:
-            self._follow_layout(layout)  # All ancestors may already have left the layout.
+            # All ancestors may already have been removed from the layout, which unblocks the shard immediately.
+            self._follow_layout(layout)
 
     def record_changed(self, record: SubscriptionRecord) -> None:
         """Notes a new subscription record. Call this before the cursor applies it. A stale record is ignored."""
@@ -585,9 +603,10 @@ class Subscription(ABC):
     def _end_older(self, port: ConsumerPort) -> None:
         """Closes an older consumer with the same name, or rejects this consumer if it is the older one.
 
-        A client that lost its connection may reconnect before the broker notices that the old connection is gone. An
-        open request can also wait so long that a newer request overtakes it, or can arrive after the newer request. The
-        older request is then rejected. The rejected client may still be alive, in which case it reopens the consumer.
+        A client that lost its connection may reconnect before the broker notices that the old connection is gone. Open
+        requests can also be reordered, on the network or while they wait in the broker. If the newer request has
+        already attached, the older request is rejected. Should the rejected client still be alive, it reopens the
+        consumer.
         """
         other = self._named.get(port.name)
         newest = self._opening_of(port.name)

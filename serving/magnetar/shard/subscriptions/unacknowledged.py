@@ -28,7 +28,10 @@ class DeliveryState(Enum):
 
 
 class Located(NamedTuple):
-    """An unacknowledged message. `consumer` names its holder, and is empty if there is none or it has no name."""
+    """An unacknowledged message.
+
+    `consumer` is the name of the consumer that holds it, or empty if no named consumer does.
+    """
 
     offset: int
     state: DeliveryState
@@ -40,8 +43,8 @@ def located(
 ) -> Iterator[list[Located]]:
     """Yields the unacknowledged messages with first <= offset < end, in ascending order.
 
-    The messages come in groups that each take microseconds to find. If `wanted` is given, only messages in that state
-    are included.
+    The messages are yielded in small groups, so that the caller can let other tasks run in between. If `wanted` is
+    given, only messages in that state are included.
     """
     offset = cursor.next_unacked(max(first, cursor.floor))
     while offset < end:
