@@ -12,13 +12,16 @@ An add goes through these checks, in this order:
 1. If the ledger's mark (its stored state on this bookie) cannot be read, nothing is accepted: IO_ERROR.
 2. While the garbage collector is deciding whether to delete the ledger, nothing is added to it, not even copies made by
    repair: BUSY.
-3. If the request's token differs from the token stored for the ledger: WRONG_TOKEN. Such a request is meant for a
-   different ledger with the same id, so none of the later results would apply to it.
-4. If the ledger is fenced and the add is an ordinary one (not from recovery or repair): FENCED. This comes before all
-   errors that only indicate a failed bookie, because it tells the writer that it has lost its ledger.
+3. If the request's token (a random value that identifies the ledger) differs from the token stored for the ledger:
+   WRONG_TOKEN. Such a request is meant for a different ledger with the same id, so none of the later results would
+   apply to it.
+4. If the ledger is fenced and the add is an ordinary one (not from recovery or repair): FENCED. This check precedes the
+   checks below because FENCED tells the writer that it has lost its ledger. After the errors of step 6, the writer
+   would only replace this bookie and continue.
 5. If the bookie has seen a higher epoch of the ledger: STALE_EPOCH. This also applies to recovery and repair.
-6. Ordinary adds are rejected if the ledger was deleted here, or if the bookie has lost data since the ledger was
-   created and may have forgotten a fence. `storage/disk.py` describes what a nearly full disk rejects.
+6. An ordinary add is rejected if the ledger was deleted here. It is also rejected if the bookie has lost data since the
+   ledger was created, because the bookie may have forgotten a fence. `storage/disk.py` describes which adds a nearly
+   full disk rejects.
 7. If the entry id is already stored with different bytes: CONFLICT. With the same bytes: OK, after this group's fsync.
 
 Pure: this module does no I/O.
@@ -75,7 +78,9 @@ class Fence:
 
 @dataclass(frozen=True, slots=True)
 class Remove:
-    """Deletes a ledger's entries and leaves a tombstone, because no ledger record refers to this bookie."""
+    """Deletes a ledger's entries and leaves a tombstone, once the metadata no longer assigns the ledger to this
+    bookie.
+    """
 
     ledger_id: int
     now_us: int
@@ -115,10 +120,11 @@ class Conditions(NamedTuple):
     """The state of the bookie while a group is being checked.
 
     Attributes:
-        floor: The store is incomplete for ledger ids below this value. Fences may be missing, so ordinary adds to these
-            ledgers are rejected.
+        floor: The store may have lost data of the ledgers with ids below this value. Fences may be missing, so ordinary
+            adds to these ledgers are rejected.
         collecting: The ledgers that the garbage collector is considering for deletion.
-        read_only: Only adds that may use the reserved space, and copies, are accepted.
+        read_only: The disk is nearly full. Only copies made by repair and adds that may use the reserved space are
+            accepted.
         full: No adds are accepted.
         low: Half of the reserved space is used, so copies are rejected.
     """
@@ -366,8 +372,9 @@ def _checksum(data: bytes) -> str:
     return data[_CHECKSUM_OFFSET:HEADER_SIZE].hex()
 
 
-# Reads. A recovery ends a ledger at the first entry that enough bookies deny having, so a bookie denies having an entry
-# only if it is certain that it still has every entry of the ledger that it ever acknowledged.
+# Reads. A recovery ends a ledger at the first entry that enough bookies deny having, so a wrong denial can lose a
+# confirmed entry. A bookie therefore denies having an entry only if it is certain that it still has every entry of the
+# ledger that it ever acknowledged.
 
 
 @dataclass(frozen=True, slots=True)

@@ -56,12 +56,14 @@ from magnetar.v1 import bookie_pb2 as pb
 
 DISK_CHECK_S = 2.0
 MEASUREMENT_S = 0.05
-"""How long a disk measurement is reused for later groups.
+"""How long a measurement of the free disk space is reused for later commit groups.
 
 The time is short enough that other programs cannot use up the reserved space in between.
 """
 FULL_GC_INTERVAL_S = 5.0
-"""The garbage collection interval while the bookie is read-only, when publishing may be waiting for the space."""
+"""The garbage collection interval while the bookie is read-only, because producers may then be waiting for free
+space.
+"""
 DISK_REPORT_S = 60.0
 """How often the free space in the registration is refreshed if nothing else updates the registration."""
 QUEUE_SHARE = 4
@@ -109,13 +111,17 @@ class Bookie:
         self._gauge = gauge
         self._die = die
         self._crash = crash
-        # The size of one group plus the flush of one memtable.
+        # The most that the store can write between two disk measurements: one commit group and the flush of one
+        # memtable.
         unit_bytes = settings.memory_bytes // MEMTABLE_SHARE + GROUP_BYTES_MAX
         self._disk = DiskState(settings.read_only_at, settings.writable_at, unit_bytes)
         self._forecast = DiskForecast()
         self._measured_at = 0.0
         self._unmeasured_bytes = 0
-        """The size of the groups admitted since the last measurement, at most the maximum size of one group."""
+        """The size of the commit groups admitted since the last disk measurement.
+
+        It is at most the size of one full group.
+        """
         self._state_changed = asyncio.Event()
         self._draining = False
         self._drain = Follower(metadata, keyspace.bookie_drain(settings.id), self._drain_listed, self._drain_changed)
@@ -223,7 +229,8 @@ class Bookie:
     def state(self) -> BookieState:
         """The bookie's state.
 
-        READ_ONLY takes precedence over DRAINING: both states keep new ledgers away, but a full disk needs an operator.
+        READ_ONLY takes precedence over DRAINING: both states keep new ledgers away, but a full disk needs an operator's
+        attention.
         """
         if self._disk.state is BookieState.WRITABLE and self._draining:
             return BookieState.DRAINING
@@ -278,14 +285,16 @@ class Bookie:
 
     @property
     def unknown_below(self) -> int:
-        """The ledger id below which missing entries may have no copy task, or 0 if there are no such entries."""
+        """The ledger id below which this bookie may lack entries that repair does not know about yet, or 0 if there is
+        none.
+        """
         return 0 if self.identity.gaps_known else self.identity.incomplete_below
 
     async def note_gaps(self) -> bool:
-        """Durably records that every entry missing from this bookie has a copy task.
+        """Durably records that every entry missing from this bookie has a copy task, which will restore it.
 
-        Returns False if the call must be retried. Nothing is recorded if the cluster's metadata was deleted by mistake,
-        because such metadata lists no ledgers, which would make it appear that nothing is missing.
+        Returns False if the call must be retried. Nothing is recorded if the cluster's metadata was deleted by mistake.
+        Such metadata lists no ledgers, so it would wrongly appear that no entry is missing.
         """
         try:
             await self.collector.is_own_cluster()

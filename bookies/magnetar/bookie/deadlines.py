@@ -19,7 +19,8 @@ class Deadlines:
 
     def __init__(self, timeout_s: float) -> None:
         self._timeout_s = timeout_s
-        # Weak references: a completed future may hold a megabyte of entries, which the timer must not keep.
+        # The references are weak, so that the timer does not keep completed futures alive. Each may hold a megabyte of
+        # entries.
         self._waiting: deque[tuple[float, ref[asyncio.Future[Any]], Callable[[], object]]] = deque()
         self._timer: asyncio.TimerHandle | None = None
 

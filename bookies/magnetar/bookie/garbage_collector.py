@@ -9,12 +9,12 @@ A pass has these steps:
 3. A local ledger that is not in the index is a candidate for deletion. If there are candidates, list all ledger records
    and keep only the candidates in which this bookie has no role. Closing a ledger moves its record from its shard's
    keys to the keys of closed ledgers. The shards' keys are listed first, so a record that moves during the listing is
-   not missed. A ledger that is not CLOSED is never a candidate, because a recovery may write to a spare bookie that
-   only the final record will list.
-4. For each candidate, reject all adds to the ledger, check again that it has no index key and that its record is
-   unchanged since the listing, delete it only if both are true, and then accept adds again. If adds were not rejected,
-   this could happen: the collector checks the record, a copy to this bookie is claimed and half written, the collector
-   deletes the ledger, and the copy completes with a gap.
+   not missed. A ledger that is not CLOSED is never a candidate, because a recovery may write its entries to a spare
+   bookie, which is not listed in the record until the ledger is closed.
+4. For each candidate, reject all adds to the ledger. Then check again that the ledger is not in the index and that its
+   record is unchanged since the listing. Delete the ledger only if both are true, and then accept adds again. If adds
+   were not rejected, this could happen: the collector checks the record, repair starts to copy the ledger to this
+   bookie and writes half of it, the collector deletes the ledger, and the copy completes with a gap.
 5. Compact the deleted ranges, and delete the tombstones (markers of deleted ledgers) that are old enough.
 
 A read from the metadata store may be stale: etcd has been seen to return old data after a pause or a leader change.
@@ -27,14 +27,14 @@ If the metadata was deleted by mistake, every local ledger appears to be garbage
 new cluster. The collector therefore deletes nothing unless the store has the instance id of the bookie's own cluster.
 The transaction in step 4 checks this as well.
 
-While the key `restored` exists, the metadata comes from a backup. It lacks the ledgers that were created after the
-backup, and it lists the former bookies of ledgers that have moved. The collector therefore deletes no ledger from
-before the restore until an operator removes the key. The transaction in step 4 checks that no restore has happened in
-the meantime.
+A restore from a metadata backup writes the key `restored`. The restored metadata lacks the ledgers that were created
+after the backup, and it lists the former bookies of ledgers that have moved. The collector therefore deletes no ledger
+from before the restore until an operator removes the key. The transaction in step 4 checks that no restore has happened
+in the meantime.
 
-Even after the key is removed, a ledger from before a restore whose record lists only other bookies is kept until those
-bookies are verified to have it (see `repair/displaced_copies.py`), because the record may predate the ledger's last
-move.
+Even after the key is removed, a restored record may predate the ledger's last move, so this bookie may have the only
+copy. If such a record lists only other bookies, the ledger is therefore kept until those bookies are verified to have
+it (see `repair/displaced_copies.py`).
 
 A ledger is kept for `keep_deleted_us` after the metadata stops referring to it. This protects a restore from a backup
 that is younger than this period. The restored metadata may refer to the ledger again, and a log cannot be opened if its
@@ -87,7 +87,7 @@ REWRITE_BYTES_PER_S = 32 << 20
 REWRITE_SHARE = 0.25
 """The fraction of the files that one pass rewrites."""
 REWRITE_FREE_BYTES_MIN = 16 << 20
-"""With less free space, not even one file is rewritten."""
+"""With less free space than this, no file is rewritten."""
 
 log = structlog.get_logger("magnetar.bookie")
 
@@ -129,8 +129,9 @@ class Collector:
         self.displaced: set[int] = set()
         self._found_elsewhere: set[int] = set()
         self._decoded_revision = 0
-        """The revision up to which a pass has decoded all ledger records. There may be millions of records, and few of
-        them concern local ledgers.
+        """The revision up to which earlier passes have decoded all ledger records.
+
+        Later passes skip most of those records, because there may be millions and few of them concern local ledgers.
         """
         self._bookie_id = bookie_id
         self._instance_id = instance_id
@@ -252,7 +253,7 @@ class Collector:
         return 0 if found is None else decode_restored(found.value).ledgers_below
 
     async def _before_restore(self) -> int:
-        """Returns the id below which ledgers predate the last restore (which advanced the counter), or 0 if none."""
+        """Returns the id below which ledgers were created before the last restore, or 0 if there was no restore."""
         found = await self._metadata.get(self._keyspace.counter(COUNTER_LEDGER))
         return 0 if found is None else decode_counter(found.value) // IDS_SKIPPED * IDS_SKIPPED
 
@@ -290,7 +291,7 @@ class Collector:
     async def _is_unnamed(self, ledger_id: int, revision: int, holds: Sequence[Compare]) -> bool:
         """Returns whether the bookie still has no role in the ledger.
 
-        A new role is written to the record and the index in a single transaction.
+        A new role would change both the ledger's record and the bookie's index, in a single transaction.
         """
         index = self._keyspace.index(self._bookie_id, ledger_id)
         result = await self._compare(absent(index), unchanged(self._keyspace.ledger(ledger_id), revision), *holds)

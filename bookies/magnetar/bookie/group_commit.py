@@ -13,7 +13,7 @@ step 3 sees is therefore durable and complete, and does not change before step 4
 
 This makes fences reliable. (A fence tells the bookie to reject further adds from a ledger's writer.) An add that is
 checked after a fence is rejected even if it was queued before the fence was written. A read can also request a fence,
-and then waits until the fence is committed. The old writer can therefore add no entry that the read did not see.
+and then waits until the fence is committed. The old writer therefore cannot add an entry after that read.
 
 Only this task modifies the cached states. A reader that does not find a ledger in the cache loads the state itself.
 """
@@ -117,7 +117,7 @@ class GroupCommit:
         self._loop = asyncio.get_running_loop()
         self._work = Wakeup()
         self.has_capacity = True
-        """The queue is less than half full."""
+        """Whether the queue is less than half full."""
         self._capacity = asyncio.Event()
         self._capacity.set()
         self._closing = False

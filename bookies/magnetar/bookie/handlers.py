@@ -31,7 +31,7 @@ from magnetar.wire.envelope import DamagedEnvelope, Envelope, verify
 GROUP_ENTRY_BYTES_MAX = 8 << 20
 TOKEN_BYTES_MAX = 64
 ID_MAX = (1 << 63) - 1
-"""The highest ledger or entry id. Ledger ids start at 1, because the store keeps its counters under ledger 0."""
+"""The highest ledger or entry id. Ledger ids start at 1, because the store uses id 0 for its own counters."""
 CALLS_MAX = 4096
 """The maximum number of concurrent fencing reads and queries for the last add confirmed (LAC)."""
 

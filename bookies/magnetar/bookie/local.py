@@ -25,8 +25,9 @@ from magnetar.ledger.transport.bookie_rpc import (
 
 CALL_TIMEOUT_S = 5.0
 WAITING_MAX = 4096
-"""The maximum number of add groups waiting for capacity. They use no extra memory, because the writer keeps their
-entries for resending anyway.
+"""The maximum number of add groups that wait for capacity.
+
+Waiting groups use no extra memory, because the writer keeps their entries for resending anyway.
 """
 
 

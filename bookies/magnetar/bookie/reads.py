@@ -3,8 +3,8 @@
 A read returns only durable entries, so it waits for a group that is still being committed. Entries that are read while
 their ledger is being garbage collected may be deleted before the response arrives, so they are reported as UNKNOWN. If
 they were reported as present, a repair that is copying the ledger to this bookie would skip them, and their deletion
-would leave a gap in the copy. A garbage collection that starts after the read is harmless: it finds the copy registered
-in the ledger's record, and keeps the ledger.
+would leave a gap in the copy. A garbage collection that starts after the read is harmless, because it finds the copy
+registered in the ledger's record, and keeps the ledger.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""The parts that differ between the three kinds of streams to a bookie: adds, reads and last add confirmed queries."""
+"""The parts that differ between a bookie's three kinds of streams: adds, reads and last add confirmed (LAC) queries."""
 
 from __future__ import annotations
 

@@ -1,6 +1,7 @@
 """The client that plans, writes, recovers and reads ledgers.
 
-This module never writes metadata. It takes and returns ledger records, and the broker that owns the shard commits them.
+This module never writes metadata. It takes and returns ledger records, and the broker that owns the shard commits those
+records to the metadata store.
 """
 
 from __future__ import annotations
@@ -84,7 +85,7 @@ TOKEN_BYTES = 16
 
 @dataclass(frozen=True, slots=True)
 class LedgerSettings:
-    """The default quorums of new ledgers, how long to wait for bookies, and the rack that reads prefer."""
+    """The default quorums of new ledgers, how long to wait for bookies, and the rack to read from if possible."""
 
     ensemble_size: int = 3
     write_quorum: int = 3
@@ -122,12 +123,13 @@ class LedgerClient:
     def lowest_id(self) -> int:
         """Returns the lowest ledger id that every bookie accepts.
 
-        A bookie that has lost data rejects the ledgers whose ids were allocated before the loss.
+        A bookie that has lost data rejects the ledgers whose ids were allocated before the loss, because it may have
+        forgotten that they were fenced.
         """
         return max((bookie.ledger_floor for bookie in self._bookies.registered()), default=0)
 
     def has_lost_copies(self, ledger: LedgerRecord) -> bool:
-        """Returns whether a member lost its store after the ledger was created.
+        """Returns whether a member lost its data after the ledger was created.
 
         Such a member lacks entries of the ledger and rejects new entries.
         """
@@ -145,7 +147,7 @@ class LedgerClient:
         return self._default if policy is None else Replication.of_policy(policy, self._default.replicas)
 
     def fills_all_replicas(self, policy: PlacementPolicy | None = None) -> bool:
-        """Returns whether a new ledger would have a bookie in every replica slot."""
+        """Returns whether there are enough eligible bookies to give a new ledger a complete ensemble."""
         wanted = self.replication(policy)
         return self._members_possible(wanted) >= wanted.replicas.ensemble_size
 
@@ -176,7 +178,7 @@ class LedgerClient:
     ) -> LedgerRecord:
         """Returns the record of a new OPEN ledger, without committing it.
 
-        Replica slots for which there is no eligible bookie are left vacant.
+        A *replica slot* is a position in the ensemble. Slots for which there is no eligible bookie are left vacant.
 
         Raises:
             NotEnoughBookies: Too few bookies are eligible to form an ack quorum.
@@ -264,7 +266,10 @@ class LedgerClient:
         return await recovery.run()
 
     async def accept_loss(self, record: LedgerRecord, substitute: Substitute) -> RecoveredLedger:
-        """Like `recover`, but for a ledger whose lost entries an operator has written off. Raises RecoveryUndecided."""
+        """Like `recover`, but for a ledger in which an operator has accepted the loss of entries.
+
+        Raises RecoveryUndecided.
+        """
         return await accept_loss(record, self._bookies, substitute)
 
     def reader(self, record: LedgerRecord, *, lac: Callable[[], int] | None = None) -> ReaderTask:

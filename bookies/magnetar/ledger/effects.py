@@ -20,7 +20,7 @@ from magnetar.metadata.model.records import LedgerRecord
 
 
 class ReportKind(Enum):
-    CONFLICT = "a bookie has different bytes under the same ids"
+    CONFLICT = "a bookie has different bytes for the same ledger and entry id"
     WRONG_TOKEN = "a bookie has a different token for the ledger"
     DAMAGED_ENTRY = "a bookie sent a damaged entry"
     MEMBER_FAILED = "a member of the ensemble failed"
@@ -29,7 +29,9 @@ class ReportKind(Enum):
 
 
 class Send(NamedTuple):
-    """Tells the task to send the group to the bookie and to pass the response back with this sequence number."""
+    """Tells the task to send a group of entries to the bookie, and to pass the response back with this sequence
+    number.
+    """
 
     sequence: int
     bookie: str
@@ -66,7 +68,7 @@ class Commit:
 
 @dataclass(frozen=True, slots=True)
 class Lost:
-    """Reports that the writer has lost its ledger. This is the final effect."""
+    """Reports that the writer has lost its ledger and can no longer write to it. This is the final effect."""
 
     reason: LostReason
     detail: str

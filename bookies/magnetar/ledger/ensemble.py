@@ -5,8 +5,8 @@ The ensemble is the list of bookies that store the ledger, and each position in 
 
 Rules:
 1. A bookie is eligible only if it accepts new entries of the ledger: it is WRITABLE, and it has not lost data since the
-   ledger's id was allocated. A ledger that may use the reserved space of read-only bookies is placed on such bookies if
-   there are not enough other bookies.
+   ledger's id was allocated. Some ledgers, such as cursor ledgers, may use the disk space that read-only bookies keep
+   in reserve. Such a ledger is placed on read-only bookies if there are not enough writable ones.
 2. Each member is placed in the rack that has the fewest members so far. Bookies without a rack count as one rack.
 3. Among equally suitable bookies, the random choice is weighted by free disk space. A weight is capped at
    WEIGHT_RATIO_MAX times the median.
@@ -14,8 +14,8 @@ Rules:
 5. Replica slots may stay vacant as long as every write set has enough members for an ack quorum.
 6. With strict placement (see `replication.py`), a bookie is chosen only if it has a rack and that rack stays within the
    ledger's limit. If no bookie fits, a slot stays vacant or keeps its failed member. A failed member counts towards its
-   rack's limit until it has been replaced, because it may respond again. Without strict placement, racks never leave a
-   slot vacant.
+   rack's limit until it has been replaced, because it may respond again. Without strict placement, a slot never stays
+   vacant because of racks.
 
 Pure: the registered bookies and the source of randomness are passed as arguments.
 """
@@ -43,9 +43,10 @@ class Randomness(Protocol):
 
 
 def is_eligible(bookie: BookieRegistration, ledger_id: int) -> bool:
-    """Returns whether the bookie accepts ordinary adds to the ledger.
+    """Returns whether the bookie accepts new entries from the ledger's writer.
 
-    A bookie that has lost data rejects the ledgers whose ids were allocated before the loss.
+    A bookie that has lost data rejects the ledgers whose ids were allocated before the loss, because it may have
+    forgotten that they were fenced.
     """
     return bookie.state is BookieState.WRITABLE and ledger_id >= bookie.ledger_floor
 

@@ -30,11 +30,11 @@ class LostReason(Enum):
     NO_SPACE = "no space"
     """The owner gave up the ledger to free disk space.
 
-    New entries were waiting for read-only bookies. The stored entries are no longer needed, but can be deleted only
-    once the ledger is closed.
+    New entries were blocked because bookies are read-only. The ledger's stored entries are no longer needed, and
+    deleting them would free space, but a ledger can be deleted only once it is closed.
     """
     FAILED = "failed"
-    """The owner of this writer failed while committing a change."""
+    """The broker's callback failed while it was committing an ensemble change."""
 
 
 class LedgerError(Exception):
@@ -117,6 +117,6 @@ class EntryUnavailable(ReadError):
 
 
 class EntryMissing(ReadError):
-    """Every bookie of the entry's write set proved that it does not have it."""
+    """Every bookie of the entry's write set has confirmed that it does not have the entry."""
 
-    WHAT = "the entry is lost, none of its bookies has it"
+    WHAT = "the entry is lost because none of its bookies has it"

@@ -64,7 +64,7 @@ def closed(record: LedgerRecord, last_entry: int, length: int) -> LedgerRecord:
 
 
 def copies_to_make(record: LedgerRecord, missed: Iterable[Unreplicated], now_us: int) -> tuple[CopyTask, ...]:
-    """Returns the copy tasks to write in the transaction that closes this ledger.
+    """Returns the re-replication (copy) tasks to write in the transaction that closes this ledger.
 
     Each member that may lack entries gets one task, which spans from its first to its last missing entry. One more task
     is added if any replica slot is vacant.

@@ -50,7 +50,10 @@ class Holdings:
         return [(max(first, first_entry), last) for first, last in self._anywhere if last >= first_entry]
 
     def unplaced(self) -> list[tuple[int, int]]:
-        """Returns the ranges of entries held only by the target of an unfinished copy, which readers never query."""
+        """Returns the ranges of entries that only the target of an unfinished copy holds.
+
+        Readers never query that bookie.
+        """
         placed = EntryRanges()
         for bookie in self.record.bookies():
             for first, last in self._held[bookie]:

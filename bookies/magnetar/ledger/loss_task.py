@@ -4,10 +4,10 @@ An ordinary recovery never discards an entry that may have been confirmed. A boo
 what it had acknowledged, and always responds UNKNOWN. With too many such bookies, the recovery can never finish. The
 operator can then accept the loss, once no bookie has more information:
 
-1. Every bookie listed in the record must respond, and so must the target of an unfinished copy. All bookies must
-   respond if the record comes from a backup (see `moved_entries.py`), or if entries of a closed ledger appear to be
-   lost. A bookie that does not respond may have the entries, so in that case nothing is changed. A bookie that lost its
-   disk responds again once it is started with --repair-bookie and an empty directory. This replaces its identity, so a
+1. Every bookie that may have entries must respond, or nothing is changed. Normally these are the bookies listed in the
+   record and the target of an unfinished copy. If the record comes from a backup (see `moved_entries.py`), or if
+   entries of a closed ledger appear to be lost, they are all bookies of the cluster. A bookie that lost its disk can
+   respond again once it is started with --repair-bookie and an empty directory. That replaces its identity, so a
    process with the old directory can never come back and acknowledge or return anything.
 2. If the ledger is not closed, each of these bookies fences it at the record's epoch, which the shard's new owner has
    incremented. From then on the old writer cannot get an entry confirmed, because every bookie that it could write to
@@ -22,7 +22,8 @@ operator can then accept the loss, once no bookie has more information:
    only the target of a copy has are written to the bookies that readers query.
 
 Entries are written to one bookie at a time, and every bookie must accept them. The bookies with the most entries come
-first, so a bookie that turns out to have an entry rejects the substitute before any other bookie stores it.
+first. If a bookie turns out to have an entry that was considered lost, it therefore rejects the substitute before any
+other bookie stores it.
 
 The steps can be repeated after a crash, because a substitute depends only on the entries around it.
 """
@@ -59,7 +60,10 @@ GROUP_BYTES = 1 << 20
 STORED_ENTRIES = 10_000
 """The maximum number of substitute entries held in memory at a time."""
 READS_MAX = 4
-"""How many times the same entries are read while a bookie responds with a single UNKNOWN, in case it was busy."""
+"""Maximum number of reads of the same entries from a bookie that responds with a single UNKNOWN.
+
+It may only be busy.
+"""
 READ_AGAIN_S = 0.25
 
 Substitute = Callable[[int, bytes | None, bytes | None], Sequence[bytes]]
@@ -117,8 +121,8 @@ async def accept_loss(
         bookies: The registered bookies and the connections to them.
         substitute: Builds the payloads that replace lost entries.
         check: Awaited before anything is stored. It must raise if the record has changed since it was read. After such
-            a change, entries may only appear to be lost: another bookie may have copied them before their old bookie
-            left the ledger and deleted them.
+            a change, entries can appear lost although they are not: re-replication may have copied them to a new
+            bookie, and their old bookie may have deleted them.
         joined: All bookies of the cluster, including the bookies that are down.
 
     Raises:
@@ -185,7 +189,7 @@ async def _ask_end(
     query = LacQuery(record.ledger_id, record.epoch, record.token, fence)
     result = await bookies.rpc(member).read_lac(query)
     if fence and not (result.fenced and result.epoch == record.epoch):
-        return f"it did not fence the ledger: {result.message}"
+        return f"the bookie did not fence the ledger: {result.message}"
     if result.outcome is not EntryOutcome.HAVE:
         return None
     holdings.lac = max(holdings.lac, result.lac)
@@ -204,18 +208,19 @@ async def _read_headers(holdings: Holdings, bookies: Bookies, member: str, end: 
         if result.message == DELETED_HERE and not is_closed:
             holdings.deleted.add(member)
         if outcomes == [EntryOutcome.UNKNOWN]:
-            # UNKNOWN refers either to this entry or to the whole call (the bookie was busy or rejects the ledger).
+            # A single UNKNOWN can mean that this one entry is unknown. It can also mean that the whole call failed,
+            # because the bookie was busy or rejects the ledger.
             if reason := await why_silent(bookies, member, RESPONSE_S):
                 return reason
             reads += 1
             if reads < READS_MAX:
                 await asyncio.sleep(READ_AGAIN_S)
                 continue
-            # If UNKNOWN refers to this entry alone, the response ended there because the next entry was too large to
-            # fit. The bookie must then have that next entry.
+            # Tell the two cases apart by reading the next entry. If only this entry is unknown, the response ended
+            # after it because the next entry was too large to fit, so the bookie must have the next entry.
             after = await _headers(holdings.record, bookies, member, following + 1)
             if after.responses[0].outcome is not EntryOutcome.HAVE:
-                return result.message or "it rejects requests for the ledger"
+                return result.message or "the bookie rejects requests for the ledger"
         reads = 0
         held = [n for n, outcome in enumerate(outcomes, following) if outcome is EntryOutcome.HAVE]
         for entry_id in held:

@@ -51,7 +51,7 @@ LIVE, RESENDING, PROBING, LEAVING = (
 )  # fmt: skip
 """Aliases for code that runs once per entry. In Python 3.11, looking up an enum member takes five times as long."""
 SENDING = frozenset({LIVE, RESENDING, PROBING})
-"""States in which groups are outstanding."""
+"""The states in which a member can have adds that await its response."""
 
 
 class PendingEntry:
@@ -72,8 +72,8 @@ class PendingEntry:
 class Chunk:
     """Consecutive entries that are sent together. Each member receives only the entries that its replica holds.
 
-    `first` and `last` span the whole run of entries, so a member that has stored its part of the chunk lacks nothing in
-    that range.
+    `first` and `last` cover the whole run of entries, including entries that only other members receive. Once a member
+    has stored its part of the chunk, it is recorded as lacking nothing in that range.
     """
 
     __slots__ = ("entries", "first", "group", "last", "size")

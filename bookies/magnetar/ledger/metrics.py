@@ -49,7 +49,8 @@ class LedgerMetrics:
             "magnetar_ledger_confirmed_entries", "Entries confirmed by an ack quorum", registry
         )
         self.lost = counter("lost", "Open ledgers that their writer lost, by reason", "reason")
-        self.lost.labels("fenced")  # An alert only detects the first increment if the series already exists.
+        # Create the series now, because an alert on its increase would miss the increment that creates it.
+        self.lost.labels("fenced")
         self.unreplicated = counter(
             "unreplicated_ranges", "Ranges of entries that a bookie lacked when their ledger was closed"
         )

@@ -1,17 +1,19 @@
 """Collects the entries of an open ledger whose record was restored from a backup.
 
-The writer may have replaced bookies after the backup was taken. The bookies listed in the record never received the
-entries that were confirmed after that. They would report those entries as absent, and a recovery would close the ledger
-before those entries. These steps therefore run before the recovery:
+The writer may have replaced bookies after the backup was taken. In that case, the bookies listed in the record never
+received the entries that were confirmed after the replacement. Those bookies would report the entries as absent, and a
+recovery would close the ledger without them. These steps therefore run before the recovery:
 
-1. Query all current and former bookies of the cluster for the ledger. Any Qa (ack quorum) of them may have acknowledged
-   an entry, so finding every entry is guaranteed only if fewer than Qa bookies respond UNKNOWN.
+1. Query all current and former bookies of the cluster for the ledger. A confirmed entry is on at least Qa (ack quorum)
+   of these bookies, but it is not known on which. Every confirmed entry is therefore certain to be found only if fewer
+   than Qa bookies respond UNKNOWN.
 2. Copy the entries that other bookies have, from the record's last fragment onward, to the bookies listed in the
    record. The recovery then finds the entries there.
 
-The ledger is not fenced, because a restore begins only after all brokers have stopped. If later entries of a cursor
-ledger may be missing, the ledger ends where the bookies in its record say that it ends. This can lose acknowledgements,
-but no messages.
+The ledger is not fenced, because a restore begins only after all brokers have stopped.
+
+If too many bookies respond UNKNOWN for a cursor ledger, the recovery proceeds anyway, with the entries of the bookies
+in the record. This can lose acknowledgements, but no messages.
 """
 
 from __future__ import annotations

@@ -1,14 +1,16 @@
-"""Quorum arithmetic: which ensemble members store an entry, and how many responses decide its fate.
+"""Quorum arithmetic: which ensemble members store an entry, and how many responses prove whether it was acknowledged.
 
 A replica is the index of a replica slot in an ensemble. Sets of replicas are bit masks, so counting them allocates
 nothing. An ensemble has E slots, of which Qw store a given entry (the entry's write set). F <= Qw of these slots are
 filled, and the rest are vacant.
 
 An entry is acknowledged once Qa members have stored it. An entry counts as never acknowledged once F - Qa + 1 members
-of its write set deny having it, because at most Qa - 1 members are then left that could have stored it. Filling a
-vacant slot later does not invalidate such a count. When a bookie fills a vacant slot, a new fragment begins, or the
-current fragment is replaced if none of its entries was confirmed. Until that change is committed, an acknowledgement
-needs Qa members that belong to both ensembles.
+of its write set deny having it, because at most Qa - 1 members are then left that could have stored it.
+
+Filling a vacant slot later does not invalidate such a count of denials. When a bookie fills a vacant slot, a new
+fragment begins, or the current fragment is replaced if none of its entries was confirmed. Until that change is
+committed, an acknowledgement needs Qa members that belong to both the old and the new ensemble, so the new member never
+counts for the old fragment.
 
 Pure: this module does no I/O.
 """
@@ -20,7 +22,10 @@ from collections.abc import Iterable, Iterator
 from magnetar.metadata.model.records import VACANT, BookieRegistration, LedgerRecord
 
 ENSEMBLE_SIZE_MAX = 32
-"""The largest ensemble. More members would help only if entries were striped, which is not the default."""
+"""The largest ensemble.
+
+More members would help only with striping (a write quorum below the ensemble size), which is not the default.
+"""
 
 
 class Quorum:
@@ -69,7 +74,9 @@ class Quorum:
         return self._write_masks[entry_id % self.ensemble_size]
 
     def is_denied(self, entry_id: int, denied: int, filled: int) -> bool:
-        """True if enough of the filled replicas deny the entry to prove that it was not acknowledged."""
+        """Returns whether enough of the filled replicas deny having the entry to prove that it was never
+        acknowledged.
+        """
         return self._covers(self.write_mask(entry_id), denied, filled)
 
     def is_covered(self, known: int, filled: int) -> bool:
@@ -82,7 +89,7 @@ class Quorum:
         return (write_mask & filled & answered).bit_count() >= max(needed, 1)
 
     def can_acknowledge(self, responding: int) -> bool:
-        """True if every write set has an ack quorum among these replicas."""
+        """Returns whether every write set has an ack quorum among these replicas."""
         return all((mask & responding).bit_count() >= self.ack_quorum for mask in self._write_masks)
 
 

@@ -26,7 +26,10 @@ from magnetar.ledger.transport.bookie_rpc import EntryOutcome, EntryReply, ReadG
 from magnetar.metadata.model.records import VACANT, LedgerRecord
 
 SLOW_S = 5.0
-"""How long a bookie counts as slow. A session takes this long to expire, after which the bookie is unregistered."""
+"""How long a bookie counts as slow.
+
+If the bookie has died, its session expires within this time and it is unregistered.
+"""
 
 
 @dataclass(frozen=True, slots=True)
@@ -43,7 +46,7 @@ class ReadLimits:
 
 
 class SlowBookies:
-    """The bookies that a hedged read stopped waiting for in the last SLOW_S seconds. Shared by a client's ledgers."""
+    """The bookies that were too slow for a read in the last SLOW_S seconds. All ledgers of a client share this set."""
 
     __slots__ = ("_until",)
 
@@ -126,8 +129,8 @@ class ReaderCore:
         self.last = min(last, first + self.limits.entries_max - 1, last if end is None else end)
         self._bookies = fragment.bookies
         self._order = order
-        # Use ensemble order rather than round-robin order: without striping, the order must be the same for all
-        # entries.
+        # Use ensemble order rather than each entry's round-robin order. If every member stores every entry, the order
+        # must be the same for all entries, so that all reads go to the same bookie.
         self._write_set = [fragment.bookies[replica] for replica in sorted(self._quorum.write_set(first))]
         self._waiting = [bookie for bookie in self._write_set if bookie != VACANT]
         self._asked: dict[int, str] = {}

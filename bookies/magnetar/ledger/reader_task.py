@@ -21,7 +21,7 @@ READ_BYTES_MAX = 1 << 20
 
 @dataclass(frozen=True, slots=True)
 class Entry:
-    """A verified entry. `lac`: the last entry that was confirmed when the writer added this one."""
+    """A verified entry. `lac` is the last entry that was confirmed when the writer added this entry."""
 
     entry_id: int
     payload: memoryview

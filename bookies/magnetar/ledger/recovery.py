@@ -11,11 +11,11 @@ reject the old writer. The last *fragment* is the range of entries since the led
    them. Wait until F - Qa + 1 of the F members of every write set have responded. Each acknowledged entry is then on at
    least one of these members, and step 3 will find it. Never wait for more responses, because a hung bookie must not
    delay the recovery.
-2. Start after the highest LAC, but not before the last fragment. Earlier entries were confirmed before that fragment
-   began.
+2. Start after the highest LAC, but not before the last fragment. Entries up to the LAC are confirmed, and so are all
+   entries of earlier fragments.
 3. READING: Ask the same bookies for the following entries. These reads also fence the ledger, so a bookie that missed
    step 1 is fenced before it denies having an entry and cannot accept that entry later. Bookies that replace members
-   during write-back are never read, because they were not part of the old writer's ack quorums.
+   while entries are written back (step 4) are never read, because they were not part of the old writer's ack quorums.
 4. One verified copy makes an entry recoverable. The same bytes are written back to the whole write set and need Qa
    acknowledgements. F - Qa + 1 denials mean that the ledger ends before the entry. UNKNOWN counts as neither a copy nor
    a denial. If no further response can arrive, the recovery is undecided and the ledger is left unchanged.
@@ -137,8 +137,9 @@ class RecoveryCore:
         frontier: The lowest undecided entry. All entries between the starting point and this entry are recoverable.
         end: The ledger's last entry, once it is known.
         _held: The last entry that each member reported, including in late responses.
-        _unwritten: Write-back requests that are held until their bookie has reported its LAC. If they were sent first,
-            the report would include the written entries, and so hide that the bookie had missed earlier ones.
+        _unwritten: Write-back requests that are held until their bookie has reported its LAC and last entry. If the
+            requests were sent first, the reported last entry would be a written-back one, which would hide that the
+            bookie had missed earlier entries.
         _horizon: No bookie is known to have this entry or a later one. Used to estimate how far to read.
     """
 
@@ -404,9 +405,9 @@ class RecoveryCore:
     def unreplicated(self) -> list[Unreplicated]:
         """Returns the entries that members of the last fragments may lack. Valid once the recovery has succeeded.
 
-        These are the entries that were written back but not acknowledged. A member that reported no entry at or after
-        the starting point may also lack all earlier entries. The periodic scrub (`repair/scrub.py`) finds any gaps in
-        the earlier entries of the other members.
+        These are the entries that were written back but not acknowledged. If a member reported no entry at or after the
+        recovery's starting point, its earlier entries are included too, because it may lack all of them. For the other
+        members, any gaps in earlier entries are left to the periodic scrub (`repair/scrub.py`).
         """
         assert self.end is not None
         found = []
@@ -464,7 +465,10 @@ class RecoveryCore:
             self._give_up(reason)
 
     def _perform(self, effects: Sequence[WriterEffect], now: float) -> None:
-        """Forwards the effects of the write-back. Its ensemble changes are only local, so they succeed immediately."""
+        """Forwards the effects of the write-back.
+
+        Its ensemble changes succeed immediately, because they are stored only later, with the CLOSED record.
+        """
         for effect in effects:
             match effect:
                 case Send(_, bookie, _):

@@ -4,7 +4,8 @@ With strict placement, a rack has at most Qa - 1 members of a fragment, where Qa
 consequences, and neither requires writers or recoveries to count responses by rack:
 
 - Any Qa members span at least two racks, so a confirmed entry survives the loss of a rack.
-- At least F - Qa + 1 of a fragment's F members survive that loss, which is as many as a recovery has to fence.
+- At least F - Qa + 1 of a fragment's F members survive that loss, and a recovery has to fence exactly that many
+  members.
 
 Pure: this module does no I/O.
 """
@@ -31,8 +32,9 @@ class Replication:
     def of_policy(cls, policy: PlacementPolicy, default: Replicas) -> Replication:
         """Returns the replication for an effective policy. `default` applies if the policy sets no replicas.
 
-        A topic can inherit strict placement and quorums that do not allow it from different scopes. Strict placement
-        then takes precedence: the quorums are raised to two, and entries are not striped.
+        A topic can inherit strict placement from one scope, and quorums that are incompatible with it from another
+        scope. Strict placement then takes precedence: the ack and write quorums are raised to at least two, and the
+        ensemble size becomes the write quorum.
         """
         replicas = policy.replicas or default
         if policy.racks is not RackMode.STRICT:

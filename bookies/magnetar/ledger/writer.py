@@ -14,9 +14,9 @@ Events are method calls, and each call returns the effects that it caused, in or
    an error: the ensemble stays the same, and the writer probes the member until it responds or a spare appears.
 5. While the outcome of an ensemble change is unknown, only acknowledgements from bookies in both the old and the new
    ensemble count. A recovery may find either ensemble in the record, and in both cases every confirmed entry is on an
-   ack quorum of that ensemble. The writer keeps the confirmed entries of the new fragment and sends them to the new
-   members only after the commit. (Before the commit, a new bookie's garbage collector would find a ledger that no
-   record assigns to the bookie, and would delete entries that the bookie had acknowledged.)
+   ack quorum of that ensemble. The writer keeps the entries that are confirmed meanwhile, and sends them to the new
+   members only after the change is committed. Until then, no record assigns the ledger to a new member, so that
+   bookie's garbage collector could delete entries that it had acknowledged.
 6. A FENCED or STALE_EPOCH response, or a failed compare-and-set of an ensemble change, stops the writer immediately.
    Unconfirmed entries may or may not survive.
 
@@ -125,7 +125,7 @@ _VIOLATIONS = {AddStatus.CONFLICT: ReportKind.CONFLICT, AddStatus.WRONG_TOKEN: R
 
 @dataclass(frozen=True, slots=True)
 class _Change:
-    """An ensemble change whose outcome is unknown. `first_entry`: where its fragment begins."""
+    """An ensemble change whose outcome is unknown. `first_entry` is the first entry of its fragment."""
 
     record: LedgerRecord
     spares: dict[int, str]
@@ -605,9 +605,10 @@ class WriterCore:
     def _to_replace(self) -> list[int]:
         """Returns the replicas that should be replaced by spare bookies.
 
-        All unresponsive members come first. Replaceable members that still respond are included only as long as the
-        remaining members can form an ack quorum while the outcome of the change is unknown. If any member is
-        replaceable, at least one replica is returned.
+        All unresponsive members are included. A member that still responds, but should be replaced, is included only if
+        the remaining members can form an ack quorum without it. That matters because acknowledgements from replaced
+        members do not count while the change is in flight. If any member should be replaced, at least one replica is
+        returned.
         """
         replaceable = [member for member in self._members if self._is_replaceable(member)]
         replicas = [member.replica for member in replaceable if member.state is not LIVE]

@@ -201,20 +201,25 @@ class WriterTask:
         self._end(WriterClosed(f"the writer was abandoned: ledger=`{self.ledger_id}`"))
 
     def give_up_for_space(self) -> None:
-        """Declares the ledger lost, so that the owner recovers it and its tail can be deleted along with the rest."""
-        self._drive(self._core.lose(LostReason.NO_SPACE, "its bookies are read-only"))
+        """Stops the writer as if the ledger were lost, because its entries are blocked by read-only bookies.
+
+        The owner then recovers and closes the ledger, after which it can be deleted to free space.
+        """
+        self._drive(self._core.lose(LostReason.NO_SPACE, "the ledger's bookies are read-only"))
 
     def hold_changes(self, held: bool) -> None:
         """Suspends or resumes the start of ensemble changes. Used while the metadata store is unavailable."""
         self._drive(self._core.hold_changes(held, self._loop.time()))
 
     async def ask_ownership(self) -> LedgerOwnership:
-        """Asks the members whether the ledger has been fenced, without fencing it. If it has, the writer has lost it.
+        """Asks the members whether the ledger has been fenced, without fencing it. If it has been fenced, the writer
+        stops.
 
-        Returns MINE if an ack quorum (Qa) of members of every write set were not fenced when they responded. A recovery
-        must fence at least one of any Qa members, so no recovery can have finished by then. Bookies that an in-flight
-        ensemble change replaces do not count, because a recovery does not fence them if the change was applied. A
-        recovery does not fence a closed ledger either, so the result for a closed ledger is UNKNOWN.
+        Returns MINE if an ack quorum (Qa) of members of every write set were not fenced when they responded. To finish,
+        a recovery must fence so many members that fewer than Qa remain, so no recovery can have finished by then.
+        Bookies that an in-flight ensemble change replaces do not count, because a recovery does not fence them if the
+        change was applied. A recovery does not fence a closed ledger either, so the result for a closed ledger is
+        UNKNOWN.
         """
         if self._core.phase is Phase.CLOSED:
             return LedgerOwnership.UNKNOWN

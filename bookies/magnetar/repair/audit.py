@@ -7,16 +7,18 @@ Rules for bookies:
 
 1. A bookie that has a cookie (its permanent identity record) but no session (its live registration) is lost. The
    auditor waits up to `delay_s` for a single lost bookie to return. When a second bookie that holds data is lost, the
-   auditor gives up on all lost bookies. Such a bookie counts as given up until it returns.
+   auditor gives up on all lost bookies. To *give up* on a bookie is to stop waiting for it. It counts as given up until
+   it returns.
 2. The copies on a given-up bookie are re-replicated to other bookies, and the copies on a draining bookie are moved
    away.
 
-Rules for copy tasks. A replica slot either must be moved (LOST, DRAINING, or by a rebalancing) or may stay:
+Rules for copy tasks. A replica slot must be moved if its bookie is given up or draining, or if a rebalancing asks for
+the move. Otherwise the slot may stay on its bookie.
 
-3. To move a replica slot, the auditor assigns a target bookie. It prefers a rack that no other member will be in once
-   the ledger's other tasks are done, then the bookie that can take over the slot in the most fragments, and then free
-   space. If there is no possible target, the task waits and reports this as its problem. It also waits while the best
-   targets have reached their task limit.
+3. To move a replica slot, the auditor assigns a target bookie. It applies three preferences in order: a rack that no
+   other member will be in once the ledger's other tasks are done, the bookie that can take over the slot in the most
+   fragments, and the most free space. If there is no possible target, the task waits and reports this as its problem.
+   It also waits while the best targets have reached their task limit.
 4. A target that is lost, draining or full is replaced. A rebalancing move is abandoned instead, because its plan is
    obsolete.
 5. If a replica slot may stay after all, because its bookie has returned or is no longer draining, its task is removed.
@@ -24,7 +26,7 @@ Rules for copy tasks. A replica slot either must be moved (LOST, DRAINING, or by
    copy instead.
 6. While repair is disabled, no tasks are created or assigned. Unneeded tasks are still removed.
 
-There are at most TASKS_MAX of these tasks, and at most TARGET_TASKS_MAX per target. The remaining work stays in the
+The auditor keeps at most TASKS_MAX copy tasks, and at most TARGET_TASKS_MAX per target. The remaining work stays in the
 per-bookie ledger index, which is read again as tasks finish. A lost bookie with a million ledgers therefore does not
 flood the metadata store.
 
@@ -57,7 +59,7 @@ TARGET_TASKS_MAX = 64
 REASSIGN_US = 10_000_000
 """How long a task waits for a target that has no session, so that a restart does not waste what was already copied."""
 WANTING = frozenset({CopyReason.LOST, CopyReason.UNREPLICATED, CopyReason.SCRUB})
-"""The reasons that mean that a ledger has fewer copies than configured."""
+"""The copy reasons that indicate that a ledger has fewer copies than configured."""
 _MADE_HERE = frozenset({CopyReason.LOST, CopyReason.DRAINING})
 NO_TARGET = "no bookie can accept this copy: start another bookie, or free disk space"
 NO_RACK = "no bookie can accept this copy with strict placement: start a bookie in another rack, or free disk space"
@@ -72,7 +74,8 @@ class AuditSnapshot:
     Attributes:
         bookies: The bookies that have a session.
         known: The bookies that have a cookie.
-        holding: The known bookies that have no session but have a role in at least one ledger.
+        holding: The known bookies that have no session but store a replica of at least one ledger, or are the target of
+            a copy.
     """
 
     bookies: Mapping[str, BookieRegistration]
@@ -133,8 +136,9 @@ def emptied(cluster: AuditSnapshot) -> dict[str, CopyReason]:
 def load_of(tasks: Iterable[CopyTask]) -> Counter[str]:
     """Returns the number of copies that each target has to make.
 
-    Tasks that complete a bookie's own copy are not counted; shard owners create them when they close ledgers.
-    Rebalancing moves are not counted either, because they have the lowest priority and can wait for the other tasks.
+    Tasks that fill gaps in a bookie's existing copy are not counted. Brokers create those tasks when they close
+    ledgers. Rebalancing moves are not counted either, because they have the lowest priority and can wait for the other
+    tasks.
     """
     must = (task for task in tasks if task.target and not task.completes)
     return Counter(task.target for task in must if task.reason is not CopyReason.REBALANCE)
@@ -143,9 +147,9 @@ def load_of(tasks: Iterable[CopyTask]) -> Counter[str]:
 def capacity_for(tasks: Iterable[CopyTask]) -> int:
     """Returns how many more tasks the auditor may create.
 
-    Only the auditor's own tasks count, so that other tasks cannot delay the replacement of a lost bookie.
-    Tasks that wait for a rack count only up to BLOCKED_TASKS_MAX. There can be more of them, because every ledger with
-    strict placement that was open when its rack was lost has a task that records the missing entries.
+    Only the auditor's own tasks count, so that other tasks cannot delay the replacement of a lost bookie. Tasks that
+    have no possible target count only up to BLOCKED_TASKS_MAX, although more of them can exist. When a rack is lost,
+    every open ledger with strict placement gets such a task, to record its missing entries.
     """
     own = [task for task in tasks if task.reason in _MADE_HERE]
     uncounted = max(0, sum(task.problem == NO_RACK for task in own) - BLOCKED_TASKS_MAX)
@@ -183,7 +187,8 @@ def decide(
     if reason is None:
         return _completion(cluster, task, record)
     if reason is not CopyReason.REBALANCE:
-        # Throttling, pausing or ending a rebalancing must not delay a copy that is needed for another reason.
+        # Detach the task from its rebalancing operation. The copy is now needed for another reason, so throttling,
+        # pausing or ending the rebalancing must not delay it.
         task = replace(task, operation="")
     if not task.completes and _is_usable(cluster, task) and _to_fill(cluster, record, task.replica_slot, task.target):
         return replace(task, reason=reason)
@@ -233,7 +238,8 @@ def _is_usable(cluster: AuditSnapshot, task: CopyTask) -> bool:
     target = cluster.bookies.get(task.target)
     if target is None:
         loss = cluster.losses.get(task.target)
-        # A target without a loss record was either lost just now, or never existed and has no cookie either.
+        # A target can lack a loss record for two reasons: it was lost just now, or it never existed. In the second case
+        # it has no cookie either.
         is_waited_for = loss is not None and not loss.given_up and cluster.now_us - loss.since_us < REASSIGN_US
         return is_waited_for and task.target not in cluster.drains
     is_full = target.state is BookieState.READ_ONLY and task.problem != ""
@@ -293,7 +299,10 @@ def _to_fill(cluster: AuditSnapshot, record: LedgerRecord, replica_slot: str, ta
 
 
 def _able(cluster: AuditSnapshot) -> list[BookieRegistration]:
-    """Returns the bookies that accept copies. A bookie that has lost data still accepts copies of older ledgers."""
+    """Returns the bookies that accept copies.
+
+    This includes bookies that have lost data, which reject older ledgers only from writers.
+    """
     return [
         replace(bookie, ledger_floor=0)
         for bookie in cluster.bookies.values()

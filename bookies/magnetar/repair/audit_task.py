@@ -5,21 +5,21 @@ first writes a *claim* into the ledger's record, which keeps other copies of tha
 
 A pass runs after each change to the relevant records, and every few seconds:
 
-1. Read the sessions, cookies, drains, losses, settings and tasks. If a listing is incomplete, abort the pass, so that
-   nothing is concluded from partial data.
-2. Store the losses, so that the waiting period survives a change of auditor and brokers know which bookies have been
-   given up.
+1. Read the bookies' sessions and cookies, the drain requests, the records of lost bookies, the repair settings and the
+   tasks. If a listing is incomplete, abort the pass, so that nothing is concluded from partial data.
+2. Store which bookies are lost and since when. The wait for a lost bookie then survives a change of auditor, and
+   brokers learn which bookies the auditor has stopped waiting for.
 3. Update the tasks as decided by `audit.py`. A claim that is no longer valid is removed in the same transaction.
-4. For each bookie whose copies must be moved, read its ledgers from the index. Create a task for each closed ledger
-   that has none, up to the limit. Open ledgers are left for their owners to close.
+4. For each bookie whose copies must be moved, read its ledgers from the bookie's ledger index in the metadata store.
+   Create a task for each closed ledger that has none, up to the limit. Open ledgers are left for their owners to close.
 
 A sweep over the records of all closed ledgers finds what the index and the watched changes do not reveal: vacant
 replica slots without a task, unknown bookies, and claims without a task. The sweep also counts the ledgers that span
 fewer racks than possible. Only a rebalancing moves those ledgers (see `rebalance/planner.py`).
 
-Two auditors may both believe that they are elected. Every transaction is therefore conditional on the auditor's term
-and on the records on which the decision was based. These conditions make the auditor correct; the election only avoids
-duplicate work.
+Two auditors may both believe that they are elected. Every transaction is therefore conditional on the auditor still
+being elected, and on the records on which the decision was based. These conditions make the auditor correct; the
+election only avoids duplicate work.
 """
 
 from __future__ import annotations
@@ -67,7 +67,10 @@ SWEEP_S = 300.0
 INDEX_KEYS_PER_PASS = 4_000
 """The number of index keys per bookie that a pass reads to find ledgers without a task. The next pass resumes there."""
 POSTPONED_PER_PASS = 256
-"""The number of postponed ledgers per bookie after which a pass stops reading. The next pass resumes there."""
+"""A pass stops reading a bookie's index after it has postponed this many ledgers (see `_must_postpone`).
+
+The next pass resumes at that position.
+"""
 RETRY_S = 1.0
 START_US = 10_000_000
 """How long a bookie must be missing before a warning is logged.
@@ -384,7 +387,7 @@ class AuditTask:
         """Returns whether to postpone a task that has no possible target, to leave room for tasks that have one.
 
         A ledger with strict placement or a large ensemble may have no possible target while other ledgers have one. If
-        such ledgers used up TASKS_MAX, the others would not be repaired.
+        such ledgers used up TASKS_MAX, the other ledgers would not be repaired.
         """
         needs_more = record.rack_members_max > 0 or record.ensemble_size > self._ensemble_size_min
         return needs_more and audit.is_blocked(task) and self._blocked >= audit.BLOCKED_TASKS_MAX

@@ -1,7 +1,7 @@
 """The queue of copies that a bookie has to make. It tracks which copy is next and when paused copies can resume.
 
-A returning bookie may lack entries of every ledger that was open, and it checks for the next copy whenever any task
-changes. The queue can thus be both long and frequently queried, so no method iterates over all copies.
+The queue can be long, because a returning bookie may lack entries of every ledger that was open. It is also queried
+often, whenever any task changes. No method therefore iterates over all copies.
 
 Pure: this module does no I/O.
 """

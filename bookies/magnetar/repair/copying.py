@@ -14,9 +14,11 @@ Entries that a bookie returns are durable, because its reads wait for the group 
 `bookie/reads.py`).
 
 While the target's garbage collector is working on the ledger, the target responds UNKNOWN to reads and BUSY to adds, so
-the copy stalls and is retried. The collector cannot delete entries that the copy has already counted, because the
-target *claims* the copy in the ledger's record before step 1. The collector reads the record again after it starts to
-reject adds, so it either finds the claim or has deleted the ledger before the target responds to step 1.
+the copy stalls and is retried.
+
+The collector cannot delete entries that step 1 has found on the target. Before step 1, the target *claims* the copy by
+writing it into the ledger's record. The collector reads that record again after it has started to reject adds. It
+therefore either finds the claim and keeps the ledger, or has deleted the ledger before the target responds to step 1.
 
 Pure: this module does no I/O.
 """

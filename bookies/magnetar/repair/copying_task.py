@@ -105,7 +105,10 @@ class CopyingTask:
         )
 
     async def _compare(self, run: Run, first: int, headers: Sequence[bytes]) -> None:
-        """Checks that the other members' entries match the target's. It is not an error if they lack the entries."""
+        """Checks that the other members' entries match the target's.
+
+        It is not an error if those members lack the entries.
+        """
         compared = 0
         while compared < len(headers):
             compared += await self._compare_some(run, first + compared, headers[compared:])

@@ -1,13 +1,13 @@
 """Handles ledgers that moved after a metadata backup, so that the restored metadata lists their former bookies.
 
-While the metadata may be older than the data on the bookies (see `bookie/garbage_collector.py`), a bookie can hold
-ledgers whose records do not list it. For each such ledger, the bookie queries the listed bookies. If one of them lacks
-the ledger, this bookie takes its place through a copy task, as in a rebalancing move. The task finds all entries
-already in place, so only the record changes. The garbage collector keeps the ledger until all listed bookies have it.
+After a restore (see `bookie/garbage_collector.py`), a bookie can hold ledgers whose records do not list it. These are
+its *displaced* copies. For each such ledger, the bookie queries the listed bookies. If one of them lacks the ledger,
+this bookie replaces that bookie through a copy task, as in a rebalancing move. The task finds all entries already in
+place, so only the record changes. The garbage collector keeps the ledger until all listed bookies have it.
 
 If all listed bookies are permanently gone, the auditor assigns replacements, which find no source to copy from. Only
-one copy of a ledger can run at a time, so such a stalled copy blocks all others. This bookie therefore makes itself the
-target of that copy.
+one copy of a ledger can run at a time, so such a stalled copy blocks all other copies of the ledger. This bookie
+therefore makes itself the target of that copy.
 """
 
 from __future__ import annotations
@@ -128,8 +128,8 @@ class DisplacedCopies:
     async def _order(self, ledger: StoredLedger, task: CopyTask) -> None:
         """Stores the task.
 
-        An existing task for the same replica slot takes precedence, unless it is trying to complete the listed bookie's
-        own copy and has found no source.
+        If a task for the same replica slot exists, it is kept. The exception is a task that tries to fill gaps on the
+        listed bookie and has found no source, which is replaced.
         """
         found = await self._store.get(self._keyspace.copy(task.ledger_id, task.replica_slot))
         if found is None:

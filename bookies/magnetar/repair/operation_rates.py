@@ -14,7 +14,9 @@ from magnetar.metadata.model.records import CopyOperation, CopyTask, Operation
 from magnetar.repair.throttle import Throttle
 
 CATCH_UP_S = 3.0
-"""How much time a copy may make up after waiting for a busy disk, so that the operation reaches its average rate."""
+"""How much lost time a copy may make up after it has waited for a busy disk, so that the operation keeps its average
+rate.
+"""
 
 
 class OperationRates:

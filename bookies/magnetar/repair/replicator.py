@@ -6,8 +6,8 @@ Each task goes through these steps (see `metadata/txns/copies.py` for the rules)
 2. Claim the copy by recording it in the ledger's record, unless the bookie is only filling gaps in its own replica. For
    a rebalancing move, first check that the ledger will not span fewer racks. The claim fails if the record has changed
    since that check, and no other copy can change a claimed ledger. A rebalancing therefore never reduces the number of
-   racks, whatever has been repaired since the move was planned. A move that would reduce it is abandoned. If members of
-   the ledger have no session, the move waits for them.
+   racks, whatever has been repaired since the move was planned. A move that would reduce that number is abandoned. If a
+   member of the ledger has no session, its rack is unknown, so the move waits until the member returns.
 3. Copy the entries (see `copying.py`).
 4. Finish with one transaction that updates the fragments, releases the claim and deletes the task.
 

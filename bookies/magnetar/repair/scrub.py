@@ -3,12 +3,12 @@
 1. An index in the metadata store lists the ledgers that this bookie should store. The scrub reads every entry of the
    closed ledgers, at a rate low enough not to disturb other work. The bookie verifies what it reads and returns only
    the headers.
-2. If entries are missing, the scrub creates a task to copy that range from the other members. The replicator does the
-   rest.
+2. If entries are missing, the scrub creates a task to copy that range from the other members. This bookie's replicator
+   (`replicator.py`) then executes the task.
 3. A bookie with an incomplete store, which has lost its directory or its last writes, does not know what it lacks. Its
-   first pass starts immediately, runs at the repair rate, and restores its copies. Open ledgers are checked repeatedly
-   until their owners have closed them. Once every gap has a copy task, the bookie records that fact. Until then, its
-   copies of older ledgers are not counted in `magnetar cluster health`.
+   first pass starts immediately, runs at the higher rate that repair uses, and restores its copies. Open ledgers are
+   checked repeatedly until their owners have closed them. Once every gap has a copy task, the bookie durably records
+   that its gaps are known. Until then, its copies of older ledgers are not counted in `magnetar cluster health`.
 
 A false alarm is harmless: the task finds that every entry is valid, and finishes.
 """
@@ -52,7 +52,8 @@ log = structlog.get_logger("magnetar.repair")
 class ScrubResult(Enum):
     """The result of scrubbing one copy of a ledger.
 
-    UNSETTLED means that the ledger is open, or that another copy task prevents the creation of a new one.
+    UNSETTLED means that the ledger must be checked again, either because it is open, or because another copy task
+    prevents the creation of a new one.
     """
 
     WHOLE = "whole"
@@ -103,7 +104,7 @@ class Scrubber:
         self._keyspace = keyspace
         self._records = ClusterRecords(store, keyspace)
         self._metrics = metrics
-        # An alert only detects the first increment if the series already exists.
+        # Create the series now, because an alert on its increase would miss the increment that creates it.
         metrics.scrub_findings.labels(bookie_id)
         self._unknown_below = unknown_below
         self._note_gaps = note_gaps

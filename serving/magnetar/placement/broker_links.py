@@ -1,7 +1,7 @@
 """Connections from a broker to other brokers and to itself, using TLS if both sides have a TLS port.
 
-Records and messages identify brokers by their registered address. Each call looks up the other broker's current
-address, so TLS can be enabled on one server at a time.
+Records and messages identify brokers by their registered address. Each call looks up the ports that the other broker
+currently has, so TLS can be enabled on one server at a time.
 """
 
 from __future__ import annotations
@@ -18,7 +18,8 @@ class BrokerLinks:
     """Chooses the address and the channel type for calls to a broker.
 
     Args:
-        tls: Returns this broker's newest certificate. None if it has no port for TLS between servers.
+        tls: Returns this broker's newest certificate. The argument is None if the broker has no port for TLS between
+            servers.
 
     Attributes:
         here: The address at which this process reaches itself. The advertised address may not work from its own host.
@@ -31,7 +32,7 @@ class BrokerLinks:
         self.here = ""
 
     def route(self, address: str) -> str:
-        """Where to connect to the broker with this address."""
+        """Returns the address to connect to for the broker with this registered address."""
         if is_at(self._own, address):
             return self.here
         broker = None if self._tls is None else self._view.at(address)
@@ -51,8 +52,7 @@ class BrokerLinks:
     def _tls_at(self, address: str, newest: Callable[[], ChannelTls]) -> Callable[[], ChannelTls | None]:
         """Returns a function that decides on each call whether to use TLS.
 
-        The choice cannot be made just once, because a broker that is not registered may come back with a different kind
-        of port at the same address.
+        The choice cannot be made just once, because a broker may restart at the same address with TLS turned on or off.
         """
         is_encrypted = False
 

@@ -36,7 +36,7 @@ def address_at(broker: Reachable, port: PortKind) -> str:
     if port is PortKind.CLIENTS:
         return broker.tls_address
     if port is PortKind.SERVERS:
-        # A broker without this port is reached in plain text, until it has one.
+        # A broker that has no TLS port for servers is reached through its plaintext port.
         return broker.internal_address or broker.address
     return "" if broker.address == broker.internal_address else broker.address
 
@@ -109,25 +109,25 @@ class ClusterView:
         return broker_id in self._drained
 
     def owned(self) -> Iterable[tuple[int, Owner]]:
-        """Every shard with the owner in its record, living or not."""
+        """Returns every shard with the owner in its record, whether or not that owner is alive."""
         return list(self._owners.items())
 
     def recorded_owner(self, shard_id: int) -> Owner | None:
-        """The owner in the shard's record, living or not."""
+        """Returns the owner in the shard's record, whether or not that owner is alive."""
         return self._owners.get(shard_id)
 
     def owner(self, shard_id: int) -> LiveBroker | None:
-        """The living owner of a shard."""
+        """Returns the shard's owner, or None if it has no live owner."""
         owner = self._owners.get(shard_id)
         return None if owner is None else self.living(owner)
 
     def living(self, owner: Owner) -> LiveBroker | None:
-        """Returns the broker if this session of it is alive, otherwise None."""
+        """Returns the broker that has this session, or None if the session has expired."""
         broker = self._brokers.get(owner.broker_id)
         return broker if broker is not None and broker.owner == owner else None
 
     def address(self, shard_id: int) -> str:
-        """The address of the shard's living owner; empty if there is none."""
+        """Returns the address of the shard's owner, or "" if it has no live owner."""
         broker = self.owner(shard_id)
         return "" if broker is None else broker.address
 
@@ -136,7 +136,7 @@ class ClusterView:
         return next((broker for broker in self._brokers.values() if is_at(broker, address)), None)
 
     def preferred(self, shard_id: int, me: LiveBroker) -> LiveBroker:
-        """The broker that should claim a shard without a living owner."""
+        """Returns the broker that should claim the shard if the shard has no live owner."""
         [found] = self.preferred_for([shard_id], me)
         return found
 
@@ -149,7 +149,9 @@ class ClusterView:
         return [brokers[preferred_broker(shard_id, names) or ""] for shard_id in shards]
 
     def successor(self, shard_id: int, broker_id: str) -> LiveBroker | None:
-        """The broker that should get a shard when `broker_id` hands it off; None if there is no other."""
+        """Returns the broker that should get a shard when `broker_id` hands it off, or None if there is no other
+        broker.
+        """
         brokers = self._staying(without=broker_id)
         chosen = preferred_broker(shard_id, brokers)
         return None if chosen is None else brokers[chosen]
@@ -248,11 +250,12 @@ class ClusterView:
 
 
 def preferred_broker(shard_id: int, brokers: Iterable[str]) -> str | None:
-    """The broker that should serve a shard, derived from its id and the brokers' names. None without brokers.
+    """Returns the broker that should serve a shard, based on the shard's id, or None if there are no brokers.
 
-    The result is only a hint, so brokers do not have to agree on it. Shard ids are consecutive, so each broker gets
-    equally many of the shards of a topic. When one of n brokers leaves, the ids of its shards are n apart. Because n
-    and n - 1 have no common divisor, those ids spread evenly over the remaining n - 1 brokers.
+    The result is only a hint, so brokers do not have to agree on it. The id modulo the number of brokers selects from
+    the sorted broker names. Shard ids are consecutive, so each broker gets equally many of the shards of a topic. When
+    one of n brokers leaves, the ids of its shards are n apart. Because n and n - 1 have no common divisor, those ids
+    spread evenly over the remaining n - 1 brokers.
     """
     ordered = sorted(brokers)
     return ordered[shard_id % len(ordered)] if ordered else None

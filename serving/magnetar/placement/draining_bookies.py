@@ -1,7 +1,7 @@
 """Tracks bookies that must not keep open ledgers because an operator drained them or repair declared them lost.
 
 The information comes from watches and may be stale. Closed ledgers are copied off these bookies. Open ledgers are never
-copied, so the owners of their shards close them.
+copied, so the brokers that own their shards must close them first.
 """
 
 from __future__ import annotations

@@ -37,7 +37,7 @@ CLOSED_PER_ROUND = 500
 
 REVISITS_PER_ROUND = 16
 WOKEN_BEFORE_US = 60 * 1_000_000
-"""How long before a scheduled message is due its idle shard is opened."""
+"""An idle shard is opened this long before one of its scheduled messages is due."""
 
 
 log = structlog.get_logger("magnetar.idle_shards")
@@ -76,7 +76,8 @@ class IdleShards:
         async def one(shard: ServedShard) -> None:
             served = self._served.get(shard.shard_id) is shard and not self._served.is_stopping
             if served and not shard.in_use and not excepted(shard.shard_id) and self._ownership.session is not None:
-                # No other task runs before the shard is CLOSING, so no task sees it half closed.
+                # No other task runs between this call and the transition to CLOSING, so no task sees a half-closed
+                # shard.
                 shard.begin_idle_close()
                 await shield(self._served.begin(shard.shard_id, ServingState.CLOSING, self._close(shard)))
 
@@ -98,7 +99,8 @@ class IdleShards:
         due_us = 0 if shard.schedule is None else shard.schedule.wakes_at
         self.add(shard.log.record, shard.log, due_us)
         if shard.log.keeping != applied:
-            self._served.revisit([shard.shard_id])  # The policy has changed since the last trimming.
+            # The policy has changed since the last trim, so the shard has to be trimmed again.
+            self._served.revisit([shard.shard_id])
 
     def recover(self, metadata: ShardMetadata) -> asyncio.Task[None]:
         """Recovers and closes the open ledgers of a newly claimed shard that is not open here, without serving it.
@@ -133,8 +135,8 @@ class IdleShards:
     def add(self, record: ShardRecord, closed: ManagedLog | None = None, due_us: int | None = None) -> None:
         """Marks the shard as idle if this broker's session still owns it.
 
-        An idle shard is reopened later if it has messages (to apply retention), has subscriptions that may expire, or
-        is sealed (it may be retired).
+        An idle shard is reopened later in three cases: it has messages, to which retention applies; it has
+        subscriptions that may expire; or it is sealed, and has to be deleted once it is empty.
 
         Args:
             closed: The shard's log, if this broker closed it because it had no clients.
@@ -157,7 +159,9 @@ class IdleShards:
         self._served.become_idle(record.shard_id, revisit_us, unused_epoch, wakes_at_us, keeping)
 
     async def open_due(self) -> None:
-        """Opens the idle shards in which scheduled messages are due soon, and some that may have something to trim."""
+        """Opens the idle shards with scheduled messages that are due soon, and some of the idle shards that need a
+        trim.
+        """
         now_us = self._parts.now_us()
         await asyncio.gather(*map(self._open, self._served.waking(now_us)))
         for shard_id in list(itertools.islice(self._served.due(now_us), REVISITS_PER_ROUND)):

@@ -5,10 +5,10 @@
    nothing, but continues to serve open shards.
 2. A shard is claimed at first use. If another live session owns it, requests are redirected to that broker. Otherwise
    the shard's *preferred broker*, which is computed from the shard's id, claims it, and the other brokers redirect to
-   the preferred broker. This preference and all watches are hints: the claim transaction decides, and a broker whose
-   claim fails reads the record again.
-3. After losing a session, the broker writes its new session into the records of the shards that it still serves,
-   without changing their epoch.
+   the preferred broker. The preferred broker and the information from metadata watches are only hints. The claim
+   transaction decides, and a broker whose claim fails reads the record again.
+3. After losing a session, the broker writes its new session into the records of the shards that it still serves. Unlike
+   a claim, this does not increment a shard's epoch, so the broker's open ledgers stay usable.
 4. A stopping broker announces this in its registration and claims no more shards. It hands off each shard in the
    transaction that closes the shard's log, so no other broker has to wait for a lease or recover anything.
 """
@@ -122,14 +122,14 @@ class Ownership:
 
     @property
     def me(self) -> LiveBroker | None:
-        """This broker as others see it; None while the session is lost."""
+        """This broker's identity as other brokers see it, or None while it has no session."""
         return None if self._session is None else self._as_seen(self._session)
 
     def require_session(self, *, also_leaving: bool = False) -> Owner:
         """Returns the current session.
 
-        Raises RpcError(UNAVAILABLE) if there is no session, because other brokers then have better information, or if
-        this broker is stopping and `also_leaving` is false.
+        Raises RpcError(UNAVAILABLE) if there is no session. The client then tries another broker, which has more
+        current metadata. Raises the same error if this broker is stopping, unless `also_leaving` is true.
         """
         if self._leaving and not also_leaving:
             raise unavailable(
@@ -152,8 +152,8 @@ class Ownership:
         for attempt in range(CLAIM_ATTEMPTS):
             session = self.require_session()
             metadata = await ShardMetadata.load(self._store, self._keyspace, shard_id, rng=self._rng)
-            # If the watches show that the owner is gone, the first attempt assumes so. The claim transaction verifies
-            # it.
+            # If the watches show that the owner is gone, the first attempt trusts them. The claim transaction verifies
+            # that the owner's session has expired.
             await self._check_claimable(metadata.record, preferred_or_not, ask_store=attempt > 0)
             try:
                 await metadata.claim(session)
@@ -233,7 +233,7 @@ class Ownership:
     async def read(self, shards: Iterable[int]) -> list[ShardSnapshot]:
         """Reads the given shards, and returns the ones that exist and can be claimed.
 
-        A shard can be claimed if this session owns it, or if the view shows that its owner is gone. Raises
+        A shard can be claimed if this session owns it, or if the watches show that its owner is gone. Raises
         RpcError(UNAVAILABLE) or MetadataUnavailable.
         """
         session = self.require_session()
@@ -268,11 +268,13 @@ class Ownership:
         return owner is not None and self._view.living(owner) is None
 
     def ended(self) -> dict[int, Owner]:
-        """Shards whose recorded owner is gone, as the watches see it, and for which this broker is preferred."""
+        """Returns the shards whose owner is gone according to the watches, and for which this is the preferred
+        broker.
+        """
         return self._to_claim(self._view.owned())
 
     def mine(self) -> list[int]:
-        """Shards that the present session owns according to the records."""
+        """Returns the shards that the current session owns according to the records."""
         return [shard_id for shard_id, owner in self._view.owned() if owner == self._session]
 
     def to_open(self, shards: Iterable[int]) -> list[int]:
@@ -284,9 +286,9 @@ class Ownership:
     def owned_by_others(self, shards: Iterable[int]) -> list[int]:
         """Returns the given shards that another broker owns, according to the watches.
 
-        A shard can be claimed from a live owner if the next owner finds that owner unresponsive. Without a session the
-        result is empty: the broker then learns of lost shards when it gets a new session, or when bookies report that
-        its ledgers are fenced.
+        This broker can lose a shard even while its session is alive, if another broker finds it unresponsive during a
+        hand-off. Without a session the result is empty. The broker then learns of lost shards when it gets a new
+        session, or when bookies report that its ledgers are fenced.
         """
         if self._session is None:
             return []

@@ -1,4 +1,4 @@
-"""Calls from broker to broker: the same services that clients use, within a deadline."""
+"""Calls from one broker to another. They use the same services as clients do, and have a timeout."""
 
 from __future__ import annotations
 

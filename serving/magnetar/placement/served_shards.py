@@ -54,10 +54,13 @@ OPENINGS_MAX = 64
 """Maximum number of shards opened concurrently."""
 
 OPENINGS_AGAIN_MAX = 16
-"""A separate limit for shards that last failed to open. While their bookies are unavailable, every retry is slow."""
+"""A separate concurrency limit for shards whose last attempt to open failed.
+
+While their bookies are unavailable, each retry is slow, and these shards could otherwise use up OPENINGS_MAX.
+"""
 
 SHARDS_AT_ONCE = 32
-"""Shards that periodic work handles at a time."""
+"""Maximum number of shards that periodic work handles concurrently."""
 
 CLOSE_S = 20.0
 """How long a closing shard may take to store the messages it accepted. After that, its next owner recovers it."""
@@ -75,16 +78,16 @@ CLOSED_PER_COLLECTION = 50
 """Minimum number of closed shards that triggers a garbage collection.
 
 A closed shard leaves about 60 KiB of old objects in reference cycles, which the garbage collector examines only once in
-several hours. The broker therefore runs the collector explicitly, but only once at least as many shards have been
-closed as are open. A collection takes longer the more shards are open: about a second for a few hundred shards, during
-which no request is served.
+several hours. The broker therefore runs the collector explicitly. A collection blocks all requests, and takes longer
+the more shards are open: about a second for a few hundred shards. It is therefore run only once at least as many shards
+have been closed as are open.
 """
 
 READ_TOPICS_S = 300.0
 """Interval at which topic and subscription records are read again, in case a watch dropped a change.
 
-A missed change could delete messages that a policy or a new subscription retains, or retain messages for a deleted
-subscription.
+After a missed change, the broker could delete messages that a new policy or a new subscription should retain. It could
+also keep retaining messages for a deleted subscription.
 """
 
 SHARD_SHARE = 4
@@ -178,8 +181,8 @@ class ServedShards(ShardTable):
     def expect(self, shard_id: int, arrival: Expected) -> None:
         """Marks a closed shard as opening, and serves it when it arrives.
 
-        `arrival` returns the shard's metadata, with an Arrival if the shard was accepted rather than claimed. It raises
-        RpcError if the shard does not arrive, ShardNotFound or MetadataUnavailable.
+        `arrival` returns the shard's metadata, with an Arrival if the shard was handed off rather than claimed. It
+        raises RpcError if the shard does not arrive, ShardNotFound or MetadataUnavailable.
         """
         self._begin_opening(shard_id, self._receive(arrival))
 
@@ -227,13 +230,16 @@ class ServedShards(ShardTable):
     async def _open_claimed(
         self, metadata: ShardMetadata, arrived: Arrival | None = None, *, is_unused: bool = False
     ) -> ServedShard:
-        """Opens a claimed shard. `is_unused` means that this broker closed it as idle and no other has owned it
-        since."""
+        """Opens a claimed shard.
+
+        `is_unused` means that this broker closed it as idle and no other broker has owned it since.
+        """
         try:
             topic = await self._topics.get(metadata.record.topic)
         except RpcError:
-            # If the topic is being deleted, this broker must delete the shard, because it has just claimed it. First
-            # check that the marked topic lists this shard: a stale read may return an older topic with the same name.
+            # If the topic is marked for deletion, this broker must delete the shard, because it is now the shard's
+            # owner. First check that the marked topic lists this shard, because a stale read may return an older topic
+            # with the same name.
             marked = await self._topics.marked(metadata.record.topic)
             if marked is not None and shard_of(marked, metadata.shard_id) is not None:
                 await delete_shard(metadata)
@@ -260,7 +266,8 @@ class ServedShards(ShardTable):
 
         def placement() -> PlacementPolicy:
             nonlocal topic
-            topic = self._topics.known_layout(topic.topic) or topic  # The cache is emptied after a gap in the watch.
+            # If the topic is not cached because the watch missed changes, use the last known record.
+            topic = self._topics.known_layout(topic.topic) or topic
             return self._placement(topic)
 
         shard_log = await self._open_log(metadata, arrived, released, placement)
@@ -280,7 +287,9 @@ class ServedShards(ShardTable):
                 await shard.adopt()
                 if is_unused:
                     shard.expect_no_consumers()
-                    if not shard_log.has_evicted:  # Opening must not wait for the object store.
+                    # Expiry may have to read evicted messages from the object store, and opening must not wait for
+                    # that.
+                    if not shard_log.has_evicted:
                         await shard.expire()
             else:
                 producers.continue_from(arrived.parents)
@@ -340,7 +349,7 @@ class ServedShards(ShardTable):
             try:
                 if leaving:
                     shard.log.leave_bookies(leaving)
-                with suppress(MetadataError):  # Until the policy is known, the last one applies.
+                with suppress(MetadataError):  # If the policy cannot be read, the last known policy applies.
                     await shard.follow_policy()
                 await shard.log.trim()
                 if shard.log.record.archive or shard in self._applying:
@@ -348,7 +357,7 @@ class ServedShards(ShardTable):
                 else:
                     await shard.apply_policy()
             except LogReleased:
-                return  # Its new owner trims it.
+                return  # The shard has moved, and its new owner trims it.
             except LogError as error:
                 self._metrics.keeping.trim_failures.inc()
                 log.warning("trimming failed", shard=shard.shard_id, problem=str(error))
@@ -356,7 +365,9 @@ class ServedShards(ShardTable):
         await self.for_each(one)
 
     def _apply_in_background(self, shard: ServedShard) -> None:
-        """Applies the policy of a shard for which that may need the object store, without delaying other shards."""
+        """Applies a shard's policy in a background task, so that a wait for the object store does not delay other
+        shards.
+        """
         if shard not in self._applying:
             task = self._applying[shard] = asyncio.create_task(self.for_each(ServedShard.apply_policy, [shard]))
             task.add_done_callback(lambda _: self._applying.pop(shard))
@@ -365,7 +376,8 @@ class ServedShards(ShardTable):
         """Periodically rereads topic and subscription records, once per topic because a record may be large."""
 
         async def one(shard: ServedShard) -> None:
-            if self._ownership.session is not None:  # Otherwise the store is unresponsive, and each read would wait.
+            # Without a session, the metadata store is probably unresponsive, and each read would have to time out.
+            if self._ownership.session is not None:
                 await self._topics.find(shard.topic)
                 records = {record.name: record for record in await self._topics.subscriptions.all(shard.topic)}
                 cursors = [served.log.cursors.keys() for served in self.of_topic(shard.topic)]
@@ -385,8 +397,10 @@ class ServedShards(ShardTable):
             gc.collect()
 
     async def release_fenced(self) -> None:
-        """Releases the shards that, according to the bookies, were taken over while the metadata store was
-        unavailable."""
+        """Releases the shards whose ledgers another broker has fenced.
+
+        This detects a takeover while the metadata store is unavailable.
+        """
 
         async def one(shard: ServedShard) -> None:
             if await shard.log.ask_ownership() is LedgerOwnership.LOST and self._ownership.session is None:

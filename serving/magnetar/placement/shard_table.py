@@ -144,11 +144,11 @@ class ShardTable:
         return self._counts[ServingState.IDLE]
 
     def due(self, now_us: int) -> Iterator[int]:
-        """Idle shards whose `revisit_us` has come."""
+        """Returns the idle shards whose `revisit_us` has passed."""
         return (s for s, row in self._rows.items() if row.state is ServingState.IDLE and row.revisit_us <= now_us)
 
     def waking(self, now_us: int) -> list[int]:
-        """Idle shards whose `wakes_at_us` has come."""
+        """Returns the idle shards whose `wakes_at_us` has passed."""
         return [
             shard_id
             for shard_id, row in self._rows.items()
@@ -167,7 +167,7 @@ class ShardTable:
         return None if row is None else row.task
 
     def tasks(self, state: ServingState | None = None) -> set[asyncio.Task[None]]:
-        """Tasks of all busy shards, or of those in this state."""
+        """Returns the tasks of all busy shards, or only of the shards in the given state."""
         return {row.task for row in self._rows.values() if row.task is not None and state in (None, row.state)}
 
     async def wait_while_busy(self, shard_id: int) -> None:
@@ -246,7 +246,7 @@ class ShardTable:
         return row
 
     def check(self) -> None:
-        """Asserts what must hold between any two events."""
+        """Asserts the invariants."""
         states = Counter(row.state for row in self._rows.values())
         assert states == +self._counts
         assert {shard.shard_id for shard in self} == {s for s, row in self._rows.items() if row.shard is not None}

@@ -107,7 +107,7 @@ def test_a_broker_has_room_below_seven_tenths_of_what_it_takes() -> None:
 def test_the_quietest_neighbours_are_merged_when_both_were_quiet_for_long_enough() -> None:
     four = topic(1, 2, 3, 4)
     assert decide(four, {1: 0.05, 2: 0.04}, quiet(1, 2, 3, 4), DEFAULT, True, NOW) == MergeDecision(
-        (3, 4), "both had little traffic for long enough"
+        (3, 4), "both shards had little traffic for long enough"
     )
     assert decide(four, {}, quiet(1, 3) | quiet(2, 4, seconds=299), DEFAULT, True, NOW) is None
     patient = replace(four, scaling=Scaling(quiet_s=600, quiet_us=NOW))

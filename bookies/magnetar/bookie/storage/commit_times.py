@@ -2,8 +2,8 @@
 
 Committing on the event loop saves a switch to a thread, but reads and the renewal of the bookie's lease have to wait
 meanwhile. After the first slow commit, commits therefore run in a thread until enough of them have been fast again. The
-required number grows with the duration of the slow commit. On a busy machine a few percent of the commits are slightly
-slow, and requiring a large number of fast commits after each slow one would keep most commits in the thread.
+required number grows with the duration of the slow commit. A fixed, large number would not work: on a busy machine a
+few percent of the commits are slightly slow, so most commits would run in the thread.
 
 Pure: this module does no I/O.
 """

@@ -14,17 +14,21 @@ a recovery would drop those entries. A bookie therefore starts only if the two c
 | a cookie | a different cookie | Startup fails. |
 | marked as repaired | a cookie | Startup fails. The directory was abandoned. |
 
-Restored metadata lacks the cookies of bookies that joined after the backup, and may have the cookies of disks that were
-lost since. The directories of these bookies may hold the only copies of messages, so the bookies are allowed to start
-and their cookies are written again. No record shows whether such a directory is the bookie's most recent one. An older
-directory would lack entries, so these stores count as incomplete. Once the operator has accepted the loss of the data
-that the metadata does not know about, only the bookies that were named in the restore (JOINED_LATER) can still start
-this way, because topics are waiting for them.
+Metadata that was restored from a backup is an exception. It lacks the cookies of bookies that joined after the backup,
+and it has outdated cookies for bookies whose disks were replaced since. The directories of these bookies may hold the
+only copies of messages, so the bookies are allowed to start, and their cookies are written again. No record shows
+whether such a directory is the bookie's most recent one. An older directory would lack entries, so these stores count
+as incomplete.
+
+The exception ends when the operator accepts the loss of the data that the restored metadata does not know about. From
+then on it applies only to the bookies that were named in the restore (JOINED_LATER), because topics are still waiting
+for their data.
 
 An incomplete store may lack durable entries and fences for any ledger id below the ledger floor, which is the value of
 the cluster's ledger counter when the loss was detected. For these ledgers, the bookie responds UNKNOWN instead of "no
 such entry" and rejects ordinary adds. The floor remains after the copies have been restored, because fences may still
-be missing. A second record stores the ledger id below which every missing entry has been found and has a copy task.
+be missing. A second record stores the ledger id below which the scrub has found every missing entry and created a task
+to copy it from another bookie.
 """
 
 from __future__ import annotations
@@ -44,7 +48,7 @@ _COOKIE = "cookie"
 _STAMPED = "stamped"
 _INCOMPLETE_BELOW = "limbo_floor"
 GAPS_KNOWN_BELOW = "gaps_known_below"
-"""Keys of the store's meta records."""
+"""The keys of the records that the store keeps about the bookie itself."""
 
 
 class BookieStartError(Exception):
@@ -118,12 +122,13 @@ def _check_instance(instance_id: str, local: Cookie | None, registered: Cookie |
         if cookie is not None and cookie.instance_id != instance_id:
             raise BookieStartError(
                 f"the cookie in the {source} belongs to another cluster: cookie=`{cookie.instance_id}` "
-                f"cluster=`{instance_id}`; use the metadata store and the data directory of one cluster"
+                f"cluster=`{instance_id}`; use a metadata store and a data directory of the same cluster"
             )
 
 
 def _check_unstamped(entries: EntryStore, registered: Cookie | None, bookie_id: str) -> bool:
-    """Checks a directory without a cookie. Returns True for a repaired identity and False for a new bookie.
+    """Checks a directory without a cookie. Returns True if the directory replaces a disk that was declared lost, and
+    False for a new bookie.
 
     Raises BookieStartError if the store is not empty or the bookie has another directory.
     """
@@ -177,7 +182,7 @@ async def _stamp_metadata(metadata: MetadataStore, keyspace: Keyspace, cookie: C
 
 
 async def repair_identity(metadata: MetadataStore, keyspace: Keyspace, bookie_id: str) -> bool:
-    """Abandons the bookie's data directory. Returns False if there is no such bookie.
+    """Declares the bookie's data directory lost. Returns False if there is no such bookie.
 
     The next bookie that starts with this id and an empty directory takes over, with an incomplete store.
     """

@@ -7,15 +7,16 @@
     full             no         no                 no                  yes
 
 The space that remains when the bookie stops accepting messages is the reserve. Brokers need the reserve because even
-deleting messages requires writes: they store acknowledgements, subscription deletions and the producer table before
-they unlink a segment, and a new owner first recovers the open ledgers. The store needs the reserve too, because it
-still has to write out the data in its memory, and it frees files by writing new ones.
+deleting messages requires writes. Before a broker deletes a segment, it stores acknowledgements, subscription deletions
+and its deduplication state. A shard's new owner also has to recover the open ledgers first. The store needs the reserve
+too, because it still has to write out the data in its memory, and it frees files by writing new ones.
 
-Nothing that grows with the message volume may use up the reserve. Cursors do not grow that way: each shard replaces its
-cursor ledger at a few MiB, and while no messages are accepted, acknowledgements stop once the backlog is consumed. A
-recovery only writes back what was in flight. Copies made by repair do grow, so they must leave half of the reserve
-free. Without that rule, this could happen: the bookie becomes read-only, repair fills the remaining space with a 64 MiB
-copy, the operator deletes a subscription, the deletion cannot be stored, and so no segment is ever deleted.
+Nothing that grows with the message volume may use up the reserve. Cursors are safe for two reasons. Each shard replaces
+its cursor ledger when it reaches a few MiB. And while no messages are accepted, acknowledgements stop once the backlog
+is consumed. A recovery only writes back what was in flight. Copies made by repair do grow with the message volume, so
+they must leave half of the reserve free. Without that rule, this could happen: the bookie becomes read-only, repair
+fills the remaining space with a 64 MiB copy, the operator deletes a subscription, the deletion cannot be stored, and so
+no segment is ever deleted.
 """
 
 from __future__ import annotations
@@ -32,8 +33,9 @@ FULL_AT = 0.99
 READ_ONLY_UNITS = 4
 LOW_UNITS = 2
 WRITABLE_UNITS = 5
-"""Free space limits for a small disk. The unit is the amount that the store may write between two measurements. The
-store can hold four such units in memory that it still has to write.
+"""The free space thresholds for a small disk, in units of what the store may write between two measurements.
+
+The store can hold up to four such units in memory that it has yet to write.
 """
 
 

@@ -10,16 +10,19 @@ from statistics import linear_regression
 
 STEP_S = 60.0
 STEPS_MAX = 360
-"""Six hours of samples, so that a once-a-day event affects the forecast for a while and is then forgotten."""
+"""The number of samples kept, which cover six hours. A daily event therefore affects the forecast only for a while."""
 
 TRUSTED = 20
 """How far ahead a forecast may reach, as a multiple of the observed period.
 
-Ten minutes of samples are enough for three hours.
+Ten minutes of samples allow a forecast about three hours ahead.
 """
 STEPS_MIN = 6
 STEADY = 0.5
-"""Each half of the observed period must show this fraction of the growth rate. One large file is not a trend."""
+"""Each half of the observed period must show at least this fraction of the overall growth rate.
+
+This keeps a single large write from being taken for a trend.
+"""
 
 
 class DiskForecast:

@@ -10,7 +10,8 @@ The interface is implemented by `rocksdb.RocksEntryStore` and by an in-memory st
 2. Reads see all committed groups, and may also see a group that is still being committed. Callers wait for that group
    to become durable (see `group_commit`).
 3. A failed read returns a `Damaged` value. It never means that the entry is absent.
-4. Groups are counted. A store that opens with fewer groups than were durable reports this in `incomplete`.
+4. The store counts its groups. If it finds fewer groups on opening than it had made durable, it reports the loss in
+   `incomplete`.
 """
 
 from __future__ import annotations
@@ -42,7 +43,7 @@ class StoreFailed(Exception):
 
 
 class StoreDamaged(Exception):
-    """The store, or a list in it, cannot be read in full."""
+    """The store, or its list of ledgers, cannot be read in full."""
 
 
 class StoreUnopenable(Exception):
@@ -61,7 +62,7 @@ def may_be_of_the_disk(error: Exception) -> bool:
 
 @dataclass(frozen=True, slots=True)
 class Damaged:
-    """A value that cannot be read, though it is or may be stored."""
+    """A value that is stored, or may be stored, but cannot be read."""
 
     message: str
 
@@ -71,7 +72,7 @@ class LedgerMark:
     """The state that a bookie stores for a ledger, apart from its entries.
 
     Attributes:
-        token: The ledger's token, taken from the first add or fence.
+        token: A random value that identifies the ledger, taken from the first add or fence.
         epoch: The highest epoch seen. It never decreases.
         fenced: Whether ordinary adds are rejected. It is never reset.
         stored: Whether the bookie may have entries of the ledger.
@@ -166,7 +167,8 @@ class EntryStore(Protocol):
     def incomplete(self) -> str:
         """The reason why durable groups may be missing, as detected on opening, or an empty string if none are.
 
-        The next commit resets this value, so that commit must durably mark the store as incomplete.
+        The next commit erases the evidence of the loss. That commit must therefore durably record that the store is
+        incomplete.
         """
         ...
 

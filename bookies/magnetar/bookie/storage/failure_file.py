@@ -1,7 +1,7 @@
 """The failure file, which keeps a bookie down after a disk failure even if its supervisor restarts it.
 
-After a failed fsync, file systems mark the data as written. A restarted bookie would read data from the page cache that
-is not on the disk, and would acknowledge it.
+After a failed fsync, the kernel marks the data in the page cache as written, although it is not on the disk. A
+restarted bookie would read that data from the page cache and treat it as durable.
 """
 
 from __future__ import annotations

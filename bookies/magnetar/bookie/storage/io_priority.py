@@ -1,11 +1,12 @@
-"""Gives write-ahead log writes I/O priority over flushes, as long as the memtables have spare capacity.
+"""Gives RocksDB's write-ahead log I/O priority over its flushes, as long as the memtables have spare capacity.
 
-An add has to wait until the log is synced, whereas a flush can wait until the memtables are full. Linux sends the
-requests of a thread with the I/O class "idle" to the disk only when no other requests are waiting (see ioprio_set(2);
-the mq-deadline and bfq schedulers do this, and other schedulers ignore the class). If another program never stops
-writing, such a flush may never finish. Flushes therefore get the normal class when memtables pile up, and when a store
-is being closed, which waits for its flush. Compactions always have the normal class, because nothing reports a backlog
-of compactions early enough to raise their priority in time.
+A *memtable* is RocksDB's in-memory write buffer, and a *flush* writes a full memtable to a file. Producers wait for
+each sync of the log, whereas a flush is not urgent until all memtables are full. Flush threads therefore normally get
+the I/O class "idle". Linux sends the requests of a thread with that class to the disk only when no other requests are
+waiting (see ioprio_set(2); the mq-deadline and bfq schedulers do this, and other schedulers ignore the class). If
+another program never stops writing, such a flush may never finish. Flushes therefore get the normal class when
+memtables pile up, and when a store is being closed, which waits for its flush. Compactions always have the normal
+class, because nothing reports a backlog of compactions early enough to raise their priority in time.
 """
 
 from __future__ import annotations

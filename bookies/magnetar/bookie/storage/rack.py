@@ -14,7 +14,7 @@ from magnetar.metadata.model.records import LedgerRecord
 from magnetar.metadata.store import MetadataStore
 
 _RACK = "rack"
-"""The key of the store's meta record that holds the rack of the last start."""
+"""The key under which the store records the rack that the bookie had at its last start."""
 
 
 async def check_rack(

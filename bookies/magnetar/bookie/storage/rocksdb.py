@@ -8,15 +8,17 @@ Column families:
 | `ledgers` | ledger_id u64 | the ledger's mark |
 | `meta` | text | the bookie's identity, and the ledger id below which the store is incomplete |
 
-There is no ledger 0; its key in `entries` and in `ledgers` holds the number of the last group. Each group is one write
-batch followed by one fsync of the write-ahead log. The batch itself is not synced and never waits: a write stall raises
-an exception. The group's number is then written to a 16-byte side file, which is synced once a second. Both column
-families store the number because one family can reach the disk ahead of the other. If the smaller of the two numbers is
-below the number in the side file, durable groups are missing and the store is `incomplete`. This check does not detect
-a disk that loses writes that it synced in the last second before a power failure.
+Each commit group is one write batch followed by one fsync of the write-ahead log. Writing the batch never blocks: if
+RocksDB stalls writes, it raises an exception.
 
-Calls are assigned to threads according to whether they hold the GIL: one thread runs writes and fsyncs, two run reads,
-and a fourth runs compactions. Small groups are committed on the event loop while the disk is fast.
+Groups are numbered to detect lost writes. No ledger has the id 0, so that key holds the number of the last group, in
+both `entries` and `ledgers`. After the fsync, the number is also written to a 16-byte side file, which is synced once a
+second. Both column families store the number because one family can reach the disk ahead of the other. If the smaller
+of the two numbers is below the number in the side file, durable groups are missing and the store is `incomplete`. This
+check does not detect a disk that loses writes that it synced in the last second before a power failure.
+
+RocksDB calls run in four threads: one thread runs writes and fsyncs, two run reads, and a fourth runs compactions.
+Small groups are committed on the event loop while the disk is fast.
 """
 
 from __future__ import annotations
@@ -58,62 +60,78 @@ from magnetar.runtime.files import sync_directory
 from magnetar.wire.envelope import verify
 
 WAL_BYTES_MAX = 256 << 20
-"""The maximum size of the write-ahead log, which is also limited to four memtables.
+"""The maximum size of the write-ahead log, which is also limited to the size of four memtables.
 
 The small column families are rarely flushed, so they keep old log files alive. Those files are then deleted all at once
 while adds wait, and the limit keeps that wait short.
 """
 LOGS_RECYCLED_MAX = 4
-"""The number of log files kept for reuse, each as large as a memtable. Syncing writes that overwrite an old log's
-blocks does not involve the file system's journal.
+"""The number of write-ahead log files kept for reuse, each as large as a memtable.
+
+An fsync is faster in a reused file, because overwriting existing blocks does not involve the file system's journal.
 """
 SIDE_SYNC_S = 1.0
 FLUSH_BYTES_PER_S = 125 << 20
-"""The rate limit for flushes and compactions. It is higher than the write rate of a bookie that shares its disk with
-others, and leaves the rest of the disk's time for the logs. Without the limit, a memtable is written as fast as the
-disk allows, and fsyncs have to wait.
+"""The rate limit for flushes and compactions.
+
+Without a limit, a memtable is written as fast as the disk allows, and fsyncs of the write-ahead log have to wait. The
+limit is above the rate at which a bookie on a shared disk receives data, so flushes still keep up.
 """
 FLUSH_STEP_US = 1000
-"""A flush writes in steps of the amount that the rate limit allows in this time, which is exactly 128 KiB. The log's
-next fsync then waits behind one step instead of 1 MiB. If the steps were not whole pages, the disk would read pages
-back and write them a second time.
+"""The interval at which the rate limit lets a flush write its next step. Each step is then exactly 128 KiB.
+
+The write-ahead log's next fsync thus waits behind one small step instead of 1 MiB. A step must be a whole number of
+pages, or the disk would read pages back and write them a second time.
 """
 FLUSH_FAIRNESS = 10
 """RocksDB's own default."""
 BACKGROUND_JOBS = 8
-"""A quarter of the jobs are flushes. With a single flush job, memtables pile up at full load and adds wait."""
+"""The number of background jobs, of which RocksDB uses a quarter for flushes.
+
+With a single flush job, memtables pile up at full load and adds have to wait.
+"""
 COMPACTION_THREADS = 1
 """More threads would compact in parallel whenever adds arrive quickly, which would delay log writes."""
 BLOB_BYTES_MIN = 4096
-"""Envelopes below this size are stored in the SST tables.
+"""Envelopes below this size are stored in RocksDB's sorted tables (SST files) rather than in separate blob files.
 
 In a blob file, a long-lived envelope (such as a cursor's) would keep the whole file alive after the other ledgers in
 the file were deleted.
 """
 FILE_BYTES_MIN = 8 << 20
-"""The minimum size of blob files. A flush writes one ledger after another, so a small file contains few ledgers and is
-deleted along with them. A large file would contain ledgers that are still needed and must be rewritten.
+"""The minimum size of blob files, which are kept small.
+
+A flush writes one ledger after another, so a small file contains few ledgers and can be deleted along with them. A
+large file would usually also contain ledgers that are still needed, and would have to be rewritten to free space.
 """
 FILE_BYTES_MAX = 256 << 20
 FILES_WANTED = 1 << 14
 """A store that would exceed this number of files uses larger files, because each flush scans the list of all files."""
 TABLE_BYTES = 1 << 20
-"""The size of a table of keys and blob references. Small tables make small steps in `rewrite_oldest`."""
+"""The size of a table of keys and blob references.
+
+`rewrite_oldest` rewrites one table at a time, so small tables keep its steps short.
+"""
 SMALL_FAMILY_BYTES = 1 << 20
 OPEN_FILES_MAX = 128
 MEMTABLES_MAX = 4
 MEMTABLE_SHARE = 8
 """A memtable of entries gets at most the store's memory divided by this number."""
 MEMTABLE_FULL_MIN = 0.7
-"""Each store picks a random memtable size between this fraction of the maximum and the maximum. Bookies store the same
-entries, so equally sized memtables would be flushed at the same moment and stall all logs on a shared disk.
+"""Each store picks a random memtable size between this fraction of the maximum and the maximum.
+
+Bookies store the same entries, so memtables of equal size would be flushed at the same moment. If the bookies share a
+disk, that would stall all of their write-ahead logs at once.
 """
 READ_THREADS = 2
 CHUNK_ENTRIES_MAX = 256
 CHUNK_GROWTH = 4
 
 SMALL_GROUP_ITEMS = 16
-"""The maximum number of entries or marks in a small group. A broker failure fences thousands of ledgers at once."""
+"""The maximum number of entries or marks in a *small* group, which may be committed on the event loop.
+
+Marks count too, because a broker failure fences thousands of ledgers at once.
+"""
 SMALL_GROUP_BYTES = 64 << 10
 """The maximum size of the entries in a small group. Writing this much takes a tenth of a millisecond."""
 
@@ -249,8 +267,9 @@ class RocksEntryStore:
             self._db.write(self._batch(writes, number), self._write_options)
         except Exception as error:
             if _INCOMPLETE in str(error):
-                # The flush priority is checked only at certain group numbers, and every retry reuses this number. Check
-                # now, because the stall waits for a flush, and a flush with idle priority may never finish.
+                # The flush priority is normally checked only at certain group numbers, and a retried group keeps its
+                # number, so the check might never run. Check now, because the stall ends only when a flush finishes,
+                # and a flush with idle priority may never finish.
                 self._adjust_flushes()
                 raise StoreStalled(str(error)) from error
             raise StoreFailed(f"a write failed: error=`{error}`") from error
@@ -478,7 +497,8 @@ def _open_database(path: Path, memory_bytes: int, side_number: int | None) -> _O
             "meta": _family_options(SMALL_FAMILY_BYTES, cache),
         }
         db = rocksdict.Rdict(str(path), _database_options(path.parent, memory_bytes), column_families=families)
-        # Opening creates one thread per job. The threads are process-wide, like the default Env.
+        # Opening the database has created one compaction thread per background job, so reduce their number again. The
+        # threads are shared by the whole process.
         rocksdict.Env().set_low_priority_background_threads(COMPACTION_THREADS)
         opened = {name: db.get_column_family(name) for name in families}
         # Makes the entries recovered from the log durable: a killed process may have written and never synced them.
@@ -548,8 +568,8 @@ def _database_options(path: Path, memory_bytes: int) -> Any:
     options.create_if_missing(True)
     options.create_missing_column_families(True)
     # A recycled log ends with the remains of an older log, so RocksDB cannot tell a torn tail from damage in the
-    # middle. This recovery mode silently drops the log from the first invalid record on. The group numbers show whether
-    # durable groups were lost.
+    # middle. This recovery mode silently drops the log from the first invalid record on. The group numbers (see the
+    # module docstring) show whether durable groups were lost.
     options.set_wal_recovery_mode(rocksdict.DBRecoveryMode.point_in_time())
     options.set_recycle_log_file_num(LOGS_RECYCLED_MAX)
     options.set_paranoid_checks(True)
@@ -559,7 +579,7 @@ def _database_options(path: Path, memory_bytes: int) -> Any:
     options.set_max_open_files(OPEN_FILES_MAX)
     # Flushed data is read much later or never, so caching it would cost a copy and memory that others could use.
     options.set_use_direct_io_for_flush_and_compaction(_has_direct_io(path))
-    # Ledgers are read in order: the kernel may read ahead.
+    # Ledgers are read in order, so let the kernel read ahead.
     options.set_advise_random_on_open(False)
     options.set_ratelimiter(FLUSH_BYTES_PER_S, FLUSH_STEP_US, FLUSH_FAIRNESS)
     # These two options smooth out flushes that go through the page cache. Without them, the log's next fsync waits for

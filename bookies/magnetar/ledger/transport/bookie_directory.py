@@ -151,8 +151,8 @@ class BookieDirectory:
                 backoff = ExponentialBackoff(self._rng.random)
                 await self._watch(prefix, found.revision + 1)
             except MetadataError as error:
-                # A rejection is treated as permanent only at startup. A later rejection means that an operator is
-                # changing etcd's users.
+                # Only a rejection at startup is permanent. A later rejection probably means that an operator is
+                # changing etcd's users, so the request is retried.
                 if not (self._listed.is_set() or isinstance(error, MetadataUnavailable)):
                     raise
                 await asyncio.sleep(backoff.next_s())

@@ -30,7 +30,10 @@ PROTOCOL_MAX = 2
 FRAME_BYTES_MAX = 1 << 20
 """The maximum size of a frame, unless the frame has exactly one item."""
 GROUPS_PER_FRAME_MAX = 1024
-"""The maximum number of groups in a frame of adds. A frame could list millions of empty groups, each using memory."""
+"""The maximum number of groups in a frame of adds.
+
+Without this limit, a frame could list millions of empty groups, each of which would use memory.
+"""
 ITEM_OVERHEAD_BYTES = 64
 """An upper bound for the size of an item in a frame, not counting its envelopes."""
 _ITEMS_FIELD = 2
@@ -68,10 +71,11 @@ def frame_of_adds(first_request: int, groups: Sequence[AddGroup]) -> bytes:
 
 @lru_cache(maxsize=4096)
 def _columns_of_add(ledger_id: int, epoch: int, token: bytes, count: int, recovery: bool, reserve: bool) -> bytes:
-    """Encodes the columns of one group, without its entries.
+    """Encodes one group's values for the repeated fields (columns) of a frame, without its entries.
 
-    Protobuf parses concatenated messages as one message with longer columns. The result is cached because three bookies
-    receive the same group, and a ledger's next group usually has the same number of entries.
+    The results for several groups can be concatenated, because protobuf parses concatenated messages as one message
+    with longer columns. The result is cached because three bookies receive the same group, and a ledger's next group
+    usually has the same number of entries.
     """
     columns = pb.AddEntriesRequest(
         ledger_ids=[ledger_id], epochs=[epoch], tokens=[token], recovery=[recovery], counts=[count], reserve=[reserve]

@@ -1,7 +1,7 @@
 """A lightweight future that calls its single listener as soon as the result is set.
 
-An asyncio future defers its callbacks to a later iteration of the event loop, a cost that adds up because each entry
-has several responses.
+An asyncio future defers its callbacks to a later iteration of the event loop. That delay adds up, because each entry
+gets a response from several bookies.
 """
 
 from __future__ import annotations

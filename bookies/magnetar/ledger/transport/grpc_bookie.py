@@ -1,9 +1,9 @@
 """The gRPC client for a bookie in another process.
 
-The client uses three streams, each of which packs its queued calls into as few frames as possible. A stream is opened
-when there is something to send, and is reopened after it breaks. When a stream breaks, calls that were in flight
-complete without a response. Calls that were still queued are sent on the next stream, unless that stream cannot be
-opened. The delay between attempts grows.
+The client uses three streams: for adds, for reads and for queries of the last add confirmed (LAC). Each stream packs
+its queued calls into as few frames as possible. A stream is opened when there is something to send, and is reopened
+after it breaks. When a stream breaks, calls that were in flight complete without a response. Calls that were still
+queued are sent on the next stream, unless that stream cannot be opened. The delay between attempts grows.
 """
 
 from __future__ import annotations
@@ -113,7 +113,7 @@ class _AwaitedCall(_Call[ItemT, ResultT]):
 
 @dataclass(frozen=True, slots=True)
 class _Kind(Generic[ItemT, ResultT]):
-    """The differences between the three streams."""
+    """The properties that differ between the streams for adds, reads and LAC queries."""
 
     method: str
     request: Callable[..., Any]

@@ -7,7 +7,10 @@ import asyncio
 from magnetar.ledger.transport.bookie_rpc import Bookies, EntryOutcome, LacQuery
 
 NO_LEDGER = (1 << 63) - 1
-"""An id that no ledger has. Every bookie can deny having its entries, even a bookie with an incomplete store."""
+"""A ledger id that is never allocated, for probing a bookie.
+
+Even a bookie that has lost data denies having this ledger, so a response of UNKNOWN always means a failed call.
+"""
 
 
 async def why_silent(bookies: Bookies, bookie_id: str, timeout_s: float) -> str:

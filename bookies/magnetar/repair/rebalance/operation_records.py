@@ -137,7 +137,7 @@ class OperationRecords:
 
 
 def of_kind(moves: Sequence[Move], kind: type[MoveT]) -> list[MoveT]:
-    """Returns the moves narrowed to the type `kind`. Raises DamagedRecord if any move is of another kind."""
+    """Returns the moves, typed as `kind`. Raises DamagedRecord if any move is of another kind."""
     found = [move for move in moves if isinstance(move, kind)]
     if len(found) != len(moves):
         raise DamagedRecord(f"a stored operation has moves of the wrong kind: expected=`{kind.__name__}`")

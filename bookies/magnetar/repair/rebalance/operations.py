@@ -6,14 +6,14 @@ any other task. The outcome of a move is always read from the ledger's record ra
 
 A step does the following, in order:
 
-1. For each target, examine the first LOOK_MAX unfinished moves and their tasks. Where there is something to decide,
-   also examine the records of their ledgers.
+1. For each target, examine the first LOOK_MAX unfinished moves and their tasks. Also read the ledger record of each
+   move that may have finished or is about to start.
 2. A move without a task is done if its ledger lists the target and not the source. If the move has become impossible,
    it is skipped and the reason is recorded: the ledger was trimmed, another task moved the copy, or the target is
    permanently lost.
-3. RUNNING: Give each target enough tasks for the next FEED_S seconds at the operation's rate. Pass over the moves that
-   must wait, because their ledger is being copied for another reason or their target has no session or no disk space,
-   and report them as problems of the operation.
+3. RUNNING: Give each target enough tasks for the next FEED_S seconds at the operation's rate. Some moves must wait,
+   because their ledger is being copied for another reason, or because their target has no session or no disk space.
+   Leave these moves for a later step, and report them as problems of the operation.
 4. PAUSED: Withdraw the tasks that no bookie has claimed, and let claimed tasks finish.
 5. CANCELLED: Withdraw all tasks, along with their claims. Completed moves are not undone.
 6. The operation is finished when it has no tasks and either has no moves left or was cancelled.
@@ -244,7 +244,7 @@ class RunningOperation(OperationProgress[CopyOperation, CopyMove]):
 
 
 def _has_moved_fragments(record: LedgerRecord, move: CopyMove, observed: Observed) -> bool:
-    """Returns whether a move to another rack is done although the source keeps some fragments."""
+    """Returns whether a move to another rack is done, even though the source still stores some of the fragments."""
     source, target = (observed.snapshot.bookies.get(name) for name in (move.source, move.target))
     if source is None or target is None or source.rack == target.rack:
         return False

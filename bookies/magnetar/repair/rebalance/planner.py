@@ -5,22 +5,23 @@ Terms:
 - load: A bookie's copies of closed ledgers, measured in bytes (goal "bytes") or by their number (goal "segments").
 - even share: A bookie's fair part of the total load. By bytes, it is proportional to the disk size, so that disks of
   different sizes fill up at the same time and equal disks have equal shares. By segments, it is the same for all
-  bookies. A read-only bookie with less than its share accepts no more, so it keeps its load and the other bookies share
-  the rest.
+  bookies. A read-only bookie cannot receive copies. If it has less than its share, its current load counts as its
+  share, and the other bookies divide the rest.
 - excess: A bookie's load minus its even share. A negative excess is a deficit.
 - skew: The largest |excess| / even share of any counted bookie. It is 0 if the loads are even, and 1 if a bookie is
   empty.
 - distance: The sum of |excess| over all counted bookies. At least half of this amount has to move.
 
-A bookie is counted if it has a session and is not draining. Other bookies are emptied or repaired by other means. The
+A bookie is counted if it has a session and is not draining. The auditor moves the copies of the remaining bookies. The
 planner skips a ledger, and lets repair handle it, if the ledger is being copied, lacks a copy, or has a copy on a
 draining bookie.
 
 Every plan follows these rules:
 
 1. A move transfers one member's copy to another bookie, and changes nothing else. The number of copies stays the same,
-   and no bookie ever holds two copies of an entry. The target neither stores the ledger nor is receiving it, unless the
-   move adds a rack to a fragment. In that case, the source keeps the fragments that the target already stores.
+   and no bookie ever holds two copies of an entry. Normally the target must not already store or be receiving any part
+   of the ledger. The exception is a move that adds a rack to a fragment. In that case, the source keeps the fragments
+   that the target already stores.
 2. No fragment of the ledger ends up in fewer racks than before, or above the rack limit of strict placement.
 3. The target is writable for the ledger, is not draining, and keeps FREE_SHARE_MIN of its disk free.
 4. The first moves spread ledgers over more racks, regardless of their effect on the loads. A fragment can span as many
@@ -28,20 +29,20 @@ Every plan follows these rules:
    in the same rack moves its copy to a bookie in a rack that the fragment lacks. The source is the member with the
    largest excess, and the target is the bookie with the largest deficit. By rule 2, no later move undoes this. As in
    placement, bookies without a rack count as one rack.
-5. The next moves even out the loads. Each move goes from a bookie with an excess to a bookie with a deficit, and at
-   least one of the two is outside the tolerance. Moves that are smaller than both the excess and the deficit come
-   first; each lowers the distance by twice its size. Once every ledger is larger than the remaining excess or deficit,
-   the planner adds moves that still lower the distance by their own size. Last come moves to a bookie with a larger
-   deficit (or a smaller excess) than the source, for cases in which racks or roles allow no other moves. These leave
-   the distance unchanged but bring the two loads closer together. Two bookies in one rack thus share what that rack
-   must hold, whatever the loads of the other bookies are.
+5. The next moves even out the loads, in three phases. At least one of a move's two bookies must be outside the
+   tolerance. In phases 1 and 2, each move goes from a bookie with an excess to a bookie with a deficit. Phase 1 moves
+   ledgers that are smaller than both the excess and the deficit, and each move lowers the distance by twice its size.
+   Phase 2 moves larger ledgers, if a move still lowers the distance by its own size. Phase 3 is for cases in which the
+   other rules allow no such moves. It moves ledgers to a bookie with a larger deficit (or a smaller excess) than the
+   source. This leaves the distance unchanged but brings the two loads closer together. For example, two bookies in one
+   rack share what that rack must hold, whatever the loads of the other bookies are.
 6. A ledger moves at most once per plan, so no move depends on another and there are never more moves than ledgers. If
    that is not enough (because the number of bookies has more than doubled), the next plan continues the work.
-7. Large ledgers move before ledgers of half their size, newer ledgers move before older ones, and one source is
-   finished before the next is started. This keeps the number of moves low and avoids moving ledgers that will soon be
-   trimmed. It also means that the ledgers that leave a bookie were stored side by side, so whole files are freed,
-   whereas scattered ledgers would only leave holes. A ledger's age is taken from its creation time rather than its id,
-   because brokers reserve ids in blocks and use a block for a long time.
+7. Three preferences order the moves. Large ledgers move before ledgers of half their size, which keeps the number of
+   moves low. Newer ledgers move before older ones, which will be trimmed sooner. One source is finished before the next
+   is started. The ledgers that leave a bookie were then stored side by side, so whole files are freed, whereas
+   scattered ledgers would only leave holes. A ledger's age is taken from its creation time rather than its id, because
+   brokers reserve ids in blocks and use a block for a long time.
 
 Pure: a plan is a function of one metadata snapshot.
 """
@@ -68,15 +69,19 @@ from magnetar.metadata.txns.copies import fragments_to_fill, moved
 from magnetar.node.wording import by_reason, number_of
 
 TOLERANCE = 0.02
-"""A fraction of the even share. Nothing moves between bookies that are within this tolerance of their share, so that a
-finished plan leaves nothing to do.
+"""The tolerance, as a fraction of the even share.
+
+Nothing moves between bookies that are within this tolerance of their share, so a second plan finds nothing to do.
 """
 FREE_SHARE_MIN = 0.10
 """The fraction of the target's disk that must be free after all moves. A fuller bookie would soon be read-only."""
 MOVES_MAX = 40_000
 """The maximum number of moves per plan. All moves are stored in the metadata store."""
 REASONS_MAX = 3
-"""How many of the most frequent reasons for leaving ledgers in fewer racks are listed. Others are only mentioned."""
+"""The number of reasons that a plan lists for leaving ledgers in too few racks.
+
+The most frequent reasons are listed.
+"""
 
 
 @dataclass(frozen=True, slots=True)
@@ -186,7 +191,8 @@ def _plan(
 def _size_class(record: LedgerRecord) -> int:
     """Returns a size class that grows by one each time the size doubles.
 
-    Full segments, whose size is about a power of two, fall in the middle of a class.
+    The size of a full segment is about a power of two. The class boundaries lie between such sizes, so that all full
+    segments are in the same class.
     """
     return (record.length + record.length // 2).bit_length()
 

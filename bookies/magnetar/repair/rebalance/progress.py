@@ -26,7 +26,9 @@ RATE_WINDOW_US = 20_000_000
 HEARTBEAT_US = 2_000_000
 """The record is stored at least this often, to show that a process is working on the operation."""
 NEGLECTED_US = 30_000_000
-"""An operation counts as neglected after this long, which exceeds the time another process needs to take over."""
+"""An operation counts as neglected if its record was not stored for this long, which is longer than a failover
+takes.
+"""
 PROBLEMS_MAX = 8
 """The maximum number of problems that are listed individually. Further problems are only counted."""
 
@@ -89,7 +91,7 @@ class OperationProgress(ABC, Generic[OperationT, MoveT]):
             self.operation = replace(self.operation, moves_skipped=self.operation.moves_skipped + 1)
 
     def keep(self, now_us: int, problems: Sequence[str]) -> None:
-        """Updates rate and problems in the record if anything changed, and at least every HEARTBEAT_US."""
+        """Updates the rate and the problems in the record if anything has changed, and at least every HEARTBEAT_US."""
         self._rates.append((now_us, self._done()))
         while len(self._rates) > 2 and self._rates[1][0] <= now_us - RATE_WINDOW_US:
             self._rates.popleft()

@@ -88,7 +88,8 @@ class RebalanceRequests:
         *,
         dry_run: bool = False,
     ) -> Ordered:
-        """Starts a plan as an operation. A repeated request with the same `mark` gets the same response.
+        """Starts a plan as an operation. A repeated request with the same `mark` (a unique request ID) gets the same
+        response.
 
         Raises:
             InvalidOperation: The plan is out of date. The message says what has changed.
@@ -204,7 +205,7 @@ class RebalanceRequests:
             operation = replace(new.operation, operation_id=next_id(known), created_us=self._now_us())
             if dry_run or await self._send(create_operation(self._keyspace, operation, new.moves, known)):
                 return replace(new, operation=operation)
-        raise InvalidOperation("too many operations are started at once; try again")
+        raise InvalidOperation("too many operations are being started at once; try again")
 
     async def _existing(self, operation_id: str) -> StoredOperation[Operation]:
         if "/" in operation_id or not operation_id:
@@ -288,7 +289,7 @@ def _checked(snapshot: LedgerSnapshot, moves: Sequence[CopyMove], revision: int)
 
 
 def _undoable(snapshot: LedgerSnapshot, moves: Sequence[CopyMove]) -> tuple[tuple[CopyMove, ...], tuple[str, ...]]:
-    """Returns the reverse moves that are still possible, and the reasons why the others are not."""
+    """Returns the reverse moves that are still possible, and the reasons why the remaining moves are not."""
     records = _records_of(snapshot, moves)
     return possible(moves, lambda move: _objection_to(snapshot, records.get(move.ledger_id), move))
 

@@ -3,13 +3,15 @@
 1. Each partition is read from the cache or from bookies. If the response has less than `min_bytes`, the request waits
    up to `max_wait_ms` for new messages.
 2. A partition that cannot be read at the moment gets its own error, and the other partitions are served. Some clients
-   retry such an error without a pause for hours, so repeated responses with errors and no messages are delayed.
+   retry after such an error without any pause, for hours. To slow them down, the broker delays repeated responses that
+   contain errors and no messages.
 3. If a shard moves to another broker, the wait ends, so that clients look for the new owner immediately.
 4. A response contains at least one available batch, however large. Beyond that, `network/response_memory.py` limits its
    size, and clients fetch the rest with further requests.
 5. Under a rate limit, the response contains no records until the limit allows their delivery, and tells the client how
    long to wait.
-6. A partition whose messages are only in the object store is read in the background, and never delays the others.
+6. A partition whose messages are only in the object store is read in the background, and never delays the other
+   partitions.
 
 Fetch sessions, which let clients avoid repeating all partitions in each request, are not supported.
 """
@@ -215,7 +217,9 @@ class FetchRequests:
 
 
 def _limit_to_portion(reservations: Reservations, reads: list[PartitionRead], capacity_bytes: int) -> int:
-    """Limits the reads to the messages that the rate limits allow at once, and returns the bytes that they allow."""
+    """Sets each read's maximum number of messages from the rate limits, and returns the response size that they
+    allow.
+    """
     if not reservations.throttle.delivery:
         return capacity_bytes
     messages_max, size_bytes_max = reservations.portion()

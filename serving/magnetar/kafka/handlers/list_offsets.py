@@ -35,12 +35,13 @@ SEARCH_S = 10.0
 Clients retry the partitions that timed out, and each search then resumes where it stopped.
 """
 UNBOUNDED_BYTES_MAX = 256 << 20
-"""The size up to which data that has no timestamp bounds and predates the requested time is searched completely.
+"""The most data without timestamp bounds that a request searches completely.
 
-This size is divided among the partitions of a request.
+This limit applies only to data that was published before the requested time (step 3 in `partitions/time_search.py`). It
+is divided among the partitions of the request.
 """
 EARLIER_S = 4.0
-"""How long a request searches such data in a partition that exceeds its share of UNBOUNDED_BYTES_MAX."""
+"""The time limit for searching a partition whose data without bounds exceeds its share of UNBOUNDED_BYTES_MAX."""
 SEARCHES_AT_ONCE = 16
 """The number of concurrent searches per request. Each search holds the data that it has read in memory."""
 

@@ -31,7 +31,10 @@ OPEN_S = 1.0
 After that, the client gets the other partitions and retries this partition.
 """
 OPEN_AGAIN_S = 0.02
-"""Replaces OPEN_S after a timeout. A shard may stay closed for hours, and must not slow down reads of the others."""
+"""Replaces OPEN_S for a shard that did not open in time for the previous request.
+
+A shard may fail to open for hours, and must not slow down the reads of other shards.
+"""
 
 WARNED_MAX = 1000
 KNOWN_MAX = 1000
@@ -112,8 +115,10 @@ class ReadablePartitions:
         return found
 
     def _shards(self, record: TopicRecord) -> tuple[int, ...]:
-        """Returns the shard ids in partition order, cached since consumers ask twice a second and they rarely
-        change."""
+        """Returns the shard ids in partition order.
+
+        The list is cached, because consumers need it twice a second and it rarely changes.
+        """
         known = self._known.get(record.topic)
         if known is not None and known[0] is record:
             return known[1]
@@ -142,7 +147,8 @@ class ReadablePartitions:
         if refused is None:
             raise error
         if refused.reason == common_pb2.ERROR_REASON_REFUSED and topic not in self._warned:
-            # The client cannot show the reason, and repeats its request.
+            # The error code cannot carry the reason, so it is logged. The client retries, so it is logged once per
+            # topic.
             if len(self._warned) >= WARNED_MAX:
                 self._warned.clear()
             self._warned.add(topic)

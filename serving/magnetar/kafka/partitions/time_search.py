@@ -3,10 +3,10 @@
 Producers choose timestamps freely, and the log is in publish order. The search therefore visits the segments from the
 oldest on, and uses their timestamp bounds (`managed_log/segments/timestamps.py`):
 
-1. A segment whose largest timestamp is too small is skipped. In the archive, many objects are skipped at once.
+1. A segment whose largest timestamp is too small is skipped. In the object store, many segments can be skipped at once.
 2. In any other segment with bounds, the search starts at the first message that was published late enough to match.
-3. A segment without bounds is read. Its messages that were published before the requested time are searched last,
-   newest first, because they match only if their producer's clock was ahead.
+3. A segment without bounds has to be read. Messages that were published before the requested time match only if their
+   producer's clock was ahead, so they are searched last, newest first.
 
 The search keeps what it learns in a `TimeIndex`, so that a retry or a later search does not read those messages again.
 
@@ -32,7 +32,10 @@ from magnetar.wire.kafka_records import NO_TIMESTAMP
 
 EARLIER_BYTES_MIN = 4 << 20
 AHEAD_MS = (1_000, 60_000, 3_600_000, 1 << 63)
-"""How long before the requested time each pass of step 3 begins. The last pass begins at the start of the shard."""
+"""How far back each pass of step 3 reaches, in milliseconds before the requested time.
+
+The last pass reaches the start of the shard.
+"""
 
 log = structlog.get_logger("magnetar.kafka")
 
@@ -78,7 +81,7 @@ class TimeSearch:
         if unbounded:
             found = await self._first_earlier(unbounded, published, due_s) or found
         if found is None:
-            await self._shard.check_end()  # Another broker may have taken over, and know newer messages.
+            await self._shard.check_end()  # Another broker may have taken over the shard and stored newer messages.
         return found or FoundOffset()
 
     async def _first_earlier(self, segments: Sequence[Segment], end: int, due_s: float) -> FoundOffset | None:
@@ -122,7 +125,9 @@ class TimeSearch:
 
 
 def _search(entries: Sequence[StoredEntry], start: int, timestamp: int) -> tuple[FoundOffset | None, TimeSpan]:
-    """Returns the first match in the entries at or after offset `start`, and the range before it, which has none."""
+    """Returns the first match at or after offset `start` in the entries, and the range that was searched without a
+    match.
+    """
     largest = NO_TIMESTAMP
     for entry in entries:
         for batch in entry.batches:

@@ -2,11 +2,11 @@
 
 Rules:
 
-1. The load of a shard is the mean of its fractions of the cluster's bytes/s and messages/s, so the whole cluster has a
-   load of 1.0. A broker's load is the sum over its shards.
-2. Nothing moves while the busiest broker is less than TRIGGER above the average. Once it exceeds that, moves continue
-   until it is less than TARGET above the average. The gap between the two thresholds keeps fluctuating loads from
-   moving shards back and forth.
+1. A shard has a fraction of the cluster's bytes/s and a fraction of its messages/s. The shard's load is the mean of the
+   two fractions, so the whole cluster has a load of 1.0. A broker's load is the sum over its shards.
+2. Nothing moves while the busiest broker is less than TRIGGER above the average. Once it is further above the average,
+   moves continue until the busiest broker is less than TARGET above the average. The gap between the two thresholds
+   keeps fluctuating loads from moving shards back and forth.
 3. A move takes a shard from the busiest broker to the least busy broker, if that brings their loads closer together. It
    picks the largest shard whose load is at most half the difference between the two brokers. A shard that has moved is
    not moved again for COOL_DOWN_S.
@@ -60,7 +60,7 @@ class Balancer:
     moved_s: dict[int, float] = field(default_factory=dict)
 
     def plan(self, brokers: Sequence[BrokerLoad], now_s: float) -> list[ProposedMove]:
-        """The moves of this round, in order. Each choice takes the earlier ones into account."""
+        """Returns the moves of this round, in order. Each move is chosen as if the earlier moves had been made."""
         self._forget(now_s)
         weights = weights_of(brokers)
         if len(brokers) < 2 or not weights:
@@ -139,7 +139,10 @@ class Levels:
 
 
 def weights_of(brokers: Iterable[BrokerLoad]) -> dict[int, float]:
-    """Each shard's share of the cluster's load; empty if the load is too small to be worth a move."""
+    """Returns each shard's share of the cluster's load.
+
+    The result is empty if the load is too small to be worth a move.
+    """
     shards = [shard for broker in brokers for shard in broker.shards]
     total_bytes = sum(shard.bytes_per_s for shard in shards)
     total_messages = sum(shard.messages_per_s for shard in shards)

@@ -1,8 +1,9 @@
 """The I/O side of the balancer: measures this broker's shard loads, and moves shards while the broker is the leader.
 
-Every broker samples its loads and is a candidate for leader. The leader collects the loads of all brokers that may own
-shards. If a broker does not respond, nothing moves in that round. Leadership is only a hint: if there are briefly two
-leaders, shards just move twice as often.
+The leader is the one broker that is elected as the cluster's balancer. Every broker samples its loads and is a
+candidate for leader. The leader collects the loads of all brokers that may own shards. If a broker does not respond,
+nothing moves in that round. Leadership is only a hint: if there are briefly two leaders, shards just move twice as
+often.
 
 The leader also runs the rebalancing operations that operators request (`moves_task.py`), during which automatic
 balancing is suspended, and it splits and merges shards (`resharding/autoscale_task.py`).
@@ -98,7 +99,7 @@ class BalanceTask:
         return pb.ReportLoadsResponse(loads=loads)
 
     def own_loads(self, *, recent: bool = False) -> list[ShardLoad]:
-        """The loads of this broker's shards that are not quiet."""
+        """Returns the loads of this broker's shards, omitting shards with almost no traffic."""
         self._sample()
         loads = (self._recent if recent else self.loads).report()
         return [replace(load, topic=s.topic) for load in loads if (s := self._served.get(load.shard_id)) is not None]
@@ -152,7 +153,7 @@ class BalanceTask:
                 log.exception("balancing failed")
 
     async def round(self) -> None:
-        """Measures the loads and makes the moves that they call for, one after the other."""
+        """Measures the loads, plans moves, and makes the moves one after another."""
         try:
             loads = await measured_loads(self._view, self._peers)
         except RpcError as refused:
@@ -184,7 +185,7 @@ def totals_of(shard: ServedShard) -> tuple[int, ...]:
 
 
 async def measured_loads(view: ClusterView, peers: Peers) -> list[BrokerLoad]:
-    """The loads of all brokers that may have shards. Raises RpcError if one does not report its loads."""
+    """Returns the loads of all brokers that may own shards. Raises RpcError if a broker does not report its loads."""
     brokers = [b for b in view.brokers() if not b.leaving and not view.drained(b.owner.broker_id)]
     ordered = sorted(brokers, key=lambda b: b.owner.broker_id)
     return list(await asyncio.gather(*(reported_loads(peers, broker) for broker in ordered)))

@@ -4,13 +4,14 @@ A broker starts without shards, and would otherwise receive only the shards of n
 the cluster's balancer therefore moves an even share to it:
 
 1. The elected broker waits until no broker has joined or left for `quiet_s`. Brokers that start together thus receive
-   their shares together, and no shard moves between the steps of a rolling restart, where the next step would move it
-   again.
+   their shares together. The wait also keeps shards from moving during a rolling restart, where the next broker's
+   restart would move them again.
 2. A new broker waits at most PATIENCE times `quiet_s` for the cluster to become stable, so another broker that keeps
    crashing cannot delay its share forever.
 3. A broker that keeps leaving waits longer each time, because each departure interrupts its topics.
-4. Each broker is considered once. A newly elected broker does not know which brokers were already considered, so all of
-   them wait again, but only brokers with less than half of an even share receive shards (`newcomers`).
+4. Each broker is considered only once, when its wait ends. A newly elected broker does not know which brokers were
+   already considered, so it treats all brokers as new. This is harmless, because only brokers with less than half of an
+   even share receive shards (see `newcomers`).
 
 Drained and stopping brokers count as gone, and an undrained broker counts as having joined.
 
@@ -90,6 +91,9 @@ class JoiningBrokers:
 
 
 def newcomers(due: Iterable[str], shards: Mapping[str, Collection[int]]) -> list[str]:
-    """Returns the due brokers that have less than half of an even share. `shards` covers all eligible brokers."""
+    """Returns the brokers in `due` that have less than half of an even share.
+
+    `shards` covers all brokers that may own shards.
+    """
     even = sum(map(len, shards.values())) / max(1, len(shards))
     return [name for name in due if name in shards and len(shards[name]) < EMPTY * even]

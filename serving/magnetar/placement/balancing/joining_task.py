@@ -28,7 +28,7 @@ from magnetar.shard.metrics import BrokerMetrics
 
 CHECK_S = 5.0
 LOOKS = 4
-"""Minimum number of times that the brokers are checked before a new broker becomes due."""
+"""Minimum number of times that the set of brokers is checked while a new broker waits for its shards."""
 FAILURES_MAX = 5
 """Number of failed hand-offs after which the remaining moves are postponed."""
 
@@ -81,7 +81,10 @@ class JoiningTask:
             await asyncio.sleep(min(CHECK_S, self._quiet_s / LOOKS))
 
     async def _move_shards(self, due: Collection[str]) -> bool:
-        """Moves shards to the due brokers. Returns False if they must wait for another attempt."""
+        """Moves shards to the brokers that have waited long enough.
+
+        Returns False if they must wait for another attempt.
+        """
         if not newcomers(due, self._snapshot().placed()):
             return True
         try:
@@ -118,7 +121,7 @@ class JoiningTask:
         return True
 
     def _accepting(self) -> dict[str, int]:
-        """The sessions of all brokers that may have shards."""
+        """Returns the sessions of all brokers that may own shards."""
         owners = [broker.owner for broker in self._view.brokers() if not broker.leaving]
         return {owner.broker_id: owner.session for owner in owners if not self._view.drained(owner.broker_id)}
 

@@ -15,13 +15,16 @@ from dataclasses import dataclass, field
 from operator import lt, sub
 
 HALF_LIFE_S = 60.0
-"""Half-life of the averages. A burst moves no shard, while a new sustained load shows within a few minutes."""
+"""Half-life of the averages.
+
+It is long enough that a burst moves no shard, and short enough that a sustained load shows within a few minutes.
+"""
 
 SAMPLE_S_MIN = 0.5
 """Minimum interval between samples. Requests within this interval get the previous sample."""
 
 RECENT_S = 10.0
-"""The minimum period that recent rates cover. The maximum is about twice as long."""
+"""The minimum period over which `RecentLoads` computes rates. The actual period is up to about twice as long."""
 
 QUIET_BYTES_PER_S = 1.0
 """A shard with less traffic than this is not reported."""
@@ -84,7 +87,7 @@ class Loads:
             meter.totals = totals
 
     def report(self) -> list[ShardLoad]:
-        """The loads of the shards that are not quiet."""
+        """Returns the loads of the shards that have at least QUIET_BYTES_PER_S of traffic."""
         return [
             ShardLoad(shard_id, *(rate / meter.seen for rate in meter.rates))
             for shard_id, meter in self._meters.items()

@@ -38,7 +38,7 @@ class RunningShardMoves(OperationProgress[ShardOperation, ShardMove]):
         return len(self._queue)
 
     def next(self) -> ShardMove:
-        """The next move. There must be one."""
+        """Returns the next move. Call this only if a move is left."""
         return self.move(self._queue[0])
 
     def end_if_decided(self, record: ShardRecord | None, targets: Collection[str]) -> bool:
@@ -51,13 +51,11 @@ class RunningShardMoves(OperationProgress[ShardOperation, ShardMove]):
         move = self.next()
         owner = None if record is None or record.owner is None else record.owner.broker_id
         if record is None:
-            self._end_next(MoveState.SKIPPED, "its topic was deleted, or the shard was split or merged")
+            self._end_next(MoveState.SKIPPED, "the shard was split or merged, or its topic was deleted")
         elif owner == move.target:
             self._end_next(MoveState.DONE)
         elif owner not in (None, move.source):
-            self._end_next(
-                MoveState.SKIPPED, f"something else moved the shard, or {move.source} crashed: its owner is {owner}"
-            )
+            self._end_next(MoveState.SKIPPED, f"the shard is now on {owner}: it was moved, or {move.source} crashed")
         elif move.target not in targets:
             self._end_next(MoveState.SKIPPED, f"{move.target} is gone, stopping or being drained: create another plan")
         else:
@@ -65,7 +63,7 @@ class RunningShardMoves(OperationProgress[ShardOperation, ShardMove]):
         return True
 
     def end_arrived(self, owners: Mapping[int, str]) -> None:
-        """Marks a cancelled operation's moves as done if their shards have arrived, whatever progress was stored.
+        """Marks a cancelled operation's moves as done if their shards have arrived, even if the stored progress lags.
 
         Args:
             owners: The owner of each shard that exists and has an owner.

@@ -1,7 +1,8 @@
 """Runs broker rebalancing operations on the broker that is elected as balancer.
 
-Each pass over an unfinished operation (`repair/rebalance/operation_loop.py`) hands off shards one by one for STORE_S,
-at most one every PACE_S, and then stores the progress. A pause or cancellation takes effect within that time.
+Each pass over an unfinished operation (`repair/rebalance/operation_loop.py`) hands off shards one by one for STORE_S
+seconds, at most one shard every PACE_S, and then stores the progress. A pause or cancellation takes effect at the end
+of the pass.
 """
 
 from __future__ import annotations
@@ -63,8 +64,8 @@ class ShardMovesTask(OperationLoop[ShardOperation, ShardMove, RunningShardMoves]
         if core.is_running:
             await self._hand_off_some(core)
         elif core.is_cancelled:
-            # Some hand-offs may have been made but not stored before the cancellation. A rollback must reverse them
-            # too.
+            # The stored progress may lack hand-offs that were made just before the cancellation. Record them now, so
+            # that a rollback reverses them too.
             core.end_arrived(await self._owners(core.pending_shards()))
         core.keep_progress(self._now_us())
         if core.operation != before:

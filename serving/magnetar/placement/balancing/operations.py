@@ -40,13 +40,16 @@ class ShardOperations:
         self._operation_records = OperationRecords(store, keyspace)
 
     async def plan(self, shards: Collection[int] | None = None) -> ShardPlan:
-        """A plan for the cluster as it is. Raises RpcError if a broker does not report its loads."""
+        """Returns a plan for the cluster's current state. Raises RpcError if a broker does not report its loads."""
         reported = await measured_loads(self._view, self._peers)
         snapshot = await self._snapshot({load.shard_id: load for broker in reported for load in broker.shards})
         return await asyncio.to_thread(plan, snapshot, shards)
 
     async def apply(self, revision: int, moves: Sequence[ShardMove], mark: bytes, *, dry_run: bool = False) -> Ordered:
-        """Starts executing a plan. A repeated request with the same `mark` gets the same response."""
+        """Starts executing a plan.
+
+        A repeated request with the same `mark` (a unique request ID) gets the same response.
+        """
         check_size(moves)
 
         async def propose() -> Ordered:
@@ -67,7 +70,10 @@ class ShardOperations:
         return await self._requests.begin(mark, propose, dry_run=dry_run)
 
     async def _snapshot(self, loads: Mapping[int, ShardLoad] | None = None) -> BrokerSnapshot:
-        """Reads a snapshot from the store. No record is older than its revision, and newer shards are marked busy."""
+        """Reads a snapshot from the store. No record is older than the snapshot's revision.
+
+        A shard whose owner changed after that revision is marked as busy.
+        """
         keys = self._keyspace
         revision = (await self._store.range(keys.brokers_prefix(), limit=1)).revision
         sessions: dict[str, int] = {}

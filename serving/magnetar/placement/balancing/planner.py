@@ -1,8 +1,8 @@
 """Plans which shards to move so that all brokers have an even share of the load and of the shards.
 
-The balancer makes a few moves at a time, and only in a busy cluster. A plan contains all moves at once, including moves
-of quiet shards. It measures load as the balancer does: the mean of a shard's fractions of the cluster's bytes/s and
-messages/s. Planning has two steps:
+The automatic balancer (`balance.py`) makes a few moves at a time, and only in a busy cluster. A plan, by contrast,
+contains all moves at once, including moves of *quiet* shards, which have almost no traffic. A plan measures load as the
+balancer does: the mean of a shard's fractions of the cluster's bytes/s and messages/s. Planning has two steps:
 
 1. Shards with traffic move until the loads are even, or until no shard would bring two brokers closer together.
 2. Quiet shards move until the shard counts are even. This changes no load. In a quiet cluster it is the only step.
@@ -78,7 +78,10 @@ class BrokerSnapshot:
 
 @dataclass(frozen=True, slots=True)
 class PlannedBroker:
-    """A broker before and after the plan. Loads are shares of the cluster's load; all 0.0 if it is quiet."""
+    """A broker before and after the plan.
+
+    Loads are fractions of the cluster's load, and are all 0.0 if the cluster is quiet.
+    """
 
     broker_id: str
     shards_before: int
@@ -89,7 +92,7 @@ class PlannedBroker:
 
 @dataclass(frozen=True, slots=True)
 class ShardPlan:
-    """The moves and their effect. `weights`: the load of each shard that is not quiet."""
+    """The moves and their effect. `weights` has the load of each shard that is not quiet."""
 
     revision: int
     moves: tuple[ShardMove, ...]
@@ -105,8 +108,8 @@ def plan(snapshot: BrokerSnapshot, shards: Collection[int] | None = None, target
 
     Args:
         shards: If given, only these shards may move, although all shards are counted.
-        targets: If given, only these counted brokers are filled to an even share, and the others are not evened out
-            among themselves. By default all brokers are evened out.
+        targets: If given, shards move only to these brokers, until they have an even share. The remaining brokers are
+            not evened out among themselves. By default all brokers are evened out.
     """
     placed = snapshot.placed()
     counted = {shard_id for owned in placed.values() for shard_id in owned}

@@ -1,14 +1,15 @@
 """Decides when a topic's shards are automatically split and merged.
 
 A shard's load is its traffic as a multiple of the maximum that a shard should handle. That maximum is the policy's
-`split_above`, or a proportional rate of batches or deliveries. The first rule that applies decides:
+`split_above` for published bytes. There are proportional maximums for published batches and delivered bytes, and the
+highest multiple counts. The first rule that applies decides:
 
 1. Nothing happens during the pause that follows a split or merge.
 2. A shard with a load above 1 is split, busiest first, if a broker has spare capacity and the policy allows more
    shards.
 3. Adjacent shards that have been quiet for long enough are merged, quietest pair first.
-4. A rejected split or merge is skipped for a while (`FailedReshards`), so that other shards are considered and
-   producers are rarely paused for nothing.
+4. A rejected split or merge is skipped for a while (`FailedReshards`), so that other shards are considered. Each
+   attempt may also pause producers, so it should not be repeated often.
 
 If a merged shard had to be split again soon afterwards, the topic must be quiet for longer before the next merge
 (`layout.quiet_s`). This keeps an intermittent load from splitting and merging shards forever.
@@ -98,13 +99,13 @@ def load_of(traffic: ShardLoad, split_above: int = DEFAULT.scaling.split_above) 
 
 
 def has_capacity(broker: Iterable[ShardLoad]) -> bool:
-    """Whether a broker with these shards can serve another one."""
+    """Returns whether a broker with these shards has capacity for another shard."""
     return sum(map(load_of, broker)) < CAPACITY * BROKER_LOAD
 
 
 @dataclass(slots=True)
 class QuietShards:
-    """Tracks since when each shard has been quiet, as far as this broker knows. Other shards have no entry."""
+    """Tracks since when each quiet shard has been quiet, as far as this broker knows. Other shards have no entry."""
 
     since_us: dict[int, int] = field(default_factory=dict)
 
@@ -163,8 +164,8 @@ def decide(
         left_out: The splits and merges to skip (see `FailedReshards`).
     """
     scaling = record.scaling
-    # The last reshard may come from a broker whose clock was days ahead. abs() keeps such a future timestamp from
-    # pausing autoscaling for days.
+    # The time of the last reshard may have been recorded by a broker whose clock was days ahead. abs() keeps such a
+    # future timestamp from pausing autoscaling for days.
     if (
         abs(now_us - scaling.split_us) < SPLIT_PAUSE_S * 1_000_000
         or abs(now_us - scaling.merged_us) < MERGE_PAUSE_S * 1_000_000
@@ -182,7 +183,8 @@ def decide(
         if isinstance(split, SplitDecision):
             return split
         overload = split
-    # With a long retention, sealed shards stay for years. Merges stop early, so that splits remain possible.
+    # Each merge adds sealed shards, whose number is limited and which stay for years if the retention is long. Merges
+    # stop at half of that limit, so that splits remain possible.
     if len(shards) <= policy.min_shards or len(record.shards) - len(shards) >= layout.SEALED_SHARDS_MAX // 2:
         return overload
     pairs = [pair for pair in pairwise(shards) if (pair[0].shard_id, pair[1].shard_id) not in left_out]
@@ -233,4 +235,4 @@ def _merge(
     if not pairs:
         return None
     first, second = min(pairs, key=load)
-    return MergeDecision((first.shard_id, second.shard_id), "both had little traffic for long enough")
+    return MergeDecision((first.shard_id, second.shard_id), "both shards had little traffic for long enough")

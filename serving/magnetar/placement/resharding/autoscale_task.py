@@ -1,8 +1,9 @@
 """Runs automatic splits and merges on the broker that is elected as balancer. `autoscale.py` makes the decisions.
 
 In each round the task asks all brokers for the loads of their shards. If a broker does not respond, nothing is
-resharded, because its shards would appear to be quiet. The task considers busy topics, and topics that have several
-shards or their own policy. It lists the latter once and then follows them with a watch.
+resharded, because its shards would appear to be quiet. Two kinds of topics may need resharding. Busy topics are found
+from the reported loads. Topics that have several shards or their own policy are listed once and then tracked with a
+metadata watch.
 """
 
 from __future__ import annotations
@@ -44,7 +45,7 @@ from magnetar.v1 import admin_pb2 as pb
 MARK_BYTES = 16
 NOTICES_MAX = 20
 UNKNOWN_LOAD = 1.0
-"""The load of a shard without a living owner: neither busy nor quiet."""
+"""The load assumed for a shard without a live owner. At this load, a shard is neither split nor merged."""
 
 log = structlog.get_logger("magnetar.autoscale")
 
@@ -168,7 +169,7 @@ class AutoscaleTask:
                 record = await self._topics.get(topic)
             except RpcError:
                 continue  # The topic was deleted.
-            await asyncio.sleep(0)  # There may be thousands of topics, so let other tasks run after each.
+            await asyncio.sleep(0)  # There may be thousands of topics, so let other tasks run after each topic.
             shards += (shard.shard_id for shard in record.shards)
             decision = self._decide(record, policies, traffic, capacity)
             if decision is not None:

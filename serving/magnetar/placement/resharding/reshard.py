@@ -13,8 +13,8 @@ repair. The steps are:
 Invariants:
 
 1. Only the topic's record shows the outcome. The transaction compares and writes that record, and no other request uses
-   the same child ids. A read may be stale, but mistaking an applied reshard for a failed one is harmless, because no
-   broker appends to a SEALED shard.
+   the same child ids. A stale read can make an applied reshard look like a failed one. That is harmless: the broker
+   then reopens the parents, finds them SEALED, and does not append to them.
 2. Until the outcome is known, this broker makes no other change to the parents' records, because such a change would
    make the transaction fail.
 3. To abort, the broker reopens the parents from their records. Reopening claims the parents again and so changes their
@@ -54,7 +54,7 @@ FIRST_EPOCH = 1
 
 STATE_BYTES_MAX = 512 << 10
 STATES_BYTES_MAX = 1_200_000
-"""Size limits for the cursor and producer state of one child and of all children.
+"""Size limits for the cursor and producer state of one child, and for that of all children together.
 
 The limits are needed because this state is written in the reshard transaction.
 """
@@ -90,7 +90,8 @@ def next_step(
     if found is None or found.deleting:
         return NextStep.GIVE_UP
     if revision == compared:
-        # The topic is unchanged, so a rejection means that a parent's owner or this broker's session changed.
+        # The topic's record is unchanged. If the transaction was rejected, a parent's owner or this broker's session
+        # must therefore have changed.
         return NextStep.GIVE_UP if refused else NextStep.SEND_AGAIN
     shards = [shard_of(found, parent.shard_id) for parent in plan.parents]
     is_open = not found.partitions and all(shard is not None and shard.state is ShardState.OPEN for shard in shards)
@@ -122,8 +123,8 @@ class EndedParent:
     def seeks_of(self, subscription: SubscriptionRecord) -> int:
         """Returns the higher of the seek counts in the subscription's record and in this shard's cursor.
 
-        A record that was restored from a backup may have the lower count. A child treats its parent as fully consumed
-        only if the child and the parent have the same count.
+        A record that was restored from a backup may have the lower count. The child must not start with that count,
+        because it treats its parent as fully consumed only if both have the same count.
         """
         return max(subscription.seeks, self.seeks.get(subscription.subscription_id, 0))
 

@@ -56,7 +56,10 @@ from magnetar.shard.shard import ServedShard
 from magnetar.shard.subscriptions.shard_subscriptions import Consumers
 
 SPREAD_S = 1.0
-"""Delay before the children of a reshard move to other brokers. By then, clients have found them on this broker."""
+"""Delay before the children of a reshard move to other brokers.
+
+The delay lets clients first connect to the children on this broker.
+"""
 
 RESHARDS_MAX = 64
 """Maximum number of concurrent reshards."""
@@ -64,8 +67,8 @@ RESHARDS_MAX = 64
 ACCEPTED_S = 10.0
 """Timeout for storing all previously accepted messages once producers are paused.
 
-The timeout is generous because aborting does not help when disks are busy. New messages would wait for those disks
-anyway, and the parents would also have to be recovered from them.
+The timeout is generous because aborting does not help when the bookies' disks are busy. New messages would wait for
+those disks anyway, and recovering the parents would add more disk work.
 """
 
 PRODUCERS_IN_THREAD_MIN = 1_000
@@ -77,16 +80,18 @@ With fewer producers, switching to a thread would only lengthen the time for whi
 PAUSE_S = 2.0
 """Timeout for preparing the changes that seal the parents, and for collecting the parents' final state.
 
-It starts once the accepted messages are stored (see ACCEPTED_S), and the reshard is aborted if it expires. It does not
-limit the whole pause of the producers, which also includes computing the children's state and the transaction.
+The timeout starts once the accepted messages are stored (see ACCEPTED_S), and the reshard is aborted if it expires.
+Producers may be paused for longer, because they also wait while the children's state is computed and the transaction
+runs.
 """
 
 STATE_S = 2.0
 """Timeout for moving large cursor and producer state out of the parents' records, before producers are paused."""
 
 OLDER_S = 24 * 3600.0
-"""A shard is not resharded automatically if a client of an older version has produced to it within this time, because
-that client could not reconnect.
+"""A shard is not resharded automatically if an older client has produced to it within this time.
+
+Older clients cannot produce to a topic whose shards were split or merged.
 """
 
 GIVE_UP_ERRORS = (*CLOSE_ERRORS, TimeoutError, ValueError)
@@ -130,7 +135,11 @@ class ReshardResult:
 
 
 class _Child:
-    """A shard that is being created. It counts as opening, because the watches would otherwise trigger a new claim."""
+    """A shard that is being created.
+
+    It is put into the OPENING state in advance. Otherwise the watch would report the new shard, and this broker would
+    claim it again.
+    """
 
     def __init__(self, shard_id: int, ledger: LedgerRecord | None) -> None:
         self.shard_id = shard_id
@@ -168,7 +177,10 @@ class _GivenUp(Exception):
 
 
 class _TooSlow(_GivenUp):
-    """The bookies did not store the accepted messages in time. Another attempt would pause producers again."""
+    """The bookies did not store the accepted messages in time.
+
+    The reshard is not retried, because that would pause producers again.
+    """
 
 
 class ReshardTask:
@@ -218,8 +230,8 @@ class ReshardTask:
     async def check_allowed(self) -> None:
         """Checks that the feature level allows resharding.
 
-        Raises RpcError while some broker could append to a sealed shard, or an operator could downgrade to such a
-        version. May also raise MetadataUnavailable.
+        Raises RpcError if the feature level is too low. A broker could then be running, or be downgraded to, a version
+        that would append to a sealed shard. May also raise MetadataUnavailable.
         """
         if blocker := await feature_blocker(self._store, self._keyspace, ELASTIC):
             raise operation_refused(blocker)
@@ -253,7 +265,8 @@ class ReshardTask:
         try:
             plan = order.plan(stored.record, shard.slot_sample)
             await self._checked_limit(stored.record, plan)
-            # The remaining parents are checked by their owners.
+            # Only the parents on this broker are checked. The remaining parents are checked when the reshard is
+            # executed.
             here = [one for parent in plan.parents if (one := self._served.get(parent.shard_id)) is not None]
             _check_usable(order, here)
             await self._check_size(order.topic, plan, here)
@@ -293,7 +306,10 @@ class ReshardTask:
         return max_shards
 
     async def _open(self, shard_id: int) -> ServedShard:
-        """Like `ServedShards.open`, but a missing shard is a retryable error: the layout will show what replaced it."""
+        """Like `ServedShards.open`, but raises a retriable error if the shard does not exist.
+
+        On the retry, the topic's layout shows which shards replaced it.
+        """
         try:
             return await self._served.open(shard_id)
         except ShardNotFound:
@@ -352,7 +368,8 @@ class ReshardTask:
         for _ in plan.ranges:
             shard_id = await self._ids.next_id(COUNTER_SHARD, at_least=newest + 1)
             children.append(_Child(shard_id, await self._served.plan_ledger(stored.record, shard_id, FIRST_EPOCH)))
-        # A shard may have been lost or gained producers meanwhile. Nothing is awaited from here until the pause.
+        # During the waits above, a parent may have been lost or may have gained producers. Nothing is awaited between
+        # this check and the pause.
         _check_usable(order, parents)
         return _Prepared(order, stored, plan, parents, subscriptions, children, max_shards)
 
@@ -394,9 +411,9 @@ class ReshardTask:
             log.warning(
                 "shards were not split or merged",
                 shards=_ids(prepared.parents),
-                problem=str(error) or "it took too long",
+                problem=str(error) or "the operation timed out",
             )
-            problem = f"the shards were not split or merged: {error or 'it took too long'}"
+            problem = f"the shards were not split or merged: {error or 'the operation timed out'}"
             if isinstance(error, ValueError):
                 raise operation_refused(f"{problem}; split into fewer parts, or merge fewer shards") from error
             if isinstance(error, _TooSlow):
@@ -494,7 +511,10 @@ class ReshardTask:
                 await asyncio.sleep(backoff.next_s())
 
     def _give_up(self, prepared: _Prepared) -> None:
-        """Aborts the reshard. A transaction that was sent may still be applied until the parents are claimed again."""
+        """Aborts the reshard.
+
+        A transaction that was already sent may still be applied, until reopening the parents changes their records.
+        """
         for child in prepared.children:
             child.unborn()
         for shard in prepared.parents:
@@ -541,7 +561,7 @@ class ReshardTask:
             try:
                 await shard.log.store_large_state()
                 if target is not None:
-                    await self._hand_off_task.hand_off(shard.shard_id, target, "its shard was split")
+                    await self._hand_off_task.hand_off(shard.shard_id, target, "the shard was created by a split")
             except ShardNotFound:
                 continue  # The shard was resharded again and retired, or its topic was deleted.
             except Exception as error:
@@ -566,11 +586,11 @@ def _check_usable(order: ReshardRequest, parents: Sequence[ServedShard]) -> None
 
 
 async def _store_large_states(parents: Sequence[ServedShard]) -> None:
-    """Stores the parents' large inline states outside their records.
+    """Moves large cursor and producer state out of the parents' records and into their cursor ledgers.
 
-    The reshard transaction also writes the parents' records, and a parent that was itself created recently may still
-    have so much inline state that its record would not fit. Raises RpcError(UNAVAILABLE) if bookies are missing, or
-    LogReleased.
+    The reshard transaction also writes the parents' records. A parent that was itself created by a recent reshard still
+    has its inherited state in its record, which could make the transaction too large. Raises RpcError(UNAVAILABLE) if
+    bookies are missing, or LogReleased.
     """
     try:
         async with asyncio.timeout(STATE_S):
@@ -582,7 +602,8 @@ async def _store_large_states(parents: Sequence[ServedShard]) -> None:
 
 async def _seal(shard: ServedShard, part: ShardTxn, revision: int) -> None:
     """Marks the shard as sealed. It continues to be served, without producers."""
-    with suppress(LogReleased):  # Another broker has claimed it since, and serves it as a sealed one.
+    # If another broker has claimed the shard since, that broker finds it sealed in the record.
+    with suppress(LogReleased):
         await shard.log.sealed(part, revision)
         shard.end_producers()
 
@@ -596,7 +617,7 @@ async def _ended(shard: ServedShard) -> EndedParent:
 
 
 def _traffic_fractions(shard: ServedShard, plan: ReshardPlan) -> tuple[float, ...]:
-    """How a split divides the traffic among the children; empty if it is not known."""
+    """Returns each child's fraction of the traffic after a split, or an empty result if the fractions are not known."""
     if len(plan.parents) > 1:
         return ()
     shares = shard.slot_sample.traffic_fractions([*(first for first, _ in plan.ranges), plan.ranges[-1][1] + 1])

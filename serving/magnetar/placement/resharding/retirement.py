@@ -9,8 +9,8 @@ when:
    ancestor that still has messages.
 
 One transaction deletes the shard and updates the topic's record. If its outcome is unknown, the broker closes the shard
-and, if the shard still exists, claims it again. The claim changes the shard's record, so the transaction can no longer
-apply.
+and, if the shard still exists, claims it again. The claim changes the shard's record, so a delayed transaction can no
+longer be applied.
 """
 
 from __future__ import annotations
@@ -54,7 +54,8 @@ class Retirement:
     async def retire_empty(self) -> None:
         """Retires every eligible shard that is open on this broker. Call this after each round of trimming."""
         empty = [shard for shard in self._served if shard.is_sealed and shard.log.is_empty]
-        # Retire sequentially: each shard changes its topic's record, and may be the parent of the next shard.
+        # Retire the shards one at a time, because each retirement changes the topic's record, and a shard may be the
+        # parent of the next one.
         for shard in sorted(empty, key=lambda shard: shard.shard_id):
             await self._served.for_each(self._retire, [shard])
 
@@ -79,7 +80,7 @@ class Retirement:
             if isinstance(error, MetadataUnavailable):
                 return
             raise
-        if result.succeeded:  # Otherwise the topic has changed, and the next round checks again.
+        if result.succeeded:  # If the transaction failed, the topic has changed, and the next round checks again.
             self._end(shard, "the shard was retired because it was fully consumed")
             self._topics.written(StoredTopic(after, result.revision))
             log.info("shard retired", shard=shard.shard_id, topic=shard.topic)

@@ -4,8 +4,8 @@ An operator drains a broker by writing a metadata key. The key outlives the brok
 a restart. Each shard goes to the remaining broker that its id maps to, a limited number at a time, and failed hand-offs
 are retried. Nothing is handed off if no other broker may own shards.
 
-A broker that takes a long time to stop also hands off its idle shards. No other broker would claim them before its
-session ends, and their clients would have to wait until then.
+A stopping broker also hands off its idle shards if the shutdown takes long. Other brokers would not claim these shards
+before its session ends, so clients that need them would have to wait until then.
 """
 
 from __future__ import annotations
@@ -27,7 +27,10 @@ DRAINED_AT_ONCE = 8
 """Maximum number of concurrent hand-offs. Each pauses a shard's producers, and pauses are shorter when few overlap."""
 
 IDLE_KEPT_S = 1.0
-"""A broker that stops within this time leaves its idle shards for other brokers to claim in batches afterwards."""
+"""A stopping broker hands off its idle shards only after this delay.
+
+If it stops sooner, other brokers claim those shards afterwards, many per transaction.
+"""
 
 DRAINED = "the broker is being drained"
 STOPPING = "the broker is stopping"
@@ -74,7 +77,7 @@ class Drainer:
                     await asyncio.sleep(backoff.next_s())
 
     async def hand_off_idle(self) -> None:
-        """Hands off the idle shards of a stopping broker, one at a time because clients are using the other shards.
+        """Hands off the idle shards of a stopping broker. It moves one at a time, so as not to slow down active shards.
 
         Shards that remain when this is cancelled are claimed as they would be after a crash.
         """
@@ -88,9 +91,9 @@ class Drainer:
         return {shard_id for shard_id in shards if self._target(shard_id) is not None}
 
     def _target(self, shard_id: int) -> LiveBroker | None:
-        """Returns the shard's target.
+        """Returns the broker to hand the shard off to.
 
-        It is never a drained broker, or two drained brokers would pass the shard back and forth.
+        The target is never a drained broker. Otherwise two drained brokers would pass the shard back and forth.
         """
         target = self._ownership.successor(shard_id)
         return None if target is None or self._view.drained(target.owner.broker_id) else target

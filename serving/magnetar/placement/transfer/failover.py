@@ -1,18 +1,18 @@
 """Takes over shards before a client requests them: claims them in batches, closes their ledgers and keeps them idle.
 
-This covers the shards of expired sessions, shards that another broker handed off while closed, and shards that this
-broker claimed but did not finish opening. Each round has these steps:
+Three kinds of shards are taken over: shards whose owner's session has expired, closed shards that another broker has
+handed off to this broker, and shards that this broker claimed but did not finish opening. Each round has these steps:
 
-1. Read the shards' records, with one request for neighbouring ids.
+1. Read the shards' records, using one request for each range of neighbouring ids.
 2. Claim the shards, many per transaction. Shards with open ledgers come first, newest first, because they were in use
    when their owner disappeared. If any record in a transaction has changed since it was read, each shard in that
    transaction is claimed individually.
-3. Recover and close the shards with open ledgers in the same order, a limited number at a time. The others become idle
-   immediately.
+3. Recover and close the shards with open ledgers in the same order, a limited number at a time. Shards without open
+   ledgers become idle immediately.
 
-Client requests do not wait for any of this: a requested shard is claimed and opened at once, and is skipped here.
-Claims are mutually exclusive, even within one broker. A failed takeover is retried a few times, and then left to the
-next periodic sweep (`broker/changes.py`) or request.
+Client requests do not wait for any of this: a requested shard is claimed and opened at once, and is skipped here. If a
+request and a takeover claim the same shard concurrently, only one of the two claims succeeds. A failed takeover is
+retried a few times, and then left to the next periodic sweep (`broker/changes.py`) or request.
 """
 
 from __future__ import annotations
@@ -205,7 +205,7 @@ class Takeovers:
                 self._waiting.update(again)
 
     def _to_retry(self, shards: Sequence[int], error: Exception) -> dict[int, None]:
-        """The failed shards that have attempts left."""
+        """Returns the failed shards that have attempts left."""
         refused = rpc_error_of(error)
         if refused is None:
             log.error("takeover failed", shards=len(shards), first=shards[:1], exc_info=error)

@@ -15,8 +15,9 @@ The *source* is the shard's current owner, and the *target* is the broker that r
       | TakeShard(handed off, consumers, state) --> serves it; queues wait for the named consumers
     -
 
-A closed shard needs none of this, because it has no unstored messages and no clients. The source runs the transaction
-that the target would run to claim it (`Ownership.transfer`), and the target opens the shard at the first request.
+A closed shard needs none of these steps, because it has no unstored messages and no clients. The source runs the
+transaction that the target would run to claim it (`Ownership.transfer`), and the target opens the shard at the first
+request.
 
 Invariants:
 
@@ -34,12 +35,12 @@ Invariants:
 Crashes:
 
 - If the target crashes before the transaction, the comparison of its session fails and the source reopens the shard. If
-  the target's session outlives the target, the shard waits for that lease to expire. A crash after the transaction is
-  handled like the crash of any owner.
+  the target's session has not expired yet, the transaction succeeds, and the shard is unavailable until that session
+  expires. A crash after the transaction is handled like the crash of any owner.
 - If the source crashes before the transaction, the target queries it after SILENCE_S, gets no response, and claims the
   shard with fencing. If the source is alive after all, it is fenced and discovers the other claim. If the source
-  crashes after the transaction, the shard's record shows the target as the owner. The target learns this from its
-  watch, after querying the source without success, or with the next request for the shard.
+  crashes after the transaction, the shard's record shows the target as the owner. The target reads that record when its
+  watch reports the change, when a query to the source fails, or when the next request for the shard arrives.
 - A request or response that is lost between the two brokers is handled like an unresponsive source: the target queries
   the source, and then reads the shard's record to find the owner.
 
@@ -52,7 +53,10 @@ from dataclasses import dataclass
 from enum import Enum
 
 SILENCE_S = 1.0
-"""How long a target waits for a report on an expected shard before it queries the source, and then for the response."""
+"""How long a target waits for the source's TakeShard request before it queries the source.
+
+The query has the same timeout.
+"""
 
 STOP_FIRST_S = 10.0
 STOP_SHARD_S = 0.05
@@ -75,7 +79,7 @@ class SourceResponse(Enum):
 
 
 class HandOffStep(Enum):
-    """What a target that expects a shard does next."""
+    """The next step for a broker that expects to receive a shard."""
 
     WAIT = "go on waiting"
     ACCEPT = "this session should own it: read the records"

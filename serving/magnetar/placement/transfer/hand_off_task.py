@@ -33,7 +33,7 @@ from magnetar.v1 import admin_pb2 as pb
 from magnetar.v1 import common_pb2, metadata_pb2
 
 HAND_OFFS_MAX = 64
-"""Shards handed off at a time."""
+"""Maximum number of concurrent hand-offs."""
 
 READY_S = 2.0
 """Timeout for a target to get ready. The shard is still served during this time."""
@@ -150,7 +150,10 @@ class HandOffTask:
             ) from None
 
     async def _move_recorded(self, record: ShardRecord, target: LiveBroker, reason: str, forwarded: bool) -> Moved:
-        """Has the owner move the shard, or has the target claim it if the owner is gone or unresponsive."""
+        """Asks the owner to hand off the shard.
+
+        If the owner is gone or unresponsive, asks the target to claim the shard.
+        """
         shard_id = record.shard_id
         owner = None if record.owner is None else self._view.living(record.owner)
         if owner is not None and owner.owner == target.owner:
@@ -300,7 +303,7 @@ class HandOffTask:
     ) -> Inheritance | None:
         """Runs the hand-off transaction, and raises RpcError if it fails.
 
-        Returns the state for the new owner, or None if the new owner has the shard without that state.
+        Returns the state for the new owner, or None if the transaction was applied but that state is not available.
         """
         try:
             async with asyncio.timeout(CLOSE_S):
@@ -308,10 +311,12 @@ class HandOffTask:
         except (*CLOSE_ERRORS, TimeoutError) as error:
             if isinstance(error, LogReleased) and error.released.owner == new_owner:
                 return None
-            log.warning("shard was not handed off", shard=shard.shard_id, problem=str(error) or "it took too long")
+            log.warning(
+                "shard was not handed off", shard=shard.shard_id, problem=str(error) or "the hand-off timed out"
+            )
             self._open_again([shard.shard_id])
             raise unavailable(
-                f"the shard could not be handed off: {error or 'it took too long'} (shard=`{shard.shard_id}`)",
+                f"the shard could not be handed off: {error or 'timed out'} (shard=`{shard.shard_id}`)",
                 retry_after_ms=RETRY_AFTER_MS,
             ) from error
         finally:

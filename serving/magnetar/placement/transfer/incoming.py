@@ -116,8 +116,8 @@ class ExpectedShards:
     def _responded(self, shard_id: int, source: Owner, epoch: int) -> pb.ReceiveShardResponse | None:
         """Returns the response to an earlier request for the same hand-off, if it is still valid.
 
-        If that response reached the source too late, the source sends the request again, and meanwhile reports that the
-        hand-off is in progress.
+        If that response reached the source too late, the source repeats its request. This broker is then still
+        expecting the shard, because the source responds to queries that the hand-off is in progress.
         """
         incoming = self._incoming.get(shard_id)
         if incoming is None or (incoming.source, incoming.epoch) != (source, epoch):
@@ -129,7 +129,7 @@ class ExpectedShards:
         """Raises RpcError(UNAVAILABLE) if the shard is not closed here, or if too many shards are already expected."""
         if not self._served.is_closed(shard_id):
             raise unavailable(
-                "the target broker cannot receive the shard, because it is already opening, serving or closing it "
+                "the target broker cannot receive the shard, which is already open, opening or closing there "
                 f"(shard=`{shard_id}`)",
                 retry_after_ms=RETRY_AFTER_MS,
             )
@@ -214,7 +214,7 @@ class ExpectedShards:
 
 
 async def _changed_within(incoming: Incoming, seconds: float) -> bool:
-    """Whether a report or a watch has changed the expectation."""
+    """Waits until a report or a watch changes the expectation. Returns False on timeout."""
     with suppress(TimeoutError):
         async with asyncio.timeout(seconds):
             await incoming.changed.wait()
