@@ -134,7 +134,7 @@ class AccessView:
         return self._enforced(caller, rule, resource)
 
     def _decided(self, caller: Caller, rule: Rule, resource: Resource | None, problem: str | None) -> None:
-        """See `authorizer.Decided`."""
+        """Writes a denial, or a would-be denial in OBSERVE mode, to the audit log. Implements `authorizer.Decided`."""
         observed = self.mode is AccessMode.OBSERVE and problem is None
         if observed and not is_asked_again(rule, resource):
             problem = self._enforced(caller, rule, resource)
@@ -229,8 +229,8 @@ class AccessView:
             found = await self._store.get(self._keyspace.token(token_id))
         except MetadataError:
             raise unavailable("the token cannot be checked because the metadata store does not respond") from None
-        # Trust the read only if it is newer than this broker's view. An older token that the view lacks was revoked,
-        # and a stale read must not bring it back.
+        # Trust the record only if it is newer than this broker's view. If it is older and the view lacks it, the token
+        # was revoked and the read was stale.
         if found is None or found.mod_revision <= self._revision:
             return self._tokens.get(token_id)
         self._records[found.key] = record = self._decoded(found)
@@ -275,7 +275,8 @@ class AccessView:
 
     def _listed(self, found: Sequence[tuple[str, Record]]) -> None:
         self._records = dict(found)
-        # Use the listing's revision. The records' own revisions would miss a deletion that came after them.
+        # Use the revision of the listing. The highest revision of the listed records would be too low if a deletion
+        # came later.
         self._apply(self._follower.revision)
 
     def _changed(self, changes: Sequence[Change]) -> None:

@@ -116,7 +116,8 @@ def denial_message(principal: str, rule: Rule, resource: Resource | None) -> str
         return f"this request needs a token: pass one with --token-file or connect(token=...){where}"
     sufficient = SUFFICIENT[rule]
     least = min(sufficient, key=_ORDER.index)
-    # If several actions would suffice, the right one to grant depends on what the caller does next.
+    # Suggest the least powerful action. If either `produce` or `consume` would suffice, suggest both, because the right
+    # choice depends on what the caller does next.
     actions = [Action.PRODUCE, Action.CONSUME] if {Action.PRODUCE, Action.CONSUME} <= sufficient else [least]
     topics = resource.topic.removesuffix(SCHEDULE_SUFFIX) if resource is not None and resource.topic else "TOPIC"
     if least in OF_THE_CLUSTER:
@@ -134,7 +135,7 @@ def is_locked_out(operators: Iterable[str], brokers: Collection[BrokerRegistrati
         operators: The principals whose grants allow administration and that still have a valid token.
     """
     if any(broker.internal_address for broker in brokers):
-        return False  # An operator's certificate is accepted on the internal port.
+        return False  # An operator can still connect to the internal port with a certificate.
     has_tls = any(broker.tls_address for broker in brokers)  # Tokens are accepted only on the TLS port.
     return not any(has_tls or operator == ANONYMOUS for operator in operators)
 

@@ -1,9 +1,9 @@
 """Tokens that the cluster itself issues, in the format `mgt_<id>_<secret>`.
 
-The secret has 256 random bits and cannot be guessed, so a single SHA-256 hash is enough to protect it. A slow hash
-before authentication would only help attackers flood the server. Kafka clients do not send the token; they prove that
-they know it (SCRAM). The SCRAM keys are computed once, at creation, because afterwards only the token's owner knows the
-secret.
+The secret has 256 random bits and cannot be guessed, so a single SHA-256 hash is enough to protect it. A slow password
+hash would add no protection, and would let unauthenticated callers use up the server's CPU. Kafka clients do not send
+the token; they prove that they know it (SCRAM). The SCRAM keys are computed once, at creation, because afterwards only
+the token's owner knows the secret.
 """
 
 from __future__ import annotations

@@ -2,7 +2,8 @@
 
 Shards whose owner's session in the metadata store has expired, and shards that were handed off to this broker, are
 taken over in batches in the background. Watches may miss a change, so a sweep at startup and once a minute looks for
-leftover work: shards to take over, topic deletions that another broker started, and schedules that no broker serves.
+leftover work: shards to take over, topic deletions that another broker started, and schedule topics (which hold
+scheduled messages) that no broker serves.
 """
 
 from __future__ import annotations
@@ -112,14 +113,15 @@ class ChangeFanOut:
         self._resolver.everything_changed()
         self._drainer.changed()
         if self._is_serving():
-            # Recheck all shards without a live owner. The broker that has just left may have been the preferred broker
-            # for some of them, and not have claimed them yet.
+            # Recheck all shards without a live owner. A broker that has just left may have been responsible for
+            # claiming some of them, and may not have done so.
             self._take_over(self._ownership.ended())
             if self._deletions.unfinished:
                 self._sweep_wanted.set()  # A shard that is taken over may belong to a topic that is being deleted.
 
     def _take_over(self, shards: Iterable[int]) -> None:
-        # These include shards that are being opened: the watch shows a claim before the opening is done.
+        # `shards` may include shards that this broker is opening, because the watch reports a claim before the opening
+        # has finished.
         wanted = list(shards)
         self._forget_idle_of_others(wanted)
         self._takeovers.begin(s for s in wanted if self._served.state(s) is None)

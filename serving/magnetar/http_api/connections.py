@@ -22,7 +22,10 @@ STALLED_S = 10.0
 """How long a client may stop reading a response."""
 CONNECTIONS_MAX = 512
 CONNECTIONS_PER_HOST_MAX = 128
-"""At either limit, a new connection replaces the oldest one of the busiest host that has no request in flight."""
+"""The connection limits, in total and for one host.
+
+At either limit, a new connection replaces an idle connection: the oldest one of the host with the most connections.
+"""
 ACCEPT_RETRY_S = 0.1
 TLS_FIRST_BYTE = b"\x16"
 """The first byte of an encrypted connection. No request in plain text begins with it."""
@@ -106,7 +109,9 @@ class HttpListener:
                 self._hosts.setdefault(address[0], {})[task] = connection
             else:
                 accepted.close()
-            await asyncio.sleep(0)  # The task must start before a later connection can cancel it.
+            # Let the new task start. A later connection may cancel it, and a task that is cancelled before it starts
+            # never closes its socket.
+            await asyncio.sleep(0)
 
     def _admit(self, host: str) -> bool:
         """Returns whether there is capacity for another connection, and closes an idle one if that is necessary."""

@@ -118,7 +118,10 @@ def parse_schema(fields: Mapping[str, Any]) -> SchemaRecord:
 
 
 def _reference(fields: Mapping[str, Any]) -> SchemaReference:
-    """Raises ValueError for a lone surrogate in the name, which JSON allows but the store does not."""
+    """Parses a schema reference.
+
+    Raises ValueError if its name has a lone surrogate, which JSON allows but the store does not.
+    """
     version = int(fields["version"])
     return SchemaReference(
         str(fields["name"]).encode().decode(), str(fields["subject"]), 0 if version == -1 else version

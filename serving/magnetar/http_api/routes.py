@@ -235,7 +235,8 @@ async def _register(call: Call) -> Any:
             if planned.schema_id != schema_id:
                 raise SchemaProblem(RegistryCode.NOT_PERMITTED, "an id can be chosen only in IMPORT mode: omit `id`")
         found = await registry.register(context, request.subject, schema, normalize=normalize, version=version)
-    # The text is omitted because clients would cache it, and it may be formatted differently from their own schema.
+    # The schema's text is omitted because clients would cache it, and it may be formatted differently from the text
+    # that they sent.
     return {"id": found.schema_id, "version": found.version, "guid": guid_of(found.schema_id, found.schema)}
 
 

@@ -46,7 +46,7 @@ class SchemaRest:
 
     @property
     def _broker(self) -> Broker:
-        """The broker. Raises SchemaProblem if it is not ready."""
+        """Returns the broker. Raises SchemaProblem if the broker is not ready."""
         broker = self._started()
         problems = ["the broker is starting"] if broker is None else broker.problems()
         if broker is None or problems:

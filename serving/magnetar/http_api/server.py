@@ -35,7 +35,7 @@ if TYPE_CHECKING:
 
 CONTENT_TYPE = "application/vnd.schemaregistry.v1+json"
 BODY_BYTES_MAX = 4 * SCHEMA_BYTES_MAX
-"""A schema is sent as a JSON string, in which many characters are escaped."""
+"""The maximum size of a request body. It exceeds the schema limit because a JSON string escapes many characters."""
 BODIES_BYTES_MAX = 32 * BODY_BYTES_MAX
 """The limit for the bodies of all requests in flight. One host may use a quarter of it."""
 RESPONSE_S = 30.0

@@ -28,7 +28,7 @@ if TYPE_CHECKING:
 
 
 def run_broker(settings: BrokerSettings, on_ready: Callable[[Ready], None]) -> None:
-    """Runs until SIGINT or SIGTERM. Raises RoleError, with everything stopped, when it cannot start."""
+    """Runs a broker until SIGINT or SIGTERM. If the broker cannot start, stops everything and raises RoleError."""
 
     async def start(parts: Stack) -> Ready:
         return await _start(settings, parts)

@@ -23,7 +23,10 @@ class CertificatesError(Exception):
 
 
 def create_authority(folder: Path, cluster: str, days: int) -> dict[str, str]:
-    """Writes ca.crt and ca.key. Never replaces a CA. Returns the files. Raises CertificatesError."""
+    """Creates a CA as the files ca.crt and ca.key, and returns their paths.
+
+    An existing CA is never replaced. Raises CertificatesError.
+    """
     if (folder / CA_KEY_FILE).exists() or (folder / CA_FILE).exists():
         raise CertificatesError(f"the directory already has a CA: choose another directory (directory=`{folder}`)")
     made = new_authority(cluster, days)

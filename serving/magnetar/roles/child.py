@@ -46,7 +46,9 @@ def end_with_parent() -> None:
 
 
 def _stop_when_orphaned(parent: int) -> None:
-    """Replaces PR_SET_PDEATHSIG on other systems. A process gets another parent when its parent exits."""
+    """Emulates PR_SET_PDEATHSIG on systems other than Linux, by checking whether the parent's process id has
+    changed.
+    """
     while os.getppid() == parent:
         time.sleep(PARENT_CHECK_S)
     os.kill(os.getpid(), signal.SIGTERM)

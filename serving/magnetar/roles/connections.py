@@ -1,4 +1,4 @@
-"""How a role process connects to the bookies of its cluster: by TLS, if both sides have a port for it."""
+"""Connects a server process to the bookies of its cluster, using TLS if both sides have a TLS port."""
 
 from __future__ import annotations
 

@@ -15,10 +15,10 @@ from magnetar.roles.process import Ready, run_role, start_http
 
 
 def run_metadata(settings: MetadataSettings, on_ready: Callable[[Ready], None]) -> None:
-    """Runs until SIGINT or SIGTERM.
+    """Runs a metadata server until SIGINT or SIGTERM.
 
-    Raises RoleError, with everything stopped, when it cannot start, or when its database failed and must be opened
-    again.
+    Stops everything and raises RoleError if the server cannot start, or if its database has failed and must be
+    reopened.
     """
     started: list[MetadataServer] = []
 

@@ -84,7 +84,7 @@ async def never() -> str:
 
 
 def load(role: str, assignments: list[str], file: Path | None) -> Loaded[Any]:
-    """The settings of a role, from command line, environment and file. Raises SettingsError."""
+    """Loads a role's settings from the command line, the environment and the file. Raises SettingsError."""
     return load_settings(SETTINGS[role], role, assignments=assignments, file=file, environment=os.environ)
 
 
@@ -126,7 +126,7 @@ def run_role(
 
 
 async def unless_stopped(work: Coroutine[Any, Any, T], stop: asyncio.Event) -> T | None:
-    """The result of `work`; None if the process was stopped before it was done."""
+    """Returns the result of `work`, or None if the process was told to stop before the work finished."""
     working = asyncio.create_task(work, name="start or run")
     stopping = asyncio.create_task(stop.wait(), name="wait for a signal")
     try:
@@ -152,7 +152,7 @@ def _check_reachable(settings: Listening) -> None:
 
 
 def exposed(settings: Listening, is_enforced: bool) -> list[str]:
-    """The addresses by which other hosts can use the role without a token or certificate."""
+    """Returns the addresses at which other hosts can use the role without a token or certificate."""
     ports = [getattr(settings, key, "") for key in ("listen", "tls_listen", "kafka_listen")]
     if is_enforced or not any(ports):
         return []

@@ -154,7 +154,8 @@ class OwnBrokerRpc(GrpcRpc):
         """Makes a call, treating "no broker at this address" as a retryable error.
 
         The addresses belong to registered brokers, so if nothing responds at an address, its broker is restarting,
-        possibly with different ports. A permanent error would delay the message for an hour.
+        possibly with different ports. If the error counted as permanent, the scheduler would retry the message only
+        after an hour.
         """
         try:
             return await super().call(address, method, request, timeout_s)

@@ -74,7 +74,7 @@ START_ERRORS = (
     RoleError,
     AuditFileError,
 )
-"""Errors with which a role refuses to start; each message is one line with cause and remedy."""
+"""The errors that prevent a role from starting. Each message is one line that gives the cause and the remedy."""
 
 log = structlog.get_logger("magnetar.roles")
 
@@ -180,7 +180,8 @@ def keep_private(data_dir: Path) -> None:
 
 async def _open_store(data_dir: Path, parts: lifecycle.Stack) -> SqliteStore:
     data_dir.mkdir(parents=True, exist_ok=True)  # noqa: ASYNC240  # before anything else runs
-    # The lock on the metadata file excludes a second process, so every lease in it belongs to a dead process.
+    # The lock on the metadata file keeps a second process out. Any stored lease must therefore belong to a process that
+    # has exited, and can be dropped.
     store = await SqliteStore.open(data_dir / "metadata.sqlite", drop_leases=True)
     parts.push("metadata", store.close)
     return store
@@ -209,7 +210,8 @@ async def _start(standalone: Standalone, store: SqliteStore, parts: lifecycle.St
         workers.start()
         parts.push(f"repair by {bookie.id}", workers.stop)
 
-    # Brokers of older versions cannot join: the metadata store is in this process.
+    # The feature level can be raised at once. No broker of an older version can join, because the metadata store is in
+    # this process.
     await raise_level(store, keyspace, NEWEST_LEVEL)
     security = await _security(standalone, store, keyspace, registry, parts)
     settings = await with_cluster_defaults(_broker_settings(standalone, count, security), store, keyspace)
@@ -337,7 +339,7 @@ def _broker_settings(standalone: Standalone, bookies: int, security: StandaloneS
 
 
 def _host_here(host: str) -> str:
-    """A host by which programs on this machine reach a server that listens on `host`."""
+    """Returns a host at which programs on this machine can reach a server that listens on `host`."""
     if not is_every_interface(host):
         return host
     return "[::1]" if host.startswith("[") else "127.0.0.1"

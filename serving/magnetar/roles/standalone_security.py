@@ -95,8 +95,8 @@ class StandaloneSecurity:
             raise CertificatesError(f"cannot create `{self._folder}`: {(error.strerror or '').lower()}") from None
         if not (self._folder / CA_FILE).exists():
             if not self.tls_dir.exists():
-                # A key without a certificate is left if the first start was killed between writing the two. The key has
-                # signed nothing, so it can be replaced.
+                # If the first start was killed between writing the CA's key and its certificate, only the key exists.
+                # The key has signed nothing, so it can be replaced.
                 (self._folder / CA_KEY_FILE).unlink(missing_ok=True)
             create_authority(self._folder, self._keyspace.cluster, CA_DAYS)
         if not self._has_certificate():

@@ -44,7 +44,7 @@ log = structlog.get_logger("magnetar.workers")
 
 
 def worker_assignments(settings: BrokerSettings, number: int) -> list[str]:
-    """The settings in which worker `number` differs from the configured broker. Raises RoleError."""
+    """Returns the settings in which worker `number` differs from the configured broker. Raises RoleError."""
     assignments = [f"id={settings.id}-{number}"]
     for key in (
         "listen", "http_listen", "advertised_address", "tls_listen", "tls_advertised_address", "internal_listen"
@@ -120,7 +120,10 @@ class Worker:
         self._stopping = asyncio.Event()
         self._served = False
         self._startup_error = b""
-        """The last message of a worker that is not serving yet. If the worker exits now, this is the reason."""
+        """The last message that a worker printed before it began to serve.
+
+        If the worker exits now, this is the reason.
+        """
         self._ends: deque[float] = deque(maxlen=RESTARTS_MAX + 1)
 
     def stop(self) -> None:
@@ -190,7 +193,10 @@ class Worker:
                 _write(sys.stderr, line)
 
     def _held_back(self) -> bytes:
-        """Takes the withheld message. It was not the reason for an exit, because the worker printed more."""
+        """Returns and clears the saved startup message.
+
+        The message was held back in case it explained an exit. The worker has printed more since, so it did not.
+        """
         line, self._startup_error = self._startup_error, b""
         return line
 

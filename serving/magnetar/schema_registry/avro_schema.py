@@ -26,7 +26,7 @@ _READ_AS = {
 _PRIMITIVES = ("null", "boolean", "int", "long", "float", "double", "bytes", "string")
 _NAMED = ("record", "enum", "fixed")
 UNION_MAX = 250
-"""Maximum number of types in a union. The library compares each type with all the others."""
+"""Maximum number of types in a union. It is limited because the Avro library compares every pair of types."""
 SHOWN_MAX = 5
 PROBLEMS_MAX = 10
 

@@ -53,7 +53,7 @@ class SchemaChecker:
         self._store = store
         self._slots = asyncio.Semaphore(CHECKS_MAX)
         self._forms = SizedCache[int | SchemaRecord, Canonical](CACHE_BYTES_MAX)
-        """The forms of stored schemas by id, and those of submitted schemas by record."""
+        """The canonical forms of stored schemas, keyed by id, and of submitted schemas, keyed by record."""
 
     async def checked(self, schema: SchemaRecord) -> CheckedSchema:
         """Validates a submitted schema."""
@@ -65,11 +65,13 @@ class SchemaChecker:
             self._forms.put(schema, forms, forms.size_bytes + len(schema.text) + len(schema.metadata))
         record = replace(schema, text=forms.text, descriptor=forms.descriptor)
         if schema.type is SchemaType.PROTOBUF and len(record.text) > len(schema.text):
-            check_size(record)  # The text that is written for a descriptor can be much longer.
+            # Check the size again. If a Protobuf descriptor was submitted, the text generated from it can be much
+            # longer.
+            check_size(record)
         return CheckedSchema(record, forms)
 
     async def forms(self, schema_id: int) -> Canonical:
-        """Returns the forms of a stored schema."""
+        """Returns the canonical forms of a stored schema."""
         forms = self._forms.get(schema_id)
         if forms is None:
             record = await self._store.record(schema_id)
@@ -95,8 +97,8 @@ class SchemaChecker:
     async def find_version(self, schema: CheckedSchema, versions: Mapping[int, SubjectVersion], match: Match) -> int:
         """Returns the number of the version that has this schema, or 0.
 
-        The index does not suffice: older brokers indexed schemas by their text, and an import can store one schema
-        under several ids.
+        The index from digests to ids does not suffice, because older brokers indexed schemas by their text, and an
+        import can store one schema under several ids.
         """
         indexed = await self._store.id_of(schema.digests(match))
         if number := max((number for number, known in versions.items() if known.schema_id == indexed), default=0):

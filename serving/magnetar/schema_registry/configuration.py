@@ -42,7 +42,8 @@ class Configuration:
     ) -> None:
         """Changes the given settings, which must be listed in `CONFIG`. A value of None unsets its setting.
 
-        A producer may request the values that already apply, as some clients do before they register a schema.
+        A caller that may only produce is allowed to request the values that already apply, because some clients do that
+        before they register a schema.
         """
         if subject:
             subject = self._permissions.check(context, Rule.PRODUCE, subject)
@@ -71,7 +72,8 @@ class Configuration:
                     "schemas already exist: add force=true to import anyway; the existing schemas are kept",
                 )
         elif subject and context.allows(Rule.OPERATE, Resource()):
-            subject = self._readable(context, subject)  # An operator must be able to end the import.
+            # Operators may change the mode of any subject, so that they can end an import that they began.
+            subject = self._readable(context, subject)
         else:
             subject = self._writable(context, subject)
         if mode not in (None, RegistryMode.READWRITE):

@@ -17,7 +17,7 @@ from magnetar.schema_registry.schema_text import Canonical
 
 
 class Match(Enum):
-    """How similar a stored schema must be. Each value names the attribute of `Canonical` that is compared."""
+    """How closely a stored schema must match. Each value names the attribute of `Canonical` that is compared."""
 
     EXACT = "identity"
     NORMALIZED = "normalized"
@@ -33,7 +33,7 @@ class CheckedSchema:
 
     def digests(self, match: Match) -> list[str]:
         """Returns the digests under which the index may have this schema, the strictest first."""
-        # Older brokers index an Avro schema by its text, and they look it up by that digest too.
+        # Older brokers index and look up an Avro schema by the digest of its text, so include that digest too.
         texts = [self.record.text] if self.record.type is SchemaType.AVRO else []
         texts.append(self.forms.identity)
         if match is not Match.EXACT and self.record.type is not SchemaType.AVRO:
@@ -61,7 +61,10 @@ def _references(record: SchemaRecord) -> list[tuple[str, str, int, int]]:
 
 
 def guid_of(schema_id: int, record: SchemaRecord) -> str:
-    """Returns the schema's GUID. A derived GUID ends with the id, so the schema can be found without an index."""
+    """Returns the schema's GUID.
+
+    Unless the GUID was imported, it ends with the schema's id, so the schema can be found without an index.
+    """
     digest = hashlib.sha256(f"{record.type.value} {record.text}".encode()).digest()
     return record.guid or str(uuid.UUID(bytes=digest[:12] + schema_id.to_bytes(4)))
 

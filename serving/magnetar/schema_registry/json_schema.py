@@ -338,7 +338,7 @@ def _limit_problems(reader: Mapping[str, Any], writer: Mapping[str, Any]) -> lis
     for keyword in (*_LOWEST, *_HIGHEST):
         new, old = reader.get(keyword), writer.get(keyword)
         if new is None or (new == 0 and keyword in _LOWEST and keyword not in _NUMBERS):
-            continue  # No limit.
+            continue  # The reader's schema sets no limit.
         if old is None or (new > old if keyword in _LOWEST else new < old):
             found.append(f"{keyword} is stricter than before")
     for keyword in _SAME:

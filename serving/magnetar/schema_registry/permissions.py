@@ -50,9 +50,10 @@ class SubjectPermissions:
     async def readable(self, context: Context, ids: Collection[int]) -> set[int]:
         """Returns the ids that the caller may read.
 
-        If tenants are isolated, these are the schemas that the subjects of the caller's tenants have or reference. A
-        permission on any topic of the tenant suffices, because a message in a dead letter topic keeps the schema id
-        from its original topic, which its consumer may have no permission for.
+        If tenants are isolated, the caller may read the schemas that are registered or referenced under its tenants'
+        subjects. A permission on any one topic of the tenant suffices. Consumers of a dead letter topic need this,
+        because its messages keep the schema ids of their original topics, for which those consumers may have no
+        permission.
         """
         context.check(Rule.DESCRIBE, Resource())
         wanted, tenants = set(ids), self.tenants_of(context.caller)

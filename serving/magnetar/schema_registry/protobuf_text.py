@@ -1,4 +1,4 @@
-"""Writes a descriptor as the text of a `.proto` file. Kafka's serialisers for Python send no text."""
+"""Writes a descriptor as the text of a `.proto` file, because Kafka's serialisers for Python send only descriptors."""
 
 from __future__ import annotations
 
@@ -57,9 +57,9 @@ def _message(message: DescriptorProto, syntax: str) -> Iterator[str]:
 def _in_message(message: DescriptorProto, syntax: str) -> Iterator[str]:
     """Yields a message's body, in an order that keeps the index of each nested type.
 
-    Payloads name their type by these indexes. protoc counts the entry type of a `map<>` field where the field stands,
-    and Java does not count it. The two numberings agree if the maps come last. If the maps do not come last, their
-    entry types are written as explicit messages, which both count.
+    Payloads identify their message type by these indexes. Each `map<>` field implies a nested entry type. protoc counts
+    that type at the position of the field, whereas Java's serialisers do not count it. The two numberings agree if the
+    maps come last. Otherwise, the entry types are written as explicit messages, which protoc and Java both count.
     """
     is_entry = [nested.options.map_entry for nested in message.nested_type]
     has_maps_last = is_entry == sorted(is_entry)

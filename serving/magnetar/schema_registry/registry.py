@@ -343,7 +343,7 @@ class SchemaRegistry:
                     raise _referenced(subject, name if self._permissions.allows(context, Rule.DESCRIBE, name) else "")
             if dry_run:
                 return list(selected)
-            # The newest versions go first, since they may reference older ones.
+            # Delete the newest versions first, because they may reference older versions.
             if await self._store.delete(change, subject, dict(pending[-DELETIONS_MAX:]), permanent=permanent):
                 del pending[-DELETIONS_MAX:]
             elif (conflicts := conflicts + 1) == CAS_ATTEMPTS:

@@ -186,7 +186,10 @@ class SchemaStore:
     async def delete(
         self, change: Change, subject: str, versions: Mapping[int, SubjectVersion], *, permanent: bool
     ) -> bool:
-        """Deletes the versions that are still as given, and returns False if the caller must try again."""
+        """Deletes the given versions unless they have changed since they were read.
+
+        Returns False if the caller must retry.
+        """
         change.is_fenced, last = True, None
         for number, version in versions.items():
             found = await self._store.get(self._keyspace.subject_version(to_key(subject), number))

@@ -39,7 +39,10 @@ def checked_subject(name: str, namespace: str) -> tuple[str, str]:
 
 
 def is_topic_name(subject: str, namespace: str) -> bool:
-    """Returns whether the subject maps to a topic without replacing characters. Older brokers require that."""
+    """Returns whether the subject maps to a topic without replacing characters.
+
+    Older brokers accept only such subjects.
+    """
     return bool(_topic(_without_suffix(subject), namespace))
 
 
@@ -51,7 +54,7 @@ def _without_suffix(subject: str) -> str:
 def _topic(text: str, namespace: str) -> str:
     """Returns the full topic name, or "" if it is invalid."""
     try:
-        # The names of imported Protobuf files contain slashes.
+        # A subject may be named after an imported Protobuf file, whose name can contain slashes.
         return str(TopicName.parse(text if text.count("/") == 2 else f"{namespace}/{text.replace('/', '.')}"))
     except InvalidName:
         return ""

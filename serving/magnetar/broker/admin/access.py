@@ -131,7 +131,10 @@ class AccessAdmin:
         return pb.ChangeGrantResponse(grants=map(grant_to_message, shown)).SerializeToString()
 
     async def _stored(self, principal: str) -> list[GrantRecord]:
-        """Reads the principal's grants from the store, so that a revocation covers what another broker just granted."""
+        """Reads the principal's grants from the store rather than from the watched copy.
+
+        A revocation then also covers a grant that another broker has just stored.
+        """
         prefix = self._keyspace.grants_prefix(_encoded(principal))
         return [decode_grant(item.value) async for item in listing.items(self._store, prefix)]
 
@@ -186,7 +189,9 @@ class AccessAdmin:
         ).SerializeToString()
 
     async def check(self, data: bytes, context: Context) -> bytes:
-        """Checks access against the grants, in any mode, so that an operator can test them before enforcing them."""
+        """Checks a principal's access against the grants, even if they are not enforced, so that an operator can test
+        them.
+        """
         request = parse(pb.CheckAccessRequest, data)
         principal = request.principal or context.caller.principal
         try:
@@ -372,7 +377,8 @@ def _checked(message: pb.Grant, *, is_revoked: bool) -> GrantRecord:
 def _check_may_give(grant: GrantRecord, context: Context) -> None:
     """Checks that the caller may give this grant.
 
-    Granting to callers without a token requires `operate`, so that a tenant's administrator cannot do it.
+    Granting to callers without a token requires `operate`, so that a tenant's administrator cannot open topics to
+    everyone.
     """
     if grant.principal == ANONYMOUS or OF_THE_CLUSTER & grant.actions:
         context.check(Rule.OPERATE, Resource())
@@ -409,8 +415,8 @@ def _named(
     if any(OF_THE_CLUSTER & grant.actions & taken for grant in named):
         context.check(Rule.OPERATE, Resource())
     if message.topics and all(grant.actions.isdisjoint(taken) for grant in named):
-        # Nothing matches, so fail. A success would suggest that the action was revoked, although a broader grant may
-        # still allow it.
+        # No grant matches, so the request fails. A success would suggest that the action was revoked, although a
+        # broader grant may still allow the action.
         raise operation_refused(
             "there is no such grant: name the topics and subscriptions as `magnetar access list "
             f"{wanted.principal}` shows them (topics=`{wanted.topics}`)"

@@ -1,8 +1,8 @@
 """Admin handlers for bookies: list, drain, undrain and decommission.
 
 Draining a bookie moves all its ledgers to other bookies. A drain is a record in the metadata store, which the auditor
-(the bookie elected to coordinate repair) and the shard owners watch. Any broker can write the record, and it does not
-depend on any broker staying alive.
+(the bookie elected to coordinate repair) and the shard owners watch. Any broker can write the record, and the drain
+continues even if that broker exits.
 """
 
 from __future__ import annotations
@@ -85,7 +85,7 @@ class BookieAdmin:
             bookie.copies = copies[bookie.bookie_id]
 
     async def drain(self, data: bytes, _context: Context) -> bytes:
-        """Drains a bookie. Fails unless enough other bookies accept new ledgers or the bookie is already drained.
+        """Drains a bookie. Fails if too few other bookies accept new ledgers, unless the bookie is already drained.
 
         The transaction verifies that those other bookies are still available. If two simultaneous drains would leave
         too few bookies, one of them fails.
@@ -148,7 +148,9 @@ class BookieAdmin:
         return repair_pb2.DecommissionBookieResponse().SerializeToString()
 
     async def forget_disk(self, data: bytes, _context: Context) -> bytes:
-        """Abandons the data directory of a stopped bookie, allowing it to start once with an empty directory."""
+        """Declares a stopped bookie's data directory lost, so that the bookie may start once with an empty
+        directory.
+        """
         request = parse(repair_pb2.ForgetDiskRequest, data)
         bookie, keys = request.bookie_id, self._keyspace
         self._drain_key(bookie)
@@ -178,7 +180,7 @@ class BookieAdmin:
         return found.mod_revision
 
     async def _registered(self) -> dict[str, BookieRegistration]:
-        """Bookies with a session."""
+        """Returns the bookies that have a session."""
         found = [decode_bookie(i.value) async for i in self._records.under(self._keyspace.bookies_prefix())]
         return {one.bookie_id: one for one in found}
 
@@ -189,14 +191,14 @@ class BookieAdmin:
         }
 
     async def _staying(self, registered: Mapping[str, BookieRegistration], bookie: str) -> list[str]:
-        """The other bookies that accept new ledgers."""
+        """Returns the bookies that would still accept new ledgers after this bookie is drained."""
         excluded = {*await self._drained(), bookie}
         return sorted(n for n, one in registered.items() if one.state is BookieState.WRITABLE and n not in excluded)
 
     def _rack_warning(
         self, registered: Mapping[str, BookieRegistration], bookie: str, staying: Collection[str], ensemble_size: int
     ) -> str:
-        """A warning if draining the bookie leaves its ledgers in fewer racks, else empty."""
+        """Returns a warning if draining the bookie would leave its ledgers in fewer racks, and otherwise ""."""
         racks = {registered[name].rack for name in staying}
         if bookie not in registered or registered[bookie].rack in racks or len(racks) >= ensemble_size:
             return ""

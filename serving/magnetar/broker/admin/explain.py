@@ -28,7 +28,7 @@ Responses = Mapping[int, pb.DescribeShardResponse | None]
 
 
 _NO_PERMISSION = Explanation("no-right", "the caller has no permission for this subscription")
-"""The cause shown for subscriptions that the caller may not use. With no cause, they would appear to be healthy."""
+"""The cause shown for subscriptions that the caller may not use. Without a cause, they would appear to be healthy."""
 
 
 class ExplainAdmin:
@@ -81,7 +81,7 @@ class ExplainAdmin:
         return response.SerializeToString()
 
     async def _of_schedule(self, topic: str, open_only: bool) -> list[Explanation]:
-        """Explains the scheduled messages that are waiting until they are due to enter the topic."""
+        """Returns the explanation for scheduled messages, which are published to the topic only when they are due."""
         found = await self._topics.find(schedule_of(topic))
         if found is None or found.record.source != topic:
             return []
@@ -102,7 +102,10 @@ class ExplainAdmin:
         return explain(schedule, name, [one for one in blockers if one.reason == WaitReason.SCHEDULED.value])
 
     async def _records(self, topic: str, name: str) -> list[SubscriptionRecord]:
-        """Records of this subscription, or of all. Raises RpcError(SUBSCRIPTION_NOT_FOUND)."""
+        """Returns the record of the named subscription, or of all subscriptions.
+
+        Raises RpcError(SUBSCRIPTION_NOT_FOUND).
+        """
         if not name:
             return await self._topics.subscriptions.all(topic)
         record = await self._topics.subscriptions.get(topic, checked_name("subscription", name))
@@ -137,7 +140,8 @@ def _of_subscription(
 
     Args:
         number: The subscription's index in the responses.
-        keeps_letters: Whether it retains dead letters, so that its only consumer is `magnetar topics redrive`.
+        keeps_letters: Whether the subscription retains dead letters, in which case its only consumer is
+            `magnetar topics redrive`.
     """
     known = {
         shard_id: response.subscriptions[number] for shard_id, response in responses.items() if response is not None

@@ -126,7 +126,7 @@ class HealthAdmin:
         return findings
 
     async def _brokers(self) -> dict[Owner, BrokerRegistration]:
-        """The brokers with a session."""
+        """Returns the brokers that have a session."""
         found = {}
         async for item in self._records.under(self._keyspace.brokers_prefix()):
             broker = decode_broker(item.value)

@@ -20,7 +20,7 @@ from magnetar.v1 import admin_pb2, common_pb2, rebalance_pb2
 VERIFY_S = 4.0
 """Time limit for one verify call. The caller continues from the entry at which the response ends."""
 VERIFY_ATTEMPTS = 3
-"""Maximum attempts. A copy that moves during verification appears to be missing, so the ledger is verified again."""
+"""Maximum attempts at a verification. A copy that moves meanwhile appears to be missing, so another attempt is made."""
 
 
 class LedgerAdmin:

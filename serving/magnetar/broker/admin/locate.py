@@ -70,7 +70,9 @@ def _no_such_shard(shard_id: int) -> RpcError:
 async def _located(shard: ServedShard, request: pb.LocateMessageRequest) -> pb.LocateMessageResponse:
     offset, end = request.offset, shard.log.end_offset
     if offset >= end:
-        await shard.check_end()  # A broker that was replaced does not know the newest messages.
+        # Confirm the ownership first. If another broker has taken over the shard, this broker lacks the newest
+        # messages.
+        await shard.check_end()
         raise invalid_argument(f"the shard has no such message yet (offset=`{offset}` end_offset=`{end}`)")
     response = pb.LocateMessageResponse(topic=request.topic, stored=offset >= shard.log.start_offset)
     for name in request.subscriptions:

@@ -116,7 +116,10 @@ class MessageAdmin:
         return response.SerializeToString()
 
     async def _was_never_scheduled(self, topic: str, request: pb.SkipMessagesRequest) -> bool:
-        """Returns whether the request cancels a message that went straight to its topic, because it was already due."""
+        """Returns whether the request tries to cancel a scheduled message that was published directly to its topic.
+
+        That happens if the message was already due when it was sent.
+        """
         if not request.HasField("offset") or (await self._topics.get(topic)).purpose is not TopicPurpose.SCHEDULE:
             return False
         source = await self._topics.get(topic.removesuffix(SCHEDULE_SUFFIX))
@@ -133,8 +136,8 @@ class MessageAdmin:
     async def _skip_in(self, part: pb.SkipMessagesRequest) -> pb.SkipMessagesResponse:
         """Skips messages in one shard.
 
-        The offsets are resolved first, because a request with explicit offsets can safely be repeated at the shard's
-        next owner.
+        The request is first converted to explicit offsets. Unlike a request to skip a number of messages, such a
+        request can safely be repeated if the shard moves to another broker.
         """
         found = part if part.ranges else None
         if found is None:
@@ -257,7 +260,7 @@ async def _peek(
 
 
 async def _batch(shard: ServedShard, offset: int) -> tuple[pb.PeekedBatch, int]:
-    """The batch that has this message, and its end offset."""
+    """Returns the batch that contains this message, and the batch's end offset."""
     [entry, *_] = await shard.log.read(offset, max_bytes=1, tail=True)
     found = pb.PeekedBatch(shard_id=shard.shard_id, publish_time_us=entry.publish_time_us)
     for batch in entry.batches:
@@ -299,8 +302,9 @@ async def _skip(shard: ServedShard, name: str, request: pb.SkipMessagesRequest) 
     response = pb.SkipMessagesResponse()
     for first, last in ranges:
         first, last = max(first, cursor.floor, start), min(last, end)
-        # Messages that a schedule is publishing are not skipped: some may be in their topic already. The schedule may
-        # begin to publish other messages while this loop waits, so their list is read again for each part.
+        # Scheduled messages that are being published are not skipped, because some may already be in their target
+        # topic. The scheduler may begin to publish other messages while this loop waits, so their list is read again
+        # for each part.
         while part := next(_without(cursor.outgoing.offsets, first, last), None):
             unacked = cursor.backlog(part[1]) - cursor.backlog(part[0])
             response.messages += unacked if request.dry_run else await shard.skip(name, *part)
@@ -331,7 +335,7 @@ def _without(excluded: Iterable[int], first: int, end: int) -> Iterator[tuple[in
 
 
 async def _range(shard: ServedShard, name: str, request: pb.SkipMessagesRequest) -> tuple[int, int]:
-    """The messages that a request describes, as first and end offset."""
+    """Returns the first offset and the end offset of the messages that a request selects."""
     cursor, end = shard.log.cursors[name], shard.log.end_offset
     if request.WhichOneof("what") == "count":
         return cursor.floor, end_of(cursor, request.count, end)

@@ -119,10 +119,10 @@ class PolicyAdmin:
             await self._tier.ensure_store(dry_run=dry_run)
 
     async def _check_placement(self, applied: PlacementPolicy, before: PlacementPolicy) -> None:
-        """Refuses a placement that older servers would ignore, or for which the cluster has too few bookies.
+        """Rejects a placement policy that older servers would ignore, or for which the cluster has too few bookies.
 
-        A change that leaves no more replica slots vacant than before is allowed, so that an operator can relax the
-        policy during an outage.
+        A change is allowed if the cluster lacks no more bookies for the new policy than for the old one, so that an
+        operator can relax the policy during an outage.
         """
         check_placement(applied, self._replicas)
         if blocker := await feature_blocker(self._store, self._keyspace, PLACEMENT):
@@ -155,7 +155,7 @@ class PolicyAdmin:
 
 
 def namespace_name(text: str) -> str:
-    """`tenant/namespace`, or "". Raises RpcError(INVALID_ARGUMENT)."""
+    """Normalizes a namespace to `tenant/namespace`. An empty name stays empty. Raises RpcError(INVALID_ARGUMENT)."""
     if not text:
         return ""
     tenant, slash, name = text.partition("/")

@@ -2,7 +2,7 @@
 
 Any broker can handle these requests: it builds plans from the metadata store and records operations there. The elected
 auditor moves ledgers between bookies, and the elected balancer moves shards between brokers. The handlers do not wait
-for either.
+for the moves.
 """
 
 from __future__ import annotations

@@ -175,7 +175,10 @@ def _split(request: pb.SplitShardRequest, record: TopicRecord, sample: SlotSampl
 
 
 def _allowed(division: Division, parts_max: int) -> list[int]:
-    """Returns the division's split slots or, if that makes too many parts, the slot that best halves the traffic."""
+    """Returns the slots at which `division` splits the shard.
+
+    If that would create too many parts, returns only the slot that best halves the traffic.
+    """
     first_slots, shares = division
     if not parts_max or len(shares) <= parts_max:
         return first_slots

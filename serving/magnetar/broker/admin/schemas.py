@@ -68,7 +68,9 @@ class SchemaCalls:
         return response.SerializeToString()
 
     async def _descriptor(self, schema_id: int, schema: SchemaRecord) -> bytes:
-        """Returns b"" for a schema that does not compile, so that it does not keep the others from being read."""
+        """Returns a Protobuf schema's descriptor, or b"" if it does not compile, so that other schemas can still be
+        read.
+        """
         try:
             return await self._registry.descriptor(schema_id) if schema.type is SchemaType.PROTOBUF else b""
         except SchemaProblem as problem:

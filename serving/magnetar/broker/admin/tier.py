@@ -94,7 +94,8 @@ class TierAdmin:
                 "the object store cannot be used: check its address and the brokers' credentials "
                 f"(cause=`{str(error) or 'it did not respond in time'}`)"
             ) from None
-        survey, problems, notices = await self._examine()  # This also makes every broker read the changed record.
+        # Collecting the reports also makes every broker read the changed tier record.
+        survey, problems, notices = await self._examine()
         return pb.ConfigureTierResponse(
             location=self._access.location,
             store_id=self._access.record.store_id,
@@ -145,7 +146,8 @@ class TierAdmin:
         async with asyncio.timeout(PROBE_S):
             await store.create(f"{request.probe_name}/shared", PROBE_DATA)
         reports = await self._reports.collect("ReportTier", request, lambda: self._report(request), PROBE_S + 1)
-        with suppress(StoreError, TimeoutError):  # The reports say whether deletions work.
+        # A failed deletion can be ignored here, because the brokers' reports say whether deletions work.
+        with suppress(StoreError, TimeoutError):
             async with asyncio.timeout(PROBE_S):
                 await store.delete(f"{request.probe_name}/shared")
         for broker, report in reports.items():
@@ -180,11 +182,13 @@ class TierAdmin:
         if takes_over:
             claims = [claim_number(found.name) async for found in access.list(claims_prefix(record.store_id))]
             after = with_next_claim(record, self._rng, above=max(claims, default=0))
-            after.sweep_due_us = 0  # The sweep removes the markers that the other cluster has left.
+            # Sweep soon, to remove the markers with which the other cluster has scheduled objects for deletion.
+            after.sweep_due_us = 0
             key = self._keyspace.restored()
             if (await compare_with_present(self._metadata, self._keyspace, absent(key))).succeeded:
                 # The store may hold shards that only the other cluster knows. Marking the metadata as restored keeps
-                # the sweeper from deleting them. With `ledgers_below=1`, the mark affects no ledger.
+                # the sweeper from deleting them. `ledgers_below=1` keeps the mark from affecting any ledger on the
+                # bookies.
                 others.append(Put(key, encode_restored(Restored(self._now_us(), self._now_us(), ledgers_below=1))))
         after.state = record.state
         await self._change(after, same, *others)

@@ -7,8 +7,8 @@ split into the requested number of shards while consumers and producers stay con
    Otherwise the request is rejected as it is for any existing topic.
 2. Its shards are split at the boundaries that a new topic would have, in as many steps as needed. After a failure, the
    next request continues the work.
-3. The topic's record is updated to say that its shard count was chosen explicitly, so only one of two requests
-   succeeds.
+3. The topic's record is updated to say that its shard count was chosen explicitly, so only one of two concurrent
+   `topics create` requests succeeds.
 """
 
 from __future__ import annotations

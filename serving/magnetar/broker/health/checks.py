@@ -4,8 +4,8 @@ Brokers additionally report the subscriptions that retain messages and have no c
 
 A server has a *session* while it keeps renewing its registration in the metadata store. A bookie without a session
 counts as missing, although it may come back or be replaced. A bookie that was restarted with an empty directory has a
-session, but lacks every ledger that it still has to copy. Until it knows which ledgers those are, all older ledgers
-count as missing on that bookie.
+session, but lacks every ledger that it still has to copy. Until the bookie knows which ledgers those are, all ledgers
+from before the restart count as missing on that bookie.
 """
 
 from __future__ import annotations
@@ -40,10 +40,10 @@ from magnetar.repair.copying import NO_SOURCE
 from magnetar.wire.names import REDRIVE
 
 NAMED_PROBLEMS_MAX = 20
-"""Problems of one kind that are listed individually; the others are counted."""
+"""The number of problems of one kind that are listed individually. Further problems are only counted."""
 
 SHARD_IDS_MAX = 1_000
-"""Shards with one kind of problem whose ids are listed."""
+"""The maximum number of shard ids that are listed for one kind of problem."""
 
 HELD_BYTES_MIN = 1 << 30
 """A subscription without a consumer is not listed if its backlog is smaller than this."""
@@ -77,7 +77,7 @@ class Finding(NamedTuple):
 
 
 class HeldShard(NamedTuple):
-    """A shard that was split or merged `days` days ago, and that the subscription has not fully consumed."""
+    """A shard that was split or merged `days` days ago, and that a subscription has not fully consumed."""
 
     topic: str
     shard_id: int
@@ -95,7 +95,7 @@ class Findings:
     bookies: Mapping[str, BookieRegistration]
     sessions: Collection[Owner]
     repairs: bool = True
-    """Repair is switched on."""
+    """Whether repair is switched on."""
     versions: Versions = UPGRADED
     under_replicated: set[int] = field(default_factory=set)
     vacant: int = 0
@@ -103,7 +103,9 @@ class Findings:
     refilled: Counter[str] = field(default_factory=Counter)
     """Bookies that lost their directory, and how many ledgers each still has to copy."""
     unknown_gaps: Counter[str] = field(default_factory=Counter)
-    """Bookies that lost entries and do not know yet which, and how many ledgers each may lack."""
+    """The bookies that lost entries and do not know yet which ones, each with the number of ledgers that it may
+    lack.
+    """
     orphans: dict[Owner, set[int]] = field(default_factory=dict)
     """The shards of each expired session."""
     unreadable: dict[int, set[int]] = field(default_factory=dict)
@@ -127,7 +129,7 @@ class Findings:
     plain_links: list[str] = field(default_factory=list)
     """Descriptions of the connections between servers that are not encrypted yet."""
     plain_metadata: list[str] = field(default_factory=list)
-    """Descriptions of the metadata store's plaintext ports. They are listed before all other notices."""
+    """Descriptions of the metadata store's plaintext ports. These descriptions are listed before all other notices."""
     of_bookies: list[str] = field(default_factory=list)
     of_brokers: list[str] = field(default_factory=list)
     """Notices that brokers report about themselves."""
@@ -138,7 +140,7 @@ class Findings:
     overloads: list[str] = field(default_factory=list)
     """Descriptions of busy shards that cannot be split."""
     silent_brokers: dict[str, str] = field(default_factory=dict)
-    """Brokers that did not report their shards, and why."""
+    """The brokers that did not report their shards, each with the reason."""
     stalled: dict[int, tuple[str, str]] = field(default_factory=dict)
     """Shards whose published messages are waiting to be stored, with the topic and reason that their broker reports."""
     cut_off: dict[tuple[str, str], str] = field(default_factory=dict)
@@ -212,7 +214,7 @@ class Findings:
         return limited
 
     def problems(self, ensemble_size: int) -> list[Finding]:
-        """Each problem with its remedy; empty if the cluster is healthy."""
+        """Returns each problem with its remedy. The result is empty if the cluster is healthy."""
         level = self.versions.level
         explained = {*self.halted, *self.undecided}
         return [
@@ -375,7 +377,9 @@ def _restored(restored: Restored, bookies: Iterable[BookieRegistration]) -> str:
 
 
 def unknown_copies(bookies: Iterable[BookieRegistration]) -> tuple[int, int]:
-    """Number and bytes of the copies that bookies keep although restored metadata does not know their ledgers."""
+    """Returns the number and total size of the ledger copies that bookies keep although restored metadata lacks
+    them.
+    """
     known = list(bookies)
     return sum(one.unknown_copies for one in known), sum(one.unknown_bytes for one in known)
 
@@ -502,5 +506,5 @@ def _limited(findings: list[Finding], kind: str) -> list[Finding]:
 
 
 def commands_in(text: str) -> list[list[str]]:
-    """The commands that a finding recommends, as lists of arguments."""
+    """Returns the commands that a finding recommends, as lists of arguments."""
     return [command.split() for command in _COMMAND.findall(_FACTS.split(text)[0])]

@@ -5,8 +5,8 @@ Deleting by age is irreversible, so the wall clock must be confirmed by a second
 1. In a cluster, the witnesses are the bookies. The clock is trusted if the broker and the bookies that agree with it
    outnumber the other bookies. A bookie that does not respond counts against the clock, and a bookie whose version is
    too old to report its time does not count at all.
-2. On a single host all servers share one clock, so the witness is that clock's own past. A jump suspends trust for a
-   time equal to the size of the jump, but at most for HOLD_MAX_US.
+2. On a single host all servers share one clock, so the clock can only be compared with its own earlier readings. A jump
+   suspends trust for a time equal to the size of the jump, but at most for HOLD_MAX_US.
 3. Between two checks, the expected time is the time of the last check plus the elapsed monotonic time. A wall clock
    that jumps differs from the expected time, and so loses trust immediately.
 
@@ -47,7 +47,7 @@ class ClockCheck:
     def __init__(self, tolerance_us: int) -> None:
         self._tolerance_us = tolerance_us
         self._origin_us: int | None = None
-        """The origin of the best known time."""
+        """The origin (see the module docstring) of the most reliable time that is known."""
         self._is_confirmed = False
         self._is_outvoted = False
         self._held_since_us: int | None = None
@@ -99,7 +99,10 @@ class ClockCheck:
             self._origin_us = checkpoint_us - steady_us
 
     def compare_with_past(self, wall_us: int, steady_us: int) -> None:
-        """Checks the clock of a single host. Trust returns when the clock is set back or the hold is over."""
+        """Checks the clock of a single host.
+
+        Trust returns when the clock is set back or the period of distrust has passed.
+        """
         self.offset_us, self.differing = self._jump_us(wall_us, steady_us), []
         if abs(self.offset_us) > self._tolerance_us:
             if self._held_since_us is None:
@@ -111,7 +114,7 @@ class ClockCheck:
         self.offset_us = 0
 
     def hold_left_us(self, steady_us: int) -> int:
-        """Returns how long a single host will still distrust its clock, or 0 if there is no hold."""
+        """Returns how long a single host will still distrust its clock, or 0 if it trusts the clock."""
         if self._held_since_us is None:
             return 0
         return max(0, self._held_since_us + min(abs(self.offset_us), HOLD_MAX_US) - steady_us)

@@ -110,7 +110,8 @@ class ClockTask:
                 await self._compare_with_bookies()
         was_trusted, self._was_trusted = self._was_trusted, self.is_trusted()
         if was_trusted and not self._was_trusted:
-            # Missing bookies are normal while a cluster starts, and `cluster health` reports them.
+            # Bookies that do not respond are no reason for a warning. They are normal while a cluster starts, and
+            # `cluster health` reports them.
             is_suspect = self._check.differing or self._check.hold_left_us(self._steady_us())
             report = log.warning if is_suspect else log.info
             report("the clock is not confirmed, so nothing expires by age", offset_us=self._check.offset_us)
@@ -163,7 +164,10 @@ class ClockTask:
         self._check.compare(readings, times.count(None), times.count(0), self._wall_us(), self._steady_us())
 
     async def _store_checkpoint(self) -> None:
-        """Stores the trusted time of a single host. With the check off, this only updates an existing checkpoint."""
+        """Stores the trusted time of a single host.
+
+        If the clock check is turned off, the time is stored only if an earlier one was stored.
+        """
         is_wanted = self._has_checkpoint or (self._is_on and self._is_single_host() and self._may_store())
         if is_wanted and self._steady_s() >= self._checkpoint_at and self.is_trusted():
             with suppress(MetadataError):  # The next check tries again.

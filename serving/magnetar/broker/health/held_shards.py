@@ -27,7 +27,8 @@ SHARDS_MAX = 100
 class SealedShards:
     """Collects the sealed shards from all shard records, which are passed in one by one.
 
-    A child's creation time is its parents' sealing time, because one transaction does both.
+    The time at which a shard was sealed is taken from its children's creation time, because one transaction seals the
+    parents and creates the children.
     """
 
     def __init__(self) -> None:
@@ -59,7 +60,10 @@ class HeldShards:
         self._now_us = now_us
 
     async def add_to(self, findings: Findings, sealed: SealedShards) -> None:
-        """Adds the shards that subscriptions have held for HELD_US. Raises MetadataUnavailable."""
+        """Adds a finding for each subscription that has left a sealed shard unconsumed for HELD_US.
+
+        Raises MetadataUnavailable.
+        """
         now_us = self._now_us()
         for shard_id, child in sealed.sealed_before(now_us - HELD_US)[:SHARDS_MAX]:
             stored = await self._topics.find(child.topic)

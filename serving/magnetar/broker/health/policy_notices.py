@@ -35,7 +35,7 @@ def _quota_notices(shard: ServedShard) -> QuotaNotices:
 
 
 class PolicyNotices:
-    """Reports on a broker's open shards, and on the quotas that were nearly full when their idle shards were closed."""
+    """Reports on a broker's open shards, and on idle shards whose backlog was near its quota when they were closed."""
 
     def __init__(self, served: ServedShards) -> None:
         self._served = served

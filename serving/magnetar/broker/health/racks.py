@@ -35,7 +35,8 @@ class RackFindings:
     def problems(self) -> list[str]:
         """Describes the policies for which there are too few bookies.
 
-        A shortage of bookies for the cluster's default ensemble size is left out, because `Findings` reports it.
+        A shortage of bookies for the cluster's default ensemble size is not described here, because `Findings` reports
+        it.
         """
         found = []
         for wanted, scope in self._in_use.scopes.items():
@@ -63,7 +64,7 @@ class RackFindings:
         ]
 
     def _quorums_in_one_rack(self) -> list[str]:
-        """Describes the policies under which new ledgers must have an ack quorum in one rack.
+        """Describes the policies under which one rack unavoidably holds an ack quorum of each new ledger.
 
         Nothing is reported for a single rack or an ack quorum of 1, where no protection can be expected.
         """

@@ -95,9 +95,10 @@ class StorageReports:
                 findings.cut_off[bookie, broker] = reason
 
     async def _metadata_error(self) -> str:
-        """Probes the store with a lease, a small write that leaves nothing behind. Returns the error, or "".
+        """Tests whether the metadata store accepts writes by creating a lease, which leaves nothing behind. Returns the
+        error, or "".
 
-        A read or a deletion would not do, because a full store still accepts both.
+        A read or a deletion would prove nothing, because a full store still accepts both.
         """
         try:
             async with asyncio.timeout(METADATA_S):

@@ -97,7 +97,8 @@ class CallGuard:
                 )
             yield
         except RpcError as refused:
-            # Chaining the error to itself would create a cycle that keeps the request in memory until collected.
+            # Re-raise the error as it is. Translating it like other errors would chain it to itself, and that reference
+            # cycle would keep the request in memory.
             self._metrics.refused(refused.reason)
             raise
         except Exception as error:

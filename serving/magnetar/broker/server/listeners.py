@@ -118,14 +118,14 @@ def _address_for_others(listen: str, port: int) -> str:
     """Returns the address to advertise, or "" if the broker listens on all interfaces.
 
     Clients cannot connect to a wildcard address, and the right address depends on the client. `magnetar broker` refuses
-    to start in that case, because other brokers need an address.
+    to start on a wildcard address unless an advertised address is set, because other brokers need an address.
     """
     host = split_address(listen)[0]
     return "" if is_every_interface(host) else f"{host}:{port}"
 
 
 def _address_here(listen: str, port: int) -> str:
-    """The address by which a client in this process reaches the broker."""
+    """Returns the address at which a client in this process reaches the broker."""
     host = split_address(listen)[0]
     if is_every_interface(host):
         host = "[::1]" if host.startswith("[") else "127.0.0.1"

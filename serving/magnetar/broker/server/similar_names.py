@@ -71,7 +71,7 @@ def nearest(name: str, known: Iterable[str]) -> str:
 
 
 def _common_ends(one: str, other: str) -> int:
-    """How many letters two names share at their beginnings and ends."""
+    """Returns the length of the common prefix plus the length of the common suffix of two names."""
     pairs = ((one, other), (one[::-1], other[::-1]))
     return sum(len(commonprefix(pair)) for pair in pairs)  # noqa: RUF071  # letters are meant, not folders
 

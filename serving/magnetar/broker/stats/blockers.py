@@ -1,5 +1,6 @@
-"""Exchanges blockers (reasons why messages are held back): a shard's owner reports them, and any broker explains
-them."""
+"""Converts blockers (reasons why messages are held back) for the reports that a shard's owner sends to other
+brokers.
+"""
 
 from __future__ import annotations
 
@@ -23,7 +24,10 @@ async def causes_in_shard(subscription: str, shard: ServedShard, blockers: Seque
 
 
 def quota_in_shard(shard: ServedShard) -> list[pb.Cause]:
-    """Returns the quota blocker if producers must wait for the quota, unless the shard cannot store messages at all."""
+    """Returns a blocker if producers must wait for the backlog quota.
+
+    There is no such blocker if the shard cannot store messages at all.
+    """
     if not shard.quota.is_reached or shard.log.stalled_because():
         return []
     return [encode_blocker(Blocker(WaitReason.QUOTA.value, shard.shard_id, detail=shard.quota.slowest))]

@@ -18,7 +18,10 @@ from magnetar.runtime.bounded import bounded_map
 from magnetar.v1 import admin_pb2 as pb
 
 OwnGroups = Callable[[str, str], Awaitable[Sequence[pb.SubscriptionDescription]]]
-"""Takes a topic and a group name, or "" for all groups. The returned cursors have only the shard id and `floor` set."""
+"""A function that describes this broker's groups, given a topic and a group name ("" for all groups).
+
+The cursors in its result have only the shard id and `floor` set.
+"""
 
 
 class GroupReports:
@@ -74,7 +77,10 @@ class GroupReports:
         return None
 
     async def no_subscription(self, topic: str, name: str) -> RpcError:
-        """Returns the error for an admin request on a missing subscription, saying so if the name is a group."""
+        """Returns the error for an admin request on a missing subscription.
+
+        If the name belongs to a Kafka consumer group, the error says so.
+        """
         if await self.find(topic, name) is None:
             return subscription_not_found(topic, name)
         return operation_refused(

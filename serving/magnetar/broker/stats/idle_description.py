@@ -1,7 +1,7 @@
-"""Describes a shard that no broker has open from its records, so that inspecting the shard does not open it.
+"""Uses a closed shard's records to describe it, so that inspecting the shard does not make a broker open it.
 
-A cleanly closed shard has its cursors in its record if they are small. Larger cursors are in a ledger, which is not
-read. The backlog of the shard's subscriptions is then reported as unknown ("not counted") and not as zero.
+A cleanly closed shard has its cursors in its record if the cursors are small. Larger cursors are in a ledger, which is
+not read. The backlog of the shard's subscriptions is then reported as unknown ("not counted") and not as zero.
 """
 
 from __future__ import annotations

@@ -28,7 +28,7 @@ REPORTED_MAX = 1_000
 RANKED_PER_STEP = 100
 
 SubscriptionKey = tuple[str, str]
-"""Topic and name of a subscription."""
+"""The topic and the name of a subscription."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -98,8 +98,8 @@ class LagMeasurement:
 def lags_of(shard: ServedShard, now_us: int) -> Iterator[tuple[SubscriptionKey, SubscriptionLag]]:
     """Yields the subscriptions that lag in this shard. Cursors may be added and removed during the iteration.
 
-    A schedule's subscription does not count as lagging, because its messages are waiting until they are due. Neither
-    does the subscription of an internal topic, which only retains the messages of a state table.
+    The subscription of a schedule topic does not count as lagging, because its messages are waiting until they are due.
+    Neither does the subscription of an internal topic, which only retains the messages of a state table.
     """
     if shard.schedule is not None or is_internal(shard.topic):
         return

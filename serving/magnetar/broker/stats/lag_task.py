@@ -23,7 +23,10 @@ PAUSE_S = 0.04
 """Pause after each TIME_SLICE_S of measuring, which limits measurements to a twentieth of the broker's time."""
 
 IDLE_MAX = 100_000
-"""Maximum number of lagging idle shards that are counted. Beyond this, the earliest closed are dropped."""
+"""Maximum number of lagging idle shards that are counted.
+
+Beyond this, the shards that were closed first are dropped.
+"""
 
 NO_SHARD = 0
 """A placeholder id that no shard has."""
@@ -37,7 +40,7 @@ class LagTask:
     An idle shard has no log in memory and does not change, so it counts with the lag that it had when it was closed.
 
     Args:
-        stored: The lags of closed shards that this broker has not had open.
+        stored: The lags of closed shards that this broker has not opened since it started.
         notices: Returns readable notices for the operator of this broker.
     """
 

@@ -1,5 +1,7 @@
-"""Measures how much bookies store in open ledgers. Records have sizes only for closed ledgers, so the owners are
-asked."""
+"""Measures how much bookies store in open ledgers.
+
+Records have sizes only for closed ledgers, so the brokers that write the open ledgers are asked.
+"""
 
 from __future__ import annotations
 

@@ -27,7 +27,10 @@ SHOWN_DEFAULT = 20
 SHOWN_MAX = 1_000
 
 TEXT_SETTINGS = frozenset({"cluster", "rack", "kafka_namespace"})
-"""The only text settings that are reported. The others contain paths and URLs, which may be confidential."""
+"""The only text settings that are reported.
+
+The remaining text settings contain paths and URLs, which may be confidential.
+"""
 
 
 class OverviewAdmin:

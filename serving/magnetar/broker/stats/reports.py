@@ -33,7 +33,7 @@ class BrokerReports:
     async def collect(
         self, method: str, request: Message, own: Callable[[], Awaitable[ReportT]], report_s: float = REPORT_S
     ) -> dict[str, ReportT | RpcError]:
-        """The report of each broker, or why there is none. Brokers that are stopping are not asked."""
+        """Returns each broker's report, or the error that prevented it. Brokers that are stopping are not asked."""
         own_report = await own()
 
         async def one(broker: LiveBroker) -> ReportT | RpcError:

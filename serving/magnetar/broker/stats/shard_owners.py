@@ -54,7 +54,7 @@ OwnerRequest = (
 
 
 class OwningBroker(Protocol):
-    """What this module needs of its broker."""
+    """The part of a broker that this module uses."""
 
     peers: Peers
     ownership: Ownership
@@ -107,7 +107,7 @@ class ShardOwners:
     async def _describe_here(self, shard: ServedShard, request: pb.DescribeShardRequest) -> pb.DescribeShardResponse:
         response = pb.DescribeShardResponse()
         if request.segments:
-            # Read only now: opening the shard may have closed ledgers.
+            # Read the records only now, because opening the shard may have closed ledgers.
             metadata = await self._records.shard(shard.shard_id)
             if metadata is not None:
                 response.shard.CopyFrom(await describe_shard(metadata, shard))

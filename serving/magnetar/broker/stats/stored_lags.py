@@ -1,11 +1,11 @@
-"""Finds the lag of closed shards that this broker has not had open, so that backlog metrics survive restarts.
+"""Finds the lag of closed shards that this broker has never opened, so that backlog metrics survive restarts.
 
 Each such shard is reported by one broker: its owner, or the broker that its id maps to if it has no live owner. A
 closed shard does not change, so its record is read once. The broker scans all shard records when it starts and when the
 set of brokers changes, and otherwise reads only the shards whose owner has changed.
 
-A cleanly closed shard has its cursors in its record if they are small. The cursors of any other shard are in a ledger,
-so the broker opens that shard once and measures it like every open shard.
+A cleanly closed shard has its cursors in its record if the cursors are small. The cursors of any other shard are in a
+ledger, so the broker opens that shard once and measures it like every open shard.
 
 The broker also opens a shard whose backlog may be near its quota, so that `cluster health` can report it.
 """
@@ -149,7 +149,7 @@ class StoredLags:
             self.forget(shard_id)
 
     async def _read(self, shard_id: int) -> bool:
-        """Reads one shard's lag. Returns whether the shard had to be opened for that."""
+        """Reads one shard's lag. Returns whether the shard had to be opened to measure the lag."""
         metadata = await self._records.shard(shard_id)
         if metadata is None or not _may_lag(metadata.record) or not self._is_reported_here(shard_id):
             return False

@@ -1,17 +1,20 @@
 """Claims the object store for this cluster, in order to notice a copy of the cluster that uses the same store.
 
-A copied data directory or etcd snapshot cannot be told from the original by its metadata, and it would delete objects
-that the original needs. Brokers therefore make numbered claims, and write to the store only if a recent claim
-succeeded:
+A cluster that was started from a copied data directory or etcd snapshot has the same metadata as the original, so it
+cannot tell that it is a copy. It would delete objects that the original needs. Brokers therefore regularly make a
+*claim*: they create a numbered object in the store, which succeeds for only one of two such clusters. They write to the
+store only if a recent claim succeeded. The steps are:
 
-1. A broker stores the next number and a random token in the tier record. If a claim is unfinished, the broker continues
-   that claim instead.
+1. A broker stores the next number and a random token in the tier record, which holds the state of tiered storage in the
+   metadata store. If a claim is unfinished, the broker continues that claim instead.
 2. It creates the object `claims/<number>` with the token, reads it back, and lists the claims.
 3. If the record has changed meanwhile, another broker of this cluster was faster, and the result is discarded.
-4. Another token or a higher number can only come from a copy. The broker then creates `claims/conflict`, which stops
-   both clusters. Otherwise the claim holds, and the older claims are deleted.
+4. If the object has a different token, or the listing shows a higher number, a copy of the cluster must have written
+   it. The broker then creates `claims/conflict`, which stops both clusters. Otherwise the claim holds, and the older
+   claims are deleted.
 
-Any number of brokers can do this at the same time. `tests/broker/tier/test_model.py` explores the interleavings.
+Any number of brokers can run these steps at the same time. `tests/broker/tier/test_model.py` explores the
+interleavings.
 """
 
 from __future__ import annotations
@@ -31,7 +34,7 @@ log = structlog.get_logger("magnetar.tier")
 
 
 def with_next_claim(record: TierRecord, rng: random.Random, above: int = 0) -> TierRecord:
-    """Returns an active record with a new, unfinished claim."""
+    """Returns the tier record with tiering active and with a new, unfinished claim."""
     after = copy(record)
     after.state, after.claim, after.token = TIER_STATE_ACTIVE, max(record.claim, above) + 1, rng.randbytes(16).hex()
     return after
@@ -52,7 +55,10 @@ async def claim(tier: TierAccess, rng: random.Random) -> None:
 
 
 async def finish_claim(tier: TierAccess, record: TierRecord) -> None:
-    """Does steps 2 to 4 for the record's claim. The record may be paused. Raises StoreError or MetadataError."""
+    """Does steps 2 to 4 of the module docstring for the record's claim, even if tiering is paused.
+
+    Raises StoreError or MetadataError.
+    """
     name, conflict = claim_name(record.store_id, record.claim), conflict_name(record.store_id)
     await tier.check_identity()
     is_own = await tier.create(name, record.token.encode())
@@ -63,7 +69,9 @@ async def finish_claim(tier: TierAccess, record: TierRecord) -> None:
         return
     after = copy(current)
     if not is_own or conflict in listed or max(map(claim_number, listed), default=0) > record.claim:
-        await tier.create(conflict, b"")  # This comes first, so that a crash cannot leave the other cluster running.
+        # Create the conflict object before pausing this cluster. Otherwise a crash in between could leave the other
+        # cluster running.
+        await tier.create(conflict, b"")
         after.state = TIER_STATE_CONFLICT
         await tier.change(after, same)
         log.error("a copy of this cluster uses the same object store: see `magnetar tier status`")

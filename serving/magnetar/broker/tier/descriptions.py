@@ -1,5 +1,8 @@
 """Prepares a shard's uploads: checks that its ancestors are archived, and keeps the topic's description up to date.
 
+A *description* is an object in the store with a topic's metadata, from which the topic can be read or restored. A
+shard's *ancestors* are the shards that it replaced in splits and merges.
+
 Descriptions are numbered. A broker reads the newest description, then the metadata, and creates the description with
 the next number only if no other broker has created it meanwhile. A higher number therefore never has older metadata,
 whatever the brokers' clocks say.
@@ -35,7 +38,10 @@ WRITE_ATTEMPTS = 4
 
 
 class UploadPreparation:
-    """Prepares the uploads of a broker's shards. Subjects in the namespace `kafka_namespace` have short names."""
+    """Prepares the uploads of a broker's shards.
+
+    Schema subjects in the namespace `kafka_namespace` have no namespace prefix.
+    """
 
     def __init__(self, tier: TierAccess, metadata: MetadataStore, keyspace: Keyspace, kafka_namespace: str) -> None:
         self._tier = tier
@@ -83,7 +89,10 @@ class UploadPreparation:
                 raise UploadBlocked(f"shard {shard_id} waits for the upload of its ancestor {ancestor.shard_id}")
 
     async def _describe(self, shard: ShardRecord, previous: ArchiveDescription) -> ArchiveDescription:
-        """Describes the topic. Schemas that were deleted from the registry stay, because archived messages use them."""
+        """Describes the topic.
+
+        The description keeps schemas that were deleted from the registry, because archived messages use them.
+        """
         topic, revision = await self._topic(shard)
         policies = await PolicyRecords(self._metadata, self._keyspace).over(topic.topic)
         description = ArchiveDescription(schemas=dict(previous.schemas))

@@ -14,7 +14,8 @@ PROBE_DATA = b"a test of this store"
 async def probe_store(store: ObjectStore, folder: str, own_name: str) -> None:
     """Tests the store with every kind of request.
 
-    A broker must already have created the object `shared` in the folder. Raises StoreError.
+    To test that all brokers see the same store, one broker must already have created the object `shared` in the folder.
+    Raises StoreError.
     """
     shared, own = f"{folder}/shared", f"{folder}/{own_name}"
     try:

@@ -1,7 +1,7 @@
 """Builds and stores the objects that restores and repairs write.
 
-An archive has no gaps in its numbers or offsets. Lost messages are therefore replaced by entries of the kind LOST,
-which cover their offsets and which readers skip.
+A shard's *archive* is its sequence of numbered objects in the object store. It has no gaps in its numbers or offsets.
+Lost messages are therefore replaced by entries of the kind LOST, which cover their offsets and which readers skip.
 """
 
 from __future__ import annotations
@@ -34,7 +34,10 @@ class Salvaged(NamedTuple):
 
 
 async def salvaged(shard: ShardObjects, head: ObjectHead) -> Salvaged:
-    """Copies the intact blocks of an object, and replaces the others. Raises StoreUnavailable."""
+    """Copies the intact blocks of an object, and marks the messages of the damaged blocks as lost.
+
+    Raises StoreUnavailable.
+    """
     builder, damage, lost = ObjectBuilder(head.header), "", 0
     block, step = 0, READ_BLOCKS
     while block < len(head.header.index):
@@ -53,7 +56,7 @@ async def salvaged(shard: ShardObjects, head: ObjectHead) -> Salvaged:
             if count % ENTRIES_PER_TURN == 0:
                 await asyncio.sleep(0)
         block += step
-    # The shard's record and the following headers depend on these values.
+    # Keep the original sizes, because the shard's record and the headers of later objects depend on them.
     builder.header.payload_bytes, builder.header.last_time_us = head.header.payload_bytes, head.header.last_time_us
     return Salvaged(builder, damage, lost)
 
@@ -66,7 +69,10 @@ def _lost_block(head: ObjectHead, block: int) -> Iterator[bytes]:
 
 
 def placeholders(span: Span, like: ArchiveHeader, time_us: int, byte_range: range) -> Iterator[ObjectBuilder]:
-    """Yields objects that mark all offsets of the span as lost, and share its payload bytes. Raises RpcError."""
+    """Yields objects that mark all offsets of the span as lost.
+
+    The span's recorded size is divided among them. Raises RpcError.
+    """
     count = span.next - span.first
     if not 0 < count <= span.messages:
         raise operation_refused(

@@ -1,12 +1,13 @@
 """Restores a topic from an object store, by copying its objects into this cluster's own store.
 
-1. The source is listed, and the ids of its schemas are checked.
+1. The source store is listed. The restore checks that the ids of the topic's schemas have no other meaning in this
+   cluster.
 2. The topic's record is stored with `restoring` set, which hides the topic. If an interrupted restore left that record,
    it is written again. Every later transaction commits only if the record is unchanged, so the newest restore fences
-   the others.
+   any earlier restore that is still running.
 3. For each shard, ancestors first, a record is created before any object, because the sweeper deletes the objects of
    shards without a record. Each object is verified, copied and read back. The record then gets the range of objects.
-4. A description is stored and the topic is revealed.
+4. The topic's description (see `descriptions.py`) is stored, and `restoring` is cleared, which makes the topic visible.
 
 The source is only read, and two clusters never share an object. Nothing is deleted.
 """
@@ -49,7 +50,7 @@ from magnetar.v1.tier_pb2 import ArchiveDescription, ArchiveHeader
 
 @dataclass(frozen=True, slots=True)
 class RestoreParts:
-    """What a restore needs from its broker. The subjects of topics in `kafka_namespace` have short names."""
+    """The parts of a broker that a restore uses. Schema subjects in `kafka_namespace` have no namespace prefix."""
 
     tier: TierService
     topics: TopicCatalog
@@ -104,12 +105,17 @@ class TopicRestore:
             archive = await self._copy(shard, span, await ShardObjects.listed(self._target, folder, new.shard_id))
             record = finished[new.shard_id] = restored_shard(topic, new, finished, archive)
             await self._store_shard(record)
-            if archive.first:  # Without the marker, readers of the store could take the earlier objects for missing.
+            # Store a marker that says that earlier objects were trimmed. Otherwise readers of the store would report
+            # them as missing.
+            if archive.first:
                 await self._create(folder.below_marker(new.shard_id, archive.first, record.log_start), b"")
         await self._finish(replace(topic, restoring=""), folder, description)
 
     async def _source(self, store: BrowsableStore, begun: StoredTopic | None) -> DescribedTopic:
-        """Returns the description to restore from. An interrupted restore continues with the one that it began with."""
+        """Returns the description to restore from.
+
+        An interrupted restore continues with the description that it began with.
+        """
         request = self._request
         created_us = request.source_created_us if request.HasField("source_created_us") else None
         number = request.description if request.HasField("description") else None
@@ -133,7 +139,10 @@ class TopicRestore:
         return description
 
     def _note_short_parents(self, old: TopicRecord, spans: dict[int, Span]) -> None:
-        """Reports shards that begin after the end of their parents. The store does not show whether that is a loss."""
+        """Reports gaps between the last archived offset of a shard's parents and the shard's first offset.
+
+        The store does not show whether such messages were lost or were dropped by retention.
+        """
         for shard in old.shards:
             span, ends = spans[shard.shard_id], [spans[one].end_offset for one in shard.parents if one in spans]
             is_comparable = span.messages and span.first == 0 and 0 < len(ends) == len(shard.parents)
@@ -175,7 +184,8 @@ class TopicRestore:
         try:
             self._parts.topics.written(StoredTopic(topic, await self._commit(Put(self._key, encode_topic(topic)))))
         except MetadataUnavailable:
-            # If the transaction took effect, a second attempt would report that the topic already exists.
+            # Check whether the transaction took effect. If it did and this call failed anyway, the client's second
+            # attempt would report that the topic already exists.
             with suppress(MetadataUnavailable):
                 if (stored := await self._parts.topics.find(topic.topic)) is not None and stored.record == topic:
                     return
@@ -184,7 +194,11 @@ class TopicRestore:
     # --- objects ---
 
     async def _copy(self, source: ShardObjects, span: Span, target: ShardObjects) -> Archive:
-        """Copies a shard's objects in order. An earlier attempt has therefore verified all but its last object."""
+        """Copies a shard's objects in order.
+
+        Each object is verified before the next is copied, so after an interrupted attempt only the last copied object
+        has to be verified again.
+        """
         last_copied = max(target.numbers, default=-1)
         archive = Archive(span.next, span.next, end_offset=span.end_offset, topic_created_us=target.folder.created_us)
         async for header, builder in self._objects(source, span, last_copied, target):
@@ -209,7 +223,8 @@ class TopicRestore:
             part = found.span if isinstance(found, Gap) else Span.of(found.header)
             if isinstance(found, Gap):
                 self._accept_loss(shard, part, found.reason, part.messages)
-                if (before := found.before) and found.after:  # A gap at either end only shortens the archive.
+                # Only a gap between two objects needs placeholders. A gap at either end only shortens the archive.
+                if (before := found.before) and found.after:
                     byte_range = range(before.bytes_before + before.payload_bytes, found.after.bytes_before)
                     for builder in placeholders(part, before, before.last_time_us, byte_range):
                         yield builder.header, builder

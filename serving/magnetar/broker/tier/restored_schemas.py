@@ -70,7 +70,10 @@ class RestoredSchemas:
         raise too_many_changes("schema", str(schema_id))
 
     async def _store_versions(self, subject: str, wanted: dict[int, SubjectVersion]) -> None:
-        """Adds the missing versions, unless the subject has a different history here. Messages need only the ids."""
+        """Adds a subject's missing versions, unless the subject has different versions in this cluster.
+
+        Skipping the versions is harmless, because messages refer to schemas only by id.
+        """
         for _ in range(len(wanted) + CAS_ATTEMPTS):
             change, stored = await self._store.begin(), await self._store.versions(subject)
             missing = wanted.keys() - stored.keys()

@@ -1,7 +1,9 @@
 """Runs a broker's share of the cluster-wide work of tiered storage.
 
-Every broker follows the tier record and renews the claim when it is due. The broker with the lowest id also surveys
-the shards and sweeps the store. This needs no election, because it is safe for two brokers to do so at once.
+Every broker polls the tier record, which holds the state of tiered storage in the metadata store. It also renews the
+cluster's claim on the object store when that is due (`claims.py`). The broker with the lowest id additionally looks for
+overdue uploads (`survey.py`) and deletes unneeded objects (`sweep.py`). No election is needed, because it is safe for
+two brokers to do this work at once.
 """
 
 from __future__ import annotations
@@ -44,7 +46,7 @@ log = structlog.get_logger("magnetar.tier")
 
 
 class TierService:
-    """The tiered storage of one broker. Its logs use `parts`."""
+    """Runs the tiered storage tasks of one broker. `parts` holds what the broker's logs need for tiered storage."""
 
     def __init__(
         self,
@@ -91,13 +93,16 @@ class TierService:
 
     @property
     def store_error(self) -> str:
-        """A current problem with the store, or ""."""
+        """A description of the current problem with the object store, or "" if there is none."""
         return self.access.store_error or next(iter(self._errors.values()), "")
 
     # --- setting up ---
 
     async def check_level(self) -> None:
-        """Raises RpcError(REFUSED) while older brokers could drop the archive from a shard's record."""
+        """Raises RpcError(REFUSED) if the feature level is too low for tiered storage.
+
+        Older brokers would drop the list of uploaded objects from a shard's record.
+        """
         if blocker := await feature_blocker(self._metadata, self._keyspace, TIERING):
             raise operation_refused(f"tiered storage cannot be used yet: {blocker}")
 
@@ -190,7 +195,8 @@ class TierService:
             record, same = await self.access.confirm()
             if record.sweep_due_us == before.sweep_due_us:
                 after = copy(record)
-                # The extra claim interval makes the markers of this sweep old enough for the next one.
+                # A marker's age is measured at the last claim. Waiting one more claim interval ensures that the next
+                # sweep finds the markers of this sweep old enough.
                 wait_s = min(self._limits.sweep_s, self._limits.keep_deleted_s) + self._limits.claim_s
                 after.sweep_due_us = self.access.store_time_us() + int(wait_s * 1e6)
                 await self.access.change(after, same)

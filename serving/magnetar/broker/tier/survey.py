@@ -1,4 +1,5 @@
-"""Reads the records of all shards to total the archives and to find the uploads and evictions that are due.
+"""Reads the records of all shards to sum up the sizes of their archives, and to find the uploads and evictions that are
+due.
 
 Shards that are idle or have no owner do nothing by themselves, so only their records show that they have work to do.
 """

@@ -1,4 +1,5 @@
-"""Decides which of a shard's objects the sweeper deletes. No other code deletes archived messages.
+"""Decides which of a shard's objects are deleted from the object store by the periodic *sweep*. No other code deletes
+archived messages.
 
 An object is deleted in two steps. One sweep creates a marker that *gives the object up*, that is, declares that it is
 no longer needed. A later sweep deletes the object if that marker is old enough and the shard's record still does not
@@ -18,7 +19,7 @@ DESCRIPTIONS_KEPT = 2
 
 
 class Marker(NamedTuple):
-    """A marker that gives up the objects below a number, which is infinite for a deleted shard."""
+    """A marker that gives up all of a shard's objects below a number. For a deleted shard, that number is infinite."""
 
     below: float
     created_us: int
@@ -32,7 +33,7 @@ class SweepPlan(NamedTuple):
         contradicted: The markers to delete because they give up objects that the record still has.
         marks: Whether to create a marker for the objects that the record no longer keeps.
         objects: The objects to delete, lowest first, so that the remaining objects have no gap.
-        finished: The markers to delete because they have done their job.
+        finished: The markers to delete because the objects that they gave up have been deleted.
     """
 
     contradicted: Sequence[Marker]
@@ -49,7 +50,8 @@ def plan_sweep(
     Args:
         objects: The numbers in a listing that was made before the shard's record was read.
         first: The first object that the record keeps, or infinity if the shard has no record.
-        old_us: The time, by the store's clock, up to which markers are old enough.
+        old_us: Markers that were created up to this time, by the store's clock, are old enough for their objects to be
+            deleted.
         is_restored: Whether the metadata may be older than the store, and so may lack shards.
     """
     contradicted = [marker for marker in markers if marker.below > first]

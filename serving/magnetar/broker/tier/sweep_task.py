@@ -1,9 +1,9 @@
 """Sweeps the object store: deletes the objects of trimmed messages and deleted topics, by the rules in `sweep.py`.
 
 A shard's objects are listed first, and its record is read afterwards and confirmed to be current by a transaction. A
-shard has a record before it has objects, so a listed shard without a record was deleted. Shard ids and object numbers
-are never reused. A deletion is therefore still right if it is delayed, or if two brokers sweep at once. Unknown names
-are left alone.
+shard's record is always created before its objects, so a shard that has objects but no record must have been deleted.
+Shard ids and object numbers are never reused. A deletion is therefore still right if it is delayed, or if two brokers
+sweep at once. Objects with unrecognised names are never deleted.
 """
 
 from __future__ import annotations
@@ -45,13 +45,15 @@ class Sweeper:
 
     async def sweep(self) -> None:
         """Sweeps all topics once. Raises StoreError, MetadataError or DamagedRecord."""
-        # A marker's age is measured at the last successful claim (`claims.py`). Using the present time would let a
-        # cluster that was suspended for a day delete objects before its next claim shows the conflict.
+        # A marker's age is measured at the time of the last successful claim (`claims.py`), not at the current time.
+        # Otherwise a cluster that was suspended for a day could delete objects on resuming, before its next claim
+        # reveals that a copy of the cluster uses the store.
         old_us = self._tier.record.held_us - int(self._tier.settings.keep_deleted_s * 1e6)
         await self._tier.check_identity()
         with_objects = None
         async for listed in self._folders():
-            if not listed.shard_id:  # Descriptions sort after the topic's shards.
+            # A topic's descriptions are listed after its shards, so it is known by now whether the topic has objects.
+            if not listed.shard_id:
                 await self._sweep_descriptions(listed, old_us, has_objects=with_objects == listed.folder)
             elif await self._sweep_shard(listed, old_us):
                 with_objects = listed.folder
@@ -117,7 +119,8 @@ class Sweeper:
     async def _read(self, key: str) -> tuple[bytes | None, bool]:
         """Returns the current value of a key, and whether the metadata is marked as restored.
 
-        The compare of the tier record fails if the metadata store was emptied or replaced while this broker ran.
+        The read is confirmed by a transaction that also requires the tier record to be unchanged. That condition fails
+        if the metadata store was emptied or replaced while this broker ran.
         """
         metadata, keyspace = self._metadata, self._keyspace
         for _ in range(CONFIRM_ATTEMPTS):

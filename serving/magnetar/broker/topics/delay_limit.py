@@ -1,7 +1,7 @@
 """Limits the number of delayed messages on a broker, which tracks each of them in memory.
 
-While the limit is exceeded, subscriptions and schedules that have few delayed messages continue normally. The others
-receive no new messages.
+While the limit is exceeded, subscriptions and schedule topics that have few delayed messages continue normally. Those
+with many delayed messages receive no new messages.
 """
 
 from __future__ import annotations
@@ -11,7 +11,7 @@ import structlog
 from magnetar.placement.served_shards import ServedShards
 
 MESSAGES_MAX = 20_000_000
-"""Delayed messages of all subscriptions and schedules together: they take about 10 bytes each."""
+"""Maximum number of delayed messages in all subscriptions and schedule topics. Each takes about 10 bytes."""
 
 log = structlog.get_logger("magnetar.broker")
 
@@ -24,7 +24,10 @@ class DelayLimit:
         self.is_reached = False
 
     def check(self) -> None:
-        """Counts the delayed messages and applies the limit. Call this every few seconds; the count can overshoot."""
+        """Counts the delayed messages and applies the limit.
+
+        Call this every few seconds. The count can exceed the limit between two calls.
+        """
         messages = sum(shard.delayed_messages for shard in self._served)
         was_reached = self.is_reached
         self.is_reached = messages >= (MESSAGES_MAX * 9 // 10 if was_reached else MESSAGES_MAX)

@@ -9,7 +9,7 @@ The topic's schedule (the companion topic with its scheduled messages) is delete
 created after step 1, because the transaction that creates one fails if the topic's record has changed.
 
 The mark survives a broker crash during the deletion. Every broker remembers the marked topics, and resumes their
-deletion in each sweep.
+deletion in its periodic sweep (`changes.py`).
 """
 
 from __future__ import annotations

@@ -58,7 +58,7 @@ class MatchingTopics:
 
     @property
     def chosen(self) -> dict[str, int]:
-        """The topics that the client gets."""
+        """Returns the matching topics that the client receives, which are at most the TOPICS_MAX oldest."""
         if len(self._existing) <= TOPICS_MAX:
             return self._existing
         return dict(nsmallest(TOPICS_MAX, self._existing.items(), key=lambda item: (item[1], item[0])))

@@ -3,7 +3,8 @@
 The owner of a schedule's shard publishes the messages that are due. Shards normally open when a client uses them, but
 no client is involved when a message becomes due. Brokers therefore open these shards themselves:
 
-1. A shard without an owner, for example after a clean stop of all brokers, is opened at the next sweep.
+1. A shard without an owner, for example after a clean stop of all brokers, is opened at the next periodic sweep
+   (`changes.py`).
 2. A shard that this broker has claimed is opened once, to find out when its next message is due.
 3. An idle shard is reopened a minute before its next message is due (`idle_shards.py`).
 """
@@ -45,7 +46,7 @@ class Schedules:
         self._view = view
         self._now_us = now_us
         self._idle: dict[int, int] = {}
-        """How many messages wait in idle shards."""
+        """The number of scheduled messages that are waiting in each idle shard."""
         self._shards: dict[str, tuple[int, ...]] = {}
         served.on_served = self._begin
 

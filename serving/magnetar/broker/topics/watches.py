@@ -129,7 +129,9 @@ class TopicWatches:
             watch.topics.changed(topic, created)
 
     async def _oldest(self, subscription: str, topics: list[str]) -> int:
-        """The revision at which the oldest subscription of this name was created; 0 if none of the topics has it."""
+        """Returns the revision at which the oldest subscription with this name was created, or 0 if no topic
+        has one.
+        """
         found: list[int] = []
         for start in range(0, len(topics), READS_AT_ONCE):
             some = topics[start : start + READS_AT_ONCE]
