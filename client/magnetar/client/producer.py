@@ -13,6 +13,7 @@ from __future__ import annotations
 import asyncio
 from array import array
 from collections.abc import Iterable, Iterator, Mapping, Sequence
+from contextlib import suppress
 from datetime import datetime
 from functools import partial
 from itertools import groupby
@@ -37,6 +38,7 @@ from magnetar.client._producer.receipts import MessageIds, Receipt, SpanEnded
 from magnetar.client._producer.router import Router
 from magnetar.client._producer.scheduled import ScheduledSends, due_time_us
 from magnetar.client._producer.sequences import Numbering
+from magnetar.client._producer.throttled_timeout import wait_while_throttled
 from magnetar.client._producer.validation import (
     MESSAGE_BYTES_MAX,
     check_sizes,
@@ -240,16 +242,10 @@ class Producer(OnlyAsync, Generic[ValueT_contra]):
 
     async def _drain_within_timeout(self) -> None:
         """Like `_drain`, but gives up once the timeout has passed without the producer being throttled."""
-        loop = asyncio.get_running_loop()
-        due_s = loop.time() + self._timeout_s
-        while True:
-            try:
-                async with asyncio.timeout_at(due_s):
-                    return await self._drain()
-            except TimeoutError:
-                due_s = max(self._router.throttled_at, self._scheduled.throttled_at) + self._timeout_s
-                if due_s <= loop.time():
-                    return None
+        with suppress(TimeoutError):
+            await wait_while_throttled(
+                self._drain, self._timeout_s, lambda: max(self._router.throttled_at, self._scheduled.throttled_at)
+            )
 
     async def _stop(self) -> None:
         """Fails all unconfirmed messages. Later calls raise ClientClosed."""

@@ -24,6 +24,7 @@ import asyncio
 from collections.abc import Container
 from contextlib import suppress
 from enum import Enum
+from functools import partial
 from typing import Protocol
 
 import structlog
@@ -37,7 +38,12 @@ from magnetar.rpc.wakeup import Wakeup
 from magnetar.runtime.tasks import TaskSet
 from magnetar.shard.limits.accounts import DEBT_S_MAX, UNLIMITED, Accounts
 from magnetar.shard.limits.fair_share import FairShares, TenantShare
-from magnetar.shard.limits.held_responses import THROTTLED_WINDOW_BYTES, HeldResponses, StoredResponse
+from magnetar.shard.limits.held_responses import (
+    THROTTLED_WINDOW_BYTES,
+    HeldResponses,
+    StoredResponse,
+    wait_before_opening,
+)
 from magnetar.shard.limits.rates import Charge
 from magnetar.shard.metrics import BrokerMetrics
 from magnetar.shard.producers.budget import ByteBudget
@@ -176,7 +182,7 @@ class OpenProducer:
     def stored(self, first_sequence: int, last_sequence: int, first_offset: int, size_bytes: int) -> None:
         if self.state is _CLOSED:
             messages = last_sequence - first_sequence + 1  # A closed producer's batch still counts toward rate limits.
-            Charge(self.throttle.publish, messages, size_bytes, asyncio.get_running_loop().time(), DEBT_S_MAX)
+            Charge(self.throttle.publish, messages, size_bytes, asyncio.get_running_loop().time(), DEBT_S_MAX).abandon()
             return
         self.in_flight -= 1
         if self.held is None and not self.throttle.publish:
@@ -244,6 +250,10 @@ class OpenProducer:
             self.respond_to_duplicate(*self.resent.pop(0))
 
     # --- rate limits ---
+
+    @property
+    def is_opening(self) -> bool:
+        return self.state is OpenProducerState.OPENING
 
     def respond(self, response: StoredResponse) -> None:
         self.outstanding_bytes -= response.size_bytes
@@ -515,6 +525,10 @@ class ProduceSession:
             topic = topic_name(request.topic)
             self._stream.check(Rule.PRODUCE, Resource(topic))
             _check_producer(topic, request)
+            is_limited = not self._broker.is_scheduler(self._stream.caller, request.name)
+            if is_limited and self.accounts.limited:
+                debt_s = partial(self.accounts.abandoned_debt_s, self._stream.caller, topic)
+                await wait_before_opening(producer, debt_s, knows_limits=self.knows_limits)
             shard = await self._broker.shard(topic, request.shard_id)
             if request.name and not shard.producers.knows(producer.producer_id, producer.epoch):
                 await self._check_epoch(topic, request, shard)
@@ -522,7 +536,7 @@ class ProduceSession:
             self._stream.check(Rule.PRODUCE, Resource(topic))  # Permissions may have changed during the wait.
             if producer.state is not OpenProducerState.OPENING:
                 return
-            if not self._broker.is_scheduler(self._stream.caller, request.name):
+            if is_limited:
                 producer.throttle = self.accounts.connect(self._stream.caller, topic, knows_limits=self.knows_limits)
             producer.tenant = topic.partition("/")[0]
             producer.shard = shard

@@ -18,6 +18,7 @@ from magnetar.metadata.store import Put
 from magnetar.node.scrapes import Scrapes
 from magnetar.shard.limits import held_responses, pacer, rates
 from magnetar.shard.metrics import LimitMetrics
+from magnetar.v1 import broker_pb2
 from testing.bookie_cluster import KEYSPACE
 from testing.broker_world import batch, eventually, sampled
 
@@ -170,6 +171,49 @@ async def test_a_throttled_producer_blocks_no_other_namespace_and_resumes_withou
         assert not sending.done()
         await client.admin.limits.namespace(NAMESPACE, unset="publish_messages")
         await asyncio.wait_for(sending, 20)
+
+
+async def abandon_batch(broker, calls, produce, messages):
+    """Stores a batch through a new producer, and closes that producer without waiting for the response."""
+    async with produce() as stream:
+        await stream.open((await calls.resolve()).shards[0].shard_id)
+        await stream.publish(batch(messages - 1, count=messages))
+        await until_throttled(broker, "publish")
+        await stream.send(close=broker_pb2.CloseProducer(handle=1))
+        await eventually(lambda: not broker.accounts.limited[SCOPE].connections)
+
+
+async def test_producers_that_never_wait_for_a_response_cannot_exceed_the_rate(broker, client, calls, produce) -> None:
+    await client.admin.limits.namespace(NAMESPACE, publish_messages=1)
+    await abandon_batch(broker, calls, produce, 1000)
+    async with produce() as stream:
+        await stream.send_open((await calls.resolve()).shards[0].shard_id)
+        for _ in range(3):
+            frame = await stream.receive()
+            assert not frame.opened
+            assert frame.windows[0].throttled
+        await publish(client, "public/other/orders")
+        await client.admin.limits.namespace(NAMESPACE, unset="publish_messages")
+        await stream.until(lambda: bool(stream.opened))
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("name", [None, "importer"])
+async def test_a_producer_that_waits_for_an_abandoned_batch_does_not_time_out(
+    broker, client, calls, produce, name
+) -> None:
+    await client.admin.limits.namespace(NAMESPACE, publish_messages=1)
+    await abandon_batch(broker, calls, produce, 1000)
+
+    async def send():
+        async with client.producer("orders", name=name, timeout=2) as producer:
+            return await producer.send(b"after the wait")
+
+    sending = asyncio.create_task(send())
+    await asyncio.wait([sending], timeout=3)
+    assert not sending.done()
+    await client.admin.limits.namespace(NAMESPACE, unset="publish_messages")
+    assert (await sending).offset == 1000
 
 
 async def test_held_responses_precede_duplicates_and_errors(client, calls, produce) -> None:

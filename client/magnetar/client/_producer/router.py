@@ -29,6 +29,7 @@ from magnetar.client._producer.batching import Batch, Batching, PendingBatches
 from magnetar.client._producer.inflight import regroup
 from magnetar.client._producer.receipts import BatchEnded
 from magnetar.client._producer.shard_producer import ShardProducer
+from magnetar.client._producer.throttled_timeout import wait_while_throttled
 from magnetar.client._transport.broker_error import BrokerError
 from magnetar.client._transport.connection import ProduceStream
 from magnetar.client._transport.lookup import Layout
@@ -194,12 +195,7 @@ class Router:
         for shard_producer in self._row:
             shard_producer.start()
         try:
-            async with asyncio.timeout(self._cluster.timeout_s):
-                while unopened := [
-                    shard_producer for shard_producer in self._row if not shard_producer.was_opened.is_set()
-                ]:
-                    unopened[0].start()
-                    await unopened[0].was_opened.wait()
+            await wait_while_throttled(self._until_opened, self._cluster.timeout_s, lambda: self.throttled_at)
         except TimeoutError:
             if held := next(
                 (shard_producer.quota for shard_producer in self._row if shard_producer.quota is not None), None
@@ -211,6 +207,11 @@ class Router:
             ) from None
         if self._fatal_error is not None:
             raise self._fatal_error
+
+    async def _until_opened(self) -> None:
+        while unopened := [shard_producer for shard_producer in self._row if not shard_producer.was_opened.is_set()]:
+            unopened[0].start()
+            await unopened[0].was_opened.wait()
 
     async def drain(self) -> None:
         """Waits until every batch that is pending now has completed."""

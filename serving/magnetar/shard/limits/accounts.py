@@ -18,7 +18,7 @@ from magnetar.catalog.limit_records import LimitRecords, effective_limits, scope
 from magnetar.metadata.model.limits import LimitPolicy, Scope
 from magnetar.node.authorization import Caller
 from magnetar.node.rpc import RpcError
-from magnetar.shard.limits.rates import Bucket, Meter
+from magnetar.shard.limits.rates import ROUNDING_S, Bucket, Meter
 from magnetar.shard.metrics import LimitMetrics
 from magnetar.v1 import common_pb2
 
@@ -142,6 +142,15 @@ class Accounts:
                 del account.connections[throttle.peer]
             if not account.connections and not account.is_limited:
                 del self._accounts[account.scope]
+
+    def abandoned_debt_s(self, caller: Caller, topic: str) -> float:
+        """Returns the time until the publish rates have caught up with the batches of producers that closed early."""
+        debt_s = 0.0
+        for scope in scopes_of(caller, topic):
+            if (account := self.limited.get(scope)) is not None:
+                account.advance(self._now_s())
+                debt_s = max(debt_s, account.meters["publish"].abandoned_debt_s)
+        return debt_s if debt_s >= ROUNDING_S else 0.0
 
     def measure(self, interval_s: float) -> None:
         """Updates the demands and the metrics after an interval, and forgets idle accounts."""

@@ -8,6 +8,8 @@ reading the stream, because the client's producers in other namespaces may share
    grows while no response waits.
 3. While responses wait, the client is told so every NOTICE_S, which restarts its timeout. An older client ignores these
    notices, and therefore gets a response at least every OLDER_CLIENT_WAIT_S.
+4. If a producer closes while its responses wait, new producers wait instead, before they open. Otherwise, a program
+   could exceed the rate by opening a producer for each batch and never waiting for the response.
 """
 
 from __future__ import annotations
@@ -15,6 +17,7 @@ from __future__ import annotations
 import asyncio
 import math
 from collections import deque
+from collections.abc import Callable
 from typing import NamedTuple, Protocol
 
 from magnetar.shard.limits.accounts import DEBT_S_MAX, Throttle
@@ -39,6 +42,8 @@ class HeldProducer(Protocol):
     throttle: Throttle
     window_bytes: int
 
+    @property
+    def is_opening(self) -> bool: ...
     def respond(self, response: StoredResponse) -> None: ...
     def end_if_failed(self) -> None: ...
     def report_window(self, window_bytes: int, *, throttled: bool) -> None: ...
@@ -78,6 +83,8 @@ class HeldResponses:
         if self._timer is not None:
             self._timer.cancel()
         waiting, self._waiting, self._timer = self._waiting, deque(), None
+        for _, charge in waiting:
+            charge.abandon()
         return [response for response, _ in waiting]
 
     def _end_wait(self) -> None:
@@ -97,3 +104,15 @@ class HeldResponses:
             self._waiting.popleft()
             self._progress_s = now_s
             self._producer.respond(response)
+
+
+async def wait_before_opening(producer: HeldProducer, debt_s: Callable[[], float], *, knows_limits: bool) -> None:
+    """Delays a new producer until `debt_s` returns 0 (rule 4).
+
+    The wait never exceeds the debt at its start, so producers that close later cannot prolong it.
+    """
+    loop = asyncio.get_running_loop()
+    until_s = loop.time() + min(debt_s(), math.inf if knows_limits else OLDER_CLIENT_WAIT_S)
+    while (wait_s := min(debt_s(), until_s - loop.time(), NOTICE_S)) > 0 and producer.is_opening:
+        producer.report_window(THROTTLED_WINDOW_BYTES, throttled=True)
+        await asyncio.sleep(wait_s)

@@ -26,13 +26,14 @@ class Bucket:
         limit: The tokens per second for the whole cluster, or 0 for no limit.
         rate: This broker's share of the limit.
         demand: The tokens per second that clients asked for in the last interval, or infinity if they had to wait.
+        abandoned: The value of `charged` after the last charge whose client stopped waiting for it.
     """
 
-    __slots__ = ("_had_debt", "_measured", "charged", "demand", "earned", "limit", "rate")
+    __slots__ = ("_had_debt", "_measured", "abandoned", "charged", "demand", "earned", "limit", "rate")
 
     def __init__(self) -> None:
         self.limit = 0
-        self.rate = self.charged = self.earned = self.demand = self._measured = 0.0
+        self.rate = self.charged = self.abandoned = self.earned = self.demand = self._measured = 0.0
         self._had_debt = False
 
     @property
@@ -89,6 +90,11 @@ class Meter:
     def debt_s(self) -> float:
         return max(self.messages.wait_s(self.messages.charged), self.bytes.wait_s(self.bytes.charged))
 
+    @property
+    def abandoned_debt_s(self) -> float:
+        """The time until the buckets have earned the tokens of all abandoned charges."""
+        return max(self.messages.wait_s(self.messages.abandoned), self.bytes.wait_s(self.bytes.abandoned))
+
     def advance(self, now_s: float) -> None:
         """Adds the tokens that were earned up to this time."""
         passed_s, self._now_s = now_s - self._now_s, now_s
@@ -124,6 +130,11 @@ class Charge:
             meter.advance(now_s)
             wait_s = max(wait_s, bucket.wait_s(total))
         return wait_s if wait_s >= ROUNDING_S else 0.0
+
+    def abandon(self) -> None:
+        """Records that the client has stopped waiting for this charge, although it used the tokens."""
+        for _, bucket, _, total in self._totals:
+            bucket.abandoned = max(bucket.abandoned, total)
 
     def refund(self, now_s: float) -> None:
         """Gives the tokens back to the meters, because they were not used."""
