@@ -300,6 +300,17 @@ def test_the_rack_of_a_server_is_the_zone_of_its_pod(role: str) -> None:
     assert "topology.kubernetes.io/zone" in rack["valueFrom"]["fieldRef"]["fieldPath"]
 
 
+def test_only_brokers_get_the_files_for_single_sign_on() -> None:
+    [(role, pod, container)] = [one for one in workloads("single sign-on") if "provider-keys" in str(one[1])]
+    volumes = {volume["name"]: volume for volume in pod["volumes"]}
+    mounted = {Path(mount["mountPath"]): volumes[mount["name"]] for mount in container["volumeMounts"]}
+    assert mounted[Path("/etc/magnetar/jwt")]["secret"] == {"secretName": "provider-keys"}
+    settings = settings_of("single sign-on", role)
+    token, ca = Path(settings.jwt_keys_token_file), Path(settings.jwt_keys_ca_file)
+    assert mounted[token.parent]["projected"]["sources"][0]["serviceAccountToken"]["path"] == token.name
+    assert mounted[ca.parent]["projected"]["sources"][1]["configMap"]["items"] == [{"key": "ca.crt", "path": ca.name}]
+
+
 def test_only_brokers_and_the_backup_job_get_the_credentials_of_the_bucket() -> None:
     given = {
         role: (pod.get("serviceAccountName"), container.get("envFrom"))

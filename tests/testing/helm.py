@@ -28,6 +28,11 @@ VARIANTS: dict[str, list[str]] = {
     "production": ["--values", str(CHART / "values-production.yaml")],
     "external": ["--set", "metadata.kind=external", "--set", "metadata.endpoints={a:2379,b:2379}"],
     "tiered": ["--set", "tier.credentialsSecret=bucket-keys,tier.serviceAccount=bucket-user"],
+    "single sign-on": [
+        "--set",
+        "security.issuer=ca,metadata.kind=single,jwt.secret=provider-keys,jwt.kubernetes=true,"
+        "brokers.settings.jwt_issuer=https://kubernetes.default.svc.cluster.local,brokers.settings.jwt_audience=mq",
+    ],
     "four bookies": ["--values", str(CHART / "values-trial.yaml"), "--set", "bookies.replicas=4"],
     "outside": [
         "--set",

@@ -80,6 +80,14 @@ console:
   # tlsSecret names the secret with the Ingress certificate. If empty, the controller's default certificate is used.
   ingress: {className: "", tlsSecret: "", annotations: {}}
 
+# Files for single sign-on. Set jwt_issuer, jwt_audience and jwt_keys in brokers.settings.
+jwt:
+  # A secret whose keys become files in /etc/magnetar/jwt, such as the provider's public keys or its CA.
+  secret: ""
+  # If true, brokers read the public keys of this Kubernetes cluster, so that pods can log in with the tokens of their
+  # service accounts. This sets jwt_keys, jwt_keys_ca_file and jwt_keys_token_file.
+  kubernetes: false
+
 # Credentials for the bucket of tiered storage. Brokers get them, and so does the backup job, which a restore copies.
 tier:
   # A secret whose keys become environment variables, such as AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY.

@@ -142,6 +142,11 @@ spec:
             {{- $_ := set $settings "kafka_listen" "0.0.0.0:9092" }}
             {{- $_ := set $settings "kafka_advertised_address" (printf "%s:9092" $clients) }}
             {{- end }}
+            {{- if (.Values.jwt).kubernetes }}
+            {{- $_ := set $settings "jwt_keys" "https://kubernetes.default.svc/openid/v1/jwks" }}
+            {{- $_ := set $settings "jwt_keys_ca_file" "/etc/magnetar/kubernetes/ca.crt" }}
+            {{- $_ := set $settings "jwt_keys_token_file" "/etc/magnetar/kubernetes/token" }}
+            {{- end }}
             {{- include "magnetar.settings" (dict "role" "broker" "settings" (merge (deepCopy .Values.brokers.settings) $settings)) | nindent 12 }}
           ports:
             {{- if $secure }}
@@ -160,8 +165,24 @@ spec:
           volumeMounts:
             - {name: tmp, mountPath: /tmp}
             {{- include "magnetar.tlsMount" $part | nindent 12 }}
+            {{- if (.Values.jwt).secret }}
+            - {name: jwt, mountPath: /etc/magnetar/jwt, readOnly: true}
+            {{- end }}
+            {{- if (.Values.jwt).kubernetes }}
+            - {name: kubernetes, mountPath: /etc/magnetar/kubernetes, readOnly: true}
+            {{- end }}
       volumes:
         - {name: tmp, emptyDir: {}}
+        {{- with (.Values.jwt).secret }}
+        - {name: jwt, secret: {secretName: {{ . | quote }}}}
+        {{- end }}
+        {{- if (.Values.jwt).kubernetes }}
+        - name: kubernetes
+          projected:
+            sources:
+              - serviceAccountToken: {path: token}
+              - configMap: {name: kube-root-ca.crt, items: [{key: ca.crt, path: ca.crt}]}
+        {{- end }}
         {{- include "magnetar.tlsVolume" $part | nindent 8 }}
 {{- if gt (int .Values.brokers.autoscale.replicas) (int .Values.brokers.replicas) }}
 ---
