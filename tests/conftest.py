@@ -1,6 +1,6 @@
-"""What holds for every test: the same examples in each run, Ctrl-C as usual, an end, and no skipped test in CI.
+"""Settings for all tests: Hypothesis generates the same examples in each run, and in CI a skipped test is a failure.
 
-Each process that runs tests in parallel collects all of them: here is what makes that quick, too.
+With pytest-xdist, every worker process collects all tests. The collection hooks below make that faster.
 """
 
 from __future__ import annotations
@@ -17,25 +17,25 @@ from hypothesis import settings
 settings.register_profile("magnetar", derandomize=True, deadline=None)
 settings.load_profile("magnetar")
 
-# A shell that starts the tests in the background has them ignore SIGINT, and every process that they start.
+# A shell starts background jobs with SIGINT ignored. The servers that the tests start would inherit that setting.
 signal.signal(signal.SIGINT, signal.default_int_handler)
 
 
 ALARM_AGAIN_S = 10.0
-"""Longer than a test needs to end after its timeout."""
+"""The interval at which the timeout alarm repeats. A test needs less time than this to clean up after a timeout."""
 
 BEGUN_FIRST = ("tests/docs/", "tests/end_to_end/")
-"""Their tests take seconds each, in which they mostly wait."""
+"""The folders whose tests run first, because each of them takes several seconds and mostly waits."""
 
 COLLECT_AFTER = 50_000
-"""The garbage collector runs after so many new objects. With Python's default it slows the tests down."""
+"""The number of allocations between garbage collections. Python's default threshold slows the tests down."""
 
 
 @pytest.hookimpl(wrapper=True, optionalhook=True)
 def pytest_timeout_set_timer() -> Generator[None, object, object]:
-    """The alarm of a test that takes too long comes again and again until the test ends.
+    """Repeats the timeout alarm until the test ends.
 
-    An event loop only logs what is raised in one of its callbacks. After a single alarm there the test would go on.
+    If the alarm interrupts a callback of an event loop, the loop only logs the exception, and the test continues.
     """
     is_set = yield
     left_s, _ = signal.getitimer(signal.ITIMER_REAL)
@@ -46,7 +46,7 @@ def pytest_timeout_set_timer() -> Generator[None, object, object]:
 
 @pytest.hookimpl(wrapper=True)
 def pytest_collection() -> Generator[None, object, object]:
-    """Modules and tests live until the end: the garbage collector does not go through them again and again."""
+    """Excludes the collected modules and tests from garbage collection, because they live until the run ends."""
     gc.disable()
     try:
         return (yield)
@@ -60,10 +60,10 @@ def pytest_collection() -> Generator[None, object, object]:
 def pytest_make_collect_report(
     collector: pytest.Collector,
 ) -> Generator[None, pytest.CollectReport, pytest.CollectReport]:
-    """Each process imports the modules of a folder from another one on.
+    """Makes each worker import the modules of a folder starting at a different module.
 
-    In a new clone pytest compiles all of them, and stores the result. In the same order, each process would compile
-    each module.
+    In a new clone, pytest has to compile every test module, and caches the result. If all workers imported the modules
+    in the same order, each worker would compile each module instead of finding it in the cache.
     """
     report = yield
     process = getattr(collector.config, "workerinput", None)
@@ -78,7 +78,10 @@ def pytest_make_collect_report(
 
 
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
-    """Each process gets an equal part of the list. Long tests lead the first parts: at the end they would run alone."""
+    """Moves the long tests to the start of the first workers' shares, so that they do not run alone at the end.
+
+    pytest-xdist gives each worker an equal, contiguous share of the list.
+    """
     processes = getattr(config, "workerinput", {}).get("workercount", 1)
     part = len(items) // processes
     leading = [[item for item in items if item.nodeid.startswith(folder)] for folder in BEGUN_FIRST]
@@ -91,4 +94,4 @@ def pytest_sessionfinish(session: pytest.Session) -> None:
     reporter = session.config.pluginmanager.get_plugin("terminalreporter")
     if os.environ.get("CI") and reporter is not None and reporter.stats.get("skipped"):
         session.exitstatus = pytest.ExitCode.TESTS_FAILED
-        reporter.write_line("a skipped test is a failure here: CI has all that a test may need", red=True)
+        reporter.write_line("a skipped test is a failure, because CI installs all that the tests need", red=True)
