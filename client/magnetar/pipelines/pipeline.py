@@ -127,8 +127,8 @@ class Pipeline:
                 )
         if vars(self.sinks.setdefault(to.name, to)) != vars(to):
             raise InvalidArgument(
-                f"two different targets have the same name: use only one of them, or, if they are databases of "
-                f"PostgreSQL on two servers, give one of them a name=: {to.name}"
+                "two different targets have the same name: use only one of them, or pass name= to one if they are "
+                f"PostgreSQL databases on different servers (target=`{to.name}`)"
             )
         return to.name
 
@@ -240,7 +240,8 @@ class Pipeline:
         every_us, over_us = _windows(every, over, around, [one.name for one in streams])
         if _errors(errors) != "stop" and every_us is not None:
             raise InvalidArgument(
-                "a query with windows fails for a whole window, so it has no dead letters: leave out errors="
+                "a query with windows fails for a whole window, so no single row can become a dead letter: leave out "
+                "errors="
             )
         if every_us is None:
             for table in histories:

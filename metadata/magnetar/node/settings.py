@@ -286,7 +286,8 @@ class BookieSettings(Joining):
     failure_file: str = Field(
         default="",
         description=(
-            "A file that blocks restarts after a failed fsync. If empty, the supervisor must not restart the bookie."
+            "A file that the bookie creates after a failed fsync, and that keeps it from starting again. If empty, the "
+            "supervisor must not restart the bookie after such a failure."
         ),
     )
 
@@ -357,8 +358,12 @@ class BrokerSettings(Joining):
     max_message_bytes: Size = Field(default=5 * MIB, ge=1 * KIB, le=5 * MIB)
     retention_unsubscribed_s: float = Field(default=7 * 24 * 3600.0, ge=0)
     tier_dir: Annotated[str, Field(description="The folder for tiered storage if no object store is set.")] = ""
-    tier_read_rate: Size = Field(default=100_000_000, ge=1 * MIB, description="Bytes per second read from the archive.")
-    tier_upload_rate: Size = Field(default=100_000_000, ge=1 * MIB, description="Bytes per second uploaded.")
+    tier_read_rate: Size = Field(
+        default=100_000_000, ge=1 * MIB, description="The limit on reads from the archive, in bytes per second."
+    )
+    tier_upload_rate: Size = Field(
+        default=100_000_000, ge=1 * MIB, description="The limit on uploads to the archive, in bytes per second."
+    )
     tier_keep_deleted_s: float = Field(
         default=86_400.0, ge=3600, le=1e9, description="How long trimmed and deleted objects stay in the object store."
     )

@@ -116,7 +116,10 @@ def _read_environment(role: str, environment: Mapping[str, str], known: Sequence
         if name.startswith(prefix):
             given[_known(name.removeprefix(prefix).lower(), known, name)] = _Given(value, name)
         elif name.startswith(prefix[:-1]):
-            raise SettingsError(f"variables of a {role} start with {prefix}, with two underscores: found=`{name}`")
+            raise SettingsError(
+                f"the environment variables of a {role} must start with {prefix}, which ends in two underscores: "
+                f"found=`{name}`"
+            )
     return given
 
 

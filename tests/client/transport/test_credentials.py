@@ -82,7 +82,7 @@ def test_the_folder_of_a_certificate_names_the_authority_too(folder: Path, autho
     [
         ({"token": SECRET, "tls": False}, "leave out tls=False"),
         ({"token": Path("missing")}, "cannot read the token: no such file or directory (token= file=`missing`"),
-        ({"token": f"secrets/{SECRET}"}, "write token=Path"),
+        ({"token": f"secrets/{SECRET}"}, "pass token=Path"),
         ({"token": f"{SECRET} {SECRET}"}, "this is not a token: a token has at most"),
         ({"token": SECRET.encode()}, "a function that returns one (type=`bytes`"),
         ({"certificate": "missing"}, "cannot use the certificate: no such file or directory"),

@@ -233,9 +233,7 @@ def test_databases_with_one_name_on_two_servers_are_two_targets_with_a_name_for_
     pipeline = Pipeline("p")
     pipeline.each("a", to=Postgres("host=eu dbname=shop", "orders"), name="eu")(lambda row: row)
     american = "postgresql://us/shop"
-    with pytest.raises(
-        InvalidArgument, match=r"targets have the same name: .* give one of them a name=: postgres:shop"
-    ):
+    with pytest.raises(InvalidArgument, match=r"targets have the same name: .* pass name= .*target=`postgres:shop"):
         pipeline.each("a", to=Postgres(american, "orders"), name="us")(lambda row: row)
     pipeline.each("a", to=Postgres(american, "orders", name="shop-us"), name="us")(lambda row: row)
     assert list(pipeline.sinks) == ["postgres:shop/orders", "postgres:shop-us/orders"]

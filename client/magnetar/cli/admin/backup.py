@@ -48,8 +48,9 @@ def backup(
     _show(found, output)
     if found.keep_deleted_s is not None and found.keep_deleted_s < KEEP_DELETED_S_MIN:
         note(
-            f"magnetar: warning: bookies delete data {found.keep_deleted_s} s after it was consumed, and topics cannot "
-            "be restored without it: set keep_deleted_s of all bookies to more than the time between two backups"
+            f"magnetar: warning: bookies delete data {found.keep_deleted_s} s after it was consumed, but restoring "
+            "this backup may need that data: set keep_deleted_s of all bookies to more than the time between two "
+            "backups"
         )
 
 

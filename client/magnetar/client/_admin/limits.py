@@ -107,7 +107,7 @@ class Limits(AdminCalls):
         removed = [unset] if isinstance(unset, str) else [*unset]
         for name in (*values, *removed):
             if name not in _NAMES:
-                raise InvalidArgument(f"there is no limit {name!r}: use one of {', '.join(_NAMES)}")
+                raise InvalidArgument(f"no limit is named {name!r}: use one of {', '.join(_NAMES)}")
         request.unset.extend(removed)
         for name, value in values.items():
             if value is None:

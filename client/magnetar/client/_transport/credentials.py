@@ -46,7 +46,9 @@ class TokenSource:
         self._asking = asyncio.Lock()
         if isinstance(given, str):
             if "/" in given or os.path.exists(given):
-                raise InvalidArgument("token= takes the token itself: write token=Path(...) for its file")
+                raise InvalidArgument(
+                    "the value of token= looks like a file name: to read the token from a file, pass token=Path(...)"
+                )
             self._token = _checked(given, "token=")
         elif isinstance(given, os.PathLike):
             self._file = NamedFile(Path(given).expanduser(), named_by)

@@ -99,9 +99,9 @@ async def _try(host: str, port: int, tls: ChannelTls | None, certificate: Path |
         if tls is None or "WRONG_VERSION_NUMBER" not in str(error):
             return ""
         return (
-            "this port speaks plain text, and the client expects TLS: name the broker's port for TLS, its "
-            "tls_listen, or remove the settings that enable TLS: --context, --ca, --token-file and --certificate, "
-            f"the arguments of connect() with these names, and their variables ({where})"
+            "this port speaks plain text, and the client expects TLS: connect to the broker's tls_listen port, or "
+            "turn TLS off by removing --context, --ca, --token-file and --certificate, including the matching "
+            f"arguments of connect() and environment variables ({where})"
         )
     if tls is None:
         return f"this port expects TLS: name the ca.crt of the cluster with ca= or --ca ({where})"

@@ -273,7 +273,10 @@ async def _checked_tier(contents: _Contents, location: TierLocation | None) -> T
                 one.store_id async for one in topic_folders(objects) if (one.topic, one.created_us) in contents.topics
             }
             if len(ids) != 1:
-                raise BackupError(f"{len(ids)} clusters in this object store have topics of the backup: check --tier")
+                raise BackupError(
+                    "the object store must hold the backup's topics under exactly one cluster: check the URL in --tier "
+                    f"(clusters=`{len(ids)}`)"
+                )
             tier.store_id = ids.pop()
         if tier.held_claim or location is not None:
             # Check that the cluster's file exists. Otherwise a wrong bucket or an empty mount point would look like a
