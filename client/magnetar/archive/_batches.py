@@ -21,7 +21,7 @@ if TYPE_CHECKING:
 
 JOINED_BYTES = 4 << 20
 JOINED_BATCHES_MAX = 1024
-"""Stored batches are joined up to these limits, because query engines are slow with many small batches."""
+"""The limits for joining stored batches into one Arrow batch. Query engines are slow with many small batches."""
 
 Shards = Sequence[tuple[ShardObjects, Span]]
 

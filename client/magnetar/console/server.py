@@ -28,7 +28,7 @@ LATE_S = 0.1
 STOP_S = 3.0
 
 CONNECTIONS_MAX = 1_000
-"""Above this limit, browsers receive status 503."""
+"""The maximum number of concurrent connections. Further requests receive status 503."""
 
 
 @dataclass(frozen=True, slots=True)

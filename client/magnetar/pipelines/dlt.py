@@ -39,7 +39,7 @@ If a topic delivers nothing for this long before its end, the run stops and the 
 """
 
 SHARD, OFFSET, KEY, PAYLOAD = "_shard", "_offset", "_key", "_payload"
-"""Columns that `rows` adds."""
+"""The names of the columns that the function `rows` adds to each row."""
 
 
 def topics(prefix: str = "", **connection: Any) -> Any:

@@ -15,7 +15,7 @@ from magnetar.runtime.sizes import parse_size as parse_size
 from magnetar.runtime.sizes import parse_traffic as parse_traffic
 
 PERIOD_DAYS_MAX = 36_500
-"""A hundred years. Python cannot represent times that are much later."""
+"""The longest accepted period, a hundred years. The limit keeps times within the range that Python can represent."""
 
 
 def parse_period(text: str) -> float:

@@ -30,7 +30,7 @@ OF_PRINCIPAL_MAX = KINDS_MAX // 2
 """The limit per caller, so that a caller who varies its requests cannot keep other callers out of the log."""
 
 REQUEST_CHARACTERS_MAX = 4_000
-"""If a request is larger, only its size is written."""
+"""The maximum size of a request in an audit entry. For a larger request, only its size is written."""
 
 _READING = ("List", "Describe", "Explain", "Peek", "Locate", "Read", "Verify", "Plan", "Check", "ClusterHealth")
 _SHOWING = ("Configure", "ClusterLevel", "RecoverLedger")

@@ -21,7 +21,7 @@ CACHED_KEYS_MAX = 65536
 """Maximum number of recent keys whose slots are cached. The cache is cleared when it is full."""
 
 CACHED_KEY_BYTES_MAX = 64
-"""Longer keys are hashed each time, so that the cache is bounded in bytes too."""
+"""The maximum length of a cached key. Longer keys are hashed each time, so that the cache is bounded in bytes too."""
 
 _REVERSED = bytes(int(f"{value:08b}"[::-1], 2) for value in range(256))
 

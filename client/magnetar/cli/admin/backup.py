@@ -24,7 +24,10 @@ TlsOption = Annotated[
     str, typer.Option("--tls-dir", metavar="DIR", help="For etcds://: directory with tls.crt, tls.key and ca.crt.")
 ]
 KEEP_DELETED_S_MIN = 60
-"""A lower `keep_deleted_s` triggers a warning, because backups are rarely made more often than this."""
+"""The command warns if the bookies' setting `keep_deleted_s` is below this value.
+
+The setting must exceed the interval between backups, which is rarely shorter than this.
+"""
 DEFAULT_METADATA = "etcd://127.0.0.1:2379"
 
 

@@ -20,7 +20,7 @@ if TYPE_CHECKING:
     Consumer = StreamConsumer | QueueConsumer
 
 HOLDER = "holder"
-"""A subscription that acknowledges nothing, so that retention deletes no message."""
+"""The name of a subscription that acknowledges nothing, so that retention deletes no message."""
 GROUP_BYTES = 256 << 10
 GROUP_MESSAGES_MAX = 2000
 GROUPS_IN_FLIGHT = 8

@@ -21,7 +21,7 @@ if TYPE_CHECKING:
 
 BACKLOG_BYTES = 32_000_000
 PREFETCH = 20_000
-"""Messages that a consumer buffers; enough for a fast application."""
+"""The default number of messages that each consumer buffers, which is enough for a fast application."""
 CONSUMERS_MAX = 1000
 
 

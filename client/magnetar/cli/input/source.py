@@ -18,7 +18,7 @@ from magnetar.cli.input.text_input import Reading, TextInput
 STDIN = 0
 NON_BLOCKING: int = getattr(os, "O_NONBLOCK", 0)
 BINARY: int = getattr(os, "O_BINARY", 0)
-"""Windows lacks O_NONBLOCK, and needs O_BINARY to read bytes unchanged."""
+"""The flag for opening a file so that Windows does not convert its line endings, or 0 on other systems."""
 READ_BYTES = 1 << 20
 TABLE_ENDINGS = (".csv", ".tsv", ".csv.gz", ".csv.zst")
 

@@ -34,7 +34,7 @@ NUMBER_MAX = 1 << 31
 RATE_MAX = 1 << 60
 SIZE_MAX = 1 << 60
 TIME_S_MAX = 36_500 * 24 * 3600
-"""100 years."""
+"""The longest period that a policy accepts: 100 years."""
 
 
 class PolicyValues(TypedDict, total=False):

@@ -45,7 +45,10 @@ BUFFER_BYTES = 32 << 20
 
 FETCHER_BYTES_MIN = 2 << 20
 FETCHER_MESSAGES = 1_000_000
-"""Messages that a stream consumer or reader buffers per shard. Normally the byte limit is reached first."""
+"""The maximum number of messages that a stream consumer or reader buffers per shard.
+
+Normally the byte limit is reached first.
+"""
 
 FIRST_EPOCH = 1
 """The epoch of the layout of a topic whose shards were never split or merged."""
@@ -59,7 +62,7 @@ After that they are opened in the background, because an unavailable old shard m
 """
 
 OUT_OF_REACH_S = 1.0
-"""After this long without a connection to a shard, the shard may have been assigned to another consumer."""
+"""After this long without a connection to a shard, the client assumes that another consumer may have the shard."""
 
 
 log = logging.getLogger("magnetar.client")

@@ -370,7 +370,7 @@ class AdaptiveBudget(CreditBudget):
 
 
 def ranges_of(offsets: Sequence[int]) -> list[OffsetRange]:
-    """The offsets as ranges, ascending and disjoint."""
+    """Converts offsets to ascending, disjoint ranges."""
     found: list[OffsetRange] = []
     start = end = -1
     for offset in sorted(offsets):
@@ -386,7 +386,7 @@ def ranges_of(offsets: Sequence[int]) -> list[OffsetRange]:
 
 
 def merged(ranges: Iterable[OffsetRange]) -> list[OffsetRange]:
-    """The same offsets in the smallest number of ascending, disjoint ranges."""
+    """Merges overlapping and adjacent ranges, and returns them in ascending order."""
     found: list[OffsetRange] = []
     for start, end in sorted(ranges):
         if found and start <= found[-1][1]:

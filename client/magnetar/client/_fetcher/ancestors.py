@@ -185,7 +185,9 @@ class Ancestors:
         self._waiting.discard(shard_id)
 
     def follow(self, shard_id: int, *, is_new: bool = False) -> int | None:
-        """Returns the seek count with which to open or reopen the shard as followed (see the module docstring).
+        """Returns the seek count with which to open or reopen the shard as followed.
+
+        A shard that is opened as followed is delivered before its ancestors are durably acknowledged.
 
         Returns None if the application has not taken all ancestors to their ends. Also returns None if all ancestors
         are fully consumed, because the broker then delivers the shard without being asked.

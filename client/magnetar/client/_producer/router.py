@@ -43,8 +43,8 @@ from magnetar.wire.slots import SLOTS, slot_of
 RESPONSES_S_MAX = 0.3
 """How long to wait for a split or merged shard to respond to the batches that were sent to it.
 
-After that its batches move to the new shards. The new shards recognize the batches that the old shard did store, but
-their offsets are unknown.
+After that its batches move to the new shards. The new shards do not store a batch again if the old shard has stored it,
+but the client does not learn the offsets of such a batch.
 """
 
 
@@ -108,7 +108,8 @@ class Router:
         self._layout = Layout(topic, 0, ())
         self._known = layout
         self._next: Layout | None = None
-        """A newer layout that is held back while the shards that it closes still owe responses."""
+        """A newer layout that is not used yet, because batches sent to the shards that it seals still await responses.
+        """
         self._next_timer: asyncio.TimerHandle | None = None
         self._router: dict[int, ShardProducer] = {}
         self._row: list[ShardProducer] = []
@@ -168,9 +169,9 @@ class Router:
     async def _register(self) -> None:
         """Acquires the next epoch for the producer's name.
 
-        Each request carries the newest epoch that the client knows, and acquires nothing if a newer epoch exists. A
-        duplicate of the request is therefore harmless if it arrives after this or a later producer has acquired its
-        epoch.
+        Each request carries the newest epoch that the client knows, and the broker grants nothing if a newer epoch
+        exists. A delayed duplicate of the request therefore cannot acquire another epoch, which would fence this
+        producer or its successor.
         """
         registered = await self._take_epoch_after(0)
         deadline = asyncio.get_running_loop().time() + self._cluster.timeout_s
@@ -274,9 +275,9 @@ class Router:
         return random.randint(shard.first_slot, shard.last_slot)
 
     def _adopt(self, layout: Layout) -> None:
-        """Switches to a new layout once the shards that it closes have responded, or after RESPONSES_S_MAX.
+        """Switches to a new layout once the shards that it seals have responded, or after RESPONSES_S_MAX.
 
-        Until then, new messages wait behind the messages for the closed shards.
+        Until then, new messages are still added to the outboxes of the sealed shards, behind the older messages.
         """
         if layout.is_older(self._next or self._layout) or not _covers_all_slots(layout):
             return
@@ -428,7 +429,10 @@ class Router:
         self.pending += sum(part.size for part in parts) - batch.size
 
     def shard_lost(self) -> None:
-        """Makes the next keyless message start a batch for another shard. The open batch stays where it is."""
+        """Makes the next keyless message start a new batch, for a shard that is connected.
+
+        The open batch is not moved.
+        """
         self._rerouted()
         self.shard_responded()
 

@@ -47,7 +47,7 @@ class SchemaReader:
         arrived: Callable[[], object],
         failed: Callable[[MagnetarError], object],
     ) -> None:
-        """Raises InvalidArgument if the schema is invalid."""
+        """Prepares decoding with the consumer's schema. Raises InvalidArgument if the schema is invalid."""
         self._values = values_of(schema)
         self._schemas = schemas
         self._arrived = arrived

@@ -43,7 +43,7 @@ class ProtobufReader:
     """Decodes payloads that were written with one schema. `named` holds its imports, in dependency order."""
 
     def __init__(self, schema: Schema, named: Mapping[str, Schema]) -> None:
-        """Raises ValueError if the schema is invalid."""
+        """Links the schema with its imports. Raises ValueError if the schema is invalid."""
         self._messages = list(descriptor_of(schema, named).message_types_by_name.values())
         self._converters: dict[str, Convert] = dict(_KNOWN)
         """Converters by the full name of a message."""

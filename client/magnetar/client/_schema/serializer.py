@@ -20,7 +20,7 @@ class SchemaWriter:
     """Serializes values with one schema. Call `register` before serializing the first value."""
 
     def __init__(self, schema: SchemaLike, schemas: Schemas) -> None:
-        """Raises InvalidArgument if the schema is invalid or cannot be used by a producer."""
+        """Prepares encoding. Raises InvalidArgument if the schema is invalid or cannot be used by a producer."""
         self._values = values_of(schema)
         if self._values.schema.type == ANY:
             raise InvalidArgument("a producer needs a specific schema: Schema.any() is for consumers")

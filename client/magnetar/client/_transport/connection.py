@@ -43,7 +43,7 @@ FRAME_BYTES_MAX = 1 << 20
 """The maximum size of a frame, unless the frame holds a single batch."""
 
 BATCHES_PER_FRAME_MAX = 128
-"""Limits frames of small batches, so that the broker processes some batches while the client encodes others."""
+"""The maximum number of batches in a frame. It lets the broker process some batches while the client encodes others."""
 
 SMALL_FRAME_BYTES = 64 << 10
 GATHER_S = 0.005
@@ -58,7 +58,10 @@ UNANSWERED_MAX = 2 * BATCHES_PER_FRAME_MAX
 It is enough for two frames: one that the broker is processing, and one that the broker has queued.
 """
 UNANSWERED_S = 0.1
-"""After this time a producer no longer counts toward UNANSWERED_MAX, as its shard may be unable to store anything."""
+"""How long a producer that awaits a response counts toward UNANSWERED_MAX.
+
+Its shard may be unable to store anything, and must not hold up the producers of other shards.
+"""
 
 RANGES_PER_FRAME = 40_000
 """The number of acknowledgement ranges at which a frame is full, about 800 KiB.

@@ -59,9 +59,10 @@ that pushes it.
 """
 
 LIMIT_REFUSALS_MAX = 3
-"""A new producer or consumer fails after this many refusals by a connection limit. The retries give the broker time to
-notice that another connection has just closed. The limit no longer applies once any link of the producer or consumer
-has been open. A running producer or consumer therefore survives a failover, a split and a merge.
+"""A new producer or consumer fails after a broker has rejected it this many times because of a connection limit. The
+retries give the broker time to notice that another connection has just closed. The limit no longer applies once any
+link of the producer or consumer has been open. A running producer or consumer therefore survives a failover, a split
+and a merge.
 """
 
 BLOCKED_S = 1.0

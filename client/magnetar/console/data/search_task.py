@@ -50,7 +50,10 @@ BYTES_MAX = 64 << 20
 """Limit on the bytes that a search reads plus the bytes that it keeps for a download."""
 SHARDS_AT_ONCE = 8
 WINDOW_BYTES_MAX = 16 << 20
-"""If a window has more bytes than this, a smaller one is read."""
+"""The size limit of a window (a range of offsets).
+
+If a window turns out to be larger, a smaller one is read instead.
+"""
 
 
 T = TypeVar("T")

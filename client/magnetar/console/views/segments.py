@@ -26,7 +26,7 @@ if TYPE_CHECKING:
 
 COLUMNS_MAX = 64
 COLUMNS_MIN = 12
-"""A map with fewer columns leaves the rest of its width empty."""
+"""The number of columns that the map's width is divided into at least. A map with fewer is not stretched."""
 SHARDS_MAX = 32
 BOOKIES_MAX = 24
 SHARD_GAP = 0.5
@@ -34,7 +34,7 @@ SHARD_GAP = 0.5
 FILLED = 0.88
 """The share of a column's width that its blocks fill."""
 VACANT = ""
-"""Stands in a segment's list of bookies for a replica that no bookie has."""
+"""The placeholder in a segment's list of bookies for a replica that no bookie has."""
 
 EVICTED_COLUMNS = 3
 """The width of the block for the messages that are only in the archive, however many there are."""

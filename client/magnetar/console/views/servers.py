@@ -52,7 +52,7 @@ DETAIL_ROWS = 50
 """The number of topics on the page of a bookie, and of shards on the page of a broker."""
 
 FULL_SOON_S = 24 * 3600
-"""The same threshold at which brokers report a filling disk as a problem."""
+"""A disk that will be full within this time counts as a problem. Brokers use the same threshold."""
 
 FULL_PERCENT = 90
 """The usage at which a disk is highlighted. A bookie stops writing at a slightly higher usage."""

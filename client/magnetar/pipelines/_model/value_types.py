@@ -22,7 +22,7 @@ COLUMNS_MAX = 1000
 """Maximum number of columns in a row, and of fields in a struct."""
 
 NESTING_MAX = 8
-"""Values that are nested more deeply get the type JSON."""
+"""The maximum nesting depth of a type. Values that are nested more deeply get the type JSON."""
 
 DIGITS_MAX = 38
 """Maximum precision of a decimal type."""

@@ -31,10 +31,10 @@ if TYPE_CHECKING:
     from magnetar.pipelines._sql.queries import Queries
 
 GROUP_S = 0.2
-"""A group of rows ends once its functions have run for this long."""
+"""The time limit for calling functions on one group of rows. The remaining rows form the next group."""
 
 GROUP_BYTES = 32 << 20
-"""A group also ends once its results reach this size, because they are all held in memory."""
+"""The size limit for the results of one group of rows, which are all held in memory."""
 
 RETIRED_S = 7 * 86_400
 """How long the position in a shard is kept after the shard was deleted, since a stale layout may still list it."""

@@ -18,10 +18,13 @@ from magnetar.pipelines._sql.watermark import StepWatermarks
 from magnetar.pipelines._sql.window_buffer import AFTER, KEY, WINDOW, OpenRows
 
 GARBAGE_VERSIONS_MIN = 1000
-"""Old versions are removed once there are this many versions, and twice as many as after the last cleanup."""
+"""The minimum number of versions for a cleanup, which removes old versions.
+
+A cleanup also waits until the number has doubled since the last cleanup.
+"""
 
 VersionId: TypeAlias = tuple[str, int]
-"""Key and time."""
+"""Identifies a version by its row's key and its event time."""
 
 
 class TableVersions(OpenRows):

@@ -191,7 +191,7 @@ class Table:
         self._connection.unregister("_gone")
 
     def _execute(self, statement: str) -> None:
-        """Raises StepFailed."""
+        """Executes a statement that changes the table. Raises StepFailed if DuckDB runs out of memory."""
         try:
             self._connection.execute(statement)
         except (duckdb.OutOfMemoryException, duckdb.TransactionException) as error:

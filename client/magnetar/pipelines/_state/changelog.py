@@ -52,7 +52,7 @@ READ_TIMEOUT_S = 30.0
 READ_MESSAGES = 100
 
 ROWS_AT_ONCE = 1000
-"""A commit with more rows is prepared in a thread, so that connections stay responsive."""
+"""A commit with more rows than this is prepared in a thread, so that connections stay responsive."""
 
 T = TypeVar("T")
 

@@ -22,7 +22,10 @@ PART_BYTES_MAX = 1 << 20
 """Maximum size of the rows in one part, unless a single row is larger."""
 
 WHOLE_BYTES_MAX = 1 << 20
-"""A larger row is stored in pieces of this size, because with its key and columns it might not fit in a message."""
+"""The maximum size of a row that is stored whole.
+
+A larger row is stored in pieces of this size, because together with its key and columns it might not fit in a message.
+"""
 
 ROW_BYTES = 64
 """Overhead counted for each row in addition to its values."""

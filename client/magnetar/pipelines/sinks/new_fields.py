@@ -21,7 +21,7 @@ from magnetar.pipelines.sinks.column_types import Column, is_json, is_list, matc
 from magnetar.pipelines.sinks.values import UNFIT, JsonText, converter, parsed
 
 FIELDS_MAX = 1000
-"""A struct with this many fields gains no more."""
+"""The number of fields at which a struct stops gaining new fields."""
 
 _NAME = re.compile(r"[^\0\ud800-\udfff]+")
 _TYPES = {bool: pa.bool_(), int: pa.int64(), Decimal: pa.float64(), str: pa.string()}

@@ -75,7 +75,7 @@ SESSIONS_FROM = 1 << 62
 COUNTERS = (COUNTER_SHARD, COUNTER_LEDGER, COUNTER_SUBSCRIPTION, COUNTER_KAFKA_NODE, COUNTER_KAFKA_PRODUCER)
 
 Record = tuple[str, bytes]
-"""Key and value."""
+"""One record of the metadata store, as its key and its value."""
 
 
 class BackupUnusable(ValueError):

@@ -16,7 +16,7 @@ from collections.abc import Sequence
 from typing import Final, NamedTuple
 
 ENTRY_MARK: Final = "no_standard_descriptor_accessor"
-"""A message option that has no effect on the wire format."""
+"""The message option that temporarily replaces `map_entry`. It has no effect on the wire format."""
 
 # An unterminated string or comment is matched as one token. Otherwise the search would restart at each later quote.
 _TOKEN = re.compile(
