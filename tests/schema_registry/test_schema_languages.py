@@ -108,9 +108,14 @@ TREE = {"$defs": {"Tree": {"type": "object", "properties": {"kids": {"items": {"
         (record(id="long"), record(id="long", coupon=["null", "string"]), "", ""),
         (record(id="long"), record(id="long", coupon="string"), "field coupon", ""),
         (record(id="int"), record(id="long"), "", "field id"),
-        (record(id="string"), record(id=["null", "string"]), "", "field id: it was null"),
-        (record(at=time_in("millis")), record(at=time_in("micros")), "field at: its logicalType", "field at"),
-        (record(price=decimal()), record(price=decimal(scale=2)), "field price: its scale was 0", "field price"),
+        (record(id="string"), record(id=["null", "string"]), "", "field id: the type changed from null"),
+        (record(at=time_in("millis")), record(at=time_in("micros")), "field at: the logicalType changed", "field at"),
+        (
+            record(price=decimal()),
+            record(price=decimal(scale=2)),
+            "field price: the scale changed from 0",
+            "field price",
+        ),
         (record(to=enum("A", "B")), record(to=enum("A")), "field to: B is not allowed", ""),
         (record(id="long"), record(), "", "field id"),
         (model("id", id=INTEGER), model("id", id=INTEGER, coupon=OPTIONAL_TEXT), "", ""),
@@ -122,7 +127,12 @@ TREE = {"$defs": {"Tree": {"type": "object", "properties": {"kids": {"items": {"
         (model(id={"enum": ["a"]}), model(id={"enum": ["a", "b"]}), "", '"b" is not allowed'),
         (model(id={"enum": [1, True]}), model(id={"enum": [1]}), "true is not allowed", ""),
         (model(id={"anyOf": [TEXT_OR_NULL]}), model(id={"anyOf": [True]}), "", "field id"),
-        (beside_type(TEXT), beside_type(INTEGER), "field id: it was string", "field id: it was integer"),
+        (
+            beside_type(TEXT),
+            beside_type(INTEGER),
+            "field id: the type changed from string",
+            "field id: the type changed from integer",
+        ),
         (message("int32 id = 1;"), message("int64 id = 1; string coupon = 2;"), "", ""),
         (message("int32 id = 1;"), message("string id = 1;"), "field Order.id", "field Order.id"),
         (message("int32 id = 1;"), message("repeated int32 id = 1;"), "repeated", "repeated"),
@@ -133,7 +143,12 @@ TREE = {"$defs": {"Tree": {"type": "object", "properties": {"kids": {"items": {"
         (message(ONEOF), message("oneof x { int32 a = 1; }"), "removed from oneof x", ""),
         (message("string a = 1;"), message("repeated string a = 1;"), "", ""),
         (message("message In { int32 a = 1; }"), message("message In { string a = 1; }"), "In.a", "In.a"),
-        (record(id="long"), model(id=INTEGER), "the schema was AVRO", "the schema was AVRO"),
+        (
+            record(id="long"),
+            model(id=INTEGER),
+            "the schema type changed from AVRO",
+            "the schema type changed from AVRO",
+        ),
     ],
 )
 def test_a_change_is_judged_by_who_reads_what(old: SchemaText, new: SchemaText, backward: str, forward: str) -> None:
@@ -313,7 +328,10 @@ def test_avro_identity_ignores_spelling_but_not_defaults() -> None:
 
 def test_a_new_avro_field_needs_a_default_of_its_type() -> None:
     new = json.dumps({"type": "record", "name": "Order", "fields": [{"name": "a", "type": "string", "default": None}]})
-    assert "field a: its default is not a valid string" in problems(BACKWARD, SchemaText(AVRO, new), record())[0]
+    assert (
+        "lack this field, and its default is not a valid string"
+        in problems(BACKWARD, SchemaText(AVRO, new), record())[0]
+    )
 
 
 def test_transitive_modes_compare_with_all_versions() -> None:

@@ -172,7 +172,7 @@ class TierAccess:
             if (await compare_with_present(self._metadata, self._keyspace, same)).succeeded:
                 return record, same
             await self.refresh()
-        raise MetadataUnavailable("the record of the object store is outdated or keeps changing")
+        raise MetadataUnavailable("the tiered storage settings keep changing, or the metadata store is stale")
 
     async def change(self, record: TierRecord, same: Compare, *others: Operation) -> bool:
         """Stores the record if the condition from `confirm` still holds. Raises MetadataUnavailable."""

@@ -147,13 +147,13 @@ class _Resolution:
                 yield from self.problems(chosen, writer, field)
         elif reader.type != writer.type:
             if reader.type not in _READ_AS.get(writer.type, ()):
-                yield _at(field, f"it was {_name(writer)}, and is {_name(reader)} now")
+                yield _at(field, f"the type changed from {_name(writer)} to {_name(reader)}")
         else:
             yield from self._same_type(reader, writer, field)
 
     def _same_type(self, reader: Any, writer: Any, field: str) -> Iterable[str]:
         if reader.type in _NAMED and not _has_name(reader, writer):
-            yield _at(field, f"it was {_name(writer)}, and is {_name(reader)} now")
+            yield _at(field, f"the type changed from {_name(writer)} to {_name(reader)}")
         elif reader.type == "record":
             yield from self._record(reader, writer, field)
         elif reader.type == "array":
@@ -165,11 +165,11 @@ class _Resolution:
             if missing and not reader.props.get("default"):
                 yield _at(field, f"{', '.join(missing[:SHOWN_MAX])} is not allowed any more")
         elif reader.type == "fixed" and reader.size != writer.size:
-            yield _at(field, f"it had {writer.size} bytes, and has {reader.size} now")
+            yield _at(field, f"the size changed from {writer.size} to {reader.size} bytes")
         for meaning in ("logicalType", "scale"):
             new, old = reader.props.get(meaning), writer.props.get(meaning)
             if None not in (new, old) and new != old:
-                yield _at(field, f"its {meaning} was {old}, and is {new} now")
+                yield _at(field, f"the {meaning} changed from {old} to {new}")
 
     def _record(self, reader: Any, writer: Any, field: str) -> Iterable[str]:
         written = {one.name: one for one in writer.fields}
@@ -180,9 +180,9 @@ class _Resolution:
             if before is not None:
                 yield from self.problems(one.type, before.type, inner)
             elif not one.has_default:
-                yield _at(inner, "it has no default, and earlier messages lack it")
+                yield _at(inner, "earlier messages lack this field, and it has no default")
             elif not _is_valid_default(one.type, one.default):
-                yield _at(inner, f"its default is not a valid {_name(one.type)}, and earlier messages lack it")
+                yield _at(inner, f"earlier messages lack this field, and its default is not a valid {_name(one.type)}")
 
 
 def _is_valid_default(schema: Any, value: Any) -> bool:

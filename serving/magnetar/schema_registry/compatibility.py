@@ -54,7 +54,7 @@ def compared_versions(compatibility: Compatibility, versions: Sequence[int]) -> 
 def problems(compatibility: Compatibility, new: SchemaText, old: SchemaText) -> list[str]:
     """Returns why the new schema is incompatible with the old one, or an empty list. Raises InvalidSchema."""
     if new.type is not old.type:
-        return [f"the schema was {old.type.value}, and is {new.type.value} now"]
+        return [f"the schema type changed from {old.type.value} to {new.type.value}"]
     name = compatibility.value
     found: list[str] = []
     if name.startswith(("BACKWARD", "FULL")):

@@ -321,7 +321,7 @@ def _type_problem(reader: Mapping[str, Any], writer: Mapping[str, Any]) -> str:
     written = {_type_of(value) for value in values} if values is not None else {writer.get("type", "")}
     wanted = reader.get("type")
     if wanted is not None and not written <= ({"number", "integer"} if wanted == "number" else {wanted}):
-        return f"it was {', '.join(sorted(filter(None, written))) or 'of any type'}, and is {wanted} now"
+        return f"the type changed from {', '.join(sorted(filter(None, written))) or 'any type'} to {wanted}"
     allowed = _values(reader)
     if allowed is not None:
         if values is None:

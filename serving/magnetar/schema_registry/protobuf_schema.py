@@ -78,7 +78,7 @@ def protobuf_problems(reader: SchemaText, writer: SchemaText) -> list[str]:
     reading, writing = _descriptor(reader)[1], _descriptor(writer)[1]
     found: list[str] = []
     if reading.package != writing.package:
-        return [f"the package was `{writing.package}`, and is `{reading.package}` now"]
+        return [f"the package changed from `{writing.package}` to `{reading.package}`"]
     compared: set[tuple[str, str]] = set()
     return found + _type_problems(reading.message_types_by_name, writing.message_types_by_name, compared)
 
@@ -108,9 +108,9 @@ def _message_problems(reader: Any, writer: Any, compared: set[tuple[str, str]]) 
         if before is None:
             continue
         if _KINDS[field.type] != _KINDS[before.type]:
-            found.append(f"{name}: number {number} was {_KINDS[before.type]}, and is {_KINDS[field.type]} now")
+            found.append(f"{name}: number {number} changed from {_KINDS[before.type]} to {_KINDS[field.type]}")
         elif field.is_repeated != before.is_repeated and field.type not in _LENGTH_DELIMITED:
-            found.append(f"{name}: it was {'' if before.is_repeated else 'not '}repeated before")
+            found.append(f"{name}: the field is {'no longer' if before.is_repeated else 'now'} repeated")
         elif field.message_type is not None:
             found += _message_problems(field.message_type, before.message_type, compared)
     for oneof in reader.oneofs:

@@ -86,7 +86,7 @@ async def test_a_busy_topic_splits_and_a_quiet_one_merges(brokers: list[Broker],
         await publish(client, 0)
         await take()
         await client.admin.topics.policy(TOPIC, split_above=1, max_shards=3)
-        assert "times the traffic" in (await scale(leader, 3)).cuts[-1].reason
+        assert "times the split threshold" in (await scale(leader, 3)).cuts[-1].reason
         await publish(client, EACH)
         await take()
 

@@ -192,7 +192,7 @@ async def test_a_schema_that_does_not_fit_opens_no_producer(client: Client) -> N
 
     async with client.producer("orders", schema=Order):
         pass
-    with pytest.raises(SchemaMismatch, match="field id: it was integer, and is string now"):
+    with pytest.raises(SchemaMismatch, match="field id: the type changed from integer to string"):
         async with client.producer("orders", schema=Changed):
             pass
 

@@ -196,7 +196,7 @@ def test_a_store_of_another_cluster_is_refused_without_new_cluster(
     )
     assert line["cluster"] == "second"
     # Now the cluster exists, and needs no `new_cluster` to be joined. A data directory stays with its own cluster.
-    words = ("data directory", "another cluster", "of one cluster")
+    words = ("data directory", "another cluster", "of the same cluster")
     arguments = ("id=other", "cluster=second", f"data_dir={tmp_path / 'joins'}", metadata["url"])
     assert roles.refused("bookie", *arguments, words=words)
 

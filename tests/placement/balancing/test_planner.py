@@ -193,7 +193,7 @@ def record(owner: str | None) -> ShardRecord:
         (record("b"), "ab", MoveState.DONE, ""),
         (record("b"), "a", MoveState.DONE, ""),
         (None, "ab", MoveState.SKIPPED, "its topic was deleted"),
-        (record("c"), "abc", MoveState.SKIPPED, "its owner is c"),
+        (record("c"), "abc", MoveState.SKIPPED, "is now on c"),
         (record("a"), "a", MoveState.SKIPPED, "b is gone, stopping or being drained"),
         (record("a"), "ab", MoveState.PENDING, ""),
         (record(None), "ab", MoveState.PENDING, ""),

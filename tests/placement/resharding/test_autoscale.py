@@ -47,7 +47,7 @@ def test_a_load_is_the_traffic_that_is_nearest_to_its_limit() -> None:
 def test_the_busiest_shard_is_split_into_parts_with_half_of_the_limit() -> None:
     decision = decide(topic(1, 2, 3), {1: 1.1, 2: 1.6}, quiet(3), DEFAULT, True, NOW)
     assert isinstance(decision, SplitDecision)
-    assert (decision.shard_id, decision.parts, decision.reason) == (2, 3, "it had 1.6 times the traffic of the policy")
+    assert (decision.shard_id, decision.parts, decision.reason) == (2, 3, "traffic was 1.6 times the split threshold")
     assert decide(topic(1), {1: 1.0}, {}, DEFAULT, True, NOW) is None
     many = decide(topic(1), {1: 50.0}, {}, DEFAULT, True, NOW)
     assert isinstance(many, SplitDecision)

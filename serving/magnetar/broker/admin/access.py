@@ -228,7 +228,7 @@ class AccessAdmin:
                 raise invalid_argument(str(error)) from None
             blockers = await self._blockers(mode)
             if blockers and not request.dry_run:
-                raise operation_refused(f"the mode cannot be changed yet: {'; '.join(blockers)}")
+                raise operation_refused(f"the access mode cannot be changed yet: {'; '.join(blockers)}")
             if not request.dry_run:
                 written = await self._store.txn([], [Put(key, encode_mode(mode))])
                 await self._view.applied(written.revision)
@@ -254,7 +254,7 @@ class AccessAdmin:
         """Checks that revoking these records leaves someone who can administer the cluster.
 
         Returns:
-            The comparisons that the revocation must include, which cover the records of one remaining operator. Without
+            Transaction conditions which require that the records of one remaining operator are unchanged. Without
             them, two operators could revoke each other's permissions at the same time.
 
         Raises:

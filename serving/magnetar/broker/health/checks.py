@@ -286,7 +286,7 @@ class Findings:
     def _bookie_problems(self, ensemble_size: int) -> list[Finding]:
         leave_it = ""
         if self.repairs:
-            leave_it = ", or leave it: repair re-replicates its ledgers to others, see `magnetar cluster repair`"
+            leave_it = ", or wait until repair has re-replicated its ledgers (see `magnetar cluster repair`)"
         wait = "wait" if self.repairs else "switch repair on and wait"
         problems = _limited(
             [

@@ -80,9 +80,9 @@ def _notices(served: Iterable[ServedShard], idle: Iterable[QuotaNotices]) -> lis
 def _near(shard: ServedShard) -> str:
     quota, rules = shard.quota, shard.log.keeping
     if quota.is_reached:
-        then = "producers wait"
+        then = "so producers wait"
     else:
-        then = "at the quota " + ("it loses its oldest messages" if rules.drops_oldest else "producers wait")
+        then = "and at 100% " + ("the oldest messages are dropped" if rules.drops_oldest else "producers wait")
     return (
         f"subscription {quota.slowest} of topic {shard.topic} holds {quota.held_bytes / rules.quota_bytes:.0%} of its "
         f"quota in shard {shard.shard_id}, {then}: add consumers, or raise it with `magnetar topics policy "

@@ -66,7 +66,7 @@ class UploadPreparation:
                 return folder
             if self._tier.may_write:
                 await self._tier.create(folder.description(number + 1), encode_description(wanted))
-        raise UploadBlocked("the description of the topic keeps changing")
+        raise UploadBlocked("the topic's description in the object store keeps changing")
 
     async def _topic(self, shard: ShardRecord) -> tuple[TopicRecord, int]:
         """Returns the current record of the shard's topic, and the current revision."""

@@ -80,7 +80,7 @@ class TopicRestore:
         source = await self._source(store, begun)
         old = decode_topic(source.description.topic.SerializeToString())
         if not is_valid_layout(old):
-            raise DamagedObject("the description has an invalid layout: choose another description")
+            raise DamagedObject("the archived topic description has an invalid layout: choose another description")
         description = self._with_new_subjects(source)
         schemas = RestoredSchemas(SchemaStore(parts.metadata, parts.keyspace), description)
         await schemas.check()

@@ -33,9 +33,9 @@ class RestoredSchemas:
         try:
             self._order = list(TopologicalSorter(needed).static_order())
         except CycleError:
-            raise DamagedObject("the schemas in the description reference each other in a cycle") from None
+            raise DamagedObject("the schemas in the archived topic description have circular references") from None
         if not {*self._order, *(one.schema_id for one in description.versions)} <= self._schemas.keys():
-            raise DamagedObject("the description lacks a schema that it refers to: choose another description")
+            raise DamagedObject("the archived topic description lacks a referenced schema: choose another description")
 
     async def check(self) -> None:
         """Checks that no id has another meaning in this cluster."""

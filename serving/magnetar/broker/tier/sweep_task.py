@@ -136,7 +136,9 @@ class Sweeper:
 
     def _check_writable(self) -> None:
         if not self._tier.may_write:
-            raise StoreUnavailable("tiering was paused, or the claim on the store has run out")
+            raise StoreUnavailable(
+                "tiering was paused, or the broker has not recently verified that only this cluster uses the store"
+            )
 
     async def _delete(self, name: str) -> None:
         self._check_writable()

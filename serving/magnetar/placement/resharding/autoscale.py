@@ -212,7 +212,7 @@ def _split(
         )
     slots = shard.last_slot - shard.first_slot + 1
     parts = max(2, min(round(load / PART_LOAD), layout.CHILDREN_MAX, parts_max, slots))
-    return SplitDecision(shard.shard_id, parts, parts_max, load, f"it had {load:.1f} times the traffic of the policy")
+    return SplitDecision(shard.shard_id, parts, parts_max, load, f"traffic was {load:.1f} times the split threshold")
 
 
 def refused_split(topic: str, shard_id: int, load: float, why: str) -> Overload:
