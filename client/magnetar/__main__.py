@@ -1,4 +1,4 @@
-"""`python -m magnetar` is the command."""
+"""Runs the `magnetar` command as `python -m magnetar`."""
 
 from magnetar.cli.main import main
 
