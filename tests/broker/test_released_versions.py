@@ -16,12 +16,13 @@ from typing import Any
 import pytest
 
 from magnetar.broker.broker import Broker
+from magnetar.catalog.partitions import Partitions
 from magnetar.metadata.store import Put
 from magnetar.node.rpc import RpcError
 from magnetar.placement.peers import ADMIN_SERVICE
 from magnetar.v1 import admin_pb2, common_pb2
 from testing.broker_world import KEYSPACE, PATIENCE_S, TOPIC, Calls, Cluster, ProduceClient, batch
-from testing.released_version import released_environment
+from testing.released_version import RELEASES, released_environment
 
 CLIENT = """
 import asyncio, json, sys
@@ -51,6 +52,22 @@ async def main():
                 await producer.send(b"late", key="k1")
         except MagnetarError as error:
             await say(refused=str(error))
+
+asyncio.run(main())
+"""
+
+PRODUCER = """
+import asyncio, json, sys
+from magnetar.client import LATEST, connect
+
+async def main():
+    async with connect(sys.argv[1]) as client:
+        for name in (None, "named"):
+            async with client.producer("orders", name=name) as producer:
+                for n in range(40):
+                    await producer.send(b"", key=f"k{n}" if n % 2 else None)
+        async with client.reader("orders", stop=LATEST) as reader:
+            print(json.dumps([message.id.shard async for message in reader]))
 
 asyncio.run(main())
 """
@@ -155,3 +172,15 @@ async def test_a_call_that_another_broker_does_not_know_is_not_tried_again(broke
     with pytest.raises(RpcError, match="older version, which does not know this call: upgrade it") as refused:
         await broker.peers.call(broker.address, ADMIN_SERVICE + "NewCall", request, admin_pb2.ReportStorageResponse)
     assert refused.value.reason == common_pb2.ERROR_REASON_UNSUPPORTED_VERSION
+
+
+@pytest.mark.parametrize("release", RELEASES)
+async def test_released_clients_use_a_topic_with_added_partitions(broker: Broker, tmp_path: Any, release: str) -> None:
+    record = await broker.topics.create(TOPIC, 2, Partitions())
+    await broker.partitions.add(record, 5)
+    command, environment = [sys.executable, "-c", PRODUCER, broker.address], released_environment(tmp_path, release)
+    done = await asyncio.to_thread(
+        subprocess.run, command, env=os.environ | environment, stdout=PIPE, check=True, timeout=6 * PATIENCE_S
+    )
+    shards = json.loads(done.stdout)
+    assert (len(shards), set(shards)) == (80, {shard.shard_id for shard in record.shards})

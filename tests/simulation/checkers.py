@@ -15,6 +15,7 @@
 9. A job that always fails is in the dead letter topic once, and once more after a seek.
 10. A subscription has lost exactly the messages that its topic's policy drops.
 11. Jobs, dead letters and redrives follow the rules in `workers.py`.
+12. A topic with added partitions follows the rules in `partitions.py`.
 """
 
 from __future__ import annotations
@@ -108,6 +109,8 @@ async def _read_everything(world: World, workload: Workload, beginnings: Beginni
             await check_appeared(client, oracle, workload.appearing)
         if workload.expiring is not None:
             await workload.expiring.check(client)
+        if workload.partitioned is not None:
+            await workload.partitioned.check(client)
 
 
 async def _read(client: Client, oracle: Oracle, topic: str) -> dict[int, tuple[int, int]]:

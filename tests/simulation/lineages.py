@@ -61,7 +61,9 @@ class Lineages:
             if not record.deleting and not present.isdisjoint(self._parents.get(shard, ())):
                 self._fail(f"layout: a shard was retired before its parent: shard={shard} {self._parents[shard]}")
         self._layouts[record.topic] = frozenset(present)
-        ranges = sorted((s.first_slot, s.last_slot) for s in record.shards if s.state is ShardState.OPEN)
+        ranges = sorted(
+            (s.first_slot, s.last_slot) for s in record.shards if s.state is ShardState.OPEN and not s.added
+        )
         bounds = [-1, *(last for _, last in ranges)]
         if not record.deleting and ([first - 1 for first, _ in ranges] != bounds[:-1] or bounds[-1] != SLOTS - 1):
             self._fail(f"layout: the open shards do not have each slot once: topic={record.topic} {ranges}")

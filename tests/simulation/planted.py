@@ -11,7 +11,14 @@ from collections.abc import Callable, Iterable, Sequence
 from dataclasses import replace
 from typing import Any
 
-from simulation import planted_cuts, planted_letters, planted_patterns, planted_returns, planted_schedules
+from simulation import (
+    planted_cuts,
+    planted_letters,
+    planted_partitions,
+    planted_patterns,
+    planted_returns,
+    planted_schedules,
+)
 
 from magnetar.bookie import reads
 from magnetar.bookie.admission import Fence, Remove
@@ -291,6 +298,7 @@ PLANTS: dict[str, Callable[[], None]] = {
     **planted_cuts.PLANTS,
     **planted_returns.PLANTS,
     **planted_letters.PLANTS,
+    **planted_partitions.PLANTS,
     **planted_patterns.PLANTS,
     **planted_schedules.PLANTS,
     "replacement ignores the cap": replacement_that_ignores_the_cap,

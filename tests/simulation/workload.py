@@ -15,7 +15,7 @@ from dataclasses import dataclass, field
 from functools import partial
 from typing import Any
 
-from simulation import expiring, patterns, workers
+from simulation import expiring, partitions, patterns, workers
 from simulation.dead_letters import JOBS, SHARE, WORKERS, Jobs, Ordering, Working
 from simulation.loop import Process
 from simulation.oracle import Oracle, Sent, SubscriptionOracle
@@ -142,6 +142,11 @@ class Workload:
             self.add("founder", partial(patterns.Founding, appearing=self.appearing))
             for number in range(patterns.MEMBERS):
                 self.add(f"member{number}", partial(patterns.Belonging, appearing=self.appearing))
+        self.partitioned = partitions.drawn(seed, oracle)
+        if self.partitioned is not None:
+            self.add("adder", partial(partitions.Adding, topic=self.partitioned))
+            self.add("keyed", partial(partitions.Publishing, topic=self.partitioned, name=None))
+            self.add("keyed-named", partial(partitions.Publishing, topic=self.partitioned, name="keyed"))
         self.chores = workers.drawn(seed, oracle)
         if self.chores is not None:
             self.add("assigner", partial(workers.Assigning, chores=self.chores))
@@ -179,6 +184,8 @@ class Workload:
                     await self.chores.prepare(client)
                 if self.expiring is not None:
                     await self.expiring.prepare(client)
+                if self.partitioned is not None:
+                    await self.partitioned.prepare(client)
 
         await self.world.spawn(process, work(), "setup")
 

@@ -81,6 +81,7 @@ from magnetar.v1 import admin_pb2, metadata_pb2, repair_pb2
 from magnetar.wire.slots import SLOTS, slot_of
 
 SHARDS_MAX = 64
+PARTITIONS_MAX = 1_024
 PAGE_SIZE = 1000
 MARK_BYTES = 16
 """Length of the random request id that lets brokers recognise a retried request."""
@@ -114,17 +115,40 @@ class Topics(PolicyCalls):
         Raises:
             AlreadyExists: The topic exists. The call is retried if the connection breaks, so the first attempt may have
                 created the topic.
-            InvalidArgument: Both `shards` and `partitions` are set, or the number is not between 1 and 64.
+            InvalidArgument: Both `shards` and `partitions` are set, or there are not 1 to 64 shards or 1 to 1,024
+                partitions.
         """
         if shards is not None and partitions is not None:
             raise InvalidArgument("a topic has one shard for each partition: set either shards or partitions")
         kind, count = ("shards", 1 if shards is None else shards) if partitions is None else ("partitions", partitions)
-        if not 1 <= count <= SHARDS_MAX:
-            raise InvalidArgument(f"a topic must have 1 to {SHARDS_MAX} {kind} ({kind}=`{count}`)")
+        _check_count(kind, count)
         request = admin_pb2.CreateTopicRequest(topic=full_topic(topic), dry_run=dry_run)
         setattr(request, kind, count)
         response = await self._call("CreateTopic", request, admin_pb2.CreateTopicResponse)
         return topic_description(response.topic)
+
+    async def add_partitions(self, topic: str, *, total: int, dry_run: bool = False) -> int:
+        """Adds partitions to a topic that has partitions, while the topic is in use.
+
+        The existing partitions keep their numbers and offsets. Kafka producers then map keys to partitions differently.
+        Native producers do not publish to the new partitions, so their keys stay in order.
+
+        Args:
+            topic: The topic name.
+            total: The number of partitions that the topic has afterwards, at most 1,024.
+            dry_run: If true, nothing is changed.
+
+        Returns:
+            The number of partitions that were added. It is 0 if the topic already had `total` partitions, which can
+            also be the result of a first attempt whose connection broke.
+
+        Raises:
+            OrderRefused: The topic has no partitions, or more than `total`.
+            TopicNotFound: The topic does not exist.
+        """
+        _check_count("partitions", total)
+        request = admin_pb2.AddPartitionsRequest(topic=full_topic(topic), total=total, dry_run=dry_run)
+        return total - (await self._call("AddPartitions", request, admin_pb2.AddPartitionsResponse)).before
 
     async def list(self, prefix: str = "") -> list[str]:
         """Returns the sorted names of all topics, or of the topics under `prefix` (`tenant` or `tenant/namespace`)."""
@@ -297,6 +321,12 @@ class Topics(PolicyCalls):
         """Returns the id of the open shard that contains the slot, or 0 if there is none."""
         shards = (await self.describe(topic)).shards
         return next((s.shard for s in shards if s.state == "OPEN" and s.slots[0] <= slot <= s.slots[1]), 0)
+
+
+def _check_count(kind: str, count: int) -> None:
+    most = PARTITIONS_MAX if kind == "partitions" else SHARDS_MAX
+    if not 1 <= count <= most:
+        raise InvalidArgument(f"a topic must have 1 to {most} {kind} ({kind}=`{count}`)")
 
 
 def _split_request(

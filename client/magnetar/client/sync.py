@@ -140,6 +140,7 @@ class Topics(_Facade[aio_admin.Topics]):
     __doc__ = aio_admin.Topics.__doc__
 
     create = _blocking(aio_admin.Topics.create)
+    add_partitions = _blocking(aio_admin.Topics.add_partitions)
     list = _blocking(aio_admin.Topics.list)
     describe = _blocking(aio_admin.Topics.describe)
     delete = _blocking(aio_admin.Topics.delete)

@@ -53,6 +53,22 @@ class CreateTopicResponse(_message.Message):
     topic: TopicDescription
     def __init__(self, topic: _Optional[_Union[TopicDescription, _Mapping]] = ...) -> None: ...
 
+class AddPartitionsRequest(_message.Message):
+    __slots__ = ("topic", "total", "dry_run")
+    TOPIC_FIELD_NUMBER: _ClassVar[int]
+    TOTAL_FIELD_NUMBER: _ClassVar[int]
+    DRY_RUN_FIELD_NUMBER: _ClassVar[int]
+    topic: str
+    total: int
+    dry_run: bool
+    def __init__(self, topic: _Optional[str] = ..., total: _Optional[int] = ..., dry_run: bool = ...) -> None: ...
+
+class AddPartitionsResponse(_message.Message):
+    __slots__ = ("before",)
+    BEFORE_FIELD_NUMBER: _ClassVar[int]
+    before: int
+    def __init__(self, before: _Optional[int] = ...) -> None: ...
+
 class ListTopicsRequest(_message.Message):
     __slots__ = ("prefix", "after", "limit")
     PREFIX_FIELD_NUMBER: _ClassVar[int]
@@ -116,7 +132,7 @@ class PastCut(_message.Message):
     def __init__(self, time_us: _Optional[int] = ..., kind: _Optional[_Union[_metadata_pb2.CutKind, str]] = ..., reason: _Optional[str] = ..., parents: _Optional[_Iterable[_Union[CutPart, _Mapping]]] = ..., children: _Optional[_Iterable[_Union[CutPart, _Mapping]]] = ...) -> None: ...
 
 class ShardDescription(_message.Message):
-    __slots__ = ("shard_id", "first_slot", "last_slot", "state", "parents", "owner", "start_offset", "end_offset", "segments", "stalled_because", "archive", "evicted_bytes", "local_since_us")
+    __slots__ = ("shard_id", "first_slot", "last_slot", "state", "parents", "owner", "start_offset", "end_offset", "segments", "stalled_because", "archive", "evicted_bytes", "local_since_us", "added")
     SHARD_ID_FIELD_NUMBER: _ClassVar[int]
     FIRST_SLOT_FIELD_NUMBER: _ClassVar[int]
     LAST_SLOT_FIELD_NUMBER: _ClassVar[int]
@@ -130,6 +146,7 @@ class ShardDescription(_message.Message):
     ARCHIVE_FIELD_NUMBER: _ClassVar[int]
     EVICTED_BYTES_FIELD_NUMBER: _ClassVar[int]
     LOCAL_SINCE_US_FIELD_NUMBER: _ClassVar[int]
+    ADDED_FIELD_NUMBER: _ClassVar[int]
     shard_id: int
     first_slot: int
     last_slot: int
@@ -143,7 +160,8 @@ class ShardDescription(_message.Message):
     archive: _metadata_pb2.ArchiveRange
     evicted_bytes: int
     local_since_us: int
-    def __init__(self, shard_id: _Optional[int] = ..., first_slot: _Optional[int] = ..., last_slot: _Optional[int] = ..., state: _Optional[_Union[_metadata_pb2.ShardState, str]] = ..., parents: _Optional[_Iterable[int]] = ..., owner: _Optional[str] = ..., start_offset: _Optional[int] = ..., end_offset: _Optional[int] = ..., segments: _Optional[_Iterable[_Union[SegmentDescription, _Mapping]]] = ..., stalled_because: _Optional[str] = ..., archive: _Optional[_Union[_metadata_pb2.ArchiveRange, _Mapping]] = ..., evicted_bytes: _Optional[int] = ..., local_since_us: _Optional[int] = ...) -> None: ...
+    added: bool
+    def __init__(self, shard_id: _Optional[int] = ..., first_slot: _Optional[int] = ..., last_slot: _Optional[int] = ..., state: _Optional[_Union[_metadata_pb2.ShardState, str]] = ..., parents: _Optional[_Iterable[int]] = ..., owner: _Optional[str] = ..., start_offset: _Optional[int] = ..., end_offset: _Optional[int] = ..., segments: _Optional[_Iterable[_Union[SegmentDescription, _Mapping]]] = ..., stalled_because: _Optional[str] = ..., archive: _Optional[_Union[_metadata_pb2.ArchiveRange, _Mapping]] = ..., evicted_bytes: _Optional[int] = ..., local_since_us: _Optional[int] = ..., added: bool = ...) -> None: ...
 
 class SegmentDescription(_message.Message):
     __slots__ = ("ledger_id", "first_offset", "messages", "bytes", "state", "ensemble")

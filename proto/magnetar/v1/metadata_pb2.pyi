@@ -190,7 +190,7 @@ class TimestampBounds(_message.Message):
     def __init__(self, max_ms: _Optional[int] = ..., ahead_ms: _Optional[int] = ...) -> None: ...
 
 class ShardRecord(_message.Message):
-    __slots__ = ("shard_id", "topic", "state", "epoch", "owner", "first_slot", "last_slot", "parents", "start_offset", "segments", "first_page", "pages", "next_ledger", "cursor_ledger", "next_cursor", "inline_cursors", "created_us", "floor_time_us", "kept_from", "lost_ends", "archive")
+    __slots__ = ("shard_id", "topic", "state", "epoch", "owner", "first_slot", "last_slot", "parents", "start_offset", "segments", "first_page", "pages", "next_ledger", "cursor_ledger", "next_cursor", "inline_cursors", "created_us", "floor_time_us", "kept_from", "lost_ends", "archive", "added")
     SHARD_ID_FIELD_NUMBER: _ClassVar[int]
     TOPIC_FIELD_NUMBER: _ClassVar[int]
     STATE_FIELD_NUMBER: _ClassVar[int]
@@ -212,6 +212,7 @@ class ShardRecord(_message.Message):
     KEPT_FROM_FIELD_NUMBER: _ClassVar[int]
     LOST_ENDS_FIELD_NUMBER: _ClassVar[int]
     ARCHIVE_FIELD_NUMBER: _ClassVar[int]
+    ADDED_FIELD_NUMBER: _ClassVar[int]
     shard_id: int
     topic: str
     state: ShardState
@@ -233,7 +234,8 @@ class ShardRecord(_message.Message):
     kept_from: int
     lost_ends: int
     archive: ArchiveRange
-    def __init__(self, shard_id: _Optional[int] = ..., topic: _Optional[str] = ..., state: _Optional[_Union[ShardState, str]] = ..., epoch: _Optional[int] = ..., owner: _Optional[_Union[Owner, _Mapping]] = ..., first_slot: _Optional[int] = ..., last_slot: _Optional[int] = ..., parents: _Optional[_Iterable[int]] = ..., start_offset: _Optional[int] = ..., segments: _Optional[_Iterable[_Union[Segment, _Mapping]]] = ..., first_page: _Optional[int] = ..., pages: _Optional[int] = ..., next_ledger: _Optional[int] = ..., cursor_ledger: _Optional[int] = ..., next_cursor: _Optional[int] = ..., inline_cursors: _Optional[bytes] = ..., created_us: _Optional[int] = ..., floor_time_us: _Optional[int] = ..., kept_from: _Optional[int] = ..., lost_ends: _Optional[int] = ..., archive: _Optional[_Union[ArchiveRange, _Mapping]] = ...) -> None: ...
+    added: bool
+    def __init__(self, shard_id: _Optional[int] = ..., topic: _Optional[str] = ..., state: _Optional[_Union[ShardState, str]] = ..., epoch: _Optional[int] = ..., owner: _Optional[_Union[Owner, _Mapping]] = ..., first_slot: _Optional[int] = ..., last_slot: _Optional[int] = ..., parents: _Optional[_Iterable[int]] = ..., start_offset: _Optional[int] = ..., segments: _Optional[_Iterable[_Union[Segment, _Mapping]]] = ..., first_page: _Optional[int] = ..., pages: _Optional[int] = ..., next_ledger: _Optional[int] = ..., cursor_ledger: _Optional[int] = ..., next_cursor: _Optional[int] = ..., inline_cursors: _Optional[bytes] = ..., created_us: _Optional[int] = ..., floor_time_us: _Optional[int] = ..., kept_from: _Optional[int] = ..., lost_ends: _Optional[int] = ..., archive: _Optional[_Union[ArchiveRange, _Mapping]] = ..., added: bool = ...) -> None: ...
 
 class ArchiveRange(_message.Message):
     __slots__ = ("first", "next", "start_offset", "end_offset", "start_time_us", "end_time_us", "start_bytes", "end_bytes", "topic_created_us")
@@ -445,20 +447,22 @@ class Move(_message.Message):
     def __init__(self, ledger_id: _Optional[int] = ..., source: _Optional[int] = ..., target: _Optional[int] = ..., size_bytes: _Optional[int] = ..., state: _Optional[_Union[MoveState, str]] = ..., reason: _Optional[str] = ..., shard_id: _Optional[int] = ...) -> None: ...
 
 class LayoutShard(_message.Message):
-    __slots__ = ("shard_id", "first_slot", "last_slot", "state", "parents", "born_epoch")
+    __slots__ = ("shard_id", "first_slot", "last_slot", "state", "parents", "born_epoch", "added")
     SHARD_ID_FIELD_NUMBER: _ClassVar[int]
     FIRST_SLOT_FIELD_NUMBER: _ClassVar[int]
     LAST_SLOT_FIELD_NUMBER: _ClassVar[int]
     STATE_FIELD_NUMBER: _ClassVar[int]
     PARENTS_FIELD_NUMBER: _ClassVar[int]
     BORN_EPOCH_FIELD_NUMBER: _ClassVar[int]
+    ADDED_FIELD_NUMBER: _ClassVar[int]
     shard_id: int
     first_slot: int
     last_slot: int
     state: ShardState
     parents: _containers.RepeatedScalarFieldContainer[int]
     born_epoch: int
-    def __init__(self, shard_id: _Optional[int] = ..., first_slot: _Optional[int] = ..., last_slot: _Optional[int] = ..., state: _Optional[_Union[ShardState, str]] = ..., parents: _Optional[_Iterable[int]] = ..., born_epoch: _Optional[int] = ...) -> None: ...
+    added: bool
+    def __init__(self, shard_id: _Optional[int] = ..., first_slot: _Optional[int] = ..., last_slot: _Optional[int] = ..., state: _Optional[_Union[ShardState, str]] = ..., parents: _Optional[_Iterable[int]] = ..., born_epoch: _Optional[int] = ..., added: bool = ...) -> None: ...
 
 class CutShard(_message.Message):
     __slots__ = ("shard_id", "first_slot", "last_slot")

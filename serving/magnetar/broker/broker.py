@@ -53,6 +53,7 @@ from magnetar.broker.topics.schedules import Schedules
 from magnetar.broker.topics.watches import TopicWatches
 from magnetar.catalog.errors import not_owner
 from magnetar.catalog.layout import shard_of
+from magnetar.catalog.partition_records import PartitionRecords
 from magnetar.catalog.topics import TopicCatalog
 from magnetar.ledger.client import LedgerClient, LedgerSettings
 from magnetar.ledger.transport.bookie_rpc import Bookies
@@ -214,6 +215,7 @@ class Broker:
         self._owners = ShardOwners(self, ClusterRecords(store, keyspace), bookies, now_us, rng)
         self.ids = IdBlocks(store, keyspace, rng=rng)
         self.topics = TopicCatalog(store, keyspace, self.ids, now_us, ask_owner=self._owners.ask_ancestor)
+        self.partitions = PartitionRecords(self.topics, store, keyspace, self.ids, now_us)
         self.ownership = Ownership(
             store,
             keyspace,
@@ -293,7 +295,7 @@ class Broker:
         audit = AuditLog(registry, Path(self.settings.audit_file) if self.settings.audit_file else None)
         self.access = AccessView(store, keyspace, now_us, audit)
         self.access.identity_provider = identity_provider
-        self._access_admin = AccessAdmin(store, keyspace, self.access, now_us, self.clock.is_trusted)
+        self.access_admin = AccessAdmin(store, keyspace, self.access, now_us, self.clock.is_trusted)
         self.schemas = SchemaRegistry(store, keyspace, self.settings.kafka_namespace)
         if self.settings.isolate_tenants:
             self.schemas.isolate_tenants(self.access)
@@ -593,7 +595,7 @@ class Broker:
         methods = {name: method for part in parts for name, method in part.methods().items()}
         admin_methods = {name: guard.administration(method) for name, method in methods.items()}
         admin_methods |= self.placement.hand_off_task.methods_of_a_stopping_broker()
-        access_methods = {name: guard.administration(method) for name, method in self._access_admin.methods().items()}
+        access_methods = {name: guard.administration(method) for name, method in self.access_admin.methods().items()}
         schema_methods = {
             name: guard.administration(method) for name, method in SchemaCalls(self.schemas).methods().items()
         }

@@ -100,8 +100,9 @@ def shard_of(record: TopicRecord, shard_id: int) -> LayoutShard | None:
 
 
 def open_shards(record: TopicRecord) -> tuple[int, ...]:
-    """Returns the IDs of the shards that accept messages, in slot order."""
-    found = sorted((shard for shard in record.shards if shard.state is ShardState.OPEN), key=lambda s: s.first_slot)
+    """Returns the IDs of the shards that accept messages, in slot order and followed by the added partitions."""
+    found = [shard for shard in record.shards if shard.state is ShardState.OPEN]
+    found.sort(key=lambda shard: (shard.added, shard.first_slot))
     return tuple(shard.shard_id for shard in found)
 
 
@@ -267,7 +268,7 @@ def _open_shard(record: TopicRecord, shard_id: int) -> LayoutShard:
     if record.partitions:
         raise CannotReshard(
             "the topic has partitions, which Kafka clients know by their numbers, so its shards never split or merge: "
-            f"copy it to a topic with another number of partitions (topic=`{record.topic}`)"
+            f"add partitions with `magnetar topics partitions`, or copy it to another topic (topic=`{record.topic}`)"
         )
     shard = shard_of(record, shard_id)
     if shard is not None and shard.state is ShardState.OPEN:

@@ -5,16 +5,34 @@
 2. A topic gets its partitions when it is created or when a Kafka client first uses it. Giving a topic partitions is a
    compare-and-set on the topic's record, and so is a split or merge. If the two operations race, the first succeeds and
    the second is rejected.
+3. An added partition is a new shard without parents. It takes no slots from the other shards, so native producers never
+   publish to it, and each of their keys stays in its shard and in order. Kafka producers may send any key to it, so its
+   records have the range of all slots, which key-ordered subscriptions divide among their consumers.
+4. One transaction creates at most SHARDS_MAX shards. Kafka clients see only the first `record.partitions` shards, and
+   the last transaction raises that number, so they never map keys to an intermediate number of partitions. A new topic
+   has its final number from the start, and Kafka clients wait until it has that many shards.
 
 Pure: this module does no I/O.
 """
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from dataclasses import dataclass, field, replace
 
 from magnetar.catalog.layout import even_ranges, open_shards
-from magnetar.metadata.model.records import AutoScaling, RetentionPolicy, ShardState, TieringPolicy, TopicRecord
+from magnetar.metadata.model.records import (
+    AutoScaling,
+    LayoutShard,
+    RetentionPolicy,
+    ShardRecord,
+    ShardState,
+    TieringPolicy,
+    TopicRecord,
+)
+from magnetar.wire.slots import SLOTS
+
+PARTITIONS_MAX = 1_024
 
 
 class CannotPartition(Exception):
@@ -28,6 +46,8 @@ class Partitions:
     keeping: RetentionPolicy = field(default_factory=RetentionPolicy)
     settings: tuple[tuple[str, str], ...] = ()
     tiering: TieringPolicy = field(default_factory=TieringPolicy)
+    count: int = 0
+    """The number of partitions, if the topic is created with fewer shards and the others are added afterwards."""
 
 
 def with_partitions(record: TopicRecord, partitions: Partitions) -> TopicRecord:
@@ -35,7 +55,7 @@ def with_partitions(record: TopicRecord, partitions: Partitions) -> TopicRecord:
     policy = replace(record.policy, keeping=partitions.keeping, tiering=partitions.tiering)
     return replace(
         record,
-        partitions=len(record.shards),
+        partitions=max(len(record.shards), partitions.count),
         policy=policy,
         kafka_settings=partitions.settings,
         exact_retention=True,
@@ -59,6 +79,28 @@ def used_by_kafka(record: TopicRecord) -> TopicRecord:
     return replace(record, partitions=len(record.shards))
 
 
+def missing_shards(record: TopicRecord, count: int) -> int:
+    """Returns how many shards have to be added before the topic can have `count` partitions."""
+    return max(count - len(record.shards), 0)
+
+
+def with_added_shards(
+    record: TopicRecord, shard_ids: Sequence[int], count: int, now_us: int
+) -> tuple[TopicRecord, tuple[ShardRecord, ...]]:
+    """Returns the record of a partitioned topic with more shards, and the records of those shards.
+
+    The topic gets `count` partitions if it then has enough shards.
+    """
+    epoch = record.layout_epoch + 1
+    added = tuple(LayoutShard(one, 0, SLOTS - 1, ShardState.OPEN, born_epoch=epoch, added=True) for one in shard_ids)
+    after = replace(record, layout_epoch=epoch, shards=record.shards + added)
+    records = tuple(
+        ShardRecord(one, record.topic, ShardState.OPEN, 0, None, 0, SLOTS - 1, created_us=now_us, added=True)
+        for one in shard_ids
+    )
+    return after if missing_shards(after, count) else replace(after, partitions=count), records
+
+
 def partition_shards(record: TopicRecord) -> tuple[int, ...]:
     """Returns the shard ID of each partition, indexed by partition number.
 
@@ -68,6 +110,10 @@ def partition_shards(record: TopicRecord) -> tuple[int, ...]:
     chooses the partition with murmur2 (as the Java client does) or a native producer chooses the slot. This works
     because a slot consists of the bits of that hash in reverse order (see `wire/slots.py`).
     """
+    added = tuple(shard.shard_id for shard in record.shards if shard.added)
+    if added:
+        original = replace(record, shards=tuple(shard for shard in record.shards if not shard.added))
+        return (partition_shards(original) + added)[: record.partitions]
     shards = open_shards(record)
     count = len(shards)
     ranges = sorted((shard.first_slot, shard.last_slot) for shard in record.shards if shard.shard_id in shards)

@@ -43,8 +43,8 @@ async def test_a_topic_with_partitions_is_created_described_and_never_cut(client
 async def test_shards_and_partitions_exclude_each_other(client: Client) -> None:
     with pytest.raises(InvalidArgument, match="shards or partitions"):
         await client.admin.topics.create("orders", shards=2, partitions=2)
-    with pytest.raises(InvalidArgument, match="1 to 64 partitions"):
-        await client.admin.topics.create("orders", partitions=65)
+    with pytest.raises(InvalidArgument, match="1 to 1024 partitions"):
+        await client.admin.topics.create("orders", partitions=1_025)
 
 
 async def test_the_first_use_by_a_kafka_client_gives_a_topic_partitions(broker: Broker, client: Client) -> None:

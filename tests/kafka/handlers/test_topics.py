@@ -64,7 +64,7 @@ async def test_a_topic_is_created_described_and_deleted(broker, admin):
 @pytest.mark.parametrize(
     ("topic", "error"),
     [
-        (NewTopic("a", 65), "INVALID_PARTITIONS"),
+        (NewTopic("a", 1_025), "INVALID_PARTITIONS"),
         (NewTopic("a", 0), "INVALID_PARTITIONS"),
         (NewTopic(".a", 1), "TOPIC_EXCEPTION"),
         (NewTopic("a", 1, config={"retention": "1"}), "INVALID_CONFIG"),
@@ -76,13 +76,21 @@ async def test_what_cannot_be_created_is_refused(broker, admin, topic, error):
     assert await outcome(admin.create_topics([topic])) == error
 
 
-@pytest.mark.parametrize(("count", "remedy"), [(8, "create another topic with 8 partitions"), (4, "cannot be reduced")])
-async def test_a_topic_keeps_its_partitions_and_the_refusal_says_what_to_do(broker, admin, count, remedy):
-    await outcome(admin.create_topics([NewTopic("orders", 4)]))
-    (refused,) = admin.create_partitions([NewPartitions("orders", count)]).values()
-    with pytest.raises(KafkaException, match=remedy) as found:
-        await asyncio.to_thread(refused.result, 20)
-    assert found.value.args[0].name() == "INVALID_PARTITIONS"
+async def test_partitions_can_be_added_but_not_removed(broker, admin):
+    await broker.topics.create("public/default/orders", 4)
+    for asked, error in [
+        (NewPartitions("orders", 4), "INVALID_PARTITIONS"),
+        (NewPartitions("orders", 1_025), "INVALID_PARTITIONS"),
+        (NewPartitions("orders", 6, [[1]]), "INVALID_REPLICA_ASSIGNMENT"),
+        (NewPartitions("missing", 6), "UNKNOWN_TOPIC_OR_PART"),
+    ]:
+        assert await outcome(admin.create_partitions([asked])) == error
+    assert await outcome(admin.create_partitions([NewPartitions("orders", 9)], validate_only=True)) is None
+    assert (await broker.topics.get("public/default/orders")).partitions == 0
+    assert await outcome(admin.create_partitions([NewPartitions("orders", 6, [[1], [1]])])) is None
+    assert await outcome(admin.create_topics([NewTopic("large", 100)])) is None
+    topics = (await asyncio.to_thread(admin.list_topics, timeout=20)).topics
+    assert {name: len(topic.partitions) for name, topic in topics.items()} == {"orders": 6, "large": 100}
 
 
 async def test_a_number_of_partitions_may_be_left_out_and_a_creation_only_checked(broker, admin):

@@ -107,6 +107,7 @@ def shards(draw: st.DrawFn) -> ShardRecord:
         floor_time_us=draw(I64),
         kept_from=draw(U64),
         lost_ends=draw(U64),
+        added=draw(st.booleans()),
         archive=draw(st.just(records.NO_ARCHIVE) | ARCHIVES),
     )
 
@@ -414,9 +415,14 @@ def test_the_stored_form_of_an_operation_does_not_change(operation: Operation, s
 
 
 def test_the_golden_records_set_every_field_but_defaults_that_mean_something() -> None:
-    assert all(
-        getattr(SHARD, field.name) not in (0, (), b"", None) or field.name == "first_slot" for field in fields(SHARD)
-    )
+    unset = [field.name for field in fields(SHARD) if getattr(SHARD, field.name) in (0, (), b"", None)]
+    assert set(unset) <= {"first_slot", "added"}
+
+
+def test_the_stored_form_of_an_added_partition_does_not_change() -> None:
+    added = replace(SHARD, added=True)
+    assert codec.encode_shard(added) == codec.encode_shard(SHARD) + bytes.fromhex("d00a01")
+    assert codec.decode_shard(codec.encode_shard(added)) == added
 
 
 @pytest.mark.parametrize("stored", [b"", b"0", b"-1", b"1x", b" 1", b"01", b"1" * 21, "١".encode()])

@@ -30,6 +30,7 @@ app = typer.Typer(no_args_is_help=True)
 
 SHARDS_MAX = 64
 """The maximum number of shards of a new topic. The servers have the same limit."""
+PARTITIONS_MAX = 1_024
 SLOTS = 65536
 RESHARDS_SHOWN = 10
 """The number of recent splits and merges shown in the table. JSON output has all that the cluster remembers."""
@@ -48,7 +49,7 @@ def create(
         int | None,
         typer.Option(
             min=1,
-            max=SHARDS_MAX,
+            max=PARTITIONS_MAX,
             help="Create fixed partitions for Kafka clients instead of shards that split and merge.",
         ),
     ] = None,
@@ -68,6 +69,29 @@ def create(
     else:
         parts = _count(len(created.shards), "partition" if created.partitions else "shard")
         note(f"{created.topic} {'would be' if dry_run else 'is'} created with {parts}")
+
+
+@app.command("partitions")
+def add_partitions(
+    topic: TopicArgument,
+    total: Annotated[
+        int, typer.Argument(min=1, max=PARTITIONS_MAX, help="The number of partitions that the topic has afterwards.")
+    ],
+    dry_run: DryRunOption = False,
+    output: OutputOption = Output.table,
+    server: ServerOption = DEFAULT_SERVER,
+    timeout: TimeoutOption = DEFAULT_TIMEOUT_S,
+) -> None:
+    """Adds partitions to a topic. Kafka producers then map keys differently, but native producers do not."""
+    added = run_with_client(
+        server, timeout, lambda client: client.admin.topics.add_partitions(topic, total=total, dry_run=dry_run)
+    )
+    if output is Output.json:
+        emit_json({"topic": topic, "partitions": total, "added": added, "dry_run": dry_run})
+    elif added:
+        note(f"{topic} {'would have' if dry_run else 'now has'} {total:,} partitions instead of {total - added:,}")
+    else:
+        note(f"{topic} already has {_count(total, 'partition')}")
 
 
 @app.command("list")
@@ -235,7 +259,7 @@ def _shard_row(shard: ShardDescription, place: str) -> tuple[object, ...]:
     first, last = shard.slots
     return (
         str(shard.shard),
-        f"{first}-{last} ({(last - first + 1) / SLOTS:.3g} of all)",
+        "Kafka only" if shard.added else f"{first}-{last} ({(last - first + 1) / SLOTS:.3g} of all)",
         shard.state,
         shard.owner,
         place,

@@ -64,6 +64,7 @@ class ShardDescription:
         stalled_because: Why published messages cannot be stored. None if they can.
         segments: The segments on bookies.
         archive: The messages in the object store. None if there are none.
+        added: Whether the shard is an added partition. It can hold keys of all slots, but only from Kafka producers.
     """
 
     shard: int
@@ -76,6 +77,7 @@ class ShardDescription:
     segments: tuple[SegmentDescription, ...]
     stalled_because: str | None = None
     archive: ShardArchive | None = None
+    added: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -520,6 +522,7 @@ def _shard_description(shard: admin_pb2.ShardDescription) -> ShardDescription:
         tuple(segments),
         shard.stalled_because or None,
         _shard_archive(shard) if shard.HasField("archive") else None,
+        shard.added,
     )
 
 

@@ -176,6 +176,7 @@ def encode_shard(record: ShardRecord) -> bytes:
         kept_from=record.kept_from,
         lost_ends=record.lost_ends,
         archive=archive_to_message(record.archive) if record.archive.next else None,
+        added=record.added,
     ).SerializeToString(deterministic=True)
 
 
@@ -209,6 +210,7 @@ def decode_shard(data: bytes) -> ShardRecord:
         kept_from=message.kept_from,
         lost_ends=message.lost_ends,
         archive=archive_from_message(message.archive) if message.HasField("archive") else NO_ARCHIVE,
+        added=message.added,
     )
 
 
@@ -483,6 +485,7 @@ def encode_topic(record: TopicRecord) -> bytes:
                 state=cast("pb.ShardState", shard.state.value),
                 parents=shard.parents,
                 born_epoch=shard.born_epoch,
+                added=shard.added,
             )
             for shard in record.shards
         ],
@@ -543,6 +546,7 @@ def _layout_shard_from_message(message: pb.LayoutShard) -> LayoutShard:
         state=_enum(ShardState, message.state),
         parents=tuple(message.parents),
         born_epoch=message.born_epoch,
+        added=message.added,
     )
 
 

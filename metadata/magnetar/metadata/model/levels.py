@@ -57,6 +57,9 @@ SCHEDULE_SENDERS = "schedule-senders"
 TIERING = "tiering"
 """Shards keep their older segments in an object store."""
 
+PARTITIONS = "partitions"
+"""Partitions can be added to a topic."""
+
 FEATURE_LEVELS = {
     ELASTIC: 2,
     LOSSES: 2,
@@ -72,6 +75,7 @@ FEATURE_LEVELS = {
     TIMESTAMP_BOUNDS: 7,
     LIMITS: 7,
     TIERING: 7,
+    PARTITIONS: 7,
 }
 """The minimum feature level of each feature."""
 

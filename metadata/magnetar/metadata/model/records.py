@@ -222,6 +222,7 @@ class ShardRecord:
             needs them.
         lost_ends: A counter that increases when the log may have lost its tail, because an operator accepted the loss
             of its last entries or restored the metadata from a backup. Offsets are reused in that case.
+        added: As in `LayoutShard`.
     """
 
     shard_id: int
@@ -245,6 +246,7 @@ class ShardRecord:
     kept_from: int = 0
     lost_ends: int = 0
     archive: Archive = NO_ARCHIVE
+    added: bool = False
 
     @property
     def log_start(self) -> int:
@@ -354,7 +356,8 @@ class LayoutShard:
     """A shard in a topic's layout.
 
     Attributes:
-        born_epoch: The layout epoch of the split or merge that created the shard; 0 if it was created with the topic.
+        born_epoch: The layout epoch of the change that created the shard; 0 if it was created with the topic.
+        added: Whether the shard is an added partition. It can hold keys of all slots, but only from Kafka producers.
     """
 
     shard_id: int
@@ -363,6 +366,7 @@ class LayoutShard:
     state: ShardState
     parents: tuple[int, ...] = ()
     born_epoch: int = 0
+    added: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -507,7 +511,7 @@ class TopicRecord:
             deleted and are no longer in the layout.
         by_use: Whether the topic was auto-created on first use.
         source: For a topic with a `purpose`, the topic that it serves.
-        partitions: If not 0, Kafka clients depend on the shard count, so the shards never split or merge.
+        partitions: The number of partitions. If not 0, Kafka clients depend on the shards, which never split or merge.
         kafka_settings: The settings provided by Kafka clients, by name.
         exact_retention: Whether the retention policy limits how long messages are kept even if the topic has no
             subscription.

@@ -43,6 +43,7 @@ from magnetar.broker.stats.overview import OverviewAdmin
 from magnetar.broker.stats.reports import BrokerReports
 from magnetar.broker.stats.shard_owners import OwningBroker, ShardOwners
 from magnetar.broker.tier.service import TierService
+from magnetar.catalog.partition_records import PartitionRecords
 from magnetar.catalog.topics import TopicCatalog
 from magnetar.ledger.transport.bookie_rpc import Bookies
 from magnetar.metadata.cluster.cluster_records import ClusterRecords
@@ -66,6 +67,7 @@ class AdministeredBroker(OwningBroker, Protocol):
     settings: BrokerSettings
     access: AccessView
     topics: TopicCatalog
+    partitions: PartitionRecords
     view: ClusterView
     served: ServedShards
     lag_task: LagTask
@@ -113,6 +115,7 @@ def admin_parts(
         groups,
         TopicAdmin(
             topics,
+            broker.partitions,
             records,
             owners,
             broker.delete_topic,

@@ -1,4 +1,4 @@
-"""Administration of topics: create, list, describe and delete."""
+"""Administration of topics: create, list, describe and delete them, and add partitions."""
 
 from __future__ import annotations
 
@@ -11,8 +11,9 @@ from magnetar.broker.admin.unused_topics import UnusedTopics
 from magnetar.broker.server.limits import PAGE_MAX, page_size
 from magnetar.broker.stats.describe import describe_reshard, describe_shard, records_suffice
 from magnetar.broker.stats.shard_owners import ShardOwners
-from magnetar.catalog.errors import topic_name
-from magnetar.catalog.layout import even_ranges
+from magnetar.catalog.errors import operation_refused, topic_name
+from magnetar.catalog.layout import SHARDS_MAX, even_ranges
+from magnetar.catalog.partition_records import PartitionRecords
 from magnetar.catalog.partitions import Partitions, partition_shards
 from magnetar.catalog.topics import TopicCatalog
 from magnetar.metadata.cluster.cluster_records import ClusterRecords
@@ -22,6 +23,7 @@ from magnetar.node.rpc import Context, RpcError, UnaryHandler, invalid_argument,
 from magnetar.runtime.bounded import bounded_map
 from magnetar.v1 import admin_pb2 as pb
 from magnetar.v1 import common_pb2, metadata_pb2
+from magnetar.wire.slots import SLOTS
 
 T = TypeVar("T")
 Creation = Callable[[str, int], Awaitable[T]]
@@ -42,6 +44,7 @@ class TopicAdmin:
     def __init__(
         self,
         topics: TopicCatalog,
+        partitions: PartitionRecords,
         records: ClusterRecords,
         owners: ShardOwners,
         delete_topic: Callable[[str], Awaitable[None]],
@@ -49,6 +52,7 @@ class TopicAdmin:
         seen_namespace: Callable[[Caller], str],
     ) -> None:
         self._topics = topics
+        self._partitions = partitions
         self._records = records
         self._owners = owners
         self._delete_topic = delete_topic
@@ -58,6 +62,7 @@ class TopicAdmin:
     def methods(self) -> Mapping[str, UnaryHandler]:
         return {
             "CreateTopic": self.create,
+            "AddPartitions": self.add_partitions,
             "ListTopics": self.list_topics,
             "DescribeTopic": self.describe,
             "DeleteTopic": self.delete,
@@ -81,12 +86,31 @@ class TopicAdmin:
         if request.shards:
             raise invalid_argument("a topic has one shard per partition: set either shards or partitions")
         if request.dry_run:
-            await self._topics.check_creatable(topic, request.partitions, Partitions(), caller=caller)
+            await self._partitions.check_creatable(topic, request.partitions, Partitions(), caller)
             planned = _planned(topic, request.partitions)
             planned.partitions.extend([0] * request.partitions)
             return pb.CreateTopicResponse(topic=planned).SerializeToString()
-        record = await self._topics.create(topic, request.partitions, Partitions(), caller=caller)
+        record = await self._partitions.create(topic, request.partitions, Partitions(), caller)
         return pb.CreateTopicResponse(topic=await self._description(record)).SerializeToString()
+
+    async def add_partitions(self, data: bytes, _context: Context) -> bytes:
+        """Raises the number of partitions. A request for the current number succeeds, so that it can be retried."""
+        request = parse(pb.AddPartitionsRequest, data)
+        record = (await self._topics.read(topic_name(request.topic))).record
+        if not record.partitions:
+            raise operation_refused(
+                f"the topic has no partitions: split its shards with `magnetar topics split` (topic=`{record.topic}`)"
+            )
+        if request.total < record.partitions:
+            raise operation_refused(
+                f"the topic has {record.partitions} partitions, and their number cannot be reduced: copy it to a new "
+                f"topic (topic=`{record.topic}`)"
+            )
+        if request.dry_run:
+            await self._partitions.check_addable(record, request.total)
+        else:
+            await self._partitions.add(record, request.total)
+        return pb.AddPartitionsResponse(before=record.partitions).SerializeToString()
 
     async def _or_unused(self, create: Creation[T], create_unused: Creation[T], topic: str, shards: int) -> T:
         """Calls `create`, and falls back to `create_unused` if the topic already exists."""
@@ -191,6 +215,8 @@ def _planned(topic: str, shards: int) -> pb.TopicDescription:
     """What a dry run shows: the shards have no ids yet."""
     described = [
         pb.ShardDescription(first_slot=first, last_slot=last, state=metadata_pb2.SHARD_STATE_OPEN)
-        for first, last in even_ranges(shards)
+        for first, last in even_ranges(min(shards, SHARDS_MAX))
     ]
+    added = pb.ShardDescription(last_slot=SLOTS - 1, state=metadata_pb2.SHARD_STATE_OPEN, added=True)
+    described += [added] * (shards - len(described))
     return pb.TopicDescription(topic=topic, epoch=1, shards=described)

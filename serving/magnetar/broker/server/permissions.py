@@ -34,6 +34,7 @@ ADMIN_SERVICE: Mapping[str, Rule] = {
     "SkipMessages": Rule.SKIP,
     "DeleteSubscription": Rule.CONSUME,
     "CreateTopic": Rule.ADMIN,
+    "AddPartitions": Rule.ADMIN,
     "DeleteTopic": Rule.ADMIN,
     "SplitShard": Rule.ADMIN,
     "MergeShards": Rule.ADMIN,

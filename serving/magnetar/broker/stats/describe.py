@@ -41,6 +41,7 @@ async def describe_shard(metadata: ShardMetadata, served: ServedShard | None) ->
         last_slot=record.last_slot,
         state=record.state.value,  # type: ignore[arg-type]  # same numbers
         parents=record.parents,
+        added=record.added,
         owner="" if record.owner is None else record.owner.broker_id,
         start_offset=start_offset,
         end_offset=end_offset,

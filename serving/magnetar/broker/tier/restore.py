@@ -10,6 +10,7 @@ from dataclasses import replace
 from itertools import pairwise
 
 from magnetar.catalog.layout import OPEN_SHARDS_MAX
+from magnetar.catalog.partitions import PARTITIONS_MAX
 from magnetar.catalog.policy import TIME_MAX_US
 from magnetar.metadata.model.records import (
     NO_ARCHIVE,
@@ -29,12 +30,17 @@ KEEP_EVERYTHING = RetentionPolicy(retention_us=TIME_MAX_US, retention_bytes=0, t
 
 def is_valid_layout(topic: TopicRecord) -> bool:
     """Returns whether every slot belongs to exactly one open shard, and all other shards are sealed."""
-    ranges = sorted((one.first_slot, one.last_slot) for one in topic.shards if one.state is ShardState.OPEN)
+    shards = [shard for shard in topic.shards if shard.state is ShardState.OPEN]
+    ranges = sorted((shard.first_slot, shard.last_slot) for shard in shards if not shard.added)
+    if topic.partitions:
+        has_valid_count = len(ranges) <= topic.partitions <= PARTITIONS_MAX and len(shards) <= PARTITIONS_MAX
+    else:
+        has_valid_count = len(ranges) == len(shards)
     return (
         all(last + 1 == first for (_, last), (first, _) in pairwise([(0, -1), *ranges, (SLOTS, 0)]))
         and all(shard.state is not ShardState.DELETING for shard in topic.shards)
         and len(ranges) <= OPEN_SHARDS_MAX
-        and topic.partitions in (0, len(ranges))
+        and has_valid_count
     )
 
 
@@ -82,4 +88,5 @@ def restored_shard(
         created_us=topic.created_us,
         floor_time_us=max([archive.end_time_us, *(parent.floor_time_us for parent in parents)]),
         archive=archive,
+        added=shard.added,
     )

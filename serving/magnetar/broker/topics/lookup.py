@@ -17,6 +17,7 @@ from magnetar.placement.ownership import Ownership
 from magnetar.v1 import broker_pb2, common_pb2
 from magnetar.wire.framing import message_field
 from magnetar.wire.names import REDRIVE
+from magnetar.wire.slots import SLOTS
 
 WATCHES_MAX = 10_000
 """Maximum number of layout watches that one broker serves."""
@@ -217,7 +218,7 @@ class Resolver:
             shards=[
                 broker_pb2.ShardLocation(
                     shard_id=shard.shard_id,
-                    first_slot=shard.first_slot,
+                    first_slot=SLOTS if shard.added else shard.first_slot,  # An empty range gets no messages.
                     last_slot=shard.last_slot,
                     state=shard.state.value,  # type: ignore[arg-type]  # same numbers
                     parents=shard.parents,

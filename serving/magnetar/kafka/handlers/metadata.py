@@ -11,7 +11,7 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
 from magnetar.catalog.errors import rpc_error_of
-from magnetar.catalog.partitions import Partitions, partition_shards
+from magnetar.catalog.partitions import Partitions, missing_shards, partition_shards
 from magnetar.kafka.partitions.topic_ids import NO_ID, TopicIds
 from magnetar.kafka.protocol.apis import ApiKey, Handler, Handlers, KafkaRequest, Message, Response
 from magnetar.kafka.protocol.errors import ErrorCode
@@ -187,7 +187,8 @@ class MetadataHandler:
         if not request.allows(topic):
             return _absent(name, ErrorCode.TOPIC_AUTHORIZATION_FAILED)
         try:
-            record = await self._find(request, topic)
+            # The broker that was creating the topic may have failed before it had added all shards.
+            record = await self._broker.partitions.complete(await self._find(request, topic))
         except Exception as error:
             refused = rpc_error_of(error)
             if refused is None:
@@ -233,6 +234,8 @@ class MetadataHandler:
         return wanted and request.connection.allows(Rule.PRODUCE, topic)
 
     async def _topic(self, request: KafkaRequest, record: TopicRecord, nodes: Mapping[str, KafkaNode]) -> Message:
+        if missing_shards(record, record.partitions):
+            return _absent(record.topic.rpartition("/")[2], ErrorCode.LEADER_NOT_AVAILABLE)
         leaders = [self.leader(shard_id, nodes) for shard_id in partition_shards(record)]
         operations = NOT_REQUESTED
         if request.body.get("include_topic_authorized_operations"):

@@ -13,8 +13,7 @@ from dataclasses import replace
 from typing import TYPE_CHECKING
 
 from magnetar.catalog.errors import rpc_error_of, topic_not_found
-from magnetar.catalog.layout import SHARDS_MAX
-from magnetar.catalog.partitions import Partitions, partition_shards, with_partitions
+from magnetar.catalog.partitions import PARTITIONS_MAX, Partitions, partition_shards, with_partitions
 from magnetar.catalog.policy import policy_of
 from magnetar.kafka.handlers.metadata import MetadataHandler
 from magnetar.kafka.partitions.configs import (
@@ -95,16 +94,7 @@ class TopicRequests:
     # --- creating ---
 
     async def _create_topics(self, request: KafkaRequest) -> Response:
-        names = Counter(topic["name"] for topic in request.body["topics"])
-
-        async def create(asked: Message) -> Message:
-            if names[asked["name"]] > 1:
-                raise TopicProblem(
-                    ErrorCode.INVALID_REQUEST, "the request lists the topic more than once: remove the duplicates"
-                )
-            return await self._create(request, asked)
-
-        return {"topics": await _each(request, request.body["topics"], create, ("name",))}
+        return {"topics": await _each_once(request, self._create)}
 
     async def _create(self, request: KafkaRequest, asked: Message) -> Message:
         topic = self._named(request, asked["name"])
@@ -115,28 +105,34 @@ class TopicRequests:
         if not request.body["validate_only"] and await self._has_store(settings, settings):
             partitions = replace(partitions, tiering=tiering_after(TieringPolicy(), settings, settings))
         if request.body["validate_only"]:
-            await self._topics.check_creatable(topic, count, partitions, caller=request.connection.caller)
+            await self._broker.partitions.check_creatable(topic, count, partitions, request.connection.caller)
             record, topic_id = with_partitions(TopicRecord(topic, 0, ()), partitions), NO_ID
         else:
-            record = await self._topics.create(topic, count, partitions, caller=request.connection.caller)
+            record = await self._broker.partitions.create(topic, count, partitions, request.connection.caller)
             topic_id = await self._cluster.topic_ids.id_of(record)
         shown = [_setting(one) for one in self._shown_topic(record)]
         return {"topic_id": topic_id, "num_partitions": count, "replication_factor": 1, "configs": shown}
 
     async def _create_partitions(self, request: KafkaRequest) -> Response:
-        async def refuse(asked: Message) -> Message:
-            record, count = await self._visible(self._named(request, asked["name"])), asked["count"]
-            now = len(partition_shards(record))
-            if count <= now:
-                problem = f"the topic already has {now} partitions, and the number cannot be reduced"
-            else:
-                problem = (
-                    "partitions cannot be added because keys and offsets are tied to them: create another topic with "
-                    f"{count} partitions and publish to it (partitions=`{now}`)"
-                )
-            raise TopicProblem(ErrorCode.INVALID_PARTITIONS, problem)
+        return {"results": await _each_once(request, self._add_partitions)}
 
-        return {"results": await _each(request, request.body["topics"], refuse, ("name",))}
+    async def _add_partitions(self, request: KafkaRequest, asked: Message) -> Message:
+        """Adds partitions to one topic. The brokers in an explicit replica assignment are ignored."""
+        topic, count = (await self._visible(self._named(request, asked["name"]))).topic, asked["count"]
+        record = (await self._topics.read(topic)).record  # The cache may lack what another broker has just added.
+        before = record.partitions or len(partition_shards(record))
+        if count <= before:
+            problem = f"the topic already has {before} partitions, and the number cannot be reduced: request more"
+            raise TopicProblem(ErrorCode.INVALID_PARTITIONS, problem)
+        _check_count(count)
+        if asked["assignments"] is not None and len(asked["assignments"]) != count - before:
+            problem = f"the replica assignment is invalid: list the {count - before} new partitions, or omit it"
+            raise TopicProblem(ErrorCode.INVALID_REPLICA_ASSIGNMENT, problem)
+        if request.body["validate_only"]:
+            await self._broker.partitions.check_addable(record, count)
+        else:
+            await self._broker.partitions.add(record, count)
+        return {}
 
     # --- deleting ---
 
@@ -256,6 +252,21 @@ class TopicRequests:
         return record
 
 
+async def _each_once(
+    request: KafkaRequest, respond: Callable[[KafkaRequest, Message], Awaitable[Message]]
+) -> list[Message]:
+    """Like `_each` for the request's `topics`, but rejects a topic that is listed more than once."""
+    names = Counter(topic["name"] for topic in request.body["topics"])
+
+    async def respond_once(asked: Message) -> Message:
+        if names[asked["name"]] > 1:
+            problem = "the request lists the topic more than once: remove the duplicates"
+            raise TopicProblem(ErrorCode.INVALID_REQUEST, problem)
+        return await respond(request, asked)
+
+    return await _each(request, request.body["topics"], respond_once, ("name",))
+
+
 async def _each(
     request: KafkaRequest,
     asked: list[Message],
@@ -316,10 +327,14 @@ def _partition_count(asked: Message, default: int) -> int:
         )
     if count == DEFAULT:
         return default
-    if not 1 <= count <= SHARDS_MAX:
-        problem = f"a topic cannot have {count} partitions: choose 1 to {SHARDS_MAX}"
-        raise TopicProblem(ErrorCode.INVALID_PARTITIONS, problem)
+    _check_count(count)
     return int(count)
+
+
+def _check_count(count: int) -> None:
+    if not 1 <= count <= PARTITIONS_MAX:
+        problem = f"a topic cannot have {count} partitions: choose 1 to {PARTITIONS_MAX}"
+        raise TopicProblem(ErrorCode.INVALID_PARTITIONS, problem)
 
 
 def with_changes(record: TopicRecord, asked: Sequence[Message]) -> TopicRecord:

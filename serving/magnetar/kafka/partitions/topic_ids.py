@@ -1,8 +1,8 @@
 """Converts between topics and their Kafka topic ids.
 
 A topic id consists of 8 bytes that identify the cluster and the lowest id of the topic's shards. Shard ids are never
-reused, so a topic that is deleted and created again gets another id. A topic with partitions never loses a shard, and
-therefore keeps its id.
+reused, so a topic that is deleted and created again gets another id. A topic with partitions keeps its id, because it
+never loses a shard and because added partitions do not count. Their shard ids may be lower.
 """
 
 from __future__ import annotations
@@ -95,4 +95,4 @@ def has_id(record: TopicRecord, topic_id: bytes) -> bool:
 
 
 def _shard_part(record: TopicRecord) -> bytes:
-    return min(shard.shard_id for shard in record.shards).to_bytes(8, "big")
+    return min(shard.shard_id for shard in record.shards if not shard.added).to_bytes(8, "big")

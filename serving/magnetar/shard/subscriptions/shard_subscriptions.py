@@ -491,7 +491,7 @@ class SubscribedShard:
 
     async def _beginning(self, record: SubscriptionRecord) -> int:
         """Where the subscription begins in this shard."""
-        if self.log.record.parents:
+        if self.log.record.parents or self.log.record.added:
             layout = await self._topics.layout_with(self.topic, self.shard_id)
             shard = shard_of(layout, self.shard_id)
             if shard is None:

@@ -1,0 +1,115 @@
+"""Creates topics with partitions, and adds partitions to them. `partitions.py` has the rules."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import replace
+
+from magnetar.catalog.errors import operation_refused, too_many_changes, topic_not_found
+from magnetar.catalog.layout import SHARDS_MAX
+from magnetar.catalog.partitions import (
+    PARTITIONS_MAX,
+    CannotPartition,
+    Partitions,
+    missing_shards,
+    used_by_kafka,
+    with_added_shards,
+)
+from magnetar.catalog.topic_cache import CAS_ATTEMPTS, StoredTopic
+from magnetar.catalog.topics import TopicCatalog
+from magnetar.metadata.cluster.feature_level import feature_blocker
+from magnetar.metadata.cluster.ids import IdBlocks
+from magnetar.metadata.cluster.shards import shard_creation_operations
+from magnetar.metadata.model.codec import encode_topic
+from magnetar.metadata.model.keyspace import COUNTER_SHARD, Keyspace
+from magnetar.metadata.model.levels import PARTITIONS
+from magnetar.metadata.model.records import TopicRecord
+from magnetar.metadata.store import MetadataStore, Operation, Put, unchanged
+from magnetar.node.authorization import Caller
+from magnetar.node.rpc import invalid_argument
+
+TRANSACTIONS_MAX = PARTITIONS_MAX // SHARDS_MAX + CAS_ATTEMPTS
+"""The transactions that add the most partitions, and those that fail because of concurrent changes."""
+
+
+class PartitionRecords:
+    """Changes the partitions of topics in the metadata store. All methods raise RpcError or MetadataUnavailable."""
+
+    def __init__(
+        self, topics: TopicCatalog, store: MetadataStore, keyspace: Keyspace, ids: IdBlocks, now_us: Callable[[], int]
+    ) -> None:
+        self._topics = topics
+        self._store = store
+        self._keyspace = keyspace
+        self._ids = ids
+        self._now_us = now_us
+
+    async def create(self, topic: str, count: int, partitions: Partitions, caller: Caller) -> TopicRecord:
+        """Creates a topic with `count` partitions. The topic is durable on return."""
+        await self._check_count(topic, count, adds=count > SHARDS_MAX)
+        first = min(count, SHARDS_MAX)
+        return await self.complete(
+            await self._topics.create(topic, first, replace(partitions, count=count), caller=caller)
+        )
+
+    async def check_creatable(self, topic: str, count: int, partitions: Partitions, caller: Caller) -> None:
+        """Raises the errors that `create` would raise, without creating the topic."""
+        await self._check_count(topic, count, adds=count > SHARDS_MAX)
+        await self._topics.check_creatable(topic, min(count, SHARDS_MAX), partitions, caller=caller)
+
+    async def complete(self, record: TopicRecord) -> TopicRecord:
+        """Adds the shards that a new topic still lacks, and returns the topic's record."""
+        return await self.add(record, record.partitions) if missing_shards(record, record.partitions) else record
+
+    async def check_addable(self, record: TopicRecord, count: int) -> None:
+        """Raises the errors that `add` would raise, without changing the topic."""
+        await self._check_count(record.topic, count, adds=True)
+        _partitioned(record)
+
+    async def add(self, record: TopicRecord, count: int) -> TopicRecord:
+        """Gives the topic at least `count` partitions, and returns its record. The change is durable on return.
+
+        A topic without partitions first gets one for each of its shards. After an error, the call can be repeated.
+        """
+        await self.check_addable(record, count)
+        for _ in range(TRANSACTIONS_MAX):
+            stored = await self._topics.read(record.topic)
+            if stored.record.created_us != record.created_us:
+                raise topic_not_found(record.topic)  # The topic was deleted, and another topic has its name.
+            if stored.record.partitions >= count and not missing_shards(stored.record, stored.record.partitions):
+                return stored.record
+            await self._add_some(stored, max(count, stored.record.partitions))
+        raise too_many_changes("topic", record.topic)
+
+    async def _add_some(self, stored: StoredTopic, count: int) -> None:
+        """Adds as many shards as fit into one transaction, unless the topic's record has changed."""
+        before, key = _partitioned(stored.record), self._keyspace.topic(stored.record.topic)
+        shard_ids = [
+            await self._ids.next_id(COUNTER_SHARD) for _ in range(min(missing_shards(before, count), SHARDS_MAX))
+        ]
+        after, shards = with_added_shards(before, shard_ids, count, self._now_us())
+        compares = [unchanged(key, stored.mod_revision)]
+        operations: list[Operation] = [Put(key, encode_topic(after))]
+        for shard in shards:
+            more_compares, more_operations = shard_creation_operations(self._keyspace, shard)
+            compares += more_compares
+            operations += more_operations
+        result = await self._store.txn(compares, operations)
+        if result.succeeded:
+            self._topics.written(StoredTopic(after, result.revision))
+
+    async def _check_count(self, topic: str, count: int, *, adds: bool) -> None:
+        if not 1 <= count <= PARTITIONS_MAX:
+            raise invalid_argument(f"a topic must have 1 to {PARTITIONS_MAX} partitions (partitions=`{count}`)")
+        if adds and (blocker := await feature_blocker(self._store, self._keyspace, PARTITIONS)):
+            raise operation_refused(
+                f"partitions cannot be added yet, and a new topic can have at most {SHARDS_MAX}: {blocker} "
+                f"(topic=`{topic}`)"
+            )
+
+
+def _partitioned(record: TopicRecord) -> TopicRecord:
+    try:
+        return used_by_kafka(record)
+    except CannotPartition as error:
+        raise operation_refused(f"{error} (topic=`{record.topic}`)") from None

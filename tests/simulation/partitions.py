@@ -1,0 +1,117 @@
+"""An operator adds partitions to a topic while native producers publish messages with keys to it.
+
+1. A partition keeps its number, and the number of partitions never decreases.
+2. Kafka clients see only numbers of partitions that the operator has requested.
+3. Every key stays in one shard. Its confirmed messages are stored, in the order in which they were sent.
+"""
+
+from __future__ import annotations
+
+import random
+from collections import defaultdict
+from typing import Any
+
+from simulation.oracle import Oracle
+
+from magnetar.client import EARLIEST, LATEST, Message
+from magnetar.client.client import Client
+
+GROWING = "public/default/growing"
+SHARE = 0.25
+"""The share of the seeds that have this topic."""
+KEYS = 16
+ADDITIONS = 3
+LARGE_SHARE = 0.1
+"""The share of the seeds with this topic in which an addition needs several transactions."""
+
+
+class Partitioned:
+    """What the actors know about the topic."""
+
+    def __init__(self, rng: random.Random, oracle: Oracle) -> None:
+        self.totals = [rng.choice([1, 2, 3, 4])]
+        """The numbers of partitions that were requested."""
+        self.is_large = rng.random() < LARGE_SHARE
+        self.sent = 0
+        self.confirmed: set[bytes] = set()
+        self._numbered: tuple[int, ...] = ()
+        self._oracle = oracle
+
+    async def prepare(self, client: Client) -> None:
+        created = await client.admin.topics.create(GROWING, partitions=self.totals[0])
+        self._numbered = created.partitions
+
+    async def check_numbers(self, client: Client) -> int:
+        """Checks rules 1 and 2, and returns the number of partitions. A broker may describe an earlier state."""
+        found = (await client.admin.topics.describe(GROWING, open_only=True)).partitions
+        if found[: len(self._numbered)] != self._numbered[: len(found)]:
+            self._oracle.fail(f"partitions: their numbers changed: before={self._numbered} after={found}")
+        if len(found) not in self.totals:
+            self._oracle.fail(f"partitions: nobody requested {len(found)} of them: requested={self.totals}")
+        self._numbered = max(self._numbered, found, key=len)
+        return len(found)
+
+    async def check(self, client: Client) -> None:
+        await client.admin.topics.add_partitions(GROWING, total=self.totals[-1])
+        await self.check_numbers(client)
+        by_key: dict[object, list[Message]] = defaultdict(list)
+        async with client.reader(GROWING, start=EARLIEST, stop=LATEST) as reader:
+            async for message in reader:
+                by_key[message.key].append(message)
+        for key, messages in by_key.items():
+            if len(shards := {message.id.shard for message in messages}) > 1:
+                self._oracle.fail(f"key order: a key is in several partitions: key={key} shards={sorted(shards)}")
+            numbers = [int(message.payload) for message in messages if message.payload in self.confirmed]
+            if numbers != sorted(set(numbers)):
+                self._oracle.fail(f"key order: messages are stored out of order or twice: key={key} sent={numbers}")
+        if lost := self.confirmed - {message.payload for messages in by_key.values() for message in messages}:
+            self._oracle.fail(f"lost: confirmed messages of a partitioned topic are nowhere: {sorted(lost)}")
+
+
+class Publishing:
+    """Publishes numbered messages, and sometimes replaces its producer with one that starts from the new layout."""
+
+    errors: tuple[type[Exception], ...] = ()
+
+    def __init__(self, actor: Any, topic: Partitioned, name: str | None) -> None:
+        self._actor = actor
+        self._topic = topic
+        self._name = name
+
+    async def live(self, client: Client) -> None:
+        actor, topic = self._actor, self._topic
+        async with client.producer(GROWING, name=self._name) as producer:
+            while actor.take():
+                for _ in range(KEYS // 4):
+                    topic.sent += 1
+                    payload = b"%d" % topic.sent
+                    await producer.send(payload, key=f"{actor.name}-{actor.rng.randrange(KEYS)}")
+                    topic.confirmed.add(payload)
+                if actor.rng.random() < 0.1:
+                    return
+                await actor.pause()
+
+
+class Adding:
+    """Adds partitions a few times."""
+
+    errors: tuple[type[Exception], ...] = ()
+
+    def __init__(self, actor: Any, topic: Partitioned) -> None:
+        self._actor = actor
+        self._topic = topic
+
+    async def live(self, client: Client) -> None:
+        actor, topic = self._actor, self._topic
+        while actor.take():
+            await actor.pause()
+            if len(topic.totals) <= ADDITIONS and actor.rng.random() < 0.3:
+                is_large = topic.is_large and len(topic.totals) == ADDITIONS
+                topic.totals.append(topic.totals[-1] + (70 if is_large else actor.rng.randint(1, 3)))
+                await client.admin.topics.add_partitions(GROWING, total=topic.totals[-1])
+            await topic.check_numbers(client)
+
+
+def drawn(seed: int, oracle: Oracle) -> Partitioned | None:
+    rng = random.Random(f"partitions {seed}")
+    return Partitioned(rng, oracle) if rng.random() < SHARE else None
