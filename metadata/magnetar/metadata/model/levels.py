@@ -3,8 +3,9 @@
 1. Each broker and each bookie lists the features that it supports in its registration.
 2. A feature is used once all registered servers support it and the cluster has reached the feature's level. Until a new
    feature is first used, older versions can read everything that is stored, so a downgrade is safe.
-3. An operator raises the level, up to what all servers support. The level never decreases. A cluster without a stored
-   level is at the first level. A new cluster starts at the level of the version that creates it.
+3. An operator raises the level, up to what all servers support. The level never decreases. Each of the following
+   constants names a feature, and its docstring says what the cluster does once the feature is enabled. A cluster
+   without a stored level is at the first level. A new cluster starts at the level of the version that creates it.
 
 Pure: this module does no I/O.
 """
