@@ -10,6 +10,7 @@ from pathlib import Path
 import pytest
 from archive.archived_cluster import ArchivedCluster, flip, payloads
 
+from magnetar.broker.tier.verification import Verification
 from magnetar.client import OrderRefused
 from magnetar.tier.objects import decode_head
 from magnetar.tier.store import StoreUnavailable
@@ -113,6 +114,59 @@ async def test_an_interrupted_replacement_keeps_the_intact_blocks(
         assert len(cluster.archived_rows()) == len(cluster.sent)
         assert payloads(await cluster.rows()) == cluster.sent
         assert list(path.parent.iterdir()) == [path]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("is_missing", [False, True])
+async def test_an_object_that_another_verification_has_repaired_is_not_replaced(
+    cluster: ArchivedCluster, monkeypatch: pytest.MonkeyPatch, is_missing: bool
+) -> None:
+    await cluster.create(evicts=False)
+    await cluster.publish(4)
+    await cluster.admin.tier.offload("orders", wait=True)
+    flip(cluster.objects()[0], -1)
+    if is_missing:
+        cluster.objects()[0].unlink()
+    handle = Verification._handle_damage
+
+    async def overtaken(*arguments: object) -> None:
+        await handle(*arguments)  # The other verification has found the same damage, and is faster.
+        await cluster.admin.topics.policy("orders", local_retention=0)
+        await cluster.evict()
+        await handle(*arguments)
+
+    monkeypatch.setattr(Verification, "_handle_damage", overtaken)
+    with suppress(OrderRefused):
+        await cluster.admin.tier.verify("orders", accept_loss=True)
+    assert payloads(cluster.archived_rows()) == cluster.sent
+    assert not list(cluster.tier.rglob("*.new"))
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("is_damaged", [False, True])
+async def test_the_loss_of_a_ledger_is_accepted_only_if_the_archive_has_no_intact_copy(
+    cluster: ArchivedCluster, is_damaged: bool
+) -> None:
+    await cluster.create(evicts=False)
+    await cluster.publish(4)
+    await cluster.admin.tier.offload("orders", wait=True)
+    [record] = await cluster.records()
+    for name in list(cluster.bookies):
+        await cluster.lose_disk(name)
+    await eventually(lambda: all(len(one.registered()) == 3 for one in cluster._directories))
+    ledger = record.segments[0].ledger_id
+    if is_damaged:
+        flip(cluster.objects()[-1], -1)
+        assert (await cluster.admin.ledgers.recover(ledger, accept_loss=True)).lost_messages == 20
+    else:
+        with pytest.raises(OrderRefused, match="--local-retention 0"):
+            await cluster.admin.ledgers.recover(ledger, accept_loss=True)
+        [shard] = cluster.broker.served
+        shard.log._appender._last_time_known = False  # A new owner does not know the time of the last message.
+        await cluster.admin.topics.policy("orders", local_retention=0)
+        await cluster.evict()
+        assert payloads(await cluster.rows()) == cluster.sent
+    await cluster.kill(cluster.broker)  # A clean stop would wait for the open ledgers, which were lost too.
 
 
 async def test_an_empty_mount_point_is_not_accepted_as_a_loss(archived: ArchivedCluster) -> None:

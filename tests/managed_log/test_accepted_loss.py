@@ -291,7 +291,7 @@ async def test_nothing_is_replaced_in_a_ledger_whose_bookies_change_meanwhile(
 
     monkeypatch.setattr(Connection, "read", read)
     await raise_level(cluster.store, cluster.keyspace, NEWEST_LEVEL)
-    admin = LossAdmin(cluster.store, cluster.keyspace, cluster.directory, cast(Any, None), cast(Any, None))
+    admin = LossAdmin(cluster.store, cluster.keyspace, cluster.directory, *[cast(Any, None)] * 3)
     request = pb.RecoverLedgerRequest(ledger_id=closed.ledger_id, accept_loss=True)
     with pytest.raises(RpcError, match="bookies changed during the request; try again"):
         await admin.recover(request.SerializeToString(), cast(Any, None))
@@ -337,7 +337,7 @@ async def test_nothing_is_given_up_while_a_bookie_is_down_that_no_record_names(f
         await cluster.lose_disk(name)
     await until(lambda: {one.bookie_id for one in cluster.directory.registered()} == closed.bookies())
     await raise_level(cluster.store, cluster.keyspace, NEWEST_LEVEL)
-    admin = LossAdmin(cluster.store, cluster.keyspace, cluster.directory, cast(Any, None), cast(Any, None))
+    admin = LossAdmin(cluster.store, cluster.keyspace, cluster.directory, *[cast(Any, None)] * 3)
     request = pb.RecoverLedgerRequest(ledger_id=closed.ledger_id, accept_loss=True)
     with pytest.raises(RpcError, match=f"{fourth} may have the entries but does not respond"):
         await admin.recover(request.SerializeToString(), cast(Any, None))

@@ -200,3 +200,14 @@ class ShardObjects:
         except DamagedObject as error:
             return str(error)
         return ""
+
+    async def has_intact(self, first: int, offset: int, end_offset: int) -> bool:
+        """Returns whether the objects from number `first` on hold all of these offsets without damage."""
+        header = await self.last_where(first, lambda one: one.first_offset <= offset)
+        for number in self.between(first if header is None else header.number):
+            head = await self.head(number)
+            if head is None or head.header.first_offset > offset or await self.damage(head):
+                return False
+            if (offset := head.header.end_offset) >= end_offset:
+                return True
+        return False

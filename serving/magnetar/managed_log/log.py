@@ -321,7 +321,9 @@ class ManagedLog:
 
     async def find_last_time(self) -> int:
         try:
-            found_us = await self._reads.last_time_us()
+            # The record has the time of the last archived message, so this works even if the bookies have lost it.
+            is_archived = self.record.archived_below >= self.end_offset
+            found_us = 0 if is_archived else await self._reads.last_time_us()
         except OffsetTrimmed:
             # The last message was trimmed meanwhile. The trim has stored the message's publish time in the shard
             # record.

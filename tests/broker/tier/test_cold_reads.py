@@ -10,6 +10,7 @@ import pytest
 from magnetar.client import EARLIEST, LATEST, ArchiveDamaged
 from magnetar.kafka.protocol.errors import ErrorCode
 from magnetar.managed_log.segments.cache import ReadCache
+from magnetar.placement.served_shards import CLOSE_S
 from magnetar.shard.dispatch import dispatcher_task
 from testing.broker_world import TOPIC, eventually
 from testing.kafka_log import partition_at
@@ -110,6 +111,22 @@ async def test_a_frozen_store_delays_neither_a_takeover_nor_other_subscriptions(
     log = await tiered.log()
     await eventually(lambda: log.start_offset == 2)
     assert await waiting == tiered.sent[3]
+
+
+async def test_an_upload_that_hangs_delays_neither_a_split_nor_a_clean_stop(tiered):
+    await tiered.publish()
+    await tiered.evicted()
+    tiered.bucket.on_created = lambda name: tiered.bucket.running.clear()
+    await tiered.publish()
+    await eventually(lambda: not tiered.bucket.running.is_set())
+    async with asyncio.timeout(CLOSE_S - 1):
+        await tiered.client.admin.topics.split(TOPIC)
+        await tiered.publish()
+        await tiered.new_broker()
+        await tiered.publish()
+    tiered.bucket.on_created = lambda name: None
+    tiered.bucket.running.set()
+    assert sorted(await tiered.read()) == sorted(tiered.sent)
 
 
 @pytest.mark.parametrize("is_split", [False, True])

@@ -13,6 +13,7 @@ from magnetar.ledger.quorum import is_recoverable
 from magnetar.ledger.transport.bookie_rpc import Bookies
 from magnetar.managed_log.errors import LogError
 from magnetar.managed_log.losses import lost_offsets, substitutes
+from magnetar.managed_log.tier_access import TierAccess
 from magnetar.metadata.cluster.cluster_records import ClusterRecords, segments
 from magnetar.metadata.cluster.feature_level import feature_blocker
 from magnetar.metadata.cluster.linearizable import compare_with_present
@@ -23,6 +24,9 @@ from magnetar.metadata.store import MetadataStore, unchanged
 from magnetar.metadata.txns.copies import StoredLedger
 from magnetar.node.rpc import Context, RpcError, UnaryHandler, parse
 from magnetar.placement.idle_shards import IdleShards
+from magnetar.tier.names import TopicFolder
+from magnetar.tier.store import StoreError
+from magnetar.tier.survey import ShardObjects
 from magnetar.v1 import admin_pb2 as pb
 from magnetar.v1 import common_pb2
 from magnetar.wire import envelope
@@ -37,6 +41,7 @@ class LossAdmin:
         bookies: Bookies,
         owners: ShardOwners,
         idle_shards: IdleShards,
+        tier: TierAccess,
     ) -> None:
         self._store = store
         self._keyspace = keyspace
@@ -44,6 +49,7 @@ class LossAdmin:
         self._bookies = bookies
         self._owners = owners
         self._idle_shards = idle_shards
+        self._tier = tier
 
     def methods(self) -> Mapping[str, UnaryHandler]:
         return {"RecoverLedger": self.recover}
@@ -57,9 +63,10 @@ class LossAdmin:
                 _check_responded(response)
                 if blocker := await feature_blocker(self._store, self._keyspace, LOSSES):
                     raise _refused(blocker)
+                await self._check_not_archived(record)
                 await self._accept(record)
                 response.state = (await self._state(record.ledger_id)).value  # type: ignore[assignment]  # same numbers
-        except (RecoveryUndecided, LogError, LedgerError) as error:
+        except (RecoveryUndecided, LogError, LedgerError, StoreError) as error:
             raise _refused(f"no entries were discarded: {error}") from None
         return response.SerializeToString()
 
@@ -140,6 +147,26 @@ class LossAdmin:
         metadata = await self._records.shard(record.shard_id)
         chain = [] if metadata is None else await segments(metadata)
         return next((segment for segment in chain if segment.ledger_id == record.ledger_id), None)
+
+    async def _check_not_archived(self, ledger: LedgerRecord) -> None:
+        """Raises RpcError if the archive has an intact copy of the ledger's segment, or StoreError if that is unknown.
+
+        Reads prefer the bookies, so consumers would skip the substitutes instead of reading that copy.
+        """
+        metadata, segment = await self._records.shard(ledger.shard_id), await self._segment(ledger)
+        if metadata is None or segment is None or not segment.messages:
+            return
+        record = metadata.record
+        if not record.archive or segment.end_offset > record.archive.end_offset:
+            return
+        folder = TopicFolder((await self._tier.confirm())[0].store_id, record.topic, record.archive.topic_created_us)
+        await self._tier.check_identity()
+        shard = await ShardObjects.listed(self._tier, folder, record.shard_id)
+        if await shard.has_intact(record.archive.first, segment.first_offset, segment.end_offset):
+            raise _refused(
+                "no message is lost, because the archive has a copy of this ledger: evict the ledger with "
+                f"`magnetar topics policy {record.topic} --local-retention 0`, then set the former value again"
+            )
 
     async def _accept(self, record: LedgerRecord) -> None:
         if record.state is not LedgerState.CLOSED:

@@ -104,23 +104,27 @@ class Verification:
         if not self.replaces:
             return
         if copy is not None:
-            await self._replace(shard, copy.builder)
+            await self._replace(shard, copy.builder, found)
             return
         try:
             async for builder in self._rebuilt(current, span, *_surroundings(walked, found)):
-                if isinstance(found, Gap) and await shard.head(builder.header.number) is not None:
-                    raise operation_refused("an object was put back during the verification: verify the topic again")
-                await self._replace(shard, builder)
+                await self._replace(shard, builder, found)
         except ReadError as error:
             raise operation_refused(
                 f"the copy on the bookies cannot be read: see `magnetar cluster health`: {error}"
             ) from None
 
-    async def _replace(self, shard: ShardObjects, builder: ObjectBuilder) -> None:
+    async def _replace(self, shard: ShardObjects, builder: ObjectBuilder, found: ObjectHead | Gap) -> None:
         store, name = self.tier.access, shard.name(builder.header.number)
         data = await asyncio.to_thread(builder.encode)
         await ensure_writable(store, self.rng)
         await self._create(name + STAGED_SUFFIX, data)
+        # An operator or another verification may have repaired the object. If its segment has been evicted since then,
+        # this replacement marks messages as lost that the object now holds.
+        head = await shard.head(builder.header.number)
+        if head is not None and (head != found or not await shard.damage(head)):
+            await store.delete(name + STAGED_SUFFIX)
+            raise operation_refused("an object was replaced during the verification: verify the topic again")
         await self._install(name, data)
 
     async def _finish_staged(self, shard: ShardObjects, first: int) -> None:
