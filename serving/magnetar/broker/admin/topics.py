@@ -130,7 +130,8 @@ class TopicAdmin:
             page, more = await self._topics.page(prefix, after, read)
             names = [name for name in page if context.allows(Rule.DESCRIBE, Resource(name))]
             after = page[-1] if page else after
-            read = PAGE_MAX  # Use full pages, so that hidden topics do not cost one read each.
+            # Read full pages from now on. Otherwise each topic that the caller may not see could cost a separate read.
+            read = PAGE_MAX
         return pb.ListTopicsResponse(topics=names[:size], more=more or len(names) > size).SerializeToString()
 
     async def describe(self, data: bytes, _context: Context) -> bytes:
@@ -142,7 +143,8 @@ class TopicAdmin:
             described = await self._description(record, open_only=request.open_only)
             if not _was_resharded(record, described):
                 break
-            epoch = record.layout_epoch + 1  # The cache may not have the reshard yet.
+            # Ask for a newer layout, because the cached record may predate the split or merge.
+            epoch = record.layout_epoch + 1
         else:
             # If the record is still current, no reshard caused the mismatch, and a retry would not help.
             if not await self._topics.is_current(record):
@@ -150,7 +152,10 @@ class TopicAdmin:
         return pb.DescribeTopicResponse(topic=described).SerializeToString()
 
     async def delete(self, data: bytes, _context: Context) -> bytes:
-        """Counts the topic's contents and deletes it. If the topic is hidden, the counts come from records."""
+        """Counts the topic's contents and deletes it.
+
+        If the topic is being deleted or restored, the counts come from its metadata records.
+        """
         request = parse(pb.DeleteTopicRequest, data)
         topic = topic_name(request.topic)
         if (stored := await self._topics.find(topic)) is not None and stored.record.is_hidden:
@@ -206,13 +211,14 @@ def _was_resharded(record: TopicRecord, described: pb.TopicDescription) -> bool:
     The description then lacks the new shards.
     """
     open_before = {shard.shard_id for shard in record.shards if shard.state is ShardState.OPEN}
-    # Look for the shards that are still unsealed, because a newly sealed shard may already have been deleted.
+    # Check which shards are still unsealed rather than which are sealed, because a newly sealed shard may already have
+    # been deleted.
     unsealed = {shard.shard_id for shard in described.shards if shard.state != metadata_pb2.SHARD_STATE_SEALED}
     return not open_before <= unsealed
 
 
 def _planned(topic: str, shards: int) -> pb.TopicDescription:
-    """What a dry run shows: the shards have no ids yet."""
+    """Returns the description of a new topic for a dry run, in which the shards have no ids yet."""
     described = [
         pb.ShardDescription(first_slot=first, last_slot=last, state=metadata_pb2.SHARD_STATE_OPEN)
         for first, last in even_ranges(min(shards, SHARDS_MAX))

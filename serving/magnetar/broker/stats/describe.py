@@ -25,7 +25,7 @@ async def describe_shard(metadata: ShardMetadata, served: ServedShard | None) ->
     """Describes a shard. Pass `served` if this broker serves it, since only its log knows the open segment's end."""
     record = metadata.record
     if served is not None and served.log.record.epoch != record.epoch:
-        served = None  # Another broker has taken over, and this one has not noticed it yet.
+        served = None  # Another broker has taken over the shard, and this broker has not noticed yet.
     chain = await segments(metadata)
     closed = await metadata.closed_ledgers(segment.ledger_id for segment in chain)
     ledgers = {**closed, **metadata.ledgers}
@@ -131,7 +131,7 @@ async def oldest_age_s(subscription: str, shard: ServedShard, now_us: int) -> fl
 async def _age_s(shard_log: ManagedLog, first: Callable[[], int], now_us: int) -> float:
     """Returns the age of the first message at or after the offset `first()`, or 0 at the end of the log."""
     while (oldest := max(first(), shard_log.start_offset)) < shard_log.end_offset:
-        with suppress(OffsetTrimmed):  # If it was trimmed meanwhile, another message is now the oldest.
+        with suppress(OffsetTrimmed):  # If the message was trimmed meanwhile, another message is now the oldest.
             return max(0.0, (now_us - await _publish_time_us(shard_log, oldest)) / 1e6)
     return 0.0
 

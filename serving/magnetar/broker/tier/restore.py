@@ -25,7 +25,10 @@ from magnetar.metadata.model.records import (
 from magnetar.wire.slots import SLOTS
 
 KEEP_EVERYTHING = RetentionPolicy(retention_us=TIME_MAX_US, retention_bytes=0, ttl_us=0, quota_bytes=0)
-"""Messages keep their publish times, so the original or an inherited retention could delete them at once."""
+"""The retention policy of a restored topic.
+
+Restored messages keep their old publish times, so the original policy or an inherited one could delete them at once.
+"""
 
 
 def is_valid_layout(topic: TopicRecord) -> bool:
@@ -47,7 +50,7 @@ def is_valid_layout(topic: TopicRecord) -> bool:
 def restoring_topic(
     old: TopicRecord, effective: Policy, name: str, shard_ids: Sequence[int], now_us: int, source: str
 ) -> TopicRecord:
-    """Returns the hidden record of the new topic, whose shards are in the same order as in `old`.
+    """Returns the new topic's record, which is marked as restoring. Its shards are in the same order as in `old`.
 
     The placement policy is not kept, because this cluster may have fewer bookies or racks.
     """
@@ -73,7 +76,11 @@ def restoring_topic(
 def restored_shard(
     topic: TopicRecord, shard: LayoutShard, finished: Mapping[int, ShardRecord], archive: Archive = NO_ARCHIVE
 ) -> ShardRecord:
-    """Returns the record of a shard whose log continues after its archive or, without objects, after its parents."""
+    """Returns the record of a restored shard.
+
+    The shard's log continues after its last archived message. If the shard has no objects, the log continues after the
+    last offset of its parents.
+    """
     parents = [] if archive else [finished[parent] for parent in shard.parents if parent in finished]
     return ShardRecord(
         shard.shard_id,

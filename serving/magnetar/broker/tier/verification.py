@@ -66,7 +66,8 @@ class Verification:
             return
         self.report.objects_total = sum(record.archive.next - record.archive.first for record in archived)
         folder = TopicFolder((await store.confirm())[0].store_id, topic.topic, topic.created_us)
-        await store.read(cluster_name(folder.store_id), 0, 1)  # In an unmounted folder, all objects would seem lost.
+        # Check that the store is reachable. If it is a folder that is not mounted, all objects would appear to be lost.
+        await store.read(cluster_name(folder.store_id), 0, 1)
         await self._check_description(folder, archived[0])
         for record in archived:
             if self.replaces:
@@ -160,14 +161,17 @@ class Verification:
 
     async def _create(self, name: str, data: bytes) -> None:
         store = self.tier.access
-        await store.create(name, data)  # This does not wait for other uploads, so an object is missing only briefly.
+        await store.create(name, data)  # Bypass the upload queue, so that the deleted object is missing only briefly.
         if await store.read(name) != data:
             raise StoreUnavailable(f"the store did not keep the replacement (object=`{name}`)")
 
     async def _rebuilt(
         self, shard: ShardMetadata, span: Span, time_us: int, byte_range: range
     ) -> AsyncIterator[ObjectBuilder]:
-        """Yields placeholders for the evicted offsets of the span, and then copies of the offsets on the bookies."""
+        """Yields replacements for the span's objects.
+
+        Offsets that are no longer on the bookies are marked as lost. The remaining offsets are copied from the bookies.
+        """
         record, parts = shard.record, list[_Part]()
         like = ArchiveHeader(topic=record.topic, shard_id=record.shard_id, log_start=record.log_start)
         like.first_slot, like.last_slot = record.first_slot, record.last_slot
@@ -194,7 +198,9 @@ class Verification:
             yield builder
 
     async def _parts(self, shard: ShardMetadata, segment: Segment, span: Span) -> list[_Part]:
-        """Cuts the segment's share of the span where the upload cut it, so that the number of objects is the same."""
+        """Divides the segment's part of the span at the same offsets as the original upload, to get the same number of
+        objects.
+        """
         if (ledger := await shard.closed_ledger(segment.ledger_id)) is None:
             return []
         size_bytes = part_bytes(segment.bytes, self.tier.access.settings.part_bytes)
@@ -226,7 +232,7 @@ class Verification:
 
 
 def _surroundings(record: ShardRecord, found: ObjectHead | Gap) -> tuple[int, range]:
-    """Returns the publish time at which damaged objects begin, and their range of the archive's payload bytes."""
+    """Returns the first publish time of the damaged objects, and their range within the archive's payload bytes."""
     if isinstance(found, ObjectHead):
         header = found.header
         return header.first_time_us, range(header.bytes_before, header.bytes_before + header.payload_bytes)

@@ -64,11 +64,12 @@ class Resolver:
         self._brokers = brokers
         self._by_topic: defaultdict[str, dict[asyncio.Event, None]] = defaultdict(dict)
         self._watched: dict[str, TopicRecord] = {}
-        """The newest record of each watched topic, shared by its watches. An entry per watch and shard would take
-        gigabytes for thousands of clients of a topic with hundreds of shards.
+        """The newest record of each watched topic, shared by all watches of the topic.
+
+        A copy for each watch would take gigabytes if thousands of clients watched a topic with hundreds of shards.
         """
         self._topic_of: dict[int, str] = {}
-        """The topics of the shards in these records."""
+        """The topic of each shard that is listed in `_watched`."""
         self._watches = 0
         self._shared: dict[tuple[str, AddressFor], tuple[int, float, bytes]] = {}
         """Maps a topic and the caller's port to the layout epoch, the expiry time and the encoded layout."""
@@ -165,7 +166,7 @@ class Resolver:
                 changed.set()
 
     def _some_brokers(self, context: Context) -> list[str]:
-        """Brokers that this caller can reach."""
+        """Returns the addresses of some brokers that this caller can reach."""
         return sorted(filter(None, map(context.address_for, self._brokers())))[:BROKERS_SENT_MAX]
 
     async def _send_new(self, record: TopicRecord, stream: ServerStream, sent: int) -> int:

@@ -1,7 +1,7 @@
 """Handles the discovery requests of Kafka clients: the supported APIs, the brokers, and each partition's leader.
 
-A broker is listed only if Kafka clients can reach it. A partition whose owner they cannot reach is reported as having
-no leader, and clients retry.
+A broker is listed only if Kafka clients can reach it. If clients cannot reach the broker that owns a partition, the
+partition is reported as having no leader, and clients retry.
 """
 
 from __future__ import annotations
@@ -136,7 +136,8 @@ class MetadataHandler:
             for broker in self._broker.view.brokers()
             if broker.kafka_address
         }
-        if self._broker.settings.id not in found:  # This broker lost its session, but clients still reach it.
+        # This broker is not registered because its session has expired, but clients can still reach it.
+        if self._broker.settings.id not in found:
             found[self._broker.settings.id] = _node(self._node, local, local)
         return found
 

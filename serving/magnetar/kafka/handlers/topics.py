@@ -170,7 +170,7 @@ class TopicRequests:
         if kind == TOPIC_RESOURCE:
             return self._shown_topic(await self._visible(self._named(request, name)))
         if kind == GROUP_RESOURCE:
-            return []  # The members of a group supply their own settings.
+            return []  # The broker has no group settings, because members send theirs when they join.
         if kind != BROKER_RESOURCE:
             raise TopicProblem(
                 ErrorCode.INVALID_REQUEST, "only topics and brokers have settings: request one of those resource types"
@@ -219,8 +219,8 @@ class TopicRequests:
     async def _has_store(self, settings: Mapping[str, str], changed: Collection[str]) -> bool:
         """Returns whether the changed settings for tiered storage take effect, and sets up the default store if needed.
 
-        Without an object store, these settings are accepted and have no effect. Rejecting them would break programs
-        that set them whether or not the cluster has tiered storage.
+        Without an object store, these settings are accepted and have no effect. They are not rejected, because some
+        programs always set them, even in a cluster without tiered storage.
         """
         if TIERING_SETTINGS.isdisjoint(changed):
             return False

@@ -1,7 +1,8 @@
 """Tracks what each namespace and each principal uses on this broker. Native and Kafka clients share these accounts.
 
-A protocol handler calls `Accounts.connect` before it lets a client publish or consume. That call enforces the
-connection limits and returns a `Throttle` with the meters to charge:
+A principal is the identity behind a client's token. A protocol handler calls `Accounts.connect` before it lets a client
+publish or consume. That call enforces the connection limits and returns a `Throttle` with the rate limits that apply to
+the client:
 
 - A published batch is stored at once, and its producer then waits (`held_responses.py`). A rate limit never rejects or
   queues a batch, so it cannot lose or reorder messages.
@@ -26,14 +27,14 @@ RETRY_AFTER_MS = 250
 IDLE_S = 600.0
 """How long an account with limits outlives its last connection, so that Prometheus can collect its metrics."""
 DEBT_S_MAX = 60.0
-"""The limit on the token debt of a client whose waits are cut short to keep it from timing out."""
+"""The most seconds' worth of tokens that a client may owe if its waits are shortened to keep it from timing out."""
 
 
 class Account:
     """The limits and the usage of one namespace or principal.
 
     Attributes:
-        connections: The number of open throttles of each connection, by the client's address.
+        connections: The number of `Throttle` objects that each connection has, keyed by the client's address.
     """
 
     def __init__(self, scope: Scope, now_s: float) -> None:
@@ -153,7 +154,7 @@ class Accounts:
         return debt_s if debt_s >= ROUNDING_S else 0.0
 
     def measure(self, interval_s: float) -> None:
-        """Updates the demands and the metrics after an interval, and forgets idle accounts."""
+        """Updates the measured demand for each rate and the metrics after an interval, and forgets idle accounts."""
         now_s = self._now_s()
         for scope, account in list(self.limited.items()):
             account.advance(now_s)

@@ -1,9 +1,9 @@
 """Token buckets that serve their clients in order.
 
 A bucket has two counters that only grow: the tokens that were charged, and the tokens that were earned as time passed.
-A charge always succeeds, and its client waits until the bucket has earned everything up to and including that charge.
-A large batch therefore waits in proportion to its size, and later, smaller batches cannot keep it waiting. A new rate
-also applies to clients that are waiting.
+A charge always succeeds, and its client waits until the bucket has earned everything up to and including that charge. A
+large batch therefore waits in proportion to its size, and smaller batches that arrive later cannot overtake it. A new
+rate also applies to clients that are waiting.
 
 Pure: this module does no I/O.
 """
@@ -51,14 +51,17 @@ class Bucket:
         self.earned = min(self.earned + tokens, self.charged + self.burst)
 
     def charge(self, tokens: float, debt_s_max: float) -> float:
-        """Charges the tokens, except those that would raise the debt above `debt_s_max`. Returns the new total."""
+        """Charges the tokens, and returns the new total of charged tokens.
+
+        Tokens are waived if earning back the debt would otherwise take longer than `debt_s_max`.
+        """
         if self.limit:
             self.charged += min(tokens, max(self.earned + debt_s_max * self.rate - self.charged, 0.0))
             self._had_debt |= self.charged > self.earned
         return self.charged
 
     def wait_s(self, total: float) -> float:
-        """Returns the time until the bucket has earned this total."""
+        """Returns the time until the total of earned tokens reaches the given total."""
         return max(total - self.earned, 0.0) / self.rate if self.limit else 0.0
 
     def measure(self, interval_s: float) -> None:
@@ -107,8 +110,9 @@ class Charge:
     """Messages and bytes that were charged to several meters. The slowest meter determines the wait.
 
     Args:
-        debt_s_max: The limit on the debt that this charge may cause. It is needed for clients that cannot be made to
-            wait indefinitely, whose debt could otherwise grow without end and block all other clients of the meter.
+        debt_s_max: The most debt that this charge may cause, measured in the seconds needed to earn it back. It is
+            needed for clients that cannot be made to wait indefinitely, whose debt could otherwise grow without end and
+            block all other clients of the meter.
     """
 
     __slots__ = ("_totals",)
@@ -146,7 +150,7 @@ class Charge:
 def broker_share(limit: float, other_demands: Iterable[float]) -> float:
     """Returns the part of a limit that this broker may use, given the demands on the other brokers.
 
-    Brokers that need less than an equal share get what they need, and the others divide the rest equally.
+    Brokers that need less than an equal share get what they need, and the remaining brokers divide the rest equally.
     """
     demands = sorted(other_demands, reverse=True)
     while demands and demands[-1] < limit / (len(demands) + 1):

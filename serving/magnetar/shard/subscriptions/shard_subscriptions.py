@@ -1,4 +1,5 @@
-"""The subscriptions of a shard that this broker serves. Their cursors follow the topic's subscription records.
+"""The subscriptions of a shard that this broker serves. Their cursors are kept in sync with the subscription records in
+the metadata store.
 
 1. Every subscription of the topic has a cursor in the shard. The cursor is created at the subscription's start
    position, and moved by a seek of the whole subscription, which increments `seeks` in the record.
@@ -53,13 +54,17 @@ RECONNECT_GRACE_S = 1.0
 """How long a shard's queues wait for the former owner's consumers after this broker opens the shard."""
 
 UNUSED_AFTER_S = 60.0
-"""For this long after a shard is opened, no subscription counts as unused, unless the shard was idle before. The
-cluster may have been down for days, or this broker's clock may be ahead, while clients are still reconnecting.
+"""How long after a shard is opened its subscriptions are protected from expiry.
+
+Clients need this time to reconnect. Until they do, a subscription can look unused because the cluster was down for days
+or this broker's clock is ahead. The protection does not apply to a shard that was only closed because it was idle.
 """
 
 LATEST_BEFORE_S = 10.0
-"""A subscription that starts at the latest message never skips a message published this long or longer after the
-subscription was created, no matter how late the shard's owner learns of the subscription.
+"""Limits how many messages a subscription that starts at the latest message can miss.
+
+The shard's owner may learn of a new subscription late. Even then, the subscription receives every message that was
+published at least this long after it was created.
 """
 
 LOOKUPS_MAX = 4
@@ -101,8 +106,9 @@ class SubscribedShard:
         self._has_session = has_session
         self._former_cursors = set(shard_log.cursors)
         self._expected: Consumers | None = None
-        # Held while a record is read and its cursor created. Otherwise a deletion in between would leave a cursor
-        # without a subscription, and a creation in between would look like a deletion.
+        # Held while a subscription's record is read and its cursor is created or dropped. Without the lock, a
+        # subscription that is deleted between the two steps would keep a cursor, and a subscription that is created
+        # between them would lose its cursor.
         self._subscription_changes = asyncio.Lock()
         # Held during a cursor seek and while a `Drained` record is written. Otherwise a seek could rewind a cursor
         # whose record says that nothing is left. Always acquired after `_subscription_changes`.
@@ -151,8 +157,9 @@ class SubscribedShard:
         async with self._subscription_changes:
             known = self.subscriptions.get(name)
             if known is not None and known.type is kind:
-                # Another consumer opened the subscription during the wait. Return without awaiting, so that all waiting
-                # consumers attach before one of them is sent messages that another still holds.
+                # Another consumer opened the subscription during the wait. Return without awaiting, so that all
+                # consumers that waited for the lock attach before delivery starts. Otherwise one consumer could be sent
+                # messages that another consumer still holds from the shard's former owner.
                 return known
             began_us = self._now_us()
             record = await self._open_record(name, kind, start if create else None, former)
@@ -190,7 +197,8 @@ class SubscribedShard:
         Nothing is trimmed until this has been done.
 
         Args:
-            revision: The revision up to which the watch may not have reported changes.
+            revision: The minimum revision at which to list the subscriptions. The watch may have missed changes up to
+                this revision.
         """
         async with self._subscription_changes:
             # The listing must not be stale. A subscription that it missed would get no cursor, and its messages could
@@ -243,8 +251,9 @@ class SubscribedShard:
         if asyncio.get_running_loop().time() >= self.grace_ends_at + wait_s:
             with_consumers = [name for name, subscription in self.subscriptions.items() if subscription.consumers]
             now_us = self.log.age_time_us()
-            # Without a trusted time, use cannot be recorded. Treating expiry as off clears the stale timestamps
-            # instead.
+            # If the broker does not trust its clock, `now_us` is 0 and the use of subscriptions cannot be recorded.
+            # Expiry is then treated as off, which clears the timestamps of used subscriptions so that they do not
+            # become stale.
             await self._unused.check(with_consumers, self.log.keeping.expire_subscriptions_us if now_us else 0, now_us)
 
     def _note_consumed(self, subscriptions: Iterable[str]) -> None:
@@ -317,7 +326,10 @@ class SubscribedShard:
         return await self.log.offset_at(start.time_us)
 
     async def check_end(self) -> None:
-        """Call before reporting the end of the log as the latest position. Raises the errors of `confirm_owner`."""
+        """Confirms the shard's ownership before the caller reports the end of the log as the latest position.
+
+        A new owner may have appended more messages. Raises the same errors as `confirm_owner`.
+        """
         if not self.is_sealed:  # The end of a sealed shard is final.
             await self.confirm_owner()
 
@@ -332,7 +344,8 @@ class SubscribedShard:
         """
         if await self.log.ask_ownership() is LedgerOwnership.MINE:
             return
-        if self._has_session():  # Without a session, the store is not responding and the caller would block.
+        # If this broker has no session, the metadata store is not responding, and asking it would block the caller.
+        if self._has_session():
             with suppress(MetadataError):
                 await self.check_owned()
                 return
@@ -404,18 +417,20 @@ class SubscribedShard:
         """Performs a consumer's seek.
 
         To move the whole subscription, the consumer sends the seek to every shard with the same mark (a unique request
-        ID).
+        ID). There are two ways to apply such a seek:
 
-        In a topic that was never resharded, each shard moves its cursor independently, without the metadata store.
-        In a resharded topic, the seek is written to the subscription's record, and every shard applies that record,
-        including shards that the consumer does not know about. If the first reshard happens during the seek, a shard
-        may move independently and then move again when its owner learns of the reshard. Apart from that case, all
-        shards must use the same method. A shard that moved independently would later follow the record written by the
-        other shards, and skip the messages published after the seek.
+        If the topic was never resharded, each shard moves its cursor independently, without the metadata store.
+        Otherwise, the seek is written to the subscription's record, and every shard applies that record, including
+        shards that the consumer does not know about.
 
-        A seek of this shard alone first applies the current record. A seek of the whole subscription returns without
-        waiting for sealed shards, so this shard may not have applied it yet. Applying it afterwards would undo this
+        All shards must choose the same way. If one shard moved independently while the other shards wrote the record,
+        that shard would later apply the record too. It would then move a second time, and could skip messages that were
+        published after the seek. This second move is accepted only if the topic's first reshard happens during the
         seek.
+
+        A seek of this shard alone first applies any subscription-wide seek in the current record. This shard may not
+        have applied that seek yet, because a subscription-wide seek returns without waiting for sealed shards. If it
+        were applied later, it would undo this seek.
 
         Raises:
             RpcError: NOT_OWNER, SUBSCRIPTION_NOT_FOUND or UNAVAILABLE.
@@ -490,7 +505,7 @@ class SubscribedShard:
         return moved
 
     async def _beginning(self, record: SubscriptionRecord) -> int:
-        """Where the subscription begins in this shard."""
+        """Returns the position at which the subscription begins in this shard."""
         if self.log.record.parents or self.log.record.added:
             layout = await self._topics.layout_with(self.topic, self.shard_id)
             shard = shard_of(layout, self.shard_id)
@@ -577,7 +592,7 @@ class SubscribedShard:
     async def _was_resharded(self) -> bool:
         """Returns whether the topic has ever been resharded, as far as this broker knows.
 
-        The topic's record is in memory, except after a gap in the watch.
+        This rarely needs the metadata store, because the topic's record is cached unless the watch has missed changes.
         """
         is_known = self.is_sealed or bool(self.log.record.parents)
         return is_known or (await self._topics.get(self.topic)).layout_epoch > 1
@@ -632,8 +647,9 @@ class SubscribedShard:
             consumer: The consumer that should become active, or "" for no preference.
         """
         async with self._subscription_changes:
-            # A stale read usually does no harm: the descendant asks again, and the watch reports each change. But it
-            # must not resume trimming while the subscription's start is being looked up in the archive.
+            # A stale read usually does no harm, because the descendant asks again and the watch reports each change.
+            # The exception is a subscription whose start is being looked up in the object store. Trimming is suspended
+            # during that lookup, and applying a stale record could resume it.
             record = await self._topics.subscriptions.get(self.topic, name)
             is_cold = name in self.log.awaited_cursors or (record and self._cold_start_us(record) is not None)
             if not is_cold:
@@ -650,7 +666,7 @@ class SubscribedShard:
         return AncestorState(subscription.active_consumer, backlog)
 
     def expect_consumers(self, consumers: Consumers) -> None:
-        """Sets the former owner's consumers.
+        """Records which consumers were attached to the shard on its former owner.
 
         Each subscription waits for its own consumers until RECONNECT_GRACE_S after the shard was opened.
         """
