@@ -10,7 +10,7 @@ from magnetar.metadata.cluster.linearizable import compare_with_present
 from magnetar.metadata.model.codec import decode_topic
 from magnetar.metadata.model.keyspace import Keyspace
 from magnetar.metadata.model.records import TopicRecord
-from magnetar.metadata.store import Compare, MetadataStore, unchanged
+from magnetar.metadata.store import Compare, MetadataStore, absent, unchanged
 
 CACHED_TOPICS_MAX = 100_000
 
@@ -97,6 +97,10 @@ class TopicCache:
     async def is_current(self, stored: StoredTopic) -> bool:
         """Returns whether the topic still has this record. Unlike a read, the result is never stale."""
         return (await compare_with_present(self._store, self._keyspace, self.is_unchanged(stored))).succeeded
+
+    async def is_absent(self, topic: str) -> bool:
+        """Returns whether the topic has no record. Unlike a read, the result is never stale."""
+        return (await compare_with_present(self._store, self._keyspace, absent(self._keyspace.topic(topic)))).succeeded
 
     def forget(self, topic: str) -> None:
         self._topics.pop(topic, None)

@@ -193,6 +193,13 @@ class TopicCatalog:
         record = await self.get(topic)
         return record if record.layout_epoch >= layout_epoch else (await self._cache.read_usable(topic)).record
 
+    async def is_gone(self, topic: str) -> bool:
+        """Returns whether the topic is missing or hidden. True is never based on a stale read."""
+        stored = await self._cache.read(topic)
+        if stored is None:
+            return await self._cache.is_absent(topic)
+        return bool(stored.record.deleting or stored.record.restoring) and await self._cache.is_current(stored)
+
     async def is_current(self, record: TopicRecord) -> bool:
         """Returns whether the topic still has this layout. The result is never stale. Raises the errors of `get`."""
         stored = await self._cache.read_usable(record.topic)

@@ -579,6 +579,28 @@ async def test_verify_raises_unless_this_broker_owns_the_shard(world: World, ann
         await shard.verify()
 
 
+async def test_a_stale_read_does_not_confirm_a_replaced_owner(world: World, ann: Owner, bob: Owner) -> None:
+    shard = await world.owned(ann)
+    world.faulty.fall_behind()
+    await shard.verify()
+    await (await world.load(faulty=False)).claim(bob, from_owner_alive=True)
+    with pytest.raises(MetadataUnavailable, match="outdated"):
+        await shard.verify()
+    world.faulty.heal()
+    with pytest.raises(OwnershipLost):
+        await shard.verify()
+
+
+async def test_a_stale_read_does_not_take_a_shard_from_its_owner(world: World, ann: Owner) -> None:
+    before = world.store.snapshot()
+    shard = await world.owned(ann)
+    world.faulty.past[""] = before
+    with pytest.raises(MetadataUnavailable, match="outdated"):
+        await shard.verify()
+    world.faulty.heal()
+    await shard.verify()
+
+
 @pytest.mark.parametrize(
     ("change", "reason"),
     [

@@ -540,6 +540,29 @@ async def test_a_replaced_broker_does_not_deny_a_message_that_its_successor_has(
         assert (await refusal(call)).reason in (UNAVAILABLE, NOT_OWNER)
 
 
+@pytest.mark.parametrize("stale", ["owner", "topic"])
+async def test_stale_reads_do_not_hide_messages_from_the_end_offsets_of_a_join(
+    pair: Pair, connect: Connect, monkeypatch: pytest.MonkeyPatch, stale: str
+) -> None:
+    a, shard, store = pair.a, pair.of_a, pair.cluster.store
+    request = admin_pb2.SeekSubscriptionRequest(
+        topic=TOPIC, subscription="audit", position=start_position("latest"), dry_run=True
+    )
+    async with ProduceClient(connect(a)) as old, ConsumeClient(connect(a)) as consumer:
+        await consumer.open(shard)
+        if stale == "owner":
+            before = store.inner.snapshot()
+            await replace_unnoticed(pair, old, connect, monkeypatch)
+            store.past[KEYSPACE.shard_prefix(shard)] = before
+            request.shard_id, request.passed_on = shard, True
+        else:
+            a.topics._cache.forget(TOPIC)
+            store.stale[KEYSPACE.topic(TOPIC)] = [None, None]
+        call = connect(a).admin("SeekSubscription", request, admin_pb2.SeekSubscriptionResponse)
+        assert (await refusal(call)).reason in (UNAVAILABLE, NOT_OWNER)
+        store.heal()
+
+
 async def test_a_consumer_that_has_seen_a_later_seek_opens_at_the_owner_and_not_at_a_replaced_broker(
     pair: Pair, connect: Connect, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -31,10 +31,19 @@ from enum import Enum
 from types import MappingProxyType
 from typing import Self, TypeVar
 
+from magnetar.metadata.cluster.linearizable import compare_with_present
 from magnetar.metadata.model.codec import decode_ledger, decode_page
 from magnetar.metadata.model.keyspace import Keyspace
 from magnetar.metadata.model.records import LedgerRecord, LedgerState, Owner, Segment, ShardRecord
-from magnetar.metadata.store import KeyValue, MetadataError, MetadataStore, MetadataUnavailable, Put, TxnResult
+from magnetar.metadata.store import (
+    KeyValue,
+    MetadataError,
+    MetadataStore,
+    MetadataUnavailable,
+    Put,
+    TxnResult,
+    unchanged,
+)
 from magnetar.metadata.txns.shards import (
     ShardChange,
     ShardSnapshot,
@@ -68,6 +77,9 @@ __all__ = [
 
 CLAIM_ATTEMPTS_MAX = 10
 """The maximum number of attempts to claim a shard that appears to have no live owner."""
+
+VERIFY_ATTEMPTS_MAX = 10
+"""The maximum number of reads in an ownership check, if each read turns out to be outdated."""
 
 READS_AT_ONCE = 16
 MARK_BYTES = 16
@@ -471,13 +483,13 @@ class ShardMetadata:
         raise self._lost
 
     async def verify(self) -> None:
-        """Reads the shard's owner, and raises OwnershipLost if it is not this broker.
+        """Raises OwnershipLost unless this broker was still the shard's owner when the call began.
 
         A MetadataUnavailable error says nothing about ownership.
         """
         if self._lost is not None:
             raise self._lost
-        snapshot = await self._read()
+        snapshot = await self._read_current()
         if snapshot is None:
             raise OwnershipLost(self.shard_id, None, self.epoch)
         record = snapshot.record
@@ -533,6 +545,20 @@ class ShardMetadata:
 
     async def _read(self) -> ShardSnapshot | None:
         return await _read_snapshot(self._store, self._keyspace, self.shard_id)
+
+    async def _read_current(self) -> ShardSnapshot | None:
+        """Reads the shard, and confirms with a transaction that the read was not stale. Raises MetadataUnavailable.
+
+        A stale read could name this broker as the owner after another broker has claimed the shard and stored messages.
+        """
+        for _ in range(VERIFY_ATTEMPTS_MAX):
+            found = await self._read()
+            if found is not None and found.record.epoch > self.epoch:
+                return found  # Epochs only grow, so even a stale record proves that the shard was claimed.
+            is_current = unchanged(self._keyspace.shard(self.shard_id), 0 if found is None else found.revision)
+            if (await compare_with_present(self._store, self._keyspace, is_current)).succeeded:
+                return found
+        raise MetadataUnavailable(f"the store keeps returning an outdated record of the shard: shard=`{self.shard_id}`")
 
     async def _read_outside(self, change: ShardChange) -> Mapping[str, KeyValue | None]:
         return await self._get_all(outside_keys(self._keyspace, self._snapshot, change))

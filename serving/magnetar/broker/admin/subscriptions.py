@@ -19,6 +19,7 @@ from magnetar.node.rpc import Context, RpcError, UnaryHandler, invalid_argument,
 from magnetar.runtime.bounded import bounded_map
 from magnetar.shard.shard import ServedShard
 from magnetar.v1 import admin_pb2 as pb
+from magnetar.v1 import common_pb2
 from magnetar.wire.names import is_name
 
 MARK_BYTES = 16
@@ -121,7 +122,13 @@ class SubscriptionAdmin:
             shard = await self._owners.find_here(topic, request.shard_id)
             return (await self._preview_here(name, position, shard)).SerializeToString()
         if request.dry_run and not request.shard_id:
-            return (await self._preview_seek(topic, position, request)).SerializeToString()
+            try:
+                return (await self._preview_seek(topic, position, request)).SerializeToString()
+            except RpcError as error:
+                # A join does not wait for the rows of a missing topic, so this error must not come from a stale read.
+                if error.reason == common_pb2.ERROR_REASON_TOPIC_NOT_FOUND and not await self._topics.is_gone(topic):
+                    raise unavailable(f"the topic's record was outdated: try again (topic=`{topic}`)") from None
+                raise
         record = await self._record(topic, name)
         layout = await self._topics.get(topic)
         if request.shard_id and shard_of(layout, request.shard_id) is None:
