@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import random
 from datetime import date
 from decimal import Decimal
 from uuid import UUID
@@ -13,6 +12,7 @@ import pyarrow as pa
 import pytest
 
 from magnetar.client import InvalidArgument
+from magnetar.pipelines import Delta, Postgres
 from magnetar.pipelines._model.functions import StepResult
 from magnetar.pipelines._model.json_values import to_json
 from magnetar.pipelines._model.value_types import BIGINT, VARCHAR
@@ -20,6 +20,7 @@ from magnetar.pipelines._runtime.sink_writer import SinkWriter
 from magnetar.pipelines._state.outbox import add_results
 from magnetar.pipelines._state.result_columns import ResultColumns
 from magnetar.pipelines._state.store import PipelineState
+from magnetar.pipelines.sinks import SinkRejected
 from testing.tables import FILES, postgres_table, use_catalogue
 
 pytestmark = pytest.mark.slow
@@ -188,25 +189,100 @@ async def test_a_value_for_a_generated_column_does_not_block_other_results(targe
     assert target.column("twice") == [0, 4]
 
 
+KEEPING = [pytest.param("postgres", marks=pytest.mark.system), "delta"]
+STORED = [{"id": id, "note": "stored", "never": "stored"} for id in range(2)]
+RESULTS = [{"id": 0}, {"id": 1, "note": "new"}]
+
+
 @pytest.mark.parametrize("target", [*DATABASES, "delta", "iceberg"], indirect=True)
 @pytest.mark.parametrize("key", ["id"])
-@pytest.mark.parametrize("seed", range(3))
-async def test_a_column_is_replaced_from_its_first_result_on_however_results_are_batched(target, seed):
-    rng, names = random.Random(seed), ["a", "b", "never"]
-    expected = [{"id": id} | dict.fromkeys(names, "stored") for id in range(9)]
-    target.table.sink.write("other", 0, 1, pa.Table.from_pylist(expected))
-    replaced = set() if target.table.sink.name.startswith(("delta", "postgres")) else set(names)
-    batch, declared = [], {"id": BIGINT, "a": VARCHAR} if seed % 2 else None
-    for number in range(9):
-        fields = {name: rng.choice(["new", None]) for name in names[: number // 3] if rng.random() < 0.6}
-        batch.append({"id": (id := rng.randrange(9)), **fields})
-        replaced |= fields.keys()
-        expected[id] |= dict.fromkeys(replaced) | fields
-        if rng.random() < seed / 6:
-            assert not await target.run(*batch, declared=declared, writes=rng.random() < 0.5)
-            batch = []
-    assert not await target.run(*batch, declared=declared)
-    assert sorted(target.table.read(), key=lambda row: row["id"]) == expected
+@pytest.mark.parametrize(("step", "split", "declared"), [(1, 0, None), (-1, 1, None), (1, 1, {"note": VARCHAR})])
+async def test_a_result_resets_a_column_that_an_earlier_or_later_result_has(target, step, split, declared):
+    target.table.sink.write("other", 0, 1, pa.Table.from_pylist(STORED))
+    for some in (RESULTS[::step][:split], RESULTS[::step][split:]):
+        assert not await target.run(*some, declared=declared and {"id": BIGINT, **declared})
+    assert target.column("note") == [None, "new"]
+    keeps = target.table.sink.name.startswith(("delta", "postgres"))
+    assert target.column("never") == ["stored" if keeps else None] * 2
+
+
+@pytest.mark.parametrize("target", KEEPING, indirect=True)
+@pytest.mark.parametrize("key", ["id"])
+async def test_a_column_whose_values_were_kept_is_not_written_until_the_user_decides(target):
+    sink = target.table.sink
+    sink.write("other", 0, 1, pa.Table.from_pylist(STORED))
+    assert not await target.run(RESULTS[0])
+    with pytest.raises(SinkRejected, match=r'field note.*replace=\["note"\]'):
+        await target.run(RESULTS[1])
+    assert target.column("note") == ["stored", "stored"]
+    target.table.sink = replacing(sink, "NOTE")
+    assert not await target.run()
+    assert target.column("note") == ["stored", "new"]
+    target.table.sink.write("after a reset", 0, 1, pa.table({"id": [0]}))
+    assert (target.column("note"), target.column("never")) == ([None, "new"], ["stored"] * 2)
+    with pytest.raises(SinkRejected, match="no column nope"):
+        replacing(sink, "nope").write("w2", 0, 1, pa.table({"id": [0]}))
+
+
+def replacing(sink, *names):
+    if isinstance(sink, Delta):
+        return Delta(sink._uri, "id", replace=names)
+    return Postgres(sink._dsn, "orders", "id", replace=names)
+
+
+@pytest.mark.parametrize("target", KEEPING, indirect=True)
+@pytest.mark.parametrize("key", ["id"])
+async def test_a_late_field_is_accepted_if_no_replaced_row_has_kept_a_value(target):
+    sink = target.table.sink
+    if isinstance(sink, Postgres):
+        target.execute("CREATE TABLE orders (id bigint PRIMARY KEY, note text, state varchar(5) DEFAULT 'new')")
+    sink.write("other", 0, 1, pa.table({"id": [0, 1, 2], "note": [None, "stored", "stored"]}))
+    sink.write("w", 0, 4, pa.table({"id": [0, 2, 2, 3]}), [False, True, False, False])
+    sink.write("w", 4, 5, pa.table({"id": [3], "note": ["new"], "state": ["paid"]}))
+    assert target.column("note") == [None, "stored", None, "new"]
+
+
+@pytest.mark.parametrize("arguments", [{"key": "id", "replace": "note"}, {"replace": ["note"]}])
+def test_replace_takes_a_list_and_needs_a_key(arguments):
+    with pytest.raises(InvalidArgument, match="replace"):
+        Delta("lake", **arguments)
+
+
+PARSED = {
+    "price": (["(1.50,EUR)", '(1,"a""),")', "(,)"], ["(1.005,EUR)", '(1,"EURO  ")']),
+    "price[]": (['{"(1.5,EUR)",NULL}', ["(2,EUR)"]], ['{"(1.005,EUR)"}', ["(1.005,EUR)"]]),
+    "visit": (
+        ['("(1.5,EUR)","Jan 2 2026",2026-01-02 12:00:00Z,0.1,t)'],
+        ['("(1.005,EUR)",,,,)', "(,2026-01-02 12:00,,,)", "(,,2026-01-02 12:00:00.5,,)", "(,,,0.123456789,)"],
+    ),
+    "seg": (["1.5 .. 2.5", "5(+-)0.3"], ["1.23456789"]),
+    "cube": (["(1.5, 0.30000000000000004)", "1e3"], ["(0.12345678901234567891)"]),
+    "point": (["1.50,2"], ["(9007199254740993,0)"]),
+    "isbn13": (["9780393040029"], []),
+    "hstore": (["a=>1.005, b=>1"], []),
+    "inet": (["10.0.0.1", "2001:0db8::0001"], []),
+    "daterange": (["[2026-01-01,2026-01-02]", "empty", "(,)"], ["[2026-01-01 12:00,)"]),
+    "tsmultirange": (['{[2026-01-01,2026-01-02), ["2026-02-01 12:00Z",)}'], ["{[2026-01-01 12:00+02,)}"]),
+    "real[]": (["{0.1,NaN}", [0.1, 0.5]], ["{0.123456789}"]),
+}
+"""For each type, the values that fit and the values that PostgreSQL would change."""
+
+
+@pytest.mark.system
+@pytest.mark.parametrize("target", ["postgres"], indirect=True)
+async def test_postgres_does_not_round_the_parts_of_composite_and_extension_types(target):
+    target.execute(
+        *(f"CREATE EXTENSION {name}" for name in ("seg", "cube", "isn", "hstore")),
+        "CREATE DOMAIN cents AS numeric(9,2)",
+        "CREATE TYPE price AS (amount cents, unit varchar(4))",
+        "CREATE TYPE visit AS (paid price, day date, seen timestamp(0), ratio real, is_new boolean)",
+        f"CREATE TABLE orders (id int, {', '.join(f'c{at} {type}' for at, type in enumerate(PARSED))})",
+    )
+    for at, (fitting, changed) in enumerate(PARSED.values()):
+        assert await target.run(*numbered(f"c{at}", fitting)) == []
+        reasons = await target.run(*numbered(f"c{at}", changed)) if changed else []
+        assert [reason.split()[:2] for reason in reasons] == [["column", f"c{at}"]] * len(changed)
+    assert len(target.table.read()) == sum(len(fitting) for fitting, _ in PARSED.values())
 
 
 @pytest.mark.parametrize("target", DATABASES, indirect=True)

@@ -7,7 +7,7 @@
 3. After an error, it is unknown whether the rows were stored. If they were, the next write raises Conflict.
 4. A result that the target rejects is replaced by a placeholder in the same commit that adds its dead letter. Only then
    does the target's number move past it.
-5. The first result with a field for an existing column starts a new write. Earlier writes leave that column out.
+5. The first result with a value for an existing NOT NULL column starts a new write. Earlier writes leave it out.
 """
 
 from __future__ import annotations

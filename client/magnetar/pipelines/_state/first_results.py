@@ -1,7 +1,7 @@
-"""Records, for each column of a sink, the number of the first result that has a field for it.
+"""Records, for each NOT NULL column of a sink, the number of the first result that has a value for it.
 
-Earlier results are written without the column, so they leave its stored values and its default to the table. Without
-this record, their effect would depend on whether they were written before the column became known, or afterwards.
+Earlier results are written without the column, so they get its default even if their field is null. Without this
+record, their effect would depend on whether they were written before the column became known, or afterwards.
 A column without a record belongs to all results.
 
 Pure: this module does no I/O.
@@ -9,7 +9,6 @@ Pure: this module does no I/O.
 
 from __future__ import annotations
 
-import json
 import math
 from collections.abc import Sequence
 
@@ -25,18 +24,18 @@ FIRST = "first-results/"
 """Prefix of the state spaces with the number of each column's first result."""
 
 
-def expect_field(state: PipelineState, target: str, name: str, *, counts_null: bool) -> None:
-    """Starts to look for the first result that has a field. `counts_null` says whether its value may be null."""
-    state.put(EXPECTED + target, name, StateRow(json.dumps(counts_null).encode()))
+def expect_field(state: PipelineState, target: str, name: str) -> None:
+    """Starts to look for the first result that has a value in a field."""
+    state.put(EXPECTED + target, name, StateRow(b"false"))
 
 
 def note_fields(state: PipelineState, target: str, first: int, results: Sequence[StepResult]) -> None:
     """Looks for the expected fields in new results, which are numbered from `first`."""
-    for name, row in list(state.rows(EXPECTED + target).items()):
-        text, counts_null = to_json(name), json.loads(row.value)
+    for name in list(state.rows(EXPECTED + target)):
+        text = to_json(name)
         for number, result in enumerate(results, first):
             fields = object_of(result.payload) if text in result.payload else {}
-            if name in fields and (counts_null or fields[name] is not None):
+            if fields.get(name) is not None:
                 state.put(FIRST + target, name, StateRow(b"%d" % number))
                 state.put(EXPECTED + target, name, None)
                 break

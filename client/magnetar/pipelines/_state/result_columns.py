@@ -206,12 +206,9 @@ class ResultColumns:
     def _keep(self, target: str, types: dict[str, str], *, is_declared: bool = False) -> None:
         """Stores the types of a sink's columns. `is_declared` says whether they were known before any of the rows."""
         if types != self._types.get(target):
-            keys = key_columns(self._sinks[target].key)
-            for name in sorted(types.keys() - {*self.types(target), *keys}):
-                column = self._table_column(target, name)
-                counts_null = is_declared or column is None or column.nullable
-                if keys or not counts_null:
-                    expect_field(self._state, target, name, counts_null=counts_null)
+            for name in sorted(types.keys() - {*self.types(target), *key_columns(self._sinks[target].key)}):
+                if not is_declared and (column := self._table_column(target, name)) and not column.nullable:
+                    expect_field(self._state, target, name)
             self._types[target] = types
             self._state.put(RESULT_COLUMNS, target, StateRow(json.dumps(types).encode()))
 

@@ -17,8 +17,10 @@ from magnetar.client.errors import InvalidArgument
 from magnetar.pipelines.sinks import LAKE_PAUSE_S, Conflict, RowsRejected, SinkRejected, SinkUnavailable, checked_key
 from magnetar.pipelines.sinks.column_types import INTERVAL, TIME, Column, columns_of, needed_columns, schema_of
 from magnetar.pipelines.sinks.fitting import Changes, changes_of, key_values
+from magnetar.pipelines.sinks.kept_columns import check_not_kept, checked_replace, mark_of, replaced_columns
 from magnetar.pipelines.sinks.messages import conflict, missing_library, one_line
 from magnetar.pipelines.sinks.new_fields import adding_fields
+from magnetar.pipelines.sinks.sql import quoted
 from magnetar.pipelines.sinks.values import to_text
 
 if TYPE_CHECKING:
@@ -50,19 +52,22 @@ class Delta:
     widens = False
     pause_s = LAKE_PAUSE_S
 
-    def __init__(self, uri: str, key: str | Sequence[str] | None = None) -> None:
+    def __init__(self, uri: str, key: str | Sequence[str] | None = None, *, replace: Sequence[str] = ()) -> None:
         """Creates the sink.
 
         Args:
             uri: The URI or local folder of the table.
             key: The column or columns by which rows are replaced and deleted. By default, rows are appended.
+            replace: Columns that every result resets if it lacks them. By default, these are the columns that some
+                result has, and a replaced row keeps its values in the other columns.
 
         Raises:
-            InvalidArgument: `uri` is empty or not a string, or the key is not valid.
+            InvalidArgument: `uri` is empty or not a string, or `key` or `replace` is not valid.
         """
         if not isinstance(uri, str) or not uri:
             raise InvalidArgument(f"uri must be a folder or an address such as s3://lake/clicks (uri=`{uri}`)")
         self._uri, self.key = uri, checked_key(key)
+        self._replace = checked_replace(replace, self.key)
         self.name = f"delta:{uri}"
 
     def __repr__(self) -> str:
@@ -93,9 +98,24 @@ class Delta:
             existing = _columns(table)
             with adding_fields(existing, rows) as fields:
                 columns = needed_columns(existing, fields, _SUBSTITUTES)
-                _commit(table, changes_of(self.name, self.key, rows, deleted, columns), writer, last)
+                replaced = replaced_columns(self.name, self._replace, columns)
+                changes = changes_of(self.name, self.key, rows, deleted, columns, replaced=replaced)
+                marks = self._new_marks(table, changes, replaced, writer) if changes.key and len(changes.rows) else []
+                _commit(table, changes, writer, last, marks)
         except Exception as error:
             raise self._failure(error) from error
+
+    def _new_marks(self, table: DeltaTable, changes: Changes, replaced: set[str], writer: str) -> list[str]:
+        """Returns the marks for the columns that this write keeps (see `kept_columns.py`). Raises SinkRejected."""
+
+        def is_kept(name: str) -> bool:
+            return bool(table.transaction_version(mark_of(writer, name)))
+
+        written, stored = changes.rows.column_names, [field.name for field in table.schema().fields]
+        check_not_kept(self.name, [name for name in written if name not in changes.key], replaced, is_kept)
+        others = [name for name in stored if name not in written and not is_kept(name)]
+        has_keys = {*changes.key} <= {*stored}
+        return [mark_of(writer, name) for name in _with_values(table, changes, others)] if others and has_keys else []
 
     def _number(self, table: DeltaTable, writer: str) -> int:
         """Returns the number of the writer's last result that is in the table.
@@ -203,11 +223,30 @@ def _restored_version(parameters: Mapping[str, Any]) -> int | datetime | None:
     return None
 
 
-def _commit(table: DeltaTable, changes: Changes, writer: str, last: int) -> None:
+def _with_values(table: DeltaTable, changes: Changes, names: Sequence[str]) -> list[str]:
+    """Returns those of these columns in which one of the rows that will be replaced has a value."""
+    from deltalake import QueryBuilder
+
+    keys = changes.rows.select(changes.key)
+    replaced, found = set(key_values(keys)) - set(key_values(changes.deleted)), set[str]()
+    has_values = [f"{quoted(name)} IS NOT NULL" for name in names]
+    selected = ", ".join(f"{one} AS c{at}" for at, one in enumerate([*map(quoted, changes.key), *has_values]))
+    query = f"SELECT {selected} FROM stored WHERE {' OR '.join(has_values)}"
+    for batch in QueryBuilder().register("stored", table).execute(query):
+        rows = pa.table(pa.record_batch(batch))
+        stored = pa.table(rows.columns[: len(changes.key)], names=changes.key).cast(keys.schema)
+        rows = rows.filter(pa.array([key in replaced for key in key_values(stored)], pa.bool_()))
+        flags = zip(names, rows.columns[len(changes.key) :], strict=True)
+        found |= {name for name, has_value in flags if any(has_value.to_pylist())}
+    return sorted(found)
+
+
+def _commit(table: DeltaTable, changes: Changes, writer: str, last: int, marks: Sequence[str]) -> None:
     from deltalake import CommitProperties, Transaction, write_deltalake
 
+    numbers = [Transaction(writer, last), *(Transaction(mark, 1) for mark in marks)]
     commit = CommitProperties(
-        custom_metadata={_marker(writer): str(last)}, app_transactions=[Transaction(writer, last)], max_commit_retries=0
+        custom_metadata={_marker(writer): str(last)}, app_transactions=numbers, max_commit_retries=0
     )
     if changes.key and len(changes.keys):
         _merge(table, changes, commit)

@@ -6,7 +6,7 @@ Pure: this module does no I/O.
 from __future__ import annotations
 
 import json
-from collections.abc import Callable, Hashable, Mapping, Sequence
+from collections.abc import Callable, Collection, Hashable, Mapping, Sequence
 from contextlib import suppress
 from typing import Any, NamedTuple
 
@@ -51,6 +51,7 @@ def changes_of(
     columns: Sequence[Column],
     *,
     complete: bool = False,
+    replaced: Collection[str] = (),
     rank_keys: Callable[[pa.Table], Sequence[Hashable]] | None = None,
 ) -> Changes:
     """Converts results to the changes to a table.
@@ -60,6 +61,7 @@ def changes_of(
         deleted: For each row, whether it is a deletion.
         columns: The table's columns, which must include one for each column of the rows.
         complete: Whether the rows get NULL in the columns that they lack. Otherwise those columns are left out.
+        replaced: The columns that are completed in this way even without `complete`.
         rank_keys: Gives equal ranks to the keys that the database treats as equal. It is called only if a key column
             has several spellings for a value.
 
@@ -73,7 +75,7 @@ def changes_of(
     deleted = deleted or [False] * len(rows)
     assert keys or not any(deleted)
     kept = [index for index, is_deletion in enumerate(deleted) if not is_deletion]
-    columns = [column for column in columns if complete or column.name in fields]
+    columns = [column for column in columns if complete or column.name in fields or column.name in replaced]
     arrays, missing, reasons = {}, {}, dict[int, str]()
     for column in columns:
         field = fields.get(column.name)

@@ -22,8 +22,16 @@ from magnetar.client.errors import InvalidArgument
 from magnetar.pipelines.sinks import RowsRejected, SinkRejected, SinkUnavailable, checked_key, key_columns
 from magnetar.pipelines.sinks.column_types import Column, matching_names, needed_columns, wider_columns
 from magnetar.pipelines.sinks.fitting import Changes, changes_of, problem_with
+from magnetar.pipelines.sinks.kept_columns import check_not_kept, checked_replace, mark_of, replaced_columns
 from magnetar.pipelines.sinks.messages import conflict, missing_library, one_line
-from magnetar.pipelines.sinks.postgres_types import SUBSTITUTES, column_of, sql_type, unlimited_type
+from magnetar.pipelines.sinks.postgres_parsing import changed_by_parsing
+from magnetar.pipelines.sinks.postgres_types import (
+    SUBSTITUTES,
+    column_of,
+    is_parsed_unchecked,
+    sql_type,
+    unlimited_type,
+)
 from magnetar.pipelines.sinks.sql import (
     NUMBERS,
     POSITION,
@@ -87,6 +95,10 @@ A domain is replaced by its base type, also in an array. The type money gets the
 
 _REQUIRED = "SELECT attname FROM pg_attribute WHERE attrelid = to_regclass($1) AND (attnotnull OR attgenerated <> '')"
 
+_READABLE = """
+SELECT attname FROM pg_attribute WHERE attrelid = to_regclass($1) AND has_column_privilege(attrelid, attnum, 'SELECT')
+"""
+
 _NUMBERS_ACCESS = """
 SELECT
     to_regclass($1) IS NOT NULL,
@@ -109,7 +121,13 @@ class Postgres:
     pause_s = 0.0
 
     def __init__(
-        self, dsn: str, table: str, key: str | Sequence[str] | None = None, *, name: str | None = None
+        self,
+        dsn: str,
+        table: str,
+        key: str | Sequence[str] | None = None,
+        *,
+        name: str | None = None,
+        replace: Sequence[str] = (),
     ) -> None:
         """Creates the sink.
 
@@ -121,15 +139,18 @@ class Postgres:
             name: A name for the database within this pipeline. Needed if the pipeline writes to two databases that have
                 the same name on different servers. Stored results are counted under this name, so keep the name when
                 the database moves.
+            replace: Columns that every result resets if it lacks them. By default, these are the columns that some
+                result has, and a replaced row keeps its values in the other columns.
 
         Raises:
-            InvalidArgument: `dsn` is not a string, or `table`, `key` or `name` is not valid.
+            InvalidArgument: `dsn` is not a string, or `table`, `key`, `name` or `replace` is not valid.
         """
         if not isinstance(dsn, str):
             raise InvalidArgument(
                 f"dsn must be a string such as postgresql://ann@db.example/shop (type=`{type(dsn).__name__}`)"
             )
         self._dsn, self.key = dsn, checked_key(key)
+        self._replace = checked_replace(replace, self.key)
         self._table = quoted_table(table)
         self._name_parts = table.split(".")
         database = _database(dsn) if name is None else checked_name("database", name)
@@ -173,7 +194,7 @@ class Postgres:
                 for statement in self._alterations(database, columns, rows, numbers):
                     database.execute(statement)
                 columns = self._columns(database)
-            self._apply(database, columns, rows, deleted)
+            self._apply(database, columns, rows, deleted, numbers, writer)
 
     def _numbers(self, database: psycopg.Connection[Any]) -> tuple[ResultNumbers, bool]:
         """Returns the target's result numbers, and whether their table exists.
@@ -246,24 +267,48 @@ class Postgres:
         columns: Sequence[Column],
         rows: pa.Table,
         deleted: Sequence[bool] | None,
+        numbers: ResultNumbers,
+        writer: str,
     ) -> None:
-        """Applies the rows and deletions. Raises RowsRejected."""
+        """Applies the rows and deletions. Raises RowsRejected or SinkRejected."""
         import psycopg
 
         try:
             rank_keys = partial(self._ranks, database, columns)
-            changes = changes_of(self.name, self.key, rows, deleted, columns, rank_keys=rank_keys)
+            replaced = replaced_columns(self.name, self._replace, columns)
+            changes = changes_of(self.name, self.key, rows, deleted, columns, replaced=replaced, rank_keys=rank_keys)
             if len(changes.deleted):
                 keys = self._staged(database, "_magnetar_keys", changes.deleted, columns)
                 database.execute(delete_keys(self._table, keys, changes.key))
             if len(changes.rows):
                 self._check_precision(database, columns, changes.rows)
+                if changes.key:
+                    marks = numbers.writers()
+                    unmarked = [column for column in columns if mark_of(writer, column.name) not in marks]
+                    written = changes.rows.column_names
+                    check_not_kept(self.name, written, replaced, lambda name: mark_of(writer, name) in marks)
+                    for name in self._kept(database, unmarked, changes):
+                        numbers.advance(mark_of(writer, name), 0, 1)
                 self._insert(database, columns, changes)
             database.execute("SET CONSTRAINTS ALL IMMEDIATE")  # Otherwise deferred constraints fail at the commit.
         except psycopg.Error as error:
             if (error.sqlstate or "").startswith(_ROW_ERRORS):
                 raise RowsRejected(f"{self.name}: {one_line(error)}") from None
             raise
+
+    def _kept(self, database: psycopg.Connection[Any], columns: Sequence[Column], changes: Changes) -> list[str]:
+        """Returns those of these columns in which a replaced row will keep a value that a reset would remove."""
+        written = changes.rows.column_names
+        others = [column for column in columns if column.name not in written and not column.is_generated]
+        if not others:
+            return []
+        readable = {name for (name,) in database.execute(_READABLE, (self._table,))}
+        differs = ", ".join(f"bool_or({_differs(one) if one.name in readable else 'true'})" for one in others)
+        keys = self._staged(database, "_magnetar_replaced", changes.rows.select(changes.key), columns)
+        [found] = database.execute(
+            f"SELECT {differs} FROM {self._table} AS stored JOIN {keys} USING ({quoted_list(changes.key)})"
+        )
+        return [column.name for column, is_kept in zip(others, found, strict=True) if is_kept]
 
     def _ranks(
         self, database: psycopg.Connection[Any], columns: Sequence[Column], keys: pa.Table
@@ -278,6 +323,11 @@ class Postgres:
                 query = f"SELECT v FROM unnest($1::text[]) v WHERE v::{wide} <> v::{column.declared} LIMIT 1"
                 if found := database.execute(query, (rows.column(column.name).unique().to_pylist(),)).fetchone():
                     raise RowsRejected(f"column {column.name} of {self.name} {problem_with(column, found[0])}")
+        texts = {one.name: one for one in columns if one.name in rows.column_names and is_parsed_unchecked(one)}
+        for name, column in texts.items():
+            values = rows.column(name).drop_null().unique().to_pylist()
+            if (changed := changed_by_parsing(database, self._table, name, values)) is not None:
+                raise RowsRejected(f"column {name} of {self.name} {problem_with(column, changed)}")
 
     def _insert(self, database: psycopg.Connection[Any], columns: Sequence[Column], changes: Changes) -> None:
         rows, key = changes.rows, changes.key
@@ -340,6 +390,17 @@ def _database(dsn: str) -> str:
         return urlsplit(dsn).path.strip("/")
     named = re.search(r"\bdbname\s*=\s*('[^']*'|\S+)", dsn)
     return named[1].strip("'") if named else ""
+
+
+def _differs(column: Column) -> str:
+    """Returns the condition that a column of the row `stored` differs from the column's default.
+
+    A default that calls a function is not evaluated, because it may have side effects, as `nextval` has.
+    """
+    default = column.default or "NULL"
+    if re.search(r'[\w"]\(', default.removeprefix("CAST")):
+        return "true"
+    return f"stored.{quoted(column.name)}::text IS DISTINCT FROM ({default})::text"
 
 
 def _copy(database: psycopg.Connection[Any], table: str, rows: pa.Table) -> None:

@@ -40,6 +40,7 @@ _NAMES |= {"string": "text", "binary": "bytea", str(INTERVAL): "interval"}
 _MODIFIERS = re.compile(r"\((\d+)(?:,(-?\d+))?\)")
 _TIME_FROM_TEXT = re.compile(r"interval( .*)?|time with time zone|ts(tz)?(multi)?range")
 _ROUNDS = re.compile(r"(interval|time|timestamp|numeric)[ (].*")
+_CHECKED = ("text", "text[]", "character", "character varying", "json", "jsonb", "numeric", "money")
 _BYTES_MAX = {"name": 63, '"char"': 1}
 _ESCAPED_NUL = re.compile(r"(?<!\\)(\\\\)*\\u0000")
 
@@ -97,6 +98,16 @@ def unlimited_type(column: Column) -> str | None:
         return None
     found = re.sub(r"^interval[a-z ]*", "interval", _MODIFIERS.sub("", declared))
     return None if found == declared else found
+
+
+def is_parsed_unchecked(column: Column) -> bool:
+    """Returns whether PostgreSQL may parse a column's values from text that no converter has checked.
+
+    This includes all arrays except those of text, because a result can give an array as a literal.
+    """
+    kind = _MODIFIERS.sub("", column.declared or "")
+    is_checked = kind in _CHECKED or (kind.startswith("interval") and not kind.endswith("[]"))
+    return column.type == pa.string() and not is_checked
 
 
 def _real(value: Any) -> float | None:

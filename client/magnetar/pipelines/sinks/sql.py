@@ -112,6 +112,11 @@ class ResultNumbers:
         """Returns whether any pipeline has written to the target."""
         return bool(self._execute(f"SELECT 1 FROM {self._table} WHERE target = $1 LIMIT 1", (self._target,)).fetchall())
 
+    def writers(self) -> set[str]:
+        """Returns the names that have a number for the target."""
+        found = self._execute(f"SELECT writer FROM {self._table} WHERE target = $1", (self._target,)).fetchall()
+        return {writer for (writer,) in found}
+
     def mark_created_by_user(self) -> None:
         self._insert(_ORIGIN, 1)
 

@@ -1,0 +1,138 @@
+"""Finds the values that PostgreSQL would change when it parses them from text, such as `(1.005,EUR)` for a composite.
+
+Composites, ranges, arrays and domains are taken apart until only base types remain. A built-in base type is compared
+with a type of the same kind that has no limits. Nothing is known about the type of an extension, so its value is parsed
+and printed again. The value counts as changed if one of its numbers has been replaced by a nearby number.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Sequence
+from decimal import Decimal
+from typing import TYPE_CHECKING, Any
+
+if TYPE_CHECKING:
+    import psycopg
+
+_TYPE = """
+SELECT typtype, format_type(oid, $2), format_type(oid, NULL), typbasetype, typtypmod, typrelid,
+    CASE WHEN typcategory = 'A' THEN typelem ELSE 0::oid END
+FROM pg_type WHERE oid = $1
+"""
+_FIELDS = "SELECT atttypid, atttypmod FROM pg_attribute WHERE attrelid = $1 AND attnum > 0 AND NOT attisdropped"
+_SUBTYPE = "SELECT rngsubtype FROM pg_range AS r WHERE $1 IN (rngtypid::text, to_jsonb(r) ->> 'rngmultitypid')"
+"""The column rngmultitypid is read through JSON because it exists only in PostgreSQL 14 and later."""
+
+_UNCHANGED = {
+    "numeric": "v::{0} = v::numeric",
+    "real": "v::{0}::text::numeric = v::numeric OR v::{0}::float8::text::numeric = v::numeric",
+    "double precision": "v::{0}::text::numeric = v::numeric",
+    "date": "v::{0} = v::timestamp",
+    "timestamp without time zone": "v::{0} = v::timestamp",
+    "timestamp with time zone": "v::{0} = v::timestamptz",
+    "time without time zone": "v::{0} = v::time",
+    "time with time zone": "v::{0} = v::timetz",
+    "interval": "v::{0} = v::interval",
+    "character varying": "v::{0}::text = v",
+    "name": "v::{0}::text = v",
+    '"char"': "v::{0}::text = v",
+}
+"""For each built-in type with limits, the condition that the text `v` fits. The placeholder is the exact type."""
+
+_EXACT = ("text", "character", "boolean", "smallint", "integer", "bigint", "uuid", "bytea", "json", "jsonb")
+"""These types either keep a value or raise an error."""
+
+_BELOW_MICROSECONDS = re.compile(r"\.[0-9]{6}0*[1-9]")
+_OFFSET = re.compile(r":[0-9.]+ ?[+-][0:]*[1-9][0-9:]*\s*$")
+"""A UTC offset other than zero, which PostgreSQL ignores for a type without a time zone."""
+
+_PART = re.compile(r'((?:"(?:[^"\\]|\\.)*"|\\.|[^,)\]"\\])*)[,)\]]', re.DOTALL)
+_FIELD = re.compile(r'((?:"(?:[^"\\]|\\.)*"|\\.|[^,)"\\])*)[,)]', re.DOTALL)
+"""A bound of a range and a field of a composite, each with the delimiter that follows it."""
+_QUOTING = re.compile(r'\\(.)|"((?:[^"\\]|\\.|"")*)"', re.DOTALL)
+_NUMBER = re.compile(r"(?:[0-9]+\.?[0-9]*|\.[0-9]+)(?:[eE][+-]?[0-9]{1,3}(?![0-9]))?")
+
+
+def changed_by_parsing(database: psycopg.Connection[Any], table: str, column: str, texts: Sequence[str]) -> str | None:
+    """Returns a part of one of these texts that the column would not store exactly, or None if there is none.
+
+    Raises psycopg.Error if PostgreSQL cannot parse a text.
+    """
+    query = "SELECT atttypid, atttypmod FROM pg_attribute WHERE attrelid = to_regclass($1) AND attname = $2"
+    [(type, modifier)] = database.execute(query, (table, column))
+    return _changed(database, type, modifier, list(texts))
+
+
+def _changed(database: psycopg.Connection[Any], type: int, modifier: int, texts: list[str]) -> str | None:
+    if not texts:
+        return None
+    [(kind, declared, name, base, base_modifier, relation, item)] = database.execute(_TYPE, (type, modifier))
+    if kind == "d":
+        return _changed(database, base, base_modifier, texts)
+    if item:
+        return _changed(database, item, modifier, _items(database, name, texts))
+    if kind == "c":
+        rows = [_parts(_FIELD, text.strip()[1:]) for text in texts]
+        for at, field in enumerate(database.execute(f"{_FIELDS} ORDER BY attnum", (relation,)).fetchall()):
+            values = [value for row in rows if at < len(row) and (value := row[at]) is not None]
+            if (found := _changed(database, field[0], field[1], values)) is not None:
+                return found
+        return None
+    if kind in ("r", "m"):
+        [(subtype,)] = database.execute(_SUBTYPE, (str(type),))
+        bounds = [part for text in texts for part in _parts(_PART, text.strip()) if part]
+        return _changed(database, subtype, -1, [one for bound in bounds if (one := bound.lstrip("{[( "))])
+    return None if kind == "e" or name in _EXACT else _changed_scalar(database, name, declared, texts)
+
+
+def _items(database: psycopg.Connection[Any], name: str, texts: list[str]) -> list[str]:
+    if name == "box[]":  # This is the only built-in type whose items are not separated by commas.
+        return [item for text in texts for item in text.strip("{} ").split(";") if item and item != "NULL"]
+    query = "SELECT item FROM unnest($1::text[]) v, unnest(v::text[]) item WHERE item IS NOT NULL"
+    return [item for (item,) in database.execute(query, (texts,))]
+
+
+def _parts(pattern: re.Pattern[str], text: str) -> list[str | None]:
+    """Splits a composite or range into its parts and removes their quotes. An empty part is NULL."""
+
+    def unquoted(found: re.Match[str]) -> str:
+        return found[1] or re.sub(r'(?s)\\(.)|"(")', r"\1\2", found[2])
+
+    parts, start = [], 0
+    while found := pattern.match(text, start):
+        parts.append(_QUOTING.sub(unquoted, found[1]) if found[1] else None)
+        start = found.end()
+    return parts
+
+
+def _changed_scalar(database: psycopg.Connection[Any], name: str, declared: str, texts: list[str]) -> str | None:
+    if name not in _UNCHANGED:
+        printed = database.execute(f"SELECT v, v::{declared}::text FROM unnest($1::text[]) v", (texts,))
+        return next((text for text, stored in printed if _is_rounded(text, stored)), None)
+    if name.startswith(("date", "time", "interval")):
+        ignores_offset = name == "date" or "without" in name
+        for text in texts:
+            if _BELOW_MICROSECONDS.search(text) or (ignores_offset and _OFFSET.search(text)):
+                return text
+    query = f"SELECT v FROM unnest($1::text[]) v WHERE NOT ({_UNCHANGED[name].format(declared)}) LIMIT 1"
+    found = database.execute(query, (texts,)).fetchone()
+    return None if found is None else str(found[0])
+
+
+def _is_rounded(text: str, stored: str) -> bool:
+    """Returns whether a number of the text is missing from the stored text, and a nearby number has appeared.
+
+    A missing number alone proves nothing, because a type may print its values in another notation.
+    """
+    if text == stored:
+        return False
+    given, kept = ({Decimal(one) for one in _NUMBER.findall(some)} for some in (text, stored))
+    return any(_is_near(old, new) for old in given - kept for new in kept if new not in given or len(kept) < len(given))
+
+
+def _is_near(old: Decimal, new: Decimal) -> bool:
+    """Returns whether `new` may be `old` with fewer decimal places, or with the precision of a 16-bit float or more."""
+    places, new_places = (-int(one.as_tuple().exponent) for one in (old, new))
+    distance = abs(old - new)
+    return distance <= old / 1000 or (places > max(new_places, 0) and distance < Decimal(1).scaleb(-new_places))
