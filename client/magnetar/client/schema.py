@@ -20,6 +20,9 @@ MAGIC = 0
 ANY = "ANY"
 PREFIX_BYTES = 5
 
+DECIMAL_TITLE = "Decimal"
+"""In a JSON Schema, the title of a string that holds a decimal number."""
+
 
 class Model(Protocol):
     """A Pydantic model. It is recognised by its methods, so that the client does not depend on Pydantic."""
@@ -171,21 +174,19 @@ def _checked(text: str) -> str:
 def _described(describe: Callable[..., Any]) -> Any:
     """Returns the JSON Schema of a Pydantic type.
 
-    Pydantic describes both `Decimal` and `float | str` as "a number or a string", in that order, and pipelines treat
-    every such field as a decimal. To tell the two apart, this function lists the string first for `float | str`. The
-    order does not change which values the schema accepts.
+    Pydantic describes both `Decimal` and `float | str` as "a number or a string". Pipelines must tell them apart, so
+    a Decimal's string gets a title. Unlike a `format`, a title keeps the schema compatible with its earlier versions.
     """
     base: Any = getattr(inspect.signature(describe).parameters.get("schema_generator"), "default", None)
-    if not hasattr(base, "union_schema"):
+    if not hasattr(base, "decimal_schema"):
         return describe()
 
     class Generator(base):  # type: ignore[misc]
-        def union_schema(self, schema: Any) -> Any:
-            found = super().union_schema(schema)
-            members = {(one[0] if isinstance(one, tuple) else one)["type"] for one in schema["choices"]}
-            kinds = [one.get("type") for one in found.get("anyOf", ())]
-            if kinds == ["number", "string"] and members - {"decimal", "float"}:
-                found["anyOf"].reverse()
+        def decimal_schema(self, schema: Any) -> Any:
+            found = super().decimal_schema(schema)
+            for one in found.get("anyOf", ()):
+                if one.get("type") == "string":
+                    one["title"] = DECIMAL_TITLE
             return found
 
     return describe(schema_generator=Generator)

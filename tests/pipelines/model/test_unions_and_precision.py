@@ -14,7 +14,7 @@ from google.protobuf.duration_pb2 import Duration
 from google.protobuf.timestamp_pb2 import Timestamp
 from pydantic import BaseModel
 
-from magnetar.client import Schema, SchemaMismatch, connect
+from magnetar.client import InvalidArgument, Schema, SchemaMismatch, connect
 from magnetar.client._schema.codecs import WriterSchema, values_of
 from magnetar.client._schema.json_input import json_converter
 from magnetar.client.schema import prefix_of
@@ -93,21 +93,48 @@ async def test_text_in_a_union_with_numbers_stays_text(server, format, text):
 
 
 @pytest.mark.process
-async def test_a_union_that_an_older_client_registered_keeps_text_that_no_decimal_has(server):
+async def test_a_union_that_an_older_client_registered_keeps_its_text(server):
     older = Schema.json(json.dumps(Place.model_json_schema()))
-    rows = [{"zip": text, "near": [text]} for text in ("00501", "1e5", "+49", " 7", "1_000")]
+    rows = [{"zip": text, "near": [text]} for text in ("00501", "10115", "1e5", "+49", " 7", "1_000")]
     assert results(await published(server, older, rows)) == [rows] * 3
-    async with connect(server) as client:
-        for schema in (older, Schema.of(Place)):
-            await client.admin.schemas.register("upgraded-value", schema)
-        for schema in (Schema.of(Place), older):
-            await client.admin.schemas.register("downgraded-value", schema)
+    rows = [{"zip": "10115", "near": ["2.50"]}]
+    assert results(await published(server, older, rows)) == [rows] * 3
 
 
 class Paid(BaseModel):
     kind: Literal["paid"] = "paid"
     amount: Decimal
     seen: datetime
+
+
+@pytest.mark.process
+async def test_decimals_that_another_library_registered_are_not_ordered_as_text(server):
+    foreign = Schema.json(json.dumps({"title": "Paid", "properties": {"amount": EITHER | {"title": "Amount"}}}))
+    sample = await published(server, foreign, [{"amount": "9.50"}, {"amount": "100.40"}])
+    for condition in ("amount > '10'", "amount > 100", "greatest(amount, amount) = amount"):
+        with pytest.raises(InvalidArgument, match=r'amount may hold decimals.*columns={"amount": "DECIMAL\(38,9\)"}'):
+            results(sample, f"FROM rows WHERE {condition}")
+    large = [{"amount": Decimal("100.4")}]
+    assert results(sample, "FROM rows WHERE amount > 100", columns={"amount": "DECIMAL(38,9)"})[0] == large
+    assert results(sample, "FROM rows WHERE TRY_CAST(amount AS INT) = 0 OR false AND amount::INT = 0")[0] == []
+    assert results(sample, "FROM rows WHERE amount::DECIMAL(9,2) > 100")[0] == [{"amount": "100.40"}]
+
+
+@pytest.mark.process
+async def test_the_mark_of_a_decimal_keeps_a_schema_compatible(server):
+    plain, marked = Schema.json(json.dumps(Paid.model_json_schema())), Schema.of(Paid)
+    assert plain != marked
+    async with connect(server) as client:
+        for subject, versions in (("upgraded-value", (plain, marked)), ("downgraded-value", (marked, plain))):
+            for schema in versions:
+                await client.admin.schemas.register(subject, schema)
+
+
+@pytest.mark.process
+async def test_a_decimal_with_more_places_does_not_change_the_text_of_others(server):
+    rows = [Paid(amount=amount, seen="2025-05-01T12:00:00") for amount in ("2.5", "0.0000000001", "2.5")]
+    found = results(await published(server, Paid, rows), "SELECT amount::VARCHAR AS text FROM rows")[0]
+    assert [row["text"] for row in found] == ["2.500000000", "0.000000000100000000", "2.500000000"]
 
 
 class Cancelled(BaseModel):

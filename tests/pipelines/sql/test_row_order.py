@@ -3,13 +3,17 @@
 from __future__ import annotations
 
 import json
+import re
+from functools import lru_cache
 
+import duckdb
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from magnetar.client import InvalidArgument
 from magnetar.pipelines import Pipeline
-from magnetar.pipelines._model.functions import InputRow
+from magnetar.pipelines._model.functions import InputRow, StepFailed
 from magnetar.pipelines._sql.queries import Queries
 from magnetar.pipelines._state.result_columns import ResultColumns
 from magnetar.pipelines._state.store import PipelineState
@@ -108,13 +112,129 @@ def test_a_value_of_another_kind_has_the_same_effect_on_an_open_window_after_a_r
     assert found[0][1] == dead
 
 
+TELLING = (
+    "SELECT n::VARCHAR AS text, (n // 3)::VARCHAR AS third, (n * 1.1)::VARCHAR AS more, typeof(n) AS type, "
+    "concat(items[1].a, '!') AS nested FROM (SELECT m AS n, items FROM rows)"
+)
+
+
+@lru_cache(typed=True)
+def alone(number):
+    """Returns DuckDB's result for one row, whose number has the type that DuckDB's JSON reader would give it."""
+    value = f"{number}::{'BIGINT' if isinstance(number, int) else 'DOUBLE'}"
+    found = duckdb.connect().sql(f"WITH rows AS (SELECT {value} AS m, [{{'a': {value}}}] AS items) {TELLING}")
+    return dict(zip(found.columns, found.fetchall()[0], strict=True))
+
+
 @pytest.mark.slow
-def test_a_column_that_a_query_uses_is_reported_when_it_becomes_double():
-    pipeline, state, reports = Pipeline("p"), PipelineState(), []
-    pipeline.sql("SELECT price // 3 AS third, items[1].n::VARCHAR AS n FROM rows", to="out")
-    rows = [InputRow(text({"price": n, "items": [{"n": n}], "unused": n}).encode()) for n in (10, 0.5, 1.5)]
-    queries = Queries(pipeline, state, ResultColumns(state, {}, reports.append))
-    queries.learn(TOPIC, rows[:1])
-    queries.handle(TOPIC, rows)
-    [report] = reports
-    assert 'columns={"items": "STRUCT(n DOUBLE)[]", "price": "DOUBLE"}' in report
+@pytest.mark.timeout(TIMEOUT_S)
+@examples(3)
+@given(st.permutations([10, 7, 10.0, 10.5]), st.integers(1, 3), st.sets(st.just(1)))
+def test_an_expression_sees_a_number_as_its_own_row_has_it(numbers, split, restarts):
+    rows = [{"m": number, "items": [{"a": number}]} for number in numbers]
+    assert results_of(TELLING, [rows[:split], rows[split:]], restarts) == list(map(alone, numbers))
+
+
+def test_a_fraction_or_a_long_integer_does_not_change_the_text_of_other_numbers():
+    for other in (0.5, 1 << 70):
+        found = results_of("SELECT n::VARCHAR AS n, n // 3 AS third FROM rows", [[{"n": 10}, {"n": other}, {"n": 10}]])
+        assert [row["n"] for row in found] == ["10", str(other), "10"]
+        assert found[0] == found[2] == {"n": "10", "third": 3}
+
+
+@pytest.mark.slow
+def test_a_failing_row_among_rows_of_several_types_is_the_only_dead_letter():
+    pipeline = Pipeline("p")
+    pipeline.sql("SELECT n * n AS square, t::INT AS t FROM rows", to="out", errors="dead-letter")
+    rows = [{"n": n, "t": t, "tags": [{}]} for n, t in ((0.5, "1"), (3, "x"), (3037000499, "3"), (1 << 40, "4"))]
+    found = run(pipeline, {"rows": rows})
+    assert [row["square"] for row in found["out"]] == [0.25, 3037000499**2, 2.0**80]
+    assert found["rows.p.dead"] == [rows[1]]
+
+
+def windowed(selected, numbers, sampled, **stream):
+    """Puts all numbers into one window. The columns are inferred from the first `sampled` of them."""
+    pipeline, state = Pipeline("p"), PipelineState()
+    pipeline.stream("rows", **stream)
+    pipeline.sql(f"SELECT {selected} AS found FROM rows", every="1 minute", to="out")
+    rows = [InputRow(text({"n": n}).encode(), publish_time_us=1 << 50, offset=at) for at, n in enumerate(numbers)]
+    queries = Queries(pipeline, state, ResultColumns(state, {}))
+    queries.windows[0].layout(TOPIC, {0: ()})
+    queries.learn(TOPIC, rows[:sampled])
+    assert queries.handle(TOPIC, rows).dead == []
+    queries.windows[0].received(TOPIC, 0, at_end=True, finished=False, now_s=0.0)
+    return sorted(json.loads(one.payload)["found"] for _, some in queries.close_windows(1e9) for one in some)
+
+
+DECLARE = r'values of n need the type DOUBLE.*columns={"n": "DOUBLE"}'
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("numbers", [[10, 0.5], [0.5, 10], [10, 10.0]])
+def test_a_window_that_would_show_an_integer_as_a_double_needs_a_declaration(numbers):
+    with pytest.raises(InvalidArgument, match=DECLARE):
+        windowed("n::VARCHAR", numbers, 2)
+    with pytest.raises(StepFailed, match=DECLARE):
+        windowed("n::VARCHAR", numbers, 1)
+    assert "10.0" in windowed("n::VARCHAR", numbers, 1, columns={"n": "DOUBLE"})
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("selected", "numbers", "expected"),
+    [
+        ("n::VARCHAR", [10.0, 0.5], ["0.5", "10.0"]),
+        ("n::VARCHAR", [10, 1 << 70], ["10", str(1 << 70)]),
+        ("printf('%s%.2f', '$', n)", [0.5, 10], ["$0.50", "$10.00"]),
+        ("n::DECIMAL(4,1)::VARCHAR", [10, 0.5], ["0.5", "10.0"]),
+        ("'$' || sum(n)", [0.5, 10], ["$10.5"]),
+    ],
+)
+def test_a_window_needs_no_declaration_if_no_number_would_change(selected, numbers, expected):
+    assert windowed(selected, numbers, 1) == expected
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("scores", [[10, 0.5], [0.5, 10]])
+def test_a_table_whose_integers_a_join_would_show_as_doubles_needs_a_declaration(scores):
+    def joined(selected):
+        pipeline = Pipeline("p")
+        pipeline.table("users", key="id")
+        pipeline.sql(f"SELECT {selected} AS n FROM rows JOIN users USING (id)", to="out")
+        users = [{"id": id, "n": score} for id, score in enumerate(scores)]
+        return run(pipeline, {"users": users, "rows": [{"id": scores.index(10)}]})["out"]
+
+    assert joined("n + 1") == [{"n": 11}]
+    with pytest.raises((InvalidArgument, StepFailed), match=DECLARE):
+        joined("n::VARCHAR")
+
+
+BUYER = {"buyer": "STRUCT(name VARCHAR, pets STRUCT(age BIGINT)[])"}
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("selected", "rejected"),
+    [
+        ("*", ["buyer.vip", "buyer.pets[].kind"]),
+        ("to_json(b) AS b FROM (SELECT buyer AS b", ["buyer.vip", "buyer.pets[].kind"]),
+        ("buyer.pets[1] AS pet", ["buyer.pets[].kind"]),
+        ("buyer.name, len(buyer.pets) AS pets, buyer.pets[1].age, buyer IS NULL AS unknown", []),
+    ],
+)
+def test_a_declared_struct_ignores_only_the_fields_that_no_result_would_have(selected, rejected):
+    pipeline, state = Pipeline("p"), PipelineState()
+    pipeline.stream("rows", columns=BUYER)
+    pipeline.sql(f"SELECT {selected} FROM rows{')' * selected.count('(SELECT')}", to="out")
+    buyers = [{"name": "a", "unset": None}, {"vip": True}, {"pets": [{"age": 1, "kind": "cat"}]}]
+    rows = [InputRow(text({"buyer": buyer}).encode()) for buyer in buyers]
+    Queries(pipeline, state, ResultColumns(state, {})).learn(TOPIC, rows[:1])
+    dead = Queries(pipeline, state, ResultColumns(state, {})).handle(TOPIC, rows).dead
+    found = [re.match(r"(\S+) has the undeclared field '(\w+)'", reason) for _, reason in dead]
+    assert [".".join(one.groups()) for one in found] == rejected
+
+
+def test_a_declared_struct_matches_names_in_any_case_and_is_refused_if_most_rows_have_other_fields():
+    assert results_of("SELECT buyer.name FROM rows", [[{"buyer": {"Name": "a"}}]], columns=BUYER) == [{"name": "a"}]
+    with pytest.raises(InvalidArgument, match="undeclared field 'vip'"):
+        results_of("FROM rows", [[{"buyer": {"vip": True}}]], columns=BUYER)

@@ -12,7 +12,7 @@ from __future__ import annotations
 import json
 import re
 from collections import Counter
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from typing import Any
@@ -22,6 +22,7 @@ import pyarrow as pa
 
 from magnetar.client.errors import InvalidArgument
 from magnetar.pipelines._model.converters import Rules, to_array
+from magnetar.pipelines._model.field_paths import Field, fields_in
 from magnetar.pipelines._model.functions import InputRow
 from magnetar.pipelines._model.inference import Inference, large_fields
 from magnetar.pipelines._model.json_table import columns_of
@@ -74,6 +75,7 @@ class TopicColumns:
         fixed: The declared columns, whose types never change.
         hidden: The fields that cannot be columns. Queries do not see them.
         shape: The defaults and aliases of the topic's newest schema.
+        whole: The paths of the declared structs that a query uses as a whole. They cannot ignore undeclared fields.
     """
 
     types: Mapping[str, str]
@@ -83,6 +85,7 @@ class TopicColumns:
     fixed: frozenset[str] = field(default=frozenset(), compare=False)
     hidden: frozenset[str] = frozenset()
     shape: Shape = NO_RULES
+    whole: frozenset[str] = frozenset()
 
     def encode(self) -> bytes:
         stored = {"types": dict(self.types), "time": self.time, "units": dict(self.units), "large": sorted(self.large)}
@@ -104,6 +107,14 @@ class TopicColumns:
     def infers_nested(self) -> bool:
         """Whether an inferred column is nested."""
         return any(map(pa.types.is_nested, self.inferred.values()))
+
+    def nested_fields(self, *, declared: bool) -> Iterator[Field]:
+        """Yields either the declared or the other columns, and the fields inside them."""
+        inferred = self.inferred
+        for name, type in self.types.items():
+            if (name in self.fixed) == declared:
+                shape = self.shape.fields.get(name, NO_RULES)
+                yield from fields_in(Field((name,), arrow_type(type), shape, name in inferred))
 
     def declared(self, columns: Mapping[str, str], time: str | None) -> TopicColumns:
         """Returns the columns with the user's declarations applied.
@@ -197,7 +208,7 @@ class TopicColumns:
         The rules are more lenient for `stored` rows, which may have been stored before the column got its type.
         """
         units = self.units if not stored or self.units else None
-        return Rules(units, stored or name in self.fixed, name == self.time, stored)
+        return Rules(units, stored or name in self.fixed, name == self.time, stored, self.whole)
 
 
 def _column_of(path: str) -> str:

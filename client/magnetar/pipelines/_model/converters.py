@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import math
 import re
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from datetime import date, time
 from decimal import Context, Decimal, Inexact, InvalidOperation
 from typing import Any, NamedTuple, TypeAlias
@@ -53,12 +53,14 @@ class Rules(NamedTuple):
         skips_fields: Whether a struct ignores the fields that its type lacks.
         is_event_time: Whether digits below a microsecond are cut off.
         numbers_as_text: Whether a text field accepts numbers and booleans.
+        whole: The paths of the structs that reject other fields despite `skips_fields`, unless those fields are null.
     """
 
     units: Mapping[str, int] | None = None
     skips_fields: bool = False
     is_event_time: bool = False
     numbers_as_text: bool = False
+    whole: frozenset[str] = frozenset()
 
     @property
     def parses_any_decimal(self) -> bool:
@@ -153,11 +155,28 @@ def _nested(type: ValueType, path: str, rules: Rules) -> Convert:
     fields = {field.name: converter(field.type, f"{path}.{field.name}", rules) for field in type}
 
     def struct(value: Any) -> dict[str, Any]:
-        if not _of(dict, value).keys() <= fields.keys() and not rules.skips_fields:
-            raise Misfit(f"{path} has no field {min(value.keys() - fields.keys())!r}, and the field cannot be added")
+        if not _of(dict, value).keys() <= fields.keys():
+            value = _with_known_fields(value, fields, path, rules)
         return {name: convert(value.get(name)) for name, convert in fields.items()}
 
     return struct
+
+
+def _with_known_fields(value: dict[str, Any], fields: Collection[str], path: str, rules: Rules) -> dict[str, Any]:
+    """Handles an object with fields that its struct lacks. Raises Misfit if a value would be lost.
+
+    As for columns, a declared name matches a field whose name differs only in case.
+    """
+    if not rules.skips_fields:
+        raise Misfit(f"{path} has no field {min(value.keys() - fields)!r}, and the field cannot be added")
+    missing = {name.lower(): name for name in fields if name not in value}
+    found = {name if name in fields else missing.pop(name.lower(), name): one for name, one in value.items()}
+    if path in rules.whole and (lost := [name for name in found.keys() - fields if found[name] is not None]):
+        raise Misfit(
+            f"{path} has the undeclared field {min(lost)!r}, which the results would lack: add the field to the "
+            f"declaration, declare {path} as JSON, or select the fields that you need by name"
+        )
+    return found
 
 
 def _key(type: ValueType, path: str) -> Convert:

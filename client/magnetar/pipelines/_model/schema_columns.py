@@ -14,7 +14,7 @@ from typing import Any, NamedTuple
 
 import pyarrow as pa
 
-from magnetar.client.schema import Schema
+from magnetar.client.schema import DECIMAL_TITLE, Schema
 from magnetar.pipelines._model.protobuf_columns import ProtobufTypes
 from magnetar.pipelines._model.topic_schema import NO_RULES, NO_SCHEMA, Shape, TopicSchema
 from magnetar.pipelines._model.value_types import (
@@ -76,6 +76,9 @@ _JSON: Mapping[str, ValueType] = {
 _JSON_FORMATS: Mapping[str, ValueType] = {"date-time": TIMESTAMPTZ, "date": DATE, "uuid": UUID, "decimal": OPEN_DECIMAL}
 """The format `time` is missing because its values may have a UTC offset, which the type TIME cannot hold."""
 
+_PYDANTIC_DECIMAL = "^(?!^[-+.]*$)[+-]?0*"
+"""The beginning of the pattern that Pydantic 2.12 generates for the text of a Decimal."""
+
 
 class _Part(NamedTuple):
     """A node of a schema.
@@ -136,6 +139,8 @@ def _common(shapes: list[Shape]) -> Shape:
         return Shape({name: _common([one.fields[name] for one in shapes if name in one.fields]) for name in names})
     if any(one.is_bytes_or_text for one in shapes):
         return Shape(is_bytes_or_text=True)
+    if any(one.may_be_decimal for one in shapes):
+        return Shape(may_be_decimal=True)
     texts = {one.text for one in shapes}
     return Shape(text=texts.pop()) if len(texts) == 1 else NO_RULES
 
@@ -261,20 +266,16 @@ def _full_name(schema: Mapping[str, Any], namespace: str) -> tuple[str, str]:
     return name, name.rpartition(".")[0]
 
 
-def _may_be_decimal(union: Mapping[str, Any], document: Mapping[str, Any]) -> bool:
-    """Returns whether "a number or a string" may be Pydantic's description of a Decimal.
+def _is_decimal(union: Mapping[str, Any]) -> bool:
+    """Returns whether "a number or a string" is certain to describe a Decimal, and not a union such as `float | str`.
 
-    Pydantic gives titles to its models and their fields. `Schema.of` lists the string first for a real union.
+    `Schema.of` gives the string a title, and some versions of Pydantic give it a pattern.
     """
-    texts = [one for one in union.get("anyOf", ()) if one.get("type") == "string"]
-    if not texts or not texts[0].keys() <= {"type", "pattern"}:
-        return False
-    models = [one for one in (document, *document.get("$defs", {}).values()) if _has_title(one)]
-    return any(_has_title(field) for model in models for field in model.get("properties", {}).values())
-
-
-def _has_title(schema: Any) -> bool:
-    return isinstance(schema, dict) and "title" in schema
+    return any(
+        one.get("title") == DECIMAL_TITLE or str(one.get("pattern")).startswith(_PYDANTIC_DECIMAL)
+        for one in union.get("anyOf", ())
+        if one.get("type") == "string"
+    )
 
 
 class _JsonTypes(_Types):
@@ -292,8 +293,10 @@ class _JsonTypes(_Types):
             return self._own(schema, document, depth)
         found = [self._type(part, document, depth) for part in parts]
         kinds = [one.type for one in found if one.type != NULL]
-        if kinds == [DOUBLE, OPEN_DECIMAL] or (kinds == [DOUBLE, VARCHAR] and _may_be_decimal(schema, document)):
+        if kinds == [DOUBLE, OPEN_DECIMAL] or (kinds == [DOUBLE, VARCHAR] and _is_decimal(schema)):
             return _Part(OPEN_DECIMAL, Shape(text="decimal"))
+        if kinds == [DOUBLE, VARCHAR]:
+            return _Part(JSON, Shape(may_be_decimal=True))
         return _union([self._own(schema, document, depth), *found] if "properties" in schema else found)
 
     def _own(self, schema: Mapping[str, Any], document: Any, depth: int) -> _Part:

@@ -31,6 +31,7 @@ class Shape(NamedTuple):
         default: A tuple with the value that replaces a missing field, or an empty tuple if there is none.
         text: What a string in JSON stands for: "decimal", "date-time", "date", "time", "uuid", or "" for plain text.
         is_bytes_or_text: Whether the value is of a union that has both bytes and text.
+        may_be_decimal: Whether the schema allows a number or a string, without saying if the string is a decimal.
     """
 
     fields: Mapping[str, Shape] = {}
@@ -39,6 +40,7 @@ class Shape(NamedTuple):
     default: tuple[Any, ...] = ()
     text: str = ""
     is_bytes_or_text: bool = False
+    may_be_decimal: bool = False
 
 
 NO_RULES = Shape()

@@ -22,7 +22,7 @@ from magnetar.pipelines._model.inference import Inference
 from magnetar.pipelines._model.result_origins import reads_whole_rows
 from magnetar.pipelines._model.row_group import RowGroup
 from magnetar.pipelines._model.steps import SqlStep, StreamInput, TableInput
-from magnetar.pipelines._model.value_types import BIGINT, COLUMNS_MAX, DOUBLE, ValueType, arrow_type, fields_of
+from magnetar.pipelines._model.value_types import COLUMNS_MAX, ValueType
 from magnetar.pipelines._state.outbox import is_sink
 
 VERDICTS_MAX = 100
@@ -113,15 +113,6 @@ class GrowingColumns:
     def _is_named(self, name: str) -> bool:
         return "columns(" in self._text or bool(re.search(rf"(?<!\w){re.escape(name.lower())}(?!\w)", self._text))
 
-    def new_doubles(self, columns: TopicColumns, wider: TopicColumns) -> dict[str, str]:
-        """Returns the new type of each column that a query names and in which integers have become DOUBLE."""
-        changed = {name: type for name, type in wider.types.items() if columns.types.get(name, type) != type}
-        return {
-            name: type
-            for name, type in changed.items()
-            if self._is_named(name) and _became_double(arrow_type(columns.types[name]), arrow_type(type))
-        }
-
     def accepted(self, columns: TopicColumns, wider: TopicColumns) -> TopicColumns:
         """Returns the wider columns without the changes that would make a query invalid.
 
@@ -153,16 +144,6 @@ class GrowingColumns:
             return True
         planned = planned_columns(self._connection, step, known)
         return planned is not None and len(dict(planned)) == len(planned)
-
-
-def _became_double(old: ValueType, new: ValueType) -> bool:
-    """Returns whether an integer became DOUBLE, at any depth."""
-    before, after = fields_of(old), fields_of(new)
-    if before and after:
-        return any(_became_double(type, after.get(name, type)) for name, type in before.items())
-    if old.id == new.id and old.num_fields == 1:  # A list or a map.
-        return _became_double(old.field(0).type, new.field(0).type)
-    return (old, new) == (BIGINT, DOUBLE)
 
 
 def planned_columns(

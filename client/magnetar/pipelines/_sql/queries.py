@@ -6,6 +6,8 @@ import json
 import os
 import tempfile
 from collections.abc import Mapping, Sequence
+from dataclasses import replace
+from itertools import islice
 from typing import NamedTuple
 
 import duckdb
@@ -13,14 +15,16 @@ import pyarrow as pa
 
 from magnetar.client.errors import InvalidArgument
 from magnetar.pipelines._model.columns import INDEX, OWN, TIME, TopicColumns, check_sample, find_columns, to_rows
-from magnetar.pipelines._model.functions import InputRow, StepResult
+from magnetar.pipelines._model.functions import InputRow, StepFailed, StepResult
 from magnetar.pipelines._model.json_values import DELETIONS
 from magnetar.pipelines._model.row_group import RowGroup
 from magnetar.pipelines._model.steps import SqlStep, TableInput
 from magnetar.pipelines._model.topic_schema import NO_SCHEMA, TopicSchema
+from magnetar.pipelines._sql.field_uses import check_order, whole_structs
 from magnetar.pipelines._sql.growing_columns import GrowingColumns, Part
+from magnetar.pipelines._sql.number_types import RowNumbers, SharedNumbers
 from magnetar.pipelines._sql.row_queries import RowQuery, check_columns, explained
-from magnetar.pipelines._sql.tables import Table
+from magnetar.pipelines._sql.tables import LOADED_ROWS, Table
 from magnetar.pipelines._sql.window_steps import WindowStep
 from magnetar.pipelines._sql.windows import LATE
 from magnetar.pipelines._state.checkpoint import StateRow
@@ -77,6 +81,10 @@ class Queries:
         except duckdb.OutOfMemoryException:
             raise _no_capacity(memory) from None
         self._columns: dict[str, TopicColumns] = {}
+        self._queries = pipeline.queries
+        self._row_numbers: dict[tuple[str, str], RowNumbers] = {}
+        """By step name and topic. Like `_shared_numbers`, this is a cache that is emptied when any column changes."""
+        self._shared_numbers: dict[str, list[SharedNumbers]] = {}
         self._unchecked: set[str] = set()
         """Topics whose columns an earlier run stored. A changed query may need a column that their next rows add."""
         self._growing = {
@@ -150,6 +158,7 @@ class Queries:
                 why = reasons[0] if reasons else "the rows are empty"
                 raise InvalidArgument(f"queries need JSON objects with columns: {why} (topic=`{topic}`)")
             return False
+        found = replace(found, whole=self._whole_structs(topic, {**self._columns, topic: found}))
         parts = self._growing[topic].parts(found, RowGroup(full))
         check_sample(topic, len(full), [one for part in parts for one in part.unfit])
         if isinstance(of, TableInput) and of.key is None:
@@ -157,6 +166,8 @@ class Queries:
             check_sample(topic, len(full), without_key)
         self._use(topic, found)
         self._check(topic)
+        for numbers in self._shared(topic):
+            numbers.check_rows(*_converted(found, full))
         return True
 
     def handle(self, topic: str, rows: Sequence[InputRow]) -> QueryResults:
@@ -169,13 +180,44 @@ class Queries:
         if len(places) < len(group):  # A table skips reread rows, because applying them again would undo later changes.
             group = RowGroup([group[index] for index in places])
         for part in self._growing[topic].parts(self._columns[topic], group):
-            self._grow(topic, part.columns)
+            self._grow_for(topic, part)
             reasons = self._change(topic, part) if topic in self._tables else self._add(topic, part, results)
             reasons |= dict(part.unfit)
             dead += [(places[part.start + at], why) for at, why in sorted(reasons.items()) if part.rows.is_new[at]]
         targets = {one.step.name: one.step.target for one in self._steps}
         late = sum(reason == LATE for _, reason in dead)
         return QueryResults([(targets[name], some) for name, some in results.items()], dead, late)
+
+    def _grow_for(self, topic: str, part: Part) -> None:
+        """Uses the columns of these rows. Raises StepFailed if their numbers would change other rows' results."""
+        former = self._columns[topic]
+        self._grow(topic, replace(part.columns, whole=former.whole))
+        try:
+            for numbers in self._shared(topic):
+                if part.columns.types != former.types:
+                    numbers.check_widening(former)
+                numbers.check_rows(part.table, part.rows)
+        except InvalidArgument as error:
+            raise StepFailed(str(error)) from None
+
+    def _readers(self, topic: str, columns: Mapping[str, TopicColumns]) -> list[SqlStep]:
+        """Returns the queries that read a topic, if the columns of all their topics are known."""
+        return [step for step in self._queries if topic in step.topics and columns.keys() >= {*step.topics}]
+
+    def _shared(self, topic: str) -> list[SharedNumbers]:
+        if topic not in self._shared_numbers:
+            steps = [step for step in self._readers(topic, self._columns) if step.every_us or topic in self._tables]
+            self._shared_numbers[topic] = [SharedNumbers(self._connection, one, self._columns, topic) for one in steps]
+        return self._shared_numbers[topic]
+
+    def _numbers_of(self, step: SqlStep, topic: str) -> RowNumbers:
+        if (step.name, topic) not in self._row_numbers:
+            self._row_numbers[step.name, topic] = RowNumbers(self._connection, step, self._columns, topic)
+        return self._row_numbers[step.name, topic]
+
+    def _whole_structs(self, topic: str, columns: Mapping[str, TopicColumns]) -> frozenset[str]:
+        steps = self._readers(topic, columns)
+        return frozenset(path for step in steps for path in whole_structs(self._connection, step, columns, topic))
 
     def _check_first(self, topic: str, rows: Sequence[InputRow]) -> None:
         """Checks the queries against the stored columns. If they fail, retries with the fields of the next rows."""
@@ -210,7 +252,8 @@ class Queries:
             table = table.filter(pa.array(rows.is_new, pa.bool_()).take(table[INDEX]))
         self._load_tables()
         for query in queries:
-            results.setdefault(query.step.name, []).extend(query.run(name, table, rows, deletions, dead))
+            numbers = self._numbers_of(query.step, topic)
+            results.setdefault(query.step.name, []).extend(query.run(name, table, rows, numbers, deletions, dead))
         self._connection.register(name, table.slice(0, 0).drop_columns([TIME]))
         return dead
 
@@ -245,11 +288,7 @@ class Queries:
             self._state.put(COLUMNS, topic, row)
         if known is not None and (known.types, known.shape) == (columns.types, columns.shape):
             return
-        if known is not None and (doubles := self._growing[topic].new_doubles(known, columns)):
-            self._results.report(
-                f"an integer column became DOUBLE, which changes the results of casts to text and of // from now on: "
-                f"to read all rows with the same type, declare it with columns={json.dumps(doubles)} (topic=`{topic}`)"
-            )
+        self._row_numbers, self._shared_numbers = {}, {}
         if topic in self._tables:
             self._tables[topic].use(columns)
             for step in self.windows:
@@ -278,10 +317,34 @@ class Queries:
                     raise InvalidArgument(explained(error, one.step, self._types_in(one.step))) from None
                 as_json = any(self._columns[topic].infers_nested for topic in one.step.topics)
                 check_columns(one.step, types, self._results, strict=strict, nested_as_json=as_json)
+        for other in dict.fromkeys(one for step in self._readers(topic, self._columns) for one in step.topics):
+            self._check_fields(other, with_stored_rows=strict)
+
+    def _check_fields(self, topic: str, *, with_stored_rows: bool) -> None:
+        """Checks how the queries use a topic's fields. Raises InvalidArgument if a column must be declared.
+
+        A query can be analysed only when the columns of all its topics are known. A table may have rows by then.
+        """
+        for step in self._readers(topic, self._columns):
+            check_order(self._connection, step, self._columns, topic)
+        if (whole := self._whole_structs(topic, self._columns)) != self._columns[topic].whole:
+            self._columns[topic] = replace(self._columns[topic], whole=whole)
+            if topic in self._tables:
+                self._tables[topic].use(self._columns[topic])
+        stored = self._state.rows(f"table/{topic}") if with_stored_rows and topic in self._tables else {}
+        for numbers in self._shared(topic) if stored else ():
+            rows = (InputRow(row.value) for row in stored.values())
+            while numbers.shown and (some := list(islice(rows, LOADED_ROWS))):
+                numbers.check_rows(*_converted(self._columns[topic], some))
 
     def _types_in(self, step: SqlStep) -> dict[str, str]:
         """Returns the type of each column that the step may read."""
         return {name: type for topic in step.topics for name, type in self._columns[topic].types.items()}
+
+
+def _converted(columns: TopicColumns, rows: Sequence[InputRow]) -> tuple[pa.Table, RowGroup]:
+    """Returns the rows that fit the columns as a table, and all rows as a group."""
+    return to_rows(columns, rows, stored=True)[0], RowGroup(rows)
 
 
 def _new_places(rows: Sequence[InputRow]) -> Sequence[int]:

@@ -33,6 +33,9 @@ from magnetar.pipelines._state.outbox import is_sink
 
 Row: TypeAlias = dict[str, Any]
 
+RESULT_TYPES_MAX = 256
+"""The size of the cache for rule 1. The types of a query's results vary with those of its rows (`number_types.py`)."""
+
 
 class ResultForms:
     """Applies the rules to the results of one step."""
@@ -40,18 +43,20 @@ class ResultForms:
     def __init__(self, step: SqlStep, connection: duckdb.DuckDBPyConnection) -> None:
         self._step, self._connection = step, connection
         self._columns: Mapping[str, TopicColumns] = {}
-        self._integers: dict[str, ValueType] | None = None
-        """The result types that would be different without fractions in the input, or None before they are needed."""
+        self._integers: dict[tuple[str, ...], dict[str, ValueType]] = {}
+        """For the types that the results have had, those that would be different without fractions in the input."""
 
     def use(self, columns: Mapping[str, TopicColumns]) -> None:
         """Sets the columns of the topics. Must be called whenever their types change."""
-        self._columns, self._integers = columns, None
+        self._columns, self._integers = columns, {}
 
     def with_integers(self, results: list[Row], types: Mapping[str, str]) -> list[Row]:
         """Applies rule 1 in place, and returns the results. `types` has the DuckDB type of each result column."""
-        if self._integers is None:
-            self._integers = self._types_without_fractions(types)
-        for name, type in self._integers.items():
+        if (key := tuple(types.values())) not in self._integers:
+            if len(self._integers) >= RESULT_TYPES_MAX:
+                self._integers.clear()
+            self._integers[key] = self._types_without_fractions(types)
+        for name, type in self._integers[key].items():
             convert = _integer_converter(type)
             for result in results:
                 result[name] = convert(result[name])

@@ -23,6 +23,7 @@ from magnetar.pipelines._model.plan import row_by_row
 from magnetar.pipelines._model.row_group import RowGroup
 from magnetar.pipelines._model.steps import SqlStep
 from magnetar.pipelines._model.value_types import JSON
+from magnetar.pipelines._sql.number_types import RowNumbers
 from magnetar.pipelines._sql.query_results import results_of, rows_of, target_type
 from magnetar.pipelines._sql.result_forms import ResultForms
 from magnetar.pipelines._state.result_columns import ResultColumns
@@ -37,7 +38,7 @@ If such errors produced dead letters, every row would become one.
 class _Output(NamedTuple):
     """The output for some rows. For each result, it has the index of the input row and the result's values."""
 
-    indexes: pa.ChunkedArray
+    indexes: list[int]
     values: list[dict[str, Any]]
     results: list[StepResult]
 
@@ -68,21 +69,29 @@ class RowQuery:
         return [(name, str(type)) for name, type in zip(found.columns, found.types, strict=True) if name != INDEX]
 
     def run(
-        self, name: str, table: pa.Table, rows: RowGroup, deletions: Sequence[int], dead: dict[int, str]
+        self,
+        name: str,
+        table: pa.Table,
+        rows: RowGroup,
+        numbers: RowNumbers,
+        deletions: Sequence[int],
+        dead: dict[int, str],
     ) -> list[StepResult]:
         """Runs the query on these rows of a stream, and returns the results and deletions in input order.
 
         Args:
+            numbers: Gives each row its own numeric types.
             deletions: The indexes of the rows that are deletions.
             dead: Receives the index and reason for each failing row, if the step dead-letters such rows.
 
         Raises:
             StepFailed: The query failed. The message names the row.
         """
-        outputs = list(self._outputs(name, table, rows, dead)) if len(table) else []
+        parts = list(numbers.parts(table, rows)) if len(table) else []
+        outputs = list(self._outputs(name, parts, table, rows, dead)) if parts else []
         if not deletions and not self._results.compares_keys(self.step):
             return [result for output in outputs for result in output.results]
-        produced = (one for at, *parts in outputs for one in zip(at.to_pylist(), *parts, strict=True))
+        produced = (one for output in outputs for one in zip(*output, strict=True))
         found: list[StepResult] = []
         for index, values, result in merge(produced, ((at, None, None) for at in deletions), key=itemgetter(0)):
             if result is None:
@@ -92,22 +101,42 @@ class RowQuery:
                 found.append(result)
         return found
 
-    def _outputs(self, name: str, table: pa.Table, rows: RowGroup, dead: dict[int, str]) -> Iterator[_Output]:
+    def _outputs(
+        self, name: str, parts: Sequence[pa.Table], table: pa.Table, rows: RowGroup, dead: dict[int, str]
+    ) -> Iterator[_Output]:
+        """Yields the output for some rows in input order.
+
+        Args:
+            parts: The rows, divided by their own numeric types.
+            table: The same rows with the types of the columns.
+        """
         try:
-            output = self._output(name, table, rows)
+            output = self._output(name, parts, rows)
         except (duckdb.Error, ArithmeticError, TypeError, ValueError) as error:
             if len(table) > 1:  # Bisect to find the failing row.
-                yield from self._outputs(name, table.slice(0, len(table) // 2), rows, dead)
-                yield from self._outputs(name, table.slice(len(table) // 2), rows, dead)
-                return
-            index, reason = table[INDEX][0].as_py(), explained(error, self.step, self._columns)
-            if self.step.errors == "stop" or isinstance(error, _NOT_OF_A_ROW):
-                raise StepFailed(f"{reason} {rows[index].described}") from None
-            dead.setdefault(index, reason)
+                for half in (table.slice(0, len(table) // 2), table.slice(len(table) // 2)):
+                    halves = [part.filter(pc.is_in(part[INDEX], half[INDEX])) for part in parts]
+                    yield from self._outputs(name, [part for part in halves if len(part)], half, rows, dead)
+            elif parts[0].schema != table.schema:  # For example, a product may overflow only as an integer.
+                yield from self._outputs(name, [table], table, rows, dead)
+            else:
+                index, reason = table[INDEX][0].as_py(), explained(error, self.step, self._columns)
+                if self.step.errors == "stop" or isinstance(error, _NOT_OF_A_ROW):
+                    raise StepFailed(f"{reason} {rows[index].described}") from None
+                dead.setdefault(index, reason)
         else:
             yield output
 
-    def _output(self, name: str, table: pa.Table, rows: RowGroup) -> _Output:
+    def _output(self, name: str, parts: Sequence[pa.Table], rows: RowGroup) -> _Output:
+        found = [self._evaluated(name, part, rows) for part in parts]
+        indexes, values, times = found[0]
+        if len(found) > 1:  # The results must be checked in input order, because they decide the columns of a sink.
+            ordered = list(merge(*(zip(*one, strict=True) for one in found), key=itemgetter(0)))
+            indexes, values, times = ([one[at] for one in ordered] for at in range(3))
+        return _Output(indexes, values, results_of(self.step, values, times, self._results))
+
+    def _evaluated(self, name: str, table: pa.Table, rows: RowGroup) -> tuple[list[Any], list[Any], list[Any]]:
+        """Returns the input row's index, the values and the event time of each result, in input order."""
         self._connection.register(name, table.drop_columns([TIME]))
         relation = self._connection.sql(self._text)
         found = relation.to_arrow_table()
@@ -117,7 +146,7 @@ class RowQuery:
         times = table[TIME].take(pc.index_in(indexes, table[INDEX])).cast(pa.int64()).to_pylist()
         values = rows_of(found.select([at for at, column in enumerate(found.column_names) if column != INDEX]), types)
         self.forms.restore(self.forms.with_integers(values, types), name, table, rows, indexes)
-        return _Output(indexes, values, results_of(self.step, values, times, self._results))
+        return indexes.to_pylist(), values, times
 
 
 def check_columns(

@@ -1,0 +1,198 @@
+"""Finds out how a query uses a field, by comparing DuckDB's plans of the query for two types of that field.
+
+A call whose argument types differ between the two plans receives a value that is computed from the field. DuckDB's
+binder thus resolves all aliases, subqueries and implicit casts. The query is never run.
+"""
+
+from __future__ import annotations
+
+import json
+import re
+from collections import Counter
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from dataclasses import replace
+from typing import Any, NamedTuple
+
+import duckdb
+
+from magnetar.pipelines._model.columns import TopicColumns
+from magnetar.pipelines._model.field_paths import FieldPath, with_types
+from magnetar.pipelines._model.steps import SqlStep, TableInput
+from magnetar.pipelines._model.value_types import ValueType, quoted
+
+_UNKNOWN = "unknown"
+"""Stands for the calls of a query whose plan is not available."""
+
+_TYPE_DEPENDENT = {"//", "divide", "hash", "create_sort_key", _UNKNOWN}
+"""Functions that return different values for 10 and 10.0, although they do not return text."""
+
+_SELECTING = re.compile(r"(struct|array|list|map)_(extract\w*|element|transform|apply|keys)|element_at|arg_?m(in|ax).*")
+"""Functions that return a part of an argument, and do not format the other parts."""
+
+_JSON = '"alias": "JSON"'
+_COMPARISONS = {"=", "!=", "<>", "<", "<=", ">", ">=", "IS DISTINCT FROM", "IS NOT DISTINCT FROM", "__between"}
+_ROUNDING = "implicit cast to an integer"
+"""DuckDB converts JSON to the type of the other operand, so that the JSON number 100.4 is not greater than 100."""
+
+_ORDERING = re.compile(
+    rf"[<>]=?|__between|ORDER BY|(arg_?)?m(in|ax).*|least|greatest|median|quantile.*|list_\w*sort|{_ROUNDING}"
+)
+_EXPLICIT_CAST = re.compile(rb"::|(try_)?cast\b", re.IGNORECASE)
+_PLACEHOLDERS = {"printf": re.compile(r"%[^%a-zA-Z]*[a-zA-Z]"), "format": re.compile(r"\{(?::[^{}]*)?\}")}
+
+
+class Call(NamedTuple):
+    """A call of a function or operator. Types are given as the JSON text that DuckDB serialises them to.
+
+    Attributes:
+        follows_aggregate: Whether the call processes the output of an aggregation instead of input rows.
+    """
+
+    name: str
+    arguments: tuple[str, ...]
+    returns: str
+    follows_aggregate: bool
+
+
+class Plan(NamedTuple):
+    """The types of a query's results, and the calls that compute them."""
+
+    results: list[str]
+    calls: Counter[Call]
+
+
+class Difference(NamedTuple):
+    """What differs between two plans: the calls that only one of them has, and possibly the types of the results."""
+
+    first: Counter[Call]
+    second: Counter[Call]
+    changes_results: bool
+
+    @property
+    def type_dependent(self) -> list[Call]:
+        """The calls of the second plan that compute something else for another type, such as `//`."""
+        return [call for call in self.second if call.name in _TYPE_DEPENDENT]
+
+    @property
+    def revealing(self) -> list[Call]:
+        """The calls of the second plan that show the type in their value, which includes all conversions to text."""
+        texts = {(call.name, call.returns) for call in self.first if re.search('"id": "(VARCHAR|BLOB)"', call.returns)}
+        formatting = [call for call in self.second if (call.name, call.returns) in texts]
+        return self.type_dependent + [call for call in formatting if not _SELECTING.fullmatch(call.name)]
+
+    @property
+    def computes(self) -> bool:
+        """Whether the query does more than compare and copy the field. Arithmetic is exact for integers only."""
+        names = {call.name for call in self.first} - _COMPARISONS - {"__cast"}
+        return bool(self.revealing) or not all(map(_SELECTING.fullmatch, names))
+
+    @property
+    def orders(self) -> bool:
+        """Whether the first plan sorts by the field as JSON, or compares it with operators such as `<`."""
+        ordering = [call for call in self.first if _ORDERING.fullmatch(call.name)]
+        keys = [call.arguments[1:] if call.name.startswith("arg") else call.arguments for call in ordering]
+        return _JSON in str(keys)
+
+
+class QueryPlans:
+    """Compares the plans of one query for different types of one topic's fields.
+
+    Args:
+        columns: The columns of all topics that the query reads.
+    """
+
+    def __init__(
+        self, connection: duckdb.DuckDBPyConnection, step: SqlStep, columns: Mapping[str, TopicColumns], topic: str
+    ) -> None:
+        self._connection, self._step, self._columns, self._topic = connection, step, columns, topic
+
+    def fields(
+        self, types: Mapping[FieldPath, tuple[ValueType, ValueType]], matters: Callable[[Difference], object]
+    ) -> dict[FieldPath, Difference]:
+        """Returns the fields for whose two types the plans have a difference that matters.
+
+        All fields are tried at once, and then each half. Most queries have no such field, and need only two plans. A
+        field is left out if the query is invalid for one of its types, because that is reported as an error.
+        """
+        if not types:
+            return {}
+        first, second = (self._plan({path: pair[at] for path, pair in types.items()}) for at in (0, 1))
+        if first is not None and second is not None:
+            found = Difference(first.calls - second.calls, second.calls - first.calls, first.results != second.results)
+            if not matters(found):
+                return {}
+            if len(types) == 1:
+                return dict.fromkeys(types, found)
+        elif len(types) == 1:
+            return {}
+        items, middle = list(types.items()), len(types) // 2
+        return self.fields(dict(items[:middle]), matters) | self.fields(dict(items[middle:]), matters)
+
+    def _plan(self, types: Mapping[FieldPath, ValueType]) -> Plan | None:
+        known = self._columns[self._topic]
+        columns = {**self._columns, self._topic: replace(known, types=with_types(known.types, types))}
+        with self._connection.cursor() as cursor:
+            try:
+                for name, listed in _inputs(self._step, columns):
+                    nulls = ", ".join(f"NULL::{type} AS {quoted(column)}" for column, type in listed.items())
+                    cursor.execute(f"CREATE TEMP VIEW {quoted(name)} AS SELECT {nulls}")
+                results = list(map(str, cursor.sql(self._step.query).types))
+                [[text]] = cursor.execute("SELECT json_serialize_plan(?)", [self._step.query]).fetchall()
+            except duckdb.Error:
+                return None
+        if (plans := json.loads(text).get("plans")) is None:  # Some table functions cannot be serialised.
+            named = [str(type) for path, type in types.items() if path[0].lower() in self._step.query.lower()]
+            return Plan(results, Counter([Call(_UNKNOWN, tuple(named), "", follows_aggregate=True)]))
+        return Plan(results, Counter(call for plan in plans for call in _calls(plan, self._step.query.encode())[0]))
+
+
+def _inputs(step: SqlStep, columns: Mapping[str, TopicColumns]) -> Iterator[tuple[str, Mapping[str, str]]]:
+    """Yields the name and the columns of each table that a query can read."""
+    for one in step.inputs:
+        types = columns[one.topic].types
+        if step.every_us is not None and one in step.streams and one.name not in step.within_us:
+            bounds = dict.fromkeys(("window_start", "window_end"), "TIMESTAMP")
+            types = {name: type for name, type in types.items() if name.lower() not in bounds} | bounds
+        yield one.name, types
+        if isinstance(one, TableInput) and one in step.histories:
+            yield one.history, types
+
+
+def _calls(operator: Mapping[str, Any], query: bytes) -> tuple[list[Call], bool]:
+    """Returns the calls of an operator and its inputs, and whether one of these operators aggregates rows."""
+    inputs = [_calls(one, query) for one in operator.get("children", ())]
+    follows = any(aggregates for _, aggregates in inputs)
+    own = _expressions([value for key, value in operator.items() if key != "children"], query)
+    calls = [Call(*call, follows) for call in own] + [call for some, _ in inputs for call in some]
+    return calls, follows or operator["type"] == "LOGICAL_AGGREGATE_AND_GROUP_BY"
+
+
+def _expressions(node: Any, query: bytes) -> Iterator[tuple[str, tuple[str, ...], str]]:
+    """Yields the name, the argument types and the return type of each call in a part of a plan."""
+    for one in node.values() if isinstance(node, dict) else node if isinstance(node, list) else ():
+        yield from _expressions(one, query)
+    if not isinstance(node, dict):
+        return
+    if "null_order" in node and "expression" in node:
+        yield "ORDER BY", (_type_of(node["expression"]),), ""
+    elif node.get("expression_class") == "BOUND_CONSTANT" and isinstance(text := node["value"].get("value"), str):
+        yield "constant", (text,), _type_of(node)  # DuckDB replaces typeof() by a constant.
+    elif "expression_class" in node and (name := "".join(node.get("qname", {}).get("path", ())[-1:])):
+        arguments = tuple(map(_type_of, _formatted(name, node.get("children") or ())))
+        if name == "__cast" and _JSON in arguments[0] and "INT" in node["return_type"]["id"]:
+            name = name if _EXPLICIT_CAST.match(query, node.get("query_location", 0)) else _ROUNDING
+        if not all(one.startswith('{"id": "NULL"') for one in arguments):  # The views consist of casts of NULL.
+            yield name, arguments, _type_of(node)
+
+
+def _formatted(name: str, arguments: Sequence[Any]) -> Sequence[Any]:
+    """Leaves out the arguments of `printf` and `format` whose placeholders, such as `%.2f`, require a fraction type."""
+    if name not in _PLACEHOLDERS or not isinstance(text := arguments[0].get("value", {}).get("value"), str):
+        return arguments
+    placeholders = _PLACEHOLDERS[name].findall(text.replace("%%", ""))
+    fixed = {at for at, one in enumerate(placeholders, 1) if one.rstrip("}")[-1] in "eEfFgG"}
+    return [one for at, one in enumerate(arguments) if at not in fixed]
+
+
+def _type_of(expression: Mapping[str, Any]) -> str:
+    return json.dumps(expression.get("return_type") or expression.get("value", {}).get("type"))
