@@ -45,7 +45,10 @@ from magnetar.pipelines._model.value_types import (
 )
 
 ROWS_MIN = 128
-"""If bulk conversion fails, the rows are halved repeatedly. Parts of this size are converted row by row."""
+"""The smallest part into which rows are divided.
+
+If bulk conversion of some rows fails, they are halved repeatedly. Parts of about this size are converted row by row.
+"""
 
 OWN = "_magnetar_"
 """Prefix of the names reserved for the pipeline.
@@ -54,17 +57,17 @@ A plain underscore would not do, because rows from other programs may contain `_
 """
 
 INDEX, TIME = f"{OWN}index", f"{OWN}time"
-"""Columns that `to_rows` adds."""
+"""The names of the two columns that `to_rows` adds: each row's position and its event time."""
 
 _BULK = {b"parsed": b"in bulk"}
 
 FORMAT = 2
-"""The version of the stored columns. In version 1, fields were not added while the pipeline ran."""
+"""The format version of the columns as stored in the state. Version 1 did not add fields while the pipeline ran."""
 
 
 @dataclass(frozen=True, slots=True)
 class TopicColumns:
-    """The columns of a topic. The state keeps `types`, `time`, `units` and `large`.
+    """The columns of a topic. `types`, `time`, `units` and `large` are stored in the pipeline's state.
 
     Attributes:
         types: The DuckDB name of each column's type.
@@ -93,7 +96,7 @@ class TopicColumns:
 
     @classmethod
     def decode(cls, stored: bytes) -> TopicColumns:
-        """The inverse of `encode`."""
+        """Restores the columns from the form that `encode` returns."""
         found = json.loads(stored)
         return cls(found["types"], found["time"], found.get("units", {}), frozenset(found.get("large", ())))
 
@@ -304,9 +307,9 @@ def _at_once(
 
 
 def _are_doubtful(columns: TopicColumns, payloads: Sequence[bytes]) -> bool:
-    """Returns whether bulk parsing fails for both the first and the last payloads.
+    """Returns whether bulk parsing fails for both the first few and the last few payloads.
 
-    Halving them is then unlikely to help.
+    In that case many payloads probably do not fit, and halving the rows is unlikely to help.
     """
     ends = payloads[:8], payloads[-8:]
     return all(columns_of(columns.types, some, columns.units, columns.hidden) is None for some in ends)

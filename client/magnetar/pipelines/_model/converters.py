@@ -64,7 +64,10 @@ class Rules(NamedTuple):
 
     @property
     def parses_any_decimal(self) -> bool:
-        """Whether a decimal field takes text such as 00501. Like skipping fields, this needs a declared type."""
+        """Whether a decimal field accepts text such as 00501.
+
+        This and `skips_fields` are enabled in the same cases: for a column with a declared type, and for stored rows.
+        """
         return self.skips_fields
 
 
@@ -245,9 +248,10 @@ def _timestamp(unit: str, path: str, rules: Rules) -> Convert:
 
 
 def unit_of(number: float) -> int:
-    """Guesses the unit of a Unix time, and returns it in microseconds.
+    """Guesses whether a Unix time is in seconds, milliseconds or microseconds. Returns the microseconds per unit.
 
-    The unit is the one that puts the time between 3 and 316 years from 1970. The result is 0 if no unit does.
+    The right unit is taken to be the one that puts the time between 3 and 316 years from 1970. The result is 0 if no
+    unit does.
     """
     return next((unit for unit in (SECOND_US, 1000, 1) if 1e14 <= abs(number) * unit < 1e16), 0)
 

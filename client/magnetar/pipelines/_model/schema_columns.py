@@ -74,7 +74,10 @@ _JSON: Mapping[str, ValueType] = {
     "array": pa.list_(JSON),
 }
 _JSON_FORMATS: Mapping[str, ValueType] = {"date-time": TIMESTAMPTZ, "date": DATE, "uuid": UUID, "decimal": OPEN_DECIMAL}
-"""The format `time` is missing because its values may have a UTC offset, which the type TIME cannot hold."""
+"""The column types of JSON Schema formats.
+
+The format `time` is missing because its values may have a UTC offset, which the type TIME cannot hold.
+"""
 
 _PYDANTIC_DECIMAL = "^(?!^[-+.]*$)[+-]?0*"
 """The beginning of the pattern that Pydantic 2.12 generates for the text of a Decimal."""
@@ -130,7 +133,11 @@ def _union(parts: list[_Part]) -> _Part:
 
 
 def _common(shapes: list[Shape]) -> Shape:
-    """Returns what strings stand for, wherever all alternatives that have a field agree about it."""
+    """Merges the rules of a union's alternatives.
+
+    A string is converted to another type, such as a date, only if all alternatives that have the field agree on that
+    type.
+    """
     names = dict.fromkeys(name for one in shapes for name in one.fields)
     items = [one.items for one in shapes if one.items is not None]
     if items:

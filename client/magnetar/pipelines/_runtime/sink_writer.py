@@ -5,8 +5,8 @@
 2. The sink writes only if its stored number is the one that the writer expects, so an instance that was replaced cannot
    write the same results again.
 3. After an error, it is unknown whether the rows were stored. If they were, the next write raises Conflict.
-4. A result that the target rejects is replaced by a placeholder in the same commit that adds its dead letter. Only then
-   does the target's number move past it.
+4. A result that the target rejects becomes a dead letter. The commit that adds the dead letter also replaces the result
+   by an empty placeholder. Only after that commit does the target's stored number move past the result.
 5. The first result with a value for an existing NOT NULL column starts a new write. Earlier writes leave it out.
 """
 
@@ -33,7 +33,10 @@ from magnetar.pipelines.pipeline import Pipeline
 from magnetar.pipelines.sinks import Conflict, RowsRejected, Sink, SinkRejected, SinkUnavailable
 
 WRITE_BYTES_MAX = 128 << 20
-"""Maximum bytes of results in one write. With this much pending, a data lake is written before its pause is over."""
+"""Maximum bytes of results in one write.
+
+If this much is pending, a write starts even if the sink's minimum time between writes has not passed.
+"""
 
 PENDING_BYTES_MAX = 256 << 20
 """Maximum bytes of results pending for one target. Above this limit, the pipeline stops reading rows."""
@@ -54,7 +57,10 @@ SINK = "dead-letter.sink"
 _T = TypeVar("_T")
 
 _PLACEHOLDER = StateRow(b"")
-"""Keeps the number of a result that became a dead letter. Unlike a deletion, it has no message key."""
+"""Takes the place of a result that became a dead letter, so that the result numbers have no gap.
+
+It has an empty payload like a deletion, but no message key.
+"""
 
 
 def dead_letter_topic(pipeline: Pipeline, target: str) -> str | None:
@@ -142,7 +148,8 @@ class SinkWriter:
                 return
             self._columns.use_table(name, columns)
             self._existing = {column.name.lower() for column in columns}
-        # The table is ahead of the state, because the pipeline wrote to it under another name, such as another path.
+        # The table can have a higher result number than the state, if the pipeline wrote to it under another name, such
+        # as another path. Continue from the table's number.
         if has > newest:
             set_last_number(self._state, name, has)
         self._report_gap(has, known)
@@ -262,7 +269,7 @@ class SinkWriter:
         return bool(self.rejected)
 
     def _write_once(self, types: dict[str, str], has: int, results: list[tuple[int, StateRow]]) -> None:
-        """Raises RowsRejected only if the rejected results may become dead letters."""
+        """Makes one attempt to write. Raises RowsRejected only if the rejected results may become dead letters."""
         pending = [row for _, row in results if row != _PLACEHOLDER]
         deleted = [not row.value for row in pending]
         try:

@@ -105,8 +105,9 @@ class GrowingColumns:
         """Returns whether a field may become JSON, which requires that the queries only copy it to their results.
 
         If a query used the field in an expression, changing the field's type would change what the expression means.
-        Open windows have only the converted values of earlier rows. They could not rebuild the original JSON, which the
-        next run would read from the topic.
+        A field that a query with windows reads cannot become JSON either. Open windows hold only the converted values
+        of earlier rows, and cannot rebuild the original JSON. After a restart they would read that JSON from the topic,
+        and the results would differ.
         """
         return not (self._needs_types or self._is_read_by_windows or self._is_named(re.split(r"[.\[]", path)[0]))
 

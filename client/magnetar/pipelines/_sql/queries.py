@@ -39,7 +39,7 @@ SETTINGS: Mapping[str, str | bool | int] = {
     "ieee_floating_point_ops": False,
     "error_on_division_by_zero": False,
 }
-"""A query reads only the tables it names, never Python variables. Division by zero gives NULL."""
+"""The DuckDB settings. They let a query read only the tables that it names, and make division by zero give NULL."""
 
 NO_KEY = "the message has no key: pass key= to table() to name the key column"
 
@@ -86,7 +86,10 @@ class Queries:
         """By step name and topic. Like `_shared_numbers`, this is a cache that is emptied when any column changes."""
         self._shared_numbers: dict[str, list[SharedNumbers]] = {}
         self._unchecked: set[str] = set()
-        """Topics whose columns an earlier run stored. A changed query may need a column that their next rows add."""
+        """The topics whose stored columns have not yet been checked against the queries.
+
+        A query may have been changed since the last run, and may need a column that only the topic's next rows add.
+        """
         self._growing = {
             topic: GrowingColumns(
                 of, [step for step in pipeline.queries if topic in step.topics], self._connection, self._columns.get
@@ -177,7 +180,8 @@ class Queries:
         results: dict[str, list[StepResult]] = {}
         dead: list[tuple[int, str]] = []
         group, places = RowGroup.of(rows), range(len(rows)) if topic not in self._tables else _new_places(rows)
-        if len(places) < len(group):  # A table skips reread rows, because applying them again would undo later changes.
+        # Skip the table rows that an earlier run has processed, because applying them again would undo later changes.
+        if len(places) < len(group):
             group = RowGroup([group[index] for index in places])
         for part in self._growing[topic].parts(self._columns[topic], group):
             self._grow_for(topic, part)

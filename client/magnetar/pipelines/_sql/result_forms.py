@@ -1,12 +1,13 @@
 """Keeps the inferred types of columns from showing in results, because those types depend on which rows came first.
 
-SQL cannot tell a missing field from a null, and reads 10 as 10.0 once another row has had a fraction. Two rules undo
-that. Neither changes a value, and neither applies to columns that a declaration or a schema defines.
+SQL cannot tell a missing field from a null, and reads 10 as 10.0 once another row has had a fraction in that field. The
+following two rules hide these effects in the results. Neither changes a value, and neither applies to columns that a
+declaration or a schema defines.
 
 1. A whole number in a result message is written as an integer if its type is fractional only because some input row had
    a fraction.
-2. A field that a row-by-row query passes on from its stream has the form that it had in the row. A field that only a
-   `*` selects is left out if the row lacks it.
+2. A field that a row-by-row query copies from its stream is written exactly as it was in the input row. A field that
+   only a `*` selects is left out if the row lacks it.
 
 Pure: this module does no I/O.
 """
@@ -126,7 +127,8 @@ def _restore(result: Row, row: Row, passed: Mapping[str, Sequence[str]], nulls: 
         sent: Any = row
         for part in path:
             sent = sent.get(part) if isinstance(sent, dict) else None
-        if _is_same(result[name], sent):  # A column of this name may also come from a table or from UNION.
+        # Compare the values first, because a result column of this name may also come from a table or from a UNION.
+        if _is_same(result[name], sent):
             result[name] = sent
     for name in nulls:
         if name not in row:

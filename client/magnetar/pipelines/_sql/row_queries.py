@@ -31,7 +31,7 @@ from magnetar.pipelines._state.result_columns import ResultColumns
 _NOT_OF_A_ROW = (duckdb.OperationalError, duckdb.FatalException, duckdb.BinderException)
 """Errors that no single row causes: memory or disk is full, or the query does not fit the columns.
 
-If such errors produced dead letters, every row would become one.
+These errors always stop the run, because otherwise every row would become a dead letter.
 """
 
 

@@ -20,7 +20,10 @@ WAITING_ROWS_MAX, WAITING_BYTES_MAX = 10_000, 16 << 20
 """New rows are batched up to these limits before they go to DuckDB, where each statement takes a millisecond."""
 
 GARBAGE_ROWS_MIN = 100_000
-"""A table is rewritten when it has this many rows, and twice as many as after the last rewrite."""
+"""The minimum number of rows for rewriting the table without the rows of closed windows.
+
+A rewrite also waits until the number has doubled since the last rewrite.
+"""
 
 PANE, AFTER, WINDOW, KEY = (f"{OWN}{name}" for name in ("pane", "after", "window", "key"))
 HIDDEN = {TIME, INDEX, PANE, AFTER, WINDOW, KEY}
@@ -141,7 +144,7 @@ class OpenRows:
 
     @property
     def weight(self) -> int:
-        """The cost of one more window in a statement, as a multiple of the cost of a row."""
+        """The number of panes in one window, which measures the cost of adding a window to a statement."""
         return len(self.panes_of(0))
 
     def show(self, ends: Sequence[int]) -> None:

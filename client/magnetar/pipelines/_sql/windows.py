@@ -35,7 +35,7 @@ from magnetar.pipelines._sql.window_order import read_order
 
 WINDOWS_AT_ONCE = 1000
 WEIGHT_AT_ONCE = 100_000
-"""Limits on the windows that close at once, and on their panes (the parts of length `every`)."""
+"""The limit on the panes of all windows that close in one statement. A *pane* is a period of length `every`."""
 
 LATE = "the windows of its time have closed"
 AHEAD = "its time is more than a day ahead of the time at which it was published"
@@ -78,7 +78,7 @@ class Windows:
         self._next_end: int | None = None
         """The end of the first open window that has rows, or None if there is none."""
         self._together: str | None = None
-        """A statement for several windows."""
+        """The statement that runs the query for several windows, "" if there is none, or None before it is built."""
 
     def use(self, stream: str, empty: pa.Table, columns: TopicColumns | None = None) -> None:
         """Sets the columns of a stream. Call it for each stream before the first rows, and then only on changes.

@@ -49,7 +49,7 @@ TABLE_COLUMNS = "table-columns"
 """The state space that lists, for each sink, the columns whose types come from the table instead of from results."""
 
 _SAME, _OTHER = b"same", b"other"
-"""Whether all results of a step have had the keys of their input messages."""
+"""The stored values that say whether all results of a step have had the same keys as their input messages."""
 
 
 class ResultColumns:
@@ -179,7 +179,7 @@ class ResultColumns:
         self._keep(target, types)
 
     def _sink_checks(self, target: str, name: str, type: str | None, value: object) -> bool:
-        """Returns whether the sink can judge a value that does not fit the type of its column."""
+        """Returns whether a value that does not fit the type of its column can be left for the sink to check."""
         if type is None or target not in self._tables or is_structured(arrow_type(type)):
             return False
         are_numbers = is_number(arrow_type(type)) and is_number(scalar_type(value))
@@ -242,7 +242,9 @@ class ResultColumns:
         columns, sink = self._key_columns(step), self._sinks.get(step.target or "")
         if row.key is None or step.target is None:
             return []
-        if not columns:  # Only the results of a function keep the key of their row.
+        # The step has no key column. A function's results then keep the key of their input row, but a query's have no
+        # key.
+        if not columns:
             return [StepResult(b"", row.key, row.event_time_us)] if sink is None and isinstance(step, EachStep) else []
         values, keys = named_values(row.key, columns), self._keys_of(step)
         if keys == _SAME or (keys is None and values is not None):
@@ -287,7 +289,7 @@ def _holding_in_table(target: str, column: Column, known: ValueType, value: obje
     known = type_for(column) if known == NULL else known
     found = holding(known, value, widens=may_widen(column))
     if known != NULL and found is not None:
-        return found  # The sink checks narrower limits when it writes, against the table as it is then.
+        return found  # The column may have narrower limits than its type. The sink checks those when it writes.
     plain = from_json(to_json(value).decode()) if isinstance(value, dict | list | tuple) else value
     if problem := misfit(column, bytes(plain) if isinstance(plain, bytearray) else plain):
         raise ValueError(f"column {column.name} of {target} {problem}")

@@ -4,9 +4,9 @@ Each result has a sequence number. A sink stores the number of its last result i
 writes only if the stored number is the one that the pipeline expects. A repeated write therefore changes nothing, and
 if two instances write at the same time, one of them gets a Conflict.
 
-A result is a row or a deletion. In the outbox, a deletion is a result with an empty payload whose message key holds the
-values of the sink's key columns, encoded like the payload of a row: `StepResult(b"", key=b'{"id":7}', ...)`. A step may
-add a deletion only if `can_delete` is true for its sink.
+A result is a row or a deletion. In the outbox (the results that wait in the pipeline's state), a deletion is a result
+with an empty payload whose message key holds the values of the sink's key columns, encoded like the payload of a row:
+`StepResult(b"", key=b'{"id":7}', ...)`. A step may add a deletion only if `can_delete` is true for its sink.
 
 The sink converts each value to the type of its column in the table. If that would change a value, the sink raises
 RowsRejected, and the sink writer stops the run or turns the result into a dead letter.

@@ -27,7 +27,7 @@ if TYPE_CHECKING:
     from deltalake import CommitProperties, DeltaTable
 
 HISTORY_MAX = 1000
-"""Number of commits after a writer's last commit that are searched for a restore."""
+"""The maximum number of commits that are searched to find out whether the table was restored to an older version."""
 
 _SUBSTITUTES = {str(type): pa.string() for type in (TIME, INTERVAL, pa.uuid(), pa.json_())}
 _SUBSTITUTES["uint64"] = pa.decimal128(20, 0)
@@ -252,7 +252,8 @@ def _commit(table: DeltaTable, changes: Changes, writer: str, last: int, marks: 
         _merge(table, changes, commit)
         if table.transaction_version(writer) == last:
             return
-        assert not len(changes.rows)  # A merge commits nothing if it only deletes keys that the table lacks.
+        # The merge committed nothing, which happens only if it merely deletes keys that the table lacks.
+        assert not len(changes.rows)
     write_deltalake(table, changes.rows, mode="append", schema_mode="merge", commit_properties=commit)
 
 

@@ -143,7 +143,11 @@ def _taken(values: Any, indices: Sequence[int]) -> Any:
 
 
 def _net_effect(keys: Sequence[Hashable], deleted: Sequence[bool]) -> tuple[list[int], list[int]]:
-    """Returns the positions of the surviving rows among all rows, and of one deletion per key among all results."""
+    """Works out which rows and deletions of a write take effect, given that later results override earlier ones.
+
+    Returns the positions of the surviving rows, counted among the rows only, and the position of the last deletion of
+    each key, counted among all results.
+    """
     rows: dict[Hashable, int] = {}
     deletions: dict[Hashable, int] = {}
     position = 0
@@ -166,7 +170,7 @@ def _lacking(field: pa.Field | None, count: int, indices: Sequence[int]) -> list
 def _fitted_with_gaps(
     values: pa.ChunkedArray, field: pa.Field, column: Column, lacking: Sequence[bool]
 ) -> tuple[Any, dict[int, str]]:
-    """Like `_fitted`, but even a required column accepts the results that lack it."""
+    """Like `_fitted`, but allows NULL for the results that lack the field, even if the column requires a value."""
     array, unfit = _fitted(values, field, column._replace(nullable=True), is_key=False)
     if not column.nullable:
         nulls = enumerate(values.is_null().to_pylist())

@@ -53,7 +53,7 @@ DEFAULTS = {"connect_timeout": "10", "tcp_user_timeout": "30000", "application_n
 """Connection defaults. The timeouts (in seconds and milliseconds, respectively) detect a server that has vanished."""
 
 NAME_BYTES_MAX = 63
-"""PostgreSQL truncates longer names."""
+"""The maximum length of a name in PostgreSQL, which truncates longer names."""
 
 _REFUSED = ("28", "3D", "54")
 """SQLSTATE classes for which retrying does not help: bad credentials, unknown database, limit exceeded."""
@@ -105,7 +105,9 @@ SELECT
     has_table_privilege(to_regclass($2), 'SELECT'),
     coalesce((SELECT pg_has_role(relowner, 'USAGE') FROM pg_class WHERE oid = to_regclass($3)), true)
 """
-"""Whether the target has a table of result numbers to itself, whether the role may read the shared one (NULL if that is
+"""A query for three facts about the tables of result numbers.
+
+They are: whether the target has a separate table, whether the role may read the shared table (NULL if that table is
 missing), and whether the role owns the target table or is about to create it.
 """
 
@@ -350,7 +352,8 @@ class Postgres:
 
     def _staged(self, database: psycopg.Connection[Any], name: str, rows: pa.Table, columns: Sequence[Column]) -> str:
         """Copies rows to a temporary table, and returns its name. Additional columns are flags, except POSITION."""
-        # COALESCE yields the base type of a domain. The domain itself may reject the NULL that stands for a default.
+        # COALESCE gives the staged column the base type of a PostgreSQL domain. The domain itself might reject the NULL
+        # that is staged in place of a default.
         typed = {column.name: f"COALESCE({quoted(column.name)}, NULL)" for column in columns} | {POSITION: "0"}
         selected = ", ".join(f"{typed.get(one, 'true')} AS {quoted(one)}" for one in rows.column_names)
         database.execute(f"CREATE TEMP TABLE {name} ON COMMIT DROP AS SELECT {selected} FROM {self._table} LIMIT 0")
