@@ -29,7 +29,9 @@ from magnetar.node.authorization import Caller
 from magnetar.node.rpc import invalid_argument
 
 TRANSACTIONS_MAX = PARTITIONS_MAX // SHARDS_MAX + CAS_ATTEMPTS
-"""The transactions that add the most partitions, and those that fail because of concurrent changes."""
+"""The limit on transactions in one call: enough to add the maximum number of partitions, plus retries after
+conflicts.
+"""
 
 
 class PartitionRecords:
@@ -75,7 +77,8 @@ class PartitionRecords:
         for _ in range(TRANSACTIONS_MAX):
             stored = await self._topics.read(record.topic)
             if stored.record.created_us != record.created_us:
-                raise topic_not_found(record.topic)  # The topic was deleted, and another topic has its name.
+                # The topic was deleted, and a new topic with the same name was created.
+                raise topic_not_found(record.topic)
             if stored.record.partitions >= count and not missing_shards(stored.record, stored.record.partitions):
                 return stored.record
             await self._add_some(stored, max(count, stored.record.partitions))

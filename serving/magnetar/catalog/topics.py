@@ -194,7 +194,10 @@ class TopicCatalog:
         return record if record.layout_epoch >= layout_epoch else (await self._cache.read_usable(topic)).record
 
     async def is_gone(self, topic: str) -> bool:
-        """Returns whether the topic is missing or hidden. True is never based on a stale read."""
+        """Returns whether the topic is missing, being deleted or being restored.
+
+        True is never based on a stale read.
+        """
         stored = await self._cache.read(topic)
         if stored is None:
             return await self._cache.is_absent(topic)

@@ -209,9 +209,9 @@ class ArchiveReads:
             async with self._using(number, WHOLE_OBJECT):
                 stored = await shard.head(number)  # A cached header would hide damage to the stored one.
                 if stored is None:
-                    raise DamagedObject("it is missing or has a damaged header")
+                    raise DamagedObject("the object is missing or has a damaged header")
                 if not stored.header.first_offset <= offset < stored.header.end_offset:
-                    raise DamagedObject(f"it does not hold offset {offset}")
+                    raise DamagedObject(f"the object does not hold offset {offset}")
                 async with self._tier.checks.transfer(stored.header.body_bytes):
                     if damage := await shard.damage(stored):
                         raise DamagedObject(damage)

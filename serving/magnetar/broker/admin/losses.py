@@ -151,7 +151,8 @@ class LossAdmin:
     async def _check_not_archived(self, ledger: LedgerRecord) -> None:
         """Raises RpcError if the archive has an intact copy of the ledger's segment, or StoreError if that is unknown.
 
-        Reads prefer the bookies, so consumers would skip the substitutes instead of reading that copy.
+        Accepting the loss would store placeholders for the lost entries on the bookies. Reads prefer the bookies, so
+        consumers would skip those messages instead of reading the archived copy.
         """
         metadata, segment = await self._records.shard(ledger.shard_id), await self._segment(ledger)
         if metadata is None or segment is None or not segment.messages:

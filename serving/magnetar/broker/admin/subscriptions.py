@@ -66,8 +66,8 @@ class SubscriptionAdmin:
             )
         start = start_position_from_message(request.start)
         await self._topics.subscriptions.create(topic, name, kind, start, _checked_mark(request.mark))
-        # Once this returns, every shard retains the messages that the subscription has not seen. The owners' watches
-        # would also notify them, but only after the response.
+        # Wait until every shard has a cursor for the subscription, and so retains its messages. The shards' owners
+        # would also learn of the subscription from their watches, but possibly only after this response.
         await self._update_cursors(topic, name)
         return pb.CreateSubscriptionResponse().SerializeToString()
 
@@ -111,7 +111,10 @@ class SubscriptionAdmin:
         return pb.DescribeSubscriptionResponse(subscription=described).SerializeToString()
 
     async def seek(self, data: bytes, _context: Context) -> bytes:
-        """Moves the cursors of all shards, or of one. For a forwarded request, an owner moves only its own cursor."""
+        """Moves a subscription's cursors in all shards, or in one shard.
+
+        If another broker forwarded the request, this broker moves only the cursor in its own shard.
+        """
         request = parse(pb.SeekSubscriptionRequest, data)
         topic, name = topic_name(request.topic), checked_name("subscription", request.subscription)
         if request.position.WhichOneof("position") is None:
@@ -125,7 +128,8 @@ class SubscriptionAdmin:
             try:
                 return (await self._preview_seek(topic, position, request)).SerializeToString()
             except RpcError as error:
-                # A join does not wait for the rows of a missing topic, so this error must not come from a stale read.
+                # Confirm that the topic is missing. A pipeline's join does not wait for the rows of a missing topic, so
+                # this error must not come from a stale read.
                 if error.reason == common_pb2.ERROR_REASON_TOPIC_NOT_FOUND and not await self._topics.is_gone(topic):
                     raise unavailable(f"the topic's record was outdated: try again (topic=`{topic}`)") from None
                 raise
@@ -164,9 +168,10 @@ class SubscriptionAdmin:
     ) -> pb.SeekSubscriptionResponse:
         """Returns where a seek would move the cursors of all shards.
 
-        The position "latest" must lie after every message that was confirmed before the request, and the joins of
-        pipelines rely on that. The cached layout may lack the children of a recent split, so either the owners of its
-        open shards or the metadata store must confirm that the layout is current.
+        The position "latest" must lie after every message that was confirmed before the request. Joins in pipelines
+        rely on that guarantee. If the cached layout lacked the shards that a recent split created, their messages would
+        be missed. The layout is therefore used only if the shards' owners report no newer shards, or the metadata store
+        confirms that it is current.
         """
 
         async def ask(shard_id: int) -> pb.SeekSubscriptionResponse:
@@ -198,8 +203,8 @@ class SubscriptionAdmin:
     ) -> pb.SeekSubscriptionResponse:
         """Stores the seek in the subscription's record, which all shards apply, even shards created meanwhile.
 
-        The record numbers its seeks, so acknowledgements that consumers sent before they learned of this seek do not
-        undo it.
+        Seeks are numbered, and each acknowledgement carries the number of the last seek that its consumer has seen. An
+        acknowledgement from before this seek is therefore ignored, and cannot undo the seek.
         """
         record = await self._topics.subscriptions.seek(topic, name, position, mark)
         await self._update_cursors(topic, name)

@@ -2,7 +2,7 @@
 
 A topic id consists of 8 bytes that identify the cluster and the lowest id of the topic's shards. Shard ids are never
 reused, so a topic that is deleted and created again gets another id. A topic with partitions keeps its id, because it
-never loses a shard and because added partitions do not count. Their shard ids may be lower.
+never loses a shard. Partitions that are added later are left out of the id, because their shard ids may be lower.
 """
 
 from __future__ import annotations

@@ -68,7 +68,7 @@ published at least this long after it was created.
 """
 
 LOOKUPS_MAX = 4
-"""How often a subscription's start is looked up in the archive while seeks keep changing it."""
+"""Maximum number of times that a subscription's start is looked up in the archive while seeks keep changing it."""
 
 Record = TypeVar("Record", bound=SubscriptionRecord | None)
 
