@@ -16,15 +16,15 @@ OFFERED = {
     "Fetch": (4, 17),
     "ListOffsets": (1, 10),
     "Metadata": (0, 13),
-    "OffsetCommit": (2, 8),
-    "OffsetFetch": (1, 7),
+    "OffsetCommit": (2, 9),
+    "OffsetFetch": (1, 9),
     "FindCoordinator": (0, 3),
     "JoinGroup": (0, 7),
     "Heartbeat": (0, 4),
     "LeaveGroup": (0, 4),
     "SyncGroup": (0, 5),
     "DescribeGroups": (0, 5),
-    "ListGroups": (0, 4),
+    "ListGroups": (0, 5),
     "SaslHandshake": (0, 1),
     "ApiVersions": (0, 4),
     "CreateTopics": (2, 7),
@@ -42,6 +42,8 @@ OFFERED = {
     "ListPartitionReassignments": (0, 0),
     "OffsetDelete": (0, 0),
     "DescribeCluster": (0, 2),
+    "ConsumerGroupHeartbeat": (0, 1),
+    "ConsumerGroupDescribe": (0, 1),
 }
 """The lowest and highest version of each API.
 
@@ -100,7 +102,7 @@ def field(definition: dict[str, Any], structures: dict[str, Any], lowest: int, h
     if present[1] < highest:
         arguments.append(f"last={present[1]}")
     if nullable is not None and nullable[0] <= highest:
-        assert nullable[1] >= highest, definition
+        assert nullable[1] >= min(present[1], highest), definition
         arguments.append(f"nullable_from={nullable[0]}")
     if tagged is not None:
         assert tagged[0] <= max(present[0], lowest), definition

@@ -20,7 +20,7 @@ from magnetar.node.certificates import new_authority
 from magnetar.node.tls import ServerCertificate
 from testing.broker_world import eventually
 from testing.certificate_files import write_certificate
-from testing.kafka_client import GROUP, GroupClient
+from testing.kafka_client import GROUP, GroupClient, IncrementalClient
 
 REFUSED = ErrorCode.GROUP_AUTHORIZATION_FAILED
 
@@ -73,8 +73,10 @@ async def foreign(bootstrap, tokens) -> AsyncIterator[GroupClient]:
 
 
 async def test_a_group_that_consumes_other_topics_is_not_shown_joined_or_emptied(own, foreign):
-    assert [group["group_id"] for group in (await own.ask(ApiKey.LIST_GROUPS, states_filter=[]))["groups"]] == [GROUP]
-    assert (await foreign.ask(ApiKey.LIST_GROUPS, states_filter=[]))["groups"] == []
+    assert [
+        group["group_id"] for group in (await own.ask(ApiKey.LIST_GROUPS, version=4, states_filter=[]))["groups"]
+    ] == [GROUP]
+    assert (await foreign.ask(ApiKey.LIST_GROUPS, version=4, states_filter=[]))["groups"] == []
     [described] = (await foreign.ask(ApiKey.DESCRIBE_GROUPS, groups=[GROUP], include_authorized_operations=False))[
         "groups"
     ]
@@ -86,7 +88,7 @@ async def test_a_group_that_consumes_other_topics_is_not_shown_joined_or_emptied
 async def test_offsets_of_other_topics_are_neither_shown_nor_deleted(own, foreign):
     await own.ask(ApiKey.LEAVE_GROUP, group_id=GROUP, members=[{"member_id": own.member_id}])
     own.member_id, own.generation = "", -1
-    fetched = await foreign.ask(ApiKey.OFFSET_FETCH, group_id=GROUP, topics=None)
+    fetched = await foreign.ask(ApiKey.OFFSET_FETCH, version=7, group_id=GROUP, topics=None)
     assert fetched["topics"] == []
     [deleted] = (await foreign.ask(ApiKey.DELETE_GROUPS, groups_names=[GROUP]))["results"]
     assert deleted["error_code"] == REFUSED
@@ -101,7 +103,7 @@ async def test_offsets_of_other_topics_are_neither_shown_nor_deleted(own, foreig
 async def test_a_consumer_learns_that_it_may_not_know_its_offset(own, foreign):
     """It would begin at the end when it has the right, and pass the messages after its offset."""
     named = [{"name": name, "partition_indexes": [0]} for name in ("orders", "refunds")]
-    response = await foreign.ask(ApiKey.OFFSET_FETCH, group_id=GROUP, topics=named)
+    response = await foreign.ask(ApiKey.OFFSET_FETCH, version=7, group_id=GROUP, topics=named)
     found = [topic["partitions"][0] for topic in response["topics"]]
     assert [one["error_code"] for one in found] == [ErrorCode.TOPIC_AUTHORIZATION_FAILED, ErrorCode.NONE]
     assert [one["committed_offset"] for one in found] == [-1, -1]
@@ -111,6 +113,29 @@ async def test_a_group_without_members_can_be_used_for_other_topics(own, foreign
     """A program may get another topic, and keep the name of its group."""
     await own.ask(ApiKey.LEAVE_GROUP, group_id=GROUP, members=[{"member_id": own.member_id}])
     assert (await foreign.join())["error_code"] == ErrorCode.NONE
+
+
+async def test_an_incremental_group_is_protected_and_assigns_only_permitted_topics(bootstrap, tokens, operator):
+    everything = {"subscribed_topic_names": [], "subscribed_topic_regex": ".*"}
+    async with (
+        IncrementalClient(bootstrap, "own", **everything) as own,
+        IncrementalClient(bootstrap, "foreign", **everything) as foreign,
+    ):
+        await authenticated(own, tokens["own"])
+        await authenticated(foreign, tokens["foreign"])
+        await own.ask(ApiKey.FIND_COORDINATOR, key=GROUP)
+        for name in ("refunds", "absent"):
+            assert await own.beat(subscribed_topic_names=[name]) is ErrorCode.TOPIC_AUTHORIZATION_FAILED
+        await own.beat_until(1)
+        [member] = (await own.describe())["members"]
+        assert [topic["topic_name"] for topic in member["assignment"]["topic_partitions"]] == ["orders"]
+        assert await foreign.beat() == await foreign.beat(member_id="own", member_epoch=-1) == REFUSED
+        assert (await foreign.describe())["error_code"] == (await foreign.join(member_id=""))["error_code"] == REFUSED
+        assert (await foreign.ask(ApiKey.LIST_GROUPS, version=4, states_filter=[]))["groups"] == []
+        await operator.admin.access.grant("token:own", "refunds", "consume")
+        await own.beat_until(2)
+        await operator.admin.access.revoke("token:own", "refunds", "consume")
+        await own.beat_until(1)
 
 
 @pytest.fixture

@@ -89,8 +89,43 @@ class GroupClient(RawKafkaClient):
 
     async def committed(self, topic="orders", partition=0):
         asked = [{"name": topic, "partition_indexes": [partition]}]
-        response = await self.ask(ApiKey.OFFSET_FETCH, group_id=GROUP, topics=asked)
+        response = await self.ask(ApiKey.OFFSET_FETCH, version=7, group_id=GROUP, topics=asked)
         [found] = response["topics"][0]["partitions"]
         # Also for a topic that was deleted: a consumer in Java ends for good at an error of a partition.
         assert response["error_code"] == found["error_code"] == ErrorCode.NONE
         return found["committed_offset"]
+
+
+class IncrementalClient(GroupClient):
+    """A member with `group.protocol=consumer`. `assigned` has the partition numbers of its last assignment."""
+
+    def __init__(self, address: str, member_id: str, **fields: Any) -> None:
+        super().__init__(address)
+        self.member_id, self.generation = member_id, 0
+        self.assignment: list[dict[str, Any]] = []
+        self._fields = {"subscribed_topic_names": ["orders"], "rebalance_timeout_ms": 60_000} | fields
+
+    @property
+    def assigned(self) -> list[int]:
+        return sorted(number for topic in self.assignment for number in topic["partitions"])
+
+    async def beat(self, **changes: Any) -> ErrorCode:
+        """Sends a heartbeat that confirms the last assignment, and applies the response."""
+        request = {"group_id": GROUP, "member_id": self.member_id, "member_epoch": self.generation}
+        request |= self._fields | {"topic_partitions": self.assignment} | changes
+        self.response = await self.ask(ApiKey.CONSUMER_GROUP_HEARTBEAT, **request)
+        if self.response["error_code"] == ErrorCode.NONE:
+            self.generation = self.response["member_epoch"]
+            if self.response["assignment"] is not None:
+                self.assignment = self.response["assignment"]["topic_partitions"]
+        return ErrorCode(self.response["error_code"])
+
+    async def beat_until(self, partitions: int) -> None:
+        async with asyncio.timeout(PATIENCE_S):
+            while await self.beat() is not ErrorCode.NONE or len(self.assigned) != partitions:  # noqa: ASYNC110
+                await asyncio.sleep(0.01)
+
+    async def describe(self) -> dict[str, Any]:
+        request = {"group_ids": [GROUP], "include_authorized_operations": False}
+        [described] = (await self.ask(ApiKey.CONSUMER_GROUP_DESCRIBE, **request))["groups"]
+        return described

@@ -39,6 +39,7 @@ FILES = {
         "end_to_end/*",
         "kafka/clients/*",
         "kafka/groups/test_group_clients.py",
+        "kafka/groups/test_incremental_clients.py",
         "kafka/groups/test_lag.py",
         "kafka/handlers/test_positions.py",
         "kafka/handlers/test_topics.py",

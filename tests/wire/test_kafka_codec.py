@@ -21,6 +21,8 @@ from magnetar.wire.kafka.fields import Field
 from magnetar.wire.kafka.tables import MESSAGES
 
 PRODUCE, FETCH, METADATA, CREATE_TOPICS, SASL_AUTHENTICATE = 0, 1, 3, 19, 36
+UNKNOWN_TO_OTHERS = {68, 69}
+"""kafka-python lacks the APIs of `group.protocol=consumer`. The tests with librdkafka check their encoding."""
 VERSIONS = [(key, version) for key, api in MESSAGES.items() for version in range(api.lowest, api.highest + 1)]
 
 
@@ -83,7 +85,8 @@ def test_every_message_is_read_as_it_was_written(key: int, version: int, others:
         message = a_message(fields, version, rng)
         data = b"".join(encode(key, version, message))
         assert decode(key, version, b"??" + data + b"??", 2, 2 + len(data)) == message
-        assert as_ours(others[key, is_request].decode(data, version=version), message) == message
+        if key not in UNKNOWN_TO_OTHERS:
+            assert as_ours(others[key, is_request].decode(data, version=version), message) == message
 
 
 def test_fields_that_may_be_left_out_have_the_defaults_of_kafka() -> None:

@@ -323,6 +323,12 @@ class BrokerSettings(Joining):
         le=64,
         description=("The number of partitions of a new topic if the Kafka client specifies none."),
     )
+    kafka_session_timeout_s: float = Field(
+        default=45.0,
+        ge=1,
+        le=1800,
+        description="How long a Kafka consumer with group.protocol=consumer keeps its partitions without a heartbeat.",
+    )
     kafka_require_tls: bool = Field(default=False, description="Whether the Kafka port rejects plaintext connections.")
     kafka_connections_per_host: int = Field(
         default=0, ge=0, description=("The maximum number of Kafka connections from one host, or 0 for no limit.")

@@ -15,11 +15,13 @@ import structlog
 from prometheus_client import CollectorRegistry
 
 from magnetar.kafka.groups.coordinator import Coordinator
+from magnetar.kafka.groups.incremental.topic_index import TopicIndex
 from magnetar.kafka.groups.lag import GroupLag
 from magnetar.kafka.handlers.delete_records import RecordDeletions
 from magnetar.kafka.handlers.fetch import FetchRequests
 from magnetar.kafka.handlers.group_admin import GroupList
 from magnetar.kafka.handlers.groups import GroupHandler
+from magnetar.kafka.handlers.incremental_groups import IncrementalGroupHandler
 from magnetar.kafka.handlers.list_offsets import OffsetRequests
 from magnetar.kafka.handlers.log_dirs import LogDirs
 from magnetar.kafka.handlers.metadata import MetadataHandler
@@ -69,6 +71,7 @@ class KafkaServer:
         self._handlers: Handlers = {}
         self._coordinator: Coordinator | None = None
         self._group_lag: GroupLag | None = None
+        self._topic_index: TopicIndex | None = None
         self._port: KafkaPort | None = None
         self.address = ""
         """The address advertised to clients. It is set by `listen`."""
@@ -114,6 +117,7 @@ class KafkaServer:
         produce = ProduceRequests(broker)
         readable = ReadablePartitions(broker)
         coordinator = self._coordinator = Coordinator(broker)
+        self._topic_index = TopicIndex(broker.topics, topic_ids, broker.settings.kafka_namespace)
         for part in (
             cluster.handlers(),
             SaslHandler(broker.access).handlers(),
@@ -121,6 +125,7 @@ class KafkaServer:
             FetchRequests(broker, readable, topic_ids, ConvertedBatches(), self._memory.unread_responses).handlers(),
             OffsetRequests(readable).handlers(),
             GroupHandler(coordinator, cluster).handlers(),
+            IncrementalGroupHandler(broker, coordinator, self._topic_index).handlers(),
             OffsetHandler(broker, coordinator).handlers(),
             GroupList(coordinator).handlers(),
             TopicRequests(broker, cluster, node).handlers(),
@@ -147,3 +152,5 @@ class KafkaServer:
             self._coordinator.stop()
         if self._group_lag is not None:
             self._group_lag.stop()
+        if self._topic_index is not None:
+            self._topic_index.reset()

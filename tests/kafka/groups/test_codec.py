@@ -8,11 +8,14 @@ from magnetar.kafka.groups.codec import (
     encode_group,
     encode_offset,
     group_key,
+    member_key,
     offset_key,
     parse_key,
 )
 from magnetar.kafka.groups.consumer_protocol import assigned_partitions, consumed_topics
 from magnetar.kafka.groups.events import GroupOffset, GroupRecord, MemberRecord
+from magnetar.kafka.groups.incremental.codec import decode_header, decode_member, encode_header, encode_member
+from magnetar.kafka.groups.incremental.records import GroupHeader, Member, Subscription, Topic
 
 METADATA = b"\0\1\0\0\0\2\0\1a\0\1b\0\0\0\0"
 ASSIGNMENT = b"\0\1\0\0\0\1\0\1a\0\0\0\2\0\0\0\0\0\0\0\3\xff\xff\xff\xff"
@@ -39,6 +42,22 @@ def test_the_stored_bytes_stay_the_same():
         "02"
     )
     assert offset_key("g", 1) == b"o\0\0\0\0\0\0\0\1g"
+
+
+def test_the_stored_bytes_of_an_incremental_group_stay_the_same():
+    header = GroupHeader(3, {b"i": Topic("t", 2)})
+    data = bytes.fromhex("0803 1208636f6e73756d6572 3004 3801 42080a01691201741802")
+    assert (encode_header(header, 4), decode_header(data)) == (data, header)
+    assert decode_header(encode_group(RECORD, 5)) is None
+    subscription, assigned, revoking = Subscription(frozenset("t"), "p"), frozenset({(b"i", 0)}), frozenset({(b"i", 1)})
+    member = Member("m", "s", "r", "c", "h", 0.005, "a", subscription, frozenset({b"i"}), 3, 2, 1, assigned, revoking)
+    data = bytes.fromhex(
+        "0a016d 120173 1a0172 220163 2a0168 3005 3a0161 420174 4a0170 520169 5803 6002 6801 "
+        "72060a0169120100 7a060a0169120101"
+    )
+    assert (encode_member(member), decode_member(data)) == (data, member)
+    assert member_key("\u00e4", "m") == b"m\0\2\xc3\xa4m"
+    assert parse_key(member_key("\u00e4", "m")) == ("\u00e4", None)
 
 
 def test_what_consumers_tell_each_other_is_shown_if_it_can_be_read():

@@ -66,10 +66,10 @@ async def test_a_topic_that_was_created_again_has_no_offsets(client, broker):
     assert await client.commit(8) == ErrorCode.UNKNOWN_TOPIC_OR_PARTITION
     await broker.topics.create("public/default/orders", 1)
     assert await client.committed() == -1
-    response = await client.ask(ApiKey.OFFSET_FETCH, group_id=GROUP, topics=None)
+    response = await client.ask(ApiKey.OFFSET_FETCH, version=7, group_id=GROUP, topics=None)
     assert [topic["partitions"] for topic in response["topics"]] == [[]]
     assert await client.commit(2) == ErrorCode.NONE
-    response = await client.ask(ApiKey.OFFSET_FETCH, group_id=GROUP, topics=None)
+    response = await client.ask(ApiKey.OFFSET_FETCH, version=7, group_id=GROUP, topics=None)
     assert [one["committed_offset"] for topic in response["topics"] for one in topic["partitions"]] == [2]
 
 
@@ -86,7 +86,7 @@ async def test_a_broker_that_was_replaced_while_it_slept_does_not_say_that_there
         assert await other.commit(5) == ErrorCode.NONE
     assert broker.ownership.session is not None
     response = await client.ask(
-        ApiKey.OFFSET_FETCH, group_id=GROUP, topics=[{"name": "orders", "partition_indexes": [0]}]
+        ApiKey.OFFSET_FETCH, version=7, group_id=GROUP, topics=[{"name": "orders", "partition_indexes": [0]}]
     )
     assert response["error_code"] == ErrorCode.NOT_COORDINATOR
     assert response["topics"][0]["partitions"][0]["error_code"] == ErrorCode.NOT_COORDINATOR
@@ -103,7 +103,7 @@ async def test_a_group_that_moves_while_offsets_are_asked_for_does_not_seem_to_h
     with monkeypatch.context() as moving:
         moving.setattr(ManagedLog, "ask_ownership", lost_meanwhile)
         asked = [{"name": "orders", "partition_indexes": [0]}]
-        response = await client.ask(ApiKey.OFFSET_FETCH, group_id=GROUP, topics=asked)
+        response = await client.ask(ApiKey.OFFSET_FETCH, version=7, group_id=GROUP, topics=asked)
     assert response["error_code"] == ErrorCode.NOT_COORDINATOR
     assert await client.committed() == 5
 
@@ -286,7 +286,7 @@ async def test_a_client_without_a_right_to_the_group_is_refused(client, monkeypa
     assert (await client.in_group(ApiKey.HEARTBEAT))["error_code"] == ErrorCode.GROUP_AUTHORIZATION_FAILED
     assert await client.commit(1) == ErrorCode.GROUP_AUTHORIZATION_FAILED
     asked = [{"name": "orders", "partition_indexes": [0]}]
-    response = await client.ask(ApiKey.OFFSET_FETCH, group_id=GROUP, topics=asked)
+    response = await client.ask(ApiKey.OFFSET_FETCH, version=7, group_id=GROUP, topics=asked)
     assert response["error_code"] == ErrorCode.GROUP_AUTHORIZATION_FAILED
     response = await client.ask(ApiKey.DESCRIBE_GROUPS, groups=[GROUP], include_authorized_operations=False)
     assert response["groups"][0]["error_code"] == ErrorCode.GROUP_AUTHORIZATION_FAILED
@@ -299,6 +299,7 @@ async def test_every_version_of_every_request_is_answered(client, monkeypatch):
     await client.commit(5)
     member = {"group_id": GROUP, "member_id": client.member_id, "generation_id": 1}
     offset = {"partition_index": 0, "committed_offset": 6, "committed_metadata": ""}
+    fetch = {"group_id": GROUP, "topics": [{"name": "orders", "partition_indexes": [0]}]}
     requests = {
         ApiKey.FIND_COORDINATOR: {"key": GROUP},
         ApiKey.HEARTBEAT: member,
@@ -306,9 +307,9 @@ async def test_every_version_of_every_request_is_answered(client, monkeypatch):
         ApiKey.OFFSET_COMMIT: member | {
             "generation_id_or_member_epoch": 1, "topics": [{"name": "orders", "partitions": [offset]}],
         },
-        ApiKey.OFFSET_FETCH: {"group_id": GROUP, "topics": [{"name": "orders", "partition_indexes": [0]}]},
+        ApiKey.OFFSET_FETCH: fetch | {"groups": [fetch]},
         ApiKey.DESCRIBE_GROUPS: {"groups": [GROUP, "none"], "include_authorized_operations": False},
-        ApiKey.LIST_GROUPS: {"states_filter": []},
+        ApiKey.LIST_GROUPS: {"states_filter": [], "types_filter": []},
         ApiKey.DELETE_GROUPS: {"groups_names": ["none"]},
         ApiKey.OFFSET_DELETE: {"group_id": "none", "topics": []},
         ApiKey.JOIN_GROUP: {
@@ -340,7 +341,7 @@ async def test_a_member_of_every_version_learns_that_its_coordinator_has_moved(c
 async def test_administrators_list_describe_and_delete_groups(client):
     await client.enter()
     assert await client.commit(5) == ErrorCode.NONE
-    listed = (await client.ask(ApiKey.LIST_GROUPS, states_filter=["Stable"]))["groups"]
+    listed = (await client.ask(ApiKey.LIST_GROUPS, version=4, states_filter=["Stable"]))["groups"]
     assert listed == [{"group_id": GROUP, "protocol_type": "consumer", "group_state": "Stable"}]
     [described] = (await client.ask(ApiKey.DESCRIBE_GROUPS, groups=[GROUP], include_authorized_operations=False))[
         "groups"
@@ -501,7 +502,9 @@ async def test_a_committed_leader_epoch_is_returned_with_its_offset(client, epoc
     topics = [{"name": "orders", "partitions": [partition]}]
     await client.ask(ApiKey.OFFSET_COMMIT, group_id=GROUP, member_id="", topics=topics)
     asked = [{"name": "orders", "partition_indexes": [0]}]
-    (found,) = (await client.ask(ApiKey.OFFSET_FETCH, group_id=GROUP, topics=asked))["topics"][0]["partitions"]
+    (found,) = (await client.ask(ApiKey.OFFSET_FETCH, version=7, group_id=GROUP, topics=asked))["topics"][0][
+        "partitions"
+    ]
     assert found.items() >= partition.items()
 
 

@@ -35,7 +35,14 @@ REQUESTS = {
         "group_id": GROUP, "member_id": "", "generation_id_or_member_epoch": -1,
         "topics": [{"name": name, "partitions": [COMMITTED]} for name in NAMES],
     },
-    ApiKey.OFFSET_FETCH: {"group_id": GROUP, "topics": [{"name": name, "partition_indexes": [0]} for name in NAMES]},
+    ApiKey.OFFSET_FETCH: {
+        "groups": [{"group_id": GROUP, "topics": [{"name": name, "partition_indexes": [0]} for name in NAMES]}],
+    },
+    ApiKey.CONSUMER_GROUP_DESCRIBE: {"group_ids": NAMES, "include_authorized_operations": False},
+    ApiKey.CONSUMER_GROUP_HEARTBEAT: {
+        "group_id": GROUP, "member_id": "m", "member_epoch": 0, "rebalance_timeout_ms": 1,
+        "subscribed_topic_names": NAMES,
+    },
     ApiKey.OFFSET_DELETE: {
         "group_id": GROUP, "topics": [{"name": name, "partitions": [{"partition_index": 0}]} for name in NAMES],
     },

@@ -61,6 +61,9 @@ TIERING = "tiering"
 PARTITIONS = "partitions"
 """Partitions can be added to a topic."""
 
+INCREMENTAL_GROUPS = "incremental-groups"
+"""Kafka consumer groups can use `group.protocol=consumer`, whose members are stored in a new format."""
+
 FEATURE_LEVELS = {
     ELASTIC: 2,
     LOSSES: 2,
@@ -76,6 +79,7 @@ FEATURE_LEVELS = {
     TIMESTAMP_BOUNDS: 7,
     LIMITS: 7,
     TIERING: 7,
+    INCREMENTAL_GROUPS: 7,
     PARTITIONS: 7,
 }
 """The minimum feature level of each feature."""

@@ -240,12 +240,23 @@ class _DecoderSource:
         if field.type in FORMATS:
             self._source.fixed(FORMATS[field.type], name)
         elif field.type == "struct":
-            self._flush()
-            self._source.line(f"{name} = {self.structure(field.fields)}")
+            self._nested(field, name)
         elif field.type.startswith("[]"):
             self._array(field, name)
         else:
             self._text(field.type, name, field.nullable_from <= self._source.version)
+
+    def _nested(self, field: Field, name: str) -> None:
+        """Emits the code that decodes a structure in a field. A nullable structure starts with -1 if it is null."""
+        source = self._source
+        self._flush()
+        if field.nullable_from > source.version:
+            source.line(f"{name} = {self.structure(field.fields)}")
+            return
+        source.line(f"{name}, at = None, at + 1")
+        source.block("if data[at - 1] < 128:")
+        source.line(f"{name} = {self.structure(field.fields)}")
+        source.end()
 
     def _length(self, code: str) -> None:
         """Emits the code that reads a length into `length`, where -1 means null."""
@@ -366,12 +377,23 @@ class _EncoderSource:
         name = source.name()
         source.line(f"{name} = {value}")
         if field.type == "struct":
-            self._flush(write)
-            self.structure(field.fields, name, write)
+            self._nested(field, name, write)
         elif field.type.startswith("[]"):
             self._array(field, name, write)
         else:
             self._text(field, name, write)
+
+    def _nested(self, field: Field, name: str, write: str) -> None:
+        source = self._source
+        if field.nullable_from > source.version:
+            self._flush(write)
+            self.structure(field.fields, name, write)
+            return
+        source.fixed("b", f"-1 if {name} is None else 1")
+        self._flush(write)
+        source.block(f"if {name} is not None:")
+        self.structure(field.fields, name, write)
+        source.end()
 
     def _length(self, code: str, length: str, write: str) -> None:
         source = self._source

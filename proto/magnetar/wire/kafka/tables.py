@@ -372,7 +372,7 @@ MESSAGES = {
     8: Messages(
         "OffsetCommit",
         2,
-        8,
+        9,
         8,
         (
             Field("group_id", "string"),
@@ -420,18 +420,40 @@ MESSAGES = {
     9: Messages(
         "OffsetFetch",
         1,
-        7,
+        9,
         6,
         (
-            Field("group_id", "string"),
+            Field("group_id", "string", last=7),
             Field(
                 "topics",
                 "[]struct",
+                last=7,
                 nullable_from=2,
                 default=None,
                 fields=(
-                    Field("name", "string"),
-                    Field("partition_indexes", "[]int32"),
+                    Field("name", "string", last=7),
+                    Field("partition_indexes", "[]int32", last=7),
+                ),
+            ),
+            Field(
+                "groups",
+                "[]struct",
+                first=8,
+                fields=(
+                    Field("group_id", "string", first=8),
+                    Field("member_id", "string", first=9, nullable_from=9, default=None),
+                    Field("member_epoch", "int32", first=9, default=-1),
+                    Field(
+                        "topics",
+                        "[]struct",
+                        first=8,
+                        nullable_from=8,
+                        default=None,
+                        fields=(
+                            Field("name", "string", first=8),
+                            Field("partition_indexes", "[]int32", first=8),
+                        ),
+                    ),
                 ),
             ),
             Field("require_stable", "bool", first=7, default=False),
@@ -441,22 +463,53 @@ MESSAGES = {
             Field(
                 "topics",
                 "[]struct",
+                last=7,
                 fields=(
-                    Field("name", "string"),
+                    Field("name", "string", last=7),
                     Field(
                         "partitions",
                         "[]struct",
+                        last=7,
                         fields=(
-                            Field("partition_index", "int32"),
-                            Field("committed_offset", "int64"),
-                            Field("committed_leader_epoch", "int32", first=5, default=-1),
-                            Field("metadata", "string", nullable_from=0, default=None),
-                            Field("error_code", "int16", default=0),
+                            Field("partition_index", "int32", last=7),
+                            Field("committed_offset", "int64", last=7),
+                            Field("committed_leader_epoch", "int32", first=5, last=7, default=-1),
+                            Field("metadata", "string", last=7, nullable_from=0, default=None),
+                            Field("error_code", "int16", last=7, default=0),
                         ),
                     ),
                 ),
             ),
-            Field("error_code", "int16", first=2, default=0),
+            Field("error_code", "int16", first=2, last=7, default=0),
+            Field(
+                "groups",
+                "[]struct",
+                first=8,
+                fields=(
+                    Field("group_id", "string", first=8),
+                    Field(
+                        "topics",
+                        "[]struct",
+                        first=8,
+                        fields=(
+                            Field("name", "string", first=8),
+                            Field(
+                                "partitions",
+                                "[]struct",
+                                first=8,
+                                fields=(
+                                    Field("partition_index", "int32", first=8),
+                                    Field("committed_offset", "int64", first=8),
+                                    Field("committed_leader_epoch", "int32", first=8, default=-1),
+                                    Field("metadata", "string", first=8, nullable_from=8, default=None),
+                                    Field("error_code", "int16", first=8, default=0),
+                                ),
+                            ),
+                        ),
+                    ),
+                    Field("error_code", "int16", first=8, default=0),
+                ),
+            ),
         ),
     ),
     10: Messages(
@@ -635,9 +688,12 @@ MESSAGES = {
     16: Messages(
         "ListGroups",
         0,
-        4,
+        5,
         3,
-        (Field("states_filter", "[]string", first=4),),
+        (
+            Field("states_filter", "[]string", first=4),
+            Field("types_filter", "[]string", first=5),
+        ),
         (
             Field("throttle_time_ms", "int32", first=1, default=0),
             Field("error_code", "int16", default=0),
@@ -648,6 +704,7 @@ MESSAGES = {
                     Field("group_id", "string"),
                     Field("protocol_type", "string"),
                     Field("group_state", "string", first=4),
+                    Field("group_type", "string", first=5),
                 ),
             ),
         ),
@@ -1278,6 +1335,143 @@ MESSAGES = {
                 ),
             ),
             Field("cluster_authorized_operations", "int32", default=-2147483648),
+        ),
+    ),
+    68: Messages(
+        "ConsumerGroupHeartbeat",
+        0,
+        1,
+        0,
+        (
+            Field("group_id", "string"),
+            Field("member_id", "string"),
+            Field("member_epoch", "int32"),
+            Field("instance_id", "string", nullable_from=0, default=None),
+            Field("rack_id", "string", nullable_from=0, default=None),
+            Field("rebalance_timeout_ms", "int32", default=-1),
+            Field("subscribed_topic_names", "[]string", nullable_from=0, default=None),
+            Field("subscribed_topic_regex", "string", first=1, nullable_from=1, default=None),
+            Field("server_assignor", "string", nullable_from=0, default=None),
+            Field(
+                "topic_partitions",
+                "[]struct",
+                nullable_from=0,
+                default=None,
+                fields=(
+                    Field(
+                        "topic_id", "uuid", default=b"\x00\x00\x00\x00\x00\x00\x00\x00\x00\x00\x00\x00\x00\x00\x00\x00"
+                    ),
+                    Field("partitions", "[]int32"),
+                ),
+            ),
+        ),
+        (
+            Field("throttle_time_ms", "int32", default=0),
+            Field("error_code", "int16", default=0),
+            Field("error_message", "string", nullable_from=0, default=None),
+            Field("member_id", "string", nullable_from=0, default=None),
+            Field("member_epoch", "int32"),
+            Field("heartbeat_interval_ms", "int32"),
+            Field(
+                "assignment",
+                "struct",
+                nullable_from=0,
+                default=None,
+                fields=(
+                    Field(
+                        "topic_partitions",
+                        "[]struct",
+                        fields=(
+                            Field(
+                                "topic_id",
+                                "uuid",
+                                default=b"\x00\x00\x00\x00\x00\x00\x00\x00\x00\x00\x00\x00\x00\x00\x00\x00",
+                            ),
+                            Field("partitions", "[]int32"),
+                        ),
+                    ),
+                ),
+            ),
+        ),
+    ),
+    69: Messages(
+        "ConsumerGroupDescribe",
+        0,
+        1,
+        0,
+        (
+            Field("group_ids", "[]string"),
+            Field("include_authorized_operations", "bool"),
+        ),
+        (
+            Field("throttle_time_ms", "int32", default=0),
+            Field(
+                "groups",
+                "[]struct",
+                fields=(
+                    Field("error_code", "int16", default=0),
+                    Field("error_message", "string", nullable_from=0, default=None),
+                    Field("group_id", "string"),
+                    Field("group_state", "string"),
+                    Field("group_epoch", "int32"),
+                    Field("assignment_epoch", "int32"),
+                    Field("assignor_name", "string"),
+                    Field(
+                        "members",
+                        "[]struct",
+                        fields=(
+                            Field("member_id", "string"),
+                            Field("instance_id", "string", nullable_from=0, default=None),
+                            Field("rack_id", "string", nullable_from=0, default=None),
+                            Field("member_epoch", "int32"),
+                            Field("client_id", "string"),
+                            Field("client_host", "string"),
+                            Field("subscribed_topic_names", "[]string"),
+                            Field("subscribed_topic_regex", "string", nullable_from=0, default=None),
+                            Field(
+                                "assignment",
+                                "struct",
+                                fields=(
+                                    Field(
+                                        "topic_partitions",
+                                        "[]struct",
+                                        fields=(
+                                            Field(
+                                                "topic_id",
+                                                "uuid",
+                                                default=b"\x00\x00\x00\x00\x00\x00\x00\x00\x00\x00\x00\x00\x00\x00\x00\x00",
+                                            ),
+                                            Field("topic_name", "string"),
+                                            Field("partitions", "[]int32"),
+                                        ),
+                                    ),
+                                ),
+                            ),
+                            Field(
+                                "target_assignment",
+                                "struct",
+                                fields=(
+                                    Field(
+                                        "topic_partitions",
+                                        "[]struct",
+                                        fields=(
+                                            Field(
+                                                "topic_id",
+                                                "uuid",
+                                                default=b"\x00\x00\x00\x00\x00\x00\x00\x00\x00\x00\x00\x00\x00\x00\x00\x00",
+                                            ),
+                                            Field("topic_name", "string"),
+                                            Field("partitions", "[]int32"),
+                                        ),
+                                    ),
+                                ),
+                            ),
+                            Field("member_type", "int8", first=1, default=-1),
+                        ),
+                    ),
+                    Field("authorized_operations", "int32", default=-2147483648),
+                ),
+            ),
         ),
     ),
 }

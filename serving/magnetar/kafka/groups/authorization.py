@@ -19,6 +19,7 @@ from typing import TypeAlias
 from magnetar.kafka.groups.consumer_protocol import CONSUMER, subscribed_topics
 from magnetar.kafka.groups.events import GroupOffset
 from magnetar.kafka.groups.group import ConsumerGroup
+from magnetar.kafka.groups.incremental.group import IncrementalGroup
 
 CHECKED_MAX = 500
 
@@ -26,7 +27,7 @@ MayConsume: TypeAlias = Callable[[str], bool]
 """Returns whether a client may consume a topic, given as tenant/namespace/topic, in the group."""
 
 
-def is_foreign(group: ConsumerGroup, namespace: str, may_consume: MayConsume) -> bool:
+def is_foreign(group: ConsumerGroup | IncrementalGroup, namespace: str, may_consume: MayConsume) -> bool:
     """Returns whether the members subscribe to topics and the client may consume none of those topics."""
     has_topics = False
     for topic in islice(_topics(group), CHECKED_MAX):  # The loop usually returns at the first topic.
@@ -36,8 +37,18 @@ def is_foreign(group: ConsumerGroup, namespace: str, may_consume: MayConsume) ->
     return has_topics
 
 
-def _topics(group: ConsumerGroup) -> Iterator[str]:
-    if group.protocol_type == CONSUMER:
+def is_own_member(group: IncrementalGroup, member_id: str, namespace: str, may_consume: MayConsume) -> bool:
+    """Returns whether the group has this member, and the client may consume one of the member's topics."""
+    member = group.members.get(member_id)
+    topics = () if member is None else islice(group.topic_names(member), CHECKED_MAX)
+    return any(may_consume(f"{namespace}/{topic}") for topic in topics)
+
+
+def _topics(group: ConsumerGroup | IncrementalGroup) -> Iterator[str]:
+    if isinstance(group, IncrementalGroup):
+        for one in group.members.values():
+            yield from group.topic_names(one)
+    elif group.protocol_type == CONSUMER:
         for member in group.members.values():
             for _, metadata in member.protocols[:1]:  # All protocols of a member list the same topics.
                 yield from subscribed_topics(metadata)

@@ -2,6 +2,7 @@
 
 - The key `g | group id` holds a StoredConsumerGroup.
 - The key `o | shard id (8 bytes) | group id` holds a StoredGroupOffset.
+- The key `m | length of the group id (2 bytes) | group id | member id` holds a StoredIncrementalMember.
 - The key `t` holds the total time for which the table has been served by any broker, in microseconds (8 bytes). Unused
   groups expire by this time.
 
@@ -17,6 +18,7 @@ from magnetar.v1 import kafka_pb2 as pb
 SERVED_TIME_KEY = b"t"
 _GROUP = b"g"
 _OFFSET = b"o"
+_MEMBER = b"m"
 _SHARD_BYTES = 8
 
 
@@ -28,10 +30,21 @@ def offset_key(group: str, shard_id: int) -> bytes:
     return _OFFSET + shard_id.to_bytes(_SHARD_BYTES, "big") + group.encode()
 
 
+def member_key(group: str, member_id: str) -> bytes:
+    name = group.encode()
+    return _MEMBER + len(name).to_bytes(2, "big") + name + member_id.encode()
+
+
+def is_member_key(key: bytes) -> bool:
+    return key[:1] == _MEMBER
+
+
 def parse_key(key: bytes) -> tuple[str, int | None]:
-    """Returns the group id and the shard id of an offset key. The shard id is None for a group record's key."""
+    """Returns the group id and the shard id of an offset key. The shard id is None for a group's other keys."""
     if key[:1] == _GROUP:
         return key[1:].decode(), None
+    if is_member_key(key):
+        return key[3 : 3 + int.from_bytes(key[1:3], "big")].decode(), None
     return key[1 + _SHARD_BYTES :].decode(), int.from_bytes(key[1 : 1 + _SHARD_BYTES], "big")
 
 

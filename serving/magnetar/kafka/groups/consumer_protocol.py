@@ -13,13 +13,14 @@ Pure: this module does no I/O.
 from __future__ import annotations
 
 import struct
-from collections.abc import Iterator, Mapping
+from collections.abc import Collection, Iterator, Mapping
 from contextlib import suppress
 
 from magnetar.kafka.groups.events import GroupRecord
 
 CONSUMER = "consumer"
 TOPICS_MAX = 100_000
+_NO_USER_DATA = struct.pack(">i", -1)
 
 
 def consumed_topics(record: GroupRecord) -> frozenset[str] | None:
@@ -56,6 +57,25 @@ def assigned_partitions(record: GroupRecord, assignment: bytes) -> Mapping[str, 
         return {reader.name(): [reader.number() for _ in range(reader.count())] for _ in range(reader.count())}
     except (struct.error, UnicodeDecodeError):
         return {}
+
+
+def encode_subscription(topics: Collection[str]) -> bytes:
+    """Returns the metadata, in version 0, of a member that subscribes to these topics."""
+    return struct.pack(">hi", 0, len(topics)) + b"".join(map(_encode_name, topics)) + _NO_USER_DATA
+
+
+def encode_assignment(partitions: Mapping[str, Collection[int]]) -> bytes:
+    """Returns an assignment, in version 0, of these partitions of each topic."""
+    topics = (
+        _encode_name(topic) + struct.pack(f">i{len(numbers)}i", len(numbers), *numbers)
+        for topic, numbers in partitions.items()
+    )
+    return struct.pack(">hi", 0, len(partitions)) + b"".join(topics) + _NO_USER_DATA
+
+
+def _encode_name(name: str) -> bytes:
+    data = name.encode()
+    return struct.pack(">h", len(data)) + data
 
 
 class _Reader:

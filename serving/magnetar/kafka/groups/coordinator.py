@@ -51,6 +51,7 @@ class Coordinator:
     def __init__(self, broker: Broker, now_us: Callable[[], int] = wall_clock_us) -> None:
         self._broker = broker
         self.namespace = broker.settings.kafka_namespace
+        self.session_s = broker.settings.kafka_session_timeout_s
         self.now_us = now_us
         self._capacity = MemberBudget()
         self._shards: dict[int, GroupShard] = {}
@@ -106,7 +107,7 @@ class Coordinator:
             known.end()
         if known is None or known.has_failed:
             known = self._shards[shard_id] = GroupShard(
-                served, self._broker.next_opening, self._capacity, self._broker.topics
+                served, self._broker.next_opening, self._capacity, self._broker.topics, self.session_s
             )
         try:
             async with asyncio.timeout(LOAD_S):

@@ -20,6 +20,8 @@ class GroupState(Enum):
     JOINING = "PreparingRebalance"
     SYNCING = "CompletingRebalance"
     STABLE = "Stable"
+    RECONCILING = "Reconciling"
+    """Partitions are moving between the members of an incremental group."""
 
 
 class MemberRecord(NamedTuple):

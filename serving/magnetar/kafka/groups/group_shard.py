@@ -4,6 +4,9 @@
 a response is due. When the shard moves, waiting members are immediately redirected to the new owner, which knows the
 last completed rebalance.
 
+`incremental/group.py` makes the decisions for groups with `group.protocol=consumer`. All members of a group use the
+same protocol. A group without members takes the protocol of the next client that joins, and keeps its offsets.
+
 A group without members expires once the shard has been served for KEEP_US since the group was last used. This served
 time accumulates across owners: each owner starts from the stored value and advances it with its monotonic clock. The
 wall clock is not used, because an owner whose clock is a week ahead would delete the offsets of every group without
@@ -32,6 +35,8 @@ from magnetar.kafka.groups.codec import (
     encode_offset,
     encode_served_time,
     group_key,
+    is_member_key,
+    member_key,
     offset_key,
     parse_key,
 )
@@ -39,6 +44,16 @@ from magnetar.kafka.groups.consumer_protocol import consumed_topics
 from magnetar.kafka.groups.deleted_shards import deleted_shards
 from magnetar.kafka.groups.events import GroupOffset, GroupRecord, JoinRequest, JoinResult, StoreGroup, SyncResult
 from magnetar.kafka.groups.group import ConsumerGroup
+from magnetar.kafka.groups.incremental.codec import decode_header, decode_member, encode_header, encode_member
+from magnetar.kafka.groups.incremental.group import IncrementalGroup, unknown_member
+from magnetar.kafka.groups.incremental.records import (
+    JOIN_EPOCH,
+    GroupHeader,
+    Heartbeat,
+    HeartbeatRejected,
+    HeartbeatResult,
+    Member,
+)
 from magnetar.kafka.groups.member_budget import MemberBudget
 from magnetar.kafka.protocol.errors import ErrorCode
 from magnetar.kafka.protocol.slices import in_slices
@@ -68,6 +83,9 @@ COMMIT_S = 5.0
 AGAIN_S = 0.3
 """How long a repeated commit waits while the earlier commit is still not durable."""
 
+STORE_AGAIN_S = 1.0
+"""The delay before the changes of an incremental group are written again after the log has rejected them."""
+
 
 @dataclass(slots=True)
 class ServedGroup:
@@ -77,21 +95,34 @@ class ServedGroup:
         offsets: The committed offsets by shard id. All of them are durable.
         used_us: The served time of the last rebalance or commit.
         callers: The requests that are waiting for a response.
+        writing: The latest write of an incremental group.
     """
 
-    core: ConsumerGroup
+    core: ConsumerGroup | IncrementalGroup
     offsets: dict[int, GroupOffset] = field(default_factory=dict)
     used_us: int = 0
     callers: dict[int, asyncio.Future[Any]] = field(default_factory=dict)
     timer: asyncio.TimerHandle | None = None
+    writing: asyncio.Future[None] | None = None
 
 
 class GroupShard:
-    """Serves the consumer groups of one shard. `capacity` is the member budget of all groups on this broker."""
+    """Serves the consumer groups of one shard.
+
+    Args:
+        capacity: The member budget of all groups on this broker.
+        session_s: The session timeout of the members of incremental groups.
+    """
 
     def __init__(
-        self, shard: ServedShard, next_opening: Callable[[], int], capacity: MemberBudget, topics: TopicCatalog
+        self,
+        shard: ServedShard,
+        next_opening: Callable[[], int],
+        capacity: MemberBudget,
+        topics: TopicCatalog,
+        session_s: float,
     ) -> None:
+        self._session_s = session_s
         self._capacity = capacity
         self._topics = topics
         self.shard = shard
@@ -124,6 +155,8 @@ class GroupShard:
     async def _load(self) -> None:
         await self._state.load()
         self._served_before_us = decode_served_time(self._state.table.get(SERVED_TIME_KEY, b""))
+        headers: dict[str, GroupHeader] = {}
+        members: dict[str, list[Member]] = defaultdict(list)
         async for key, value in in_slices(self._state.table.items(), LOADED_AT_ONCE):
             if key == SERVED_TIME_KEY:
                 continue
@@ -131,12 +164,18 @@ class GroupShard:
             known = self.groups.get(group)
             if known is None:
                 known = self.groups[group] = ServedGroup(self._new_core(self._loop.time()))
-            if shard_id is None:
+            if is_member_key(key):
+                members[group].append(decode_member(value))
+            elif shard_id is None:
+                if (header := decode_header(value)) is not None:
+                    headers[group] = header
                 record, used_us = decode_group(value)
                 known.core = self._new_core(self._loop.time(), record)
                 known.used_us = max(known.used_us, used_us)
             else:
                 self._offset_stored(group, shard_id, decode_offset(value))
+        async for group, header in in_slices(headers.items()):
+            self.groups[group].core = self._new_incremental(header, members[group])
         self._served_before_us = max(self._served_before_us, *(group.used_us for group in self.groups.values()), 0)
         async for group in in_slices(list(self.groups), LOADED_AT_ONCE):
             self._follow(group)
@@ -167,6 +206,9 @@ class GroupShard:
     def _new_core(self, now_s: float, record: GroupRecord = GroupRecord()) -> ConsumerGroup:
         return ConsumerGroup(record, now_s, self._capacity)
 
+    def _new_incremental(self, header: GroupHeader, members: Iterable[Member] = ()) -> IncrementalGroup:
+        return IncrementalGroup(header, members, self._loop.time(), self._session_s, self._capacity)
+
     def _known(self, group: str) -> ServedGroup:
         found = self.groups.get(group)
         if found is None:
@@ -182,7 +224,13 @@ class GroupShard:
     async def join(self, group: str, request: JoinRequest) -> JoinResult:
         """Waits until the rebalance is complete. Raises RpcError if the shard moves in the meantime."""
         known = self._known(group)
-        known.core.join(request, self._loop.time())
+        core = known.core
+        if isinstance(core, IncrementalGroup):
+            if core.members:
+                return JoinResult(request.caller, ErrorCode.INCONSISTENT_GROUP_PROTOCOL, request.member_id)
+            self._store_changes(group, known, core)
+            core = known.core = self._new_core(self._loop.time(), GroupRecord(core.generation, core.protocol_type))
+        core.join(request, self._loop.time())
         response: JoinResult = await self._wait_for_response(group, known, request.caller)
         return response
 
@@ -191,6 +239,8 @@ class GroupShard:
     ) -> SyncResult:
         """Waits until the leader has sent the assignment and it is durable. Raises the same errors as `join`."""
         caller, known = self.new_caller(), self._known(group)
+        if isinstance(known.core, IncrementalGroup):
+            return SyncResult(caller, ErrorCode.UNKNOWN_MEMBER_ID)
         known.core.sync(caller, member_id, instance_id, generation, assignments, self._loop.time())
         response: SyncResult = await self._wait_for_response(group, known, caller)
         return response
@@ -201,13 +251,14 @@ class GroupShard:
         try:
             return await response
         finally:
-            if known.callers.pop(caller, None) is not None and self.groups.get(group) is known:
+            is_pending = known.callers.pop(caller, None) is not None
+            if is_pending and self.groups.get(group) is known and isinstance(known.core, ConsumerGroup):
                 known.core.gone(caller, self._loop.time())
                 self._follow(group)
 
     def heartbeat(self, group: str, member_id: str, instance_id: str | None, generation: int) -> ErrorCode:
         known = self.groups.get(group)
-        if known is None:
+        if known is None or isinstance(known.core, IncrementalGroup):
             return ErrorCode.UNKNOWN_MEMBER_ID
         return known.core.heartbeat(member_id, instance_id, generation, self._loop.time())
 
@@ -222,14 +273,20 @@ class GroupShard:
     def _follow(self, group: str) -> None:
         """Carries out the group's pending effects after an event, and resets its timer."""
         known = self.groups[group]
-        for effect in known.core.take():
-            if isinstance(effect, StoreGroup):
-                self._store(group, known, effect)
-            elif (caller := known.callers.pop(effect.caller, None)) is not None and not caller.done():
-                caller.set_result(effect)
+        core, due_s = known.core, known.core.due_at()
+        if isinstance(core, IncrementalGroup):
+            try:
+                self._store_changes(group, known, core)
+            except RpcError:
+                due_s = self._loop.time() + STORE_AGAIN_S
+        else:
+            for effect in core.take():
+                if isinstance(effect, StoreGroup):
+                    self._store(group, known, core, effect)
+                elif (caller := known.callers.pop(effect.caller, None)) is not None and not caller.done():
+                    caller.set_result(effect)
         if known.timer is not None:
             known.timer.cancel()
-        due_s = known.core.due_at()
         known.timer = None if due_s is None else self._loop.call_at(due_s, self._tick, group)
         if due_s is None and not (known.core.generation or known.core.members or known.offsets):
             del self.groups[group]  # The join was rejected, or the client did not rejoin.
@@ -248,14 +305,13 @@ class GroupShard:
         before, self._is_used = self._is_used, bool(self.groups)
         self.shard.readers += self._is_used - before
 
-    def _store(self, group: str, known: ServedGroup, effect: StoreGroup) -> None:
+    def _store(self, group: str, known: ServedGroup, core: ConsumerGroup, effect: StoreGroup) -> None:
         known.used_us = self._now_us()
         try:
             stored = self._state.put({group_key(group): encode_group(effect.record, known.used_us)})
         except RpcError as refused:
             self._loop.call_soon(self._not_stored, group, known, refused)
         else:
-            core = known.core
             stored.add_done_callback(lambda done: self._stored(group, core, effect.number, done))
 
     def _stored(self, group: str, core: ConsumerGroup, number: int, done: asyncio.Future[None]) -> None:
@@ -268,12 +324,87 @@ class GroupShard:
     def _not_stored(self, group: str, known: ServedGroup, refused: RpcError) -> None:
         """Resets the group to its last completed rebalance, as a new owner would, after a write was rejected."""
         _refuse(known, refused)
-        if self.groups.get(group) is not known:
+        if self.groups.get(group) is not known or isinstance(known.core, IncrementalGroup):
             return
         value = self._state.table.get(group_key(group))
         known.core.close()
         known.core = self._new_core(self._loop.time(), GroupRecord() if value is None else decode_group(value)[0])
         self._follow(group)
+
+    # --- members of incremental groups ---
+
+    async def incremental_heartbeat(self, group: str, request: Heartbeat) -> HeartbeatResult:
+        """Handles the heartbeat, and waits until the member's state is durable. Raises HeartbeatRejected or RpcError.
+
+        A member whose state has not changed gets its response even while the log is unavailable.
+        """
+        self.shard.check_served()
+        known = self.groups.get(group)
+        if known is not None and isinstance(known.core, IncrementalGroup):
+            result = self._continue_incremental(group, known, known.core, request)
+        else:
+            known, result = self._begin_incremental(group, request)
+        if known.writing is not None and member_key(group, request.member_id) in self._state.changing:
+            try:
+                async with asyncio.timeout(COMMIT_S):
+                    await shield(known.writing)
+            except TimeoutError:
+                problem = "the member's assignment is not stored yet: try again"
+                raise HeartbeatRejected(ErrorCode.COORDINATOR_LOAD_IN_PROGRESS, problem) from None
+        return result
+
+    def _begin_incremental(self, group: str, request: Heartbeat) -> tuple[ServedGroup, HeartbeatResult]:
+        """Makes a new or empty group incremental. The group stays as it is if the join or its write is rejected."""
+        before = self.groups.get(group)
+        if request.epoch != JOIN_EPOCH:
+            raise unknown_member()
+        if before is not None and before.core.members:
+            # Kafka sends GROUP_ID_NOT_FOUND, but librdkafka then reports only that the group does not exist.
+            raise HeartbeatRejected(
+                ErrorCode.INCONSISTENT_GROUP_PROTOCOL,
+                "the group's members use group.protocol=classic: stop all of them before starting consumers with "
+                "group.protocol=consumer",
+            )
+        core = self._new_incremental(GroupHeader(0 if before is None else before.core.generation))
+        result = core.heartbeat(request, self._loop.time())
+        known = before or ServedGroup(core)
+        try:
+            self._store_changes(group, known, core)
+        except RpcError:
+            core.close()
+            raise
+        known.core = core
+        self.groups[group] = known
+        self._follow(group)
+        return known, result
+
+    def _continue_incremental(
+        self, group: str, known: ServedGroup, core: IncrementalGroup, request: Heartbeat
+    ) -> HeartbeatResult:
+        is_new = request.member_id not in core.members
+        result = core.heartbeat(request, self._loop.time())
+        if request.member_id in core.unstored:
+            try:
+                self._store_changes(group, known, core)
+            except RpcError:
+                if is_new:  # A full table rejects the new key, and would reject the other members' changes with it.
+                    core.leave([(request.member_id, None)], self._loop.time())
+                raise
+            finally:
+                self._follow(group)
+        return result
+
+    def _store_changes(self, group: str, known: ServedGroup, core: IncrementalGroup) -> None:
+        """Writes all changes of the group atomically. If RpcError is raised, the next write includes them."""
+        if not core.unstored:
+            return
+        changes: dict[bytes, bytes | None] = {group_key(group): encode_header(core.header(), self._now_us())}
+        for member_id in core.unstored:
+            member = core.members.get(member_id)
+            changes[member_key(group, member_id)] = None if member is None else encode_member(member)
+        known.writing = self._state.put(changes)
+        known.used_us = self._now_us()
+        core.mark_stored()
 
     # --- offsets ---
 
@@ -380,6 +511,8 @@ class GroupShard:
     def _delete(self, group: str, being_stored: Iterable[bytes] = ()) -> asyncio.Future[None]:
         known = self.groups[group]
         keys = [group_key(group), *(offset_key(group, shard_id) for shard_id in known.offsets), *being_stored]
+        if isinstance(known.core, IncrementalGroup):
+            keys += (member_key(group, member_id) for member_id in known.core.unstored)
         deleted = self._state.put(dict.fromkeys(keys))
         deleted.add_done_callback(lambda _: self._offsets_deleted(group))
         del self.groups[group]

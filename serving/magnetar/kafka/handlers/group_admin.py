@@ -7,6 +7,7 @@ from functools import partial
 from magnetar.kafka.groups.authorization import own_offsets
 from magnetar.kafka.groups.coordinator import Coordinator
 from magnetar.kafka.groups.events import GroupState
+from magnetar.kafka.groups.incremental.group import IncrementalGroup
 from magnetar.kafka.handlers.groups import code_of, is_hidden, problem_of_group
 from magnetar.kafka.protocol.apis import ApiKey, Handlers, KafkaRequest, Message, Response
 from magnetar.kafka.protocol.errors import ErrorCode
@@ -33,6 +34,7 @@ class GroupList:
     async def _list(self, request: KafkaRequest) -> Response:
         """Lists the groups that this broker coordinates. Clients ask all brokers and merge the lists."""
         states = {state.lower() for state in request.body.get("states_filter", ())}
+        types = {kind.lower() for kind in request.body.get("types_filter", ())}
         groups = []
         try:
             shards = await self._coordinator.all_here()
@@ -41,12 +43,15 @@ class GroupList:
         for shard in shards:
             async for name, group in in_slices(list(shard.groups.items())):
                 state = group.core.state.value
+                kind = "consumer" if isinstance(group.core, IncrementalGroup) else "classic"
                 if (
                     (not states or state.lower() in states)
+                    and (not types or kind in types)
                     and request.connection.shows_group(name)
                     and not is_hidden(request, name, shard, self._coordinator.namespace)
                 ):
-                    groups.append({"group_id": name, "protocol_type": group.core.protocol_type, "group_state": state})
+                    listed = {"group_id": name, "protocol_type": group.core.protocol_type, "group_state": state}
+                    groups.append(listed | {"group_type": kind})
         return {"groups": groups}
 
     async def _describe(self, request: KafkaRequest) -> Response:
@@ -75,7 +80,9 @@ class GroupList:
             response["authorized_operations"] = GROUP_OPERATIONS
         if known is None:
             return response
-        record, is_stable = known.core.record(), known.core.state is GroupState.STABLE
+        # Tools that do not know ConsumerGroupDescribe see an incremental group as if it were a classic group.
+        record, state = known.core.record(), known.core.state
+        is_stable = state is GroupState.STABLE
         members = [
             {
                 "member_id": member.member_id,
@@ -88,7 +95,7 @@ class GroupList:
             for member in record.members
         ]
         return response | {
-            "group_state": known.core.state.value,
+            "group_state": (GroupState.JOINING if state is GroupState.RECONCILING else state).value,
             "protocol_type": record.protocol_type,
             "protocol_data": record.protocol if is_stable else "",
             "members": members,

@@ -125,16 +125,31 @@ class OffsetHandler:
     # --- fetching ---
 
     async def _fetch(self, request: KafkaRequest) -> Response:
-        """Handles OffsetFetch.
+        """Handles OffsetFetch. From version 8 on, a request can name several groups.
+
+        A member's epoch is not checked. Reading offsets is harmless, whereas some clients react to STALE_MEMBER_EPOCH
+        as if nothing were committed, and skip messages.
+        """
+        body = request.body
+        if "groups" not in body:
+            return await self._of_group(request, body["group_id"], body["topics"])
+        groups = {one["group_id"]: one["topics"] for one in body["groups"]}
+        return {
+            "groups": [
+                {"group_id": group} | await self._of_group(request, group, asked)
+                async for group, asked in in_slices(groups.items())
+            ]
+        }
+
+    async def _of_group(self, request: KafkaRequest, group: str, asked: list[Message] | None) -> Message:
+        """Returns the group's offsets in the requested partitions, or all of its offsets if `asked` is None.
 
         A partition without a committed offset gets NO_OFFSET and no error, even if the partition does not exist,
         because some consumers would stop permanently on an error. A topic that the client may not consume does get an
         error. If it got NO_OFFSET instead, the client would assume that nothing was committed. If the client were later
         granted permission, it would start at the end of the partition and skip messages.
         """
-        group = request.body["group_id"]
         error = problem_of_group(request, group)
-        asked = request.body["topics"]
         found: list[Message] = []
         if error is ErrorCode.NONE:
             try:
@@ -147,7 +162,7 @@ class OffsetHandler:
                     every = in_slices(_all_partitions(offsets))
                     found = [_with_offsets(await self._fetched(topic, offsets)) async for topic in every]
                 else:
-                    found = [await self._asked(request, topic, offsets) async for topic in in_slices(asked)]
+                    found = [await self._asked(request, group, topic, offsets) async for topic in in_slices(asked)]
             except Exception as problem:
                 error = code_of(problem)
         if error is not ErrorCode.NONE:
@@ -156,8 +171,10 @@ class OffsetHandler:
             found[-1]["partitions"].append(ASK_AGAIN)
         return {"topics": found, "error_code": error}
 
-    async def _asked(self, request: KafkaRequest, topic: Message, offsets: Mapping[int, GroupOffset]) -> Message:
-        if not request.allows(f"{self._namespace}/{topic['name']}", request.body["group_id"]):
+    async def _asked(
+        self, request: KafkaRequest, group: str, topic: Message, offsets: Mapping[int, GroupOffset]
+    ) -> Message:
+        if not request.allows(f"{self._namespace}/{topic['name']}", group):
             return _without_offsets(topic, ErrorCode.TOPIC_AUTHORIZATION_FAILED)
         return await self._fetched(topic, offsets)
 

@@ -50,6 +50,8 @@ class ApiKey(IntEnum):
     LIST_PARTITION_REASSIGNMENTS = 46
     OFFSET_DELETE = 47
     DESCRIBE_CLUSTER = 60
+    CONSUMER_GROUP_HEARTBEAT = 68
+    CONSUMER_GROUP_DESCRIBE = 69
 
 
 _connections = itertools.count(1)
@@ -85,6 +87,8 @@ RULES: Mapping[int, Rule] = {
     ApiKey.LIST_PARTITION_REASSIGNMENTS: Rule.ANYONE,
     ApiKey.OFFSET_DELETE: Rule.CONSUME,
     ApiKey.DESCRIBE_CLUSTER: Rule.ANYONE,
+    ApiKey.CONSUMER_GROUP_HEARTBEAT: Rule.CONSUME,
+    ApiKey.CONSUMER_GROUP_DESCRIBE: Rule.CONSUME,
 }
 """The permission that each API requires on each topic or group in a request. A group counts as a subscription."""
 
