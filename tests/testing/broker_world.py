@@ -42,6 +42,7 @@ class Cluster(BookieCluster):
     def __init__(self, folder: Path) -> None:
         super().__init__(folder)
         self.ahead_us = 0
+        self.peer_transport: Any = None
         self.brokers: list[Broker] = []
         self._directories: list[BookieDirectory] = []
 
@@ -77,6 +78,7 @@ class Cluster(BookieCluster):
             authorizer=authorizer,
             schedule_target=schedule_client,
             tier_settings=tier_settings,
+            peer_transport=self.peer_transport,
             encrypted=encrypted,
             kafka=KafkaServer(self.store, KEYSPACE, None, encrypted and encrypted.context)
             if "kafka_listen" in settings
@@ -111,6 +113,7 @@ class Cluster(BookieCluster):
             await broker._kafka.stop()
         await broker.placement.takeovers.stop()
         await broker.transactions.stop()
+        await broker.geo.stop()
         for shard in broker.served:
             shard.log.abandon("killed")
             for subscription in shard.subscriptions.values():

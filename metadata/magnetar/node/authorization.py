@@ -70,6 +70,7 @@ class Rule(Enum):
     SKIP = "consume, for the subscription; or produce, if the request cancels one message that the caller has scheduled"
     ADMIN = "admin, on the topic or namespace; operate, if the request names none"
     SCHEMAS = "admin, on the topic that a subject names"
+    REPLICATE = "replicate, on the topic or namespace"
     VIEW = "view; operate, if the request changes something"
     GRANTS = "admin, for grants on its own topics; operate, for all"
     OPERATE = "operate"
@@ -91,6 +92,7 @@ SUFFICIENT: Mapping[Rule, frozenset[Action]] = {
     Rule.SKIP: _OF_TOPICS,
     Rule.ADMIN: frozenset({Action.ADMIN}),
     Rule.SCHEMAS: frozenset({Action.ADMIN}),
+    Rule.REPLICATE: frozenset({Action.REPLICATE}),
     Rule.VIEW: frozenset({Action.VIEW, Action.OPERATE}),
     Rule.GRANTS: frozenset({Action.ADMIN, Action.OPERATE}),
     Rule.OPERATE: frozenset({Action.OPERATE}),
@@ -101,7 +103,9 @@ SUFFICIENT: Mapping[Rule, frozenset[Action]] = {
 """
 
 BETWEEN_SERVERS = frozenset({Rule.BROKERS, Rule.SERVERS, Rule.INSPECT, Rule.STORE})
-OF_RESOURCES = frozenset({Rule.TOPIC, Rule.DESCRIBE, Rule.PRODUCE, Rule.CONSUME, Rule.SKIP, Rule.ADMIN, Rule.MOVE})
+OF_RESOURCES = frozenset(
+    {Rule.TOPIC, Rule.DESCRIBE, Rule.PRODUCE, Rule.CONSUME, Rule.SKIP, Rule.ADMIN, Rule.REPLICATE, Rule.MOVE}
+)
 """The rules for which the decision also depends on the request."""
 
 OF_ADMINISTRATORS = frozenset(

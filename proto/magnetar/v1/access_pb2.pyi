@@ -22,6 +22,7 @@ class Action(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
     ACTION_ADMIN: _ClassVar[Action]
     ACTION_OPERATE: _ClassVar[Action]
     ACTION_VIEW: _ClassVar[Action]
+    ACTION_REPLICATE: _ClassVar[Action]
 ACCESS_MODE_UNSPECIFIED: AccessMode
 ACCESS_MODE_OFF: AccessMode
 ACCESS_MODE_OBSERVE: AccessMode
@@ -32,6 +33,7 @@ ACTION_CONSUME: Action
 ACTION_ADMIN: Action
 ACTION_OPERATE: Action
 ACTION_VIEW: Action
+ACTION_REPLICATE: Action
 
 class Grant(_message.Message):
     __slots__ = ("principal", "topics", "actions", "subscriptions", "granted_by", "granted_us")

@@ -223,7 +223,7 @@ class DeleteTopicResponse(_message.Message):
     def __init__(self, shards: _Optional[int] = ..., messages: _Optional[int] = ..., bytes: _Optional[int] = ...) -> None: ...
 
 class ConfigurePolicyRequest(_message.Message):
-    __slots__ = ("topic", "namespace", "scaling", "unset", "dry_run", "keeping", "tiering", "placement")
+    __slots__ = ("topic", "namespace", "scaling", "unset", "dry_run", "keeping", "tiering", "placement", "geo")
     TOPIC_FIELD_NUMBER: _ClassVar[int]
     NAMESPACE_FIELD_NUMBER: _ClassVar[int]
     SCALING_FIELD_NUMBER: _ClassVar[int]
@@ -232,6 +232,7 @@ class ConfigurePolicyRequest(_message.Message):
     KEEPING_FIELD_NUMBER: _ClassVar[int]
     TIERING_FIELD_NUMBER: _ClassVar[int]
     PLACEMENT_FIELD_NUMBER: _ClassVar[int]
+    GEO_FIELD_NUMBER: _ClassVar[int]
     topic: str
     namespace: str
     scaling: _metadata_pb2.ScalingPolicy
@@ -240,10 +241,11 @@ class ConfigurePolicyRequest(_message.Message):
     keeping: _metadata_pb2.KeepingPolicy
     tiering: _metadata_pb2.TieringPolicy
     placement: _metadata_pb2.PlacementPolicy
-    def __init__(self, topic: _Optional[str] = ..., namespace: _Optional[str] = ..., scaling: _Optional[_Union[_metadata_pb2.ScalingPolicy, _Mapping]] = ..., unset: _Optional[_Iterable[str]] = ..., dry_run: bool = ..., keeping: _Optional[_Union[_metadata_pb2.KeepingPolicy, _Mapping]] = ..., tiering: _Optional[_Union[_metadata_pb2.TieringPolicy, _Mapping]] = ..., placement: _Optional[_Union[_metadata_pb2.PlacementPolicy, _Mapping]] = ...) -> None: ...
+    geo: _metadata_pb2.GeoPolicy
+    def __init__(self, topic: _Optional[str] = ..., namespace: _Optional[str] = ..., scaling: _Optional[_Union[_metadata_pb2.ScalingPolicy, _Mapping]] = ..., unset: _Optional[_Iterable[str]] = ..., dry_run: bool = ..., keeping: _Optional[_Union[_metadata_pb2.KeepingPolicy, _Mapping]] = ..., tiering: _Optional[_Union[_metadata_pb2.TieringPolicy, _Mapping]] = ..., placement: _Optional[_Union[_metadata_pb2.PlacementPolicy, _Mapping]] = ..., geo: _Optional[_Union[_metadata_pb2.GeoPolicy, _Mapping]] = ...) -> None: ...
 
 class ConfigurePolicyResponse(_message.Message):
-    __slots__ = ("scaling", "sources", "keeping", "tiering", "placement")
+    __slots__ = ("scaling", "sources", "keeping", "tiering", "placement", "geo")
     class SourcesEntry(_message.Message):
         __slots__ = ("key", "value")
         KEY_FIELD_NUMBER: _ClassVar[int]
@@ -256,12 +258,14 @@ class ConfigurePolicyResponse(_message.Message):
     KEEPING_FIELD_NUMBER: _ClassVar[int]
     TIERING_FIELD_NUMBER: _ClassVar[int]
     PLACEMENT_FIELD_NUMBER: _ClassVar[int]
+    GEO_FIELD_NUMBER: _ClassVar[int]
     scaling: _metadata_pb2.ScalingPolicy
     sources: _containers.ScalarMap[str, str]
     keeping: _metadata_pb2.KeepingPolicy
     tiering: _metadata_pb2.TieringPolicy
     placement: _metadata_pb2.PlacementPolicy
-    def __init__(self, scaling: _Optional[_Union[_metadata_pb2.ScalingPolicy, _Mapping]] = ..., sources: _Optional[_Mapping[str, str]] = ..., keeping: _Optional[_Union[_metadata_pb2.KeepingPolicy, _Mapping]] = ..., tiering: _Optional[_Union[_metadata_pb2.TieringPolicy, _Mapping]] = ..., placement: _Optional[_Union[_metadata_pb2.PlacementPolicy, _Mapping]] = ...) -> None: ...
+    geo: _metadata_pb2.GeoPolicy
+    def __init__(self, scaling: _Optional[_Union[_metadata_pb2.ScalingPolicy, _Mapping]] = ..., sources: _Optional[_Mapping[str, str]] = ..., keeping: _Optional[_Union[_metadata_pb2.KeepingPolicy, _Mapping]] = ..., tiering: _Optional[_Union[_metadata_pb2.TieringPolicy, _Mapping]] = ..., placement: _Optional[_Union[_metadata_pb2.PlacementPolicy, _Mapping]] = ..., geo: _Optional[_Union[_metadata_pb2.GeoPolicy, _Mapping]] = ...) -> None: ...
 
 class CreateSubscriptionRequest(_message.Message):
     __slots__ = ("topic", "subscription", "type", "start", "mark")

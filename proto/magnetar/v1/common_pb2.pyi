@@ -35,6 +35,8 @@ class ErrorReason(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
     ERROR_REASON_TRANSACTION_ABORTED: _ClassVar[ErrorReason]
     ERROR_REASON_TRANSACTION_CONFLICT: _ClassVar[ErrorReason]
     ERROR_REASON_ARCHIVE_DAMAGED: _ClassVar[ErrorReason]
+    ERROR_REASON_NOT_PRIMARY: _ClassVar[ErrorReason]
+    ERROR_REASON_GEO_CONFLICT: _ClassVar[ErrorReason]
     ERROR_REASON_CONNECTION_LIMIT: _ClassVar[ErrorReason]
 ERROR_REASON_UNSPECIFIED: ErrorReason
 ERROR_REASON_MALFORMED: ErrorReason
@@ -62,6 +64,8 @@ ERROR_REASON_SCHEMA_MISMATCH: ErrorReason
 ERROR_REASON_TRANSACTION_ABORTED: ErrorReason
 ERROR_REASON_TRANSACTION_CONFLICT: ErrorReason
 ERROR_REASON_ARCHIVE_DAMAGED: ErrorReason
+ERROR_REASON_NOT_PRIMARY: ErrorReason
+ERROR_REASON_GEO_CONFLICT: ErrorReason
 ERROR_REASON_CONNECTION_LIMIT: ErrorReason
 
 class Hello(_message.Message):

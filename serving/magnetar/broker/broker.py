@@ -29,6 +29,7 @@ from magnetar.broker.admin.schemas import SchemaCalls
 from magnetar.broker.admin.service import admin_parts
 from magnetar.broker.changes import ChangeFanOut
 from magnetar.broker.compaction.service import CompactionService
+from magnetar.broker.geo.service import GeoParts, GeoReplication
 from magnetar.broker.health.clock_task import ClockTask
 from magnetar.broker.health.policy_notices import PolicyNotices
 from magnetar.broker.health.stall_watch import StallWatch
@@ -41,6 +42,8 @@ from magnetar.broker.server.permissions import (
     ACCESS_SERVICE,
     ADMIN_SERVICE,
     BROKER_SERVICE,
+    GEO_ADMIN_SERVICE,
+    GEO_SERVICE,
     SCHEMA_SERVICE,
     TRANSACTION_SERVICE,
 )
@@ -95,6 +98,7 @@ from magnetar.rpc.version import VERSION
 from magnetar.runtime.clock import wall_clock_us
 from magnetar.schema_registry.registry import SchemaRegistry
 from magnetar.shard.consume import consume
+from magnetar.shard.geo.peer import OpenTransport
 from magnetar.shard.limits.accounts import Accounts
 from magnetar.shard.limits.fair_share import FairShares
 from magnetar.shard.metrics import BrokerMetrics
@@ -102,7 +106,16 @@ from magnetar.shard.produce import ProduceSession
 from magnetar.shard.producers.budget import ByteBudget
 from magnetar.shard.scheduling.scheduler_task import PRODUCER_PREFIX, ScheduleTarget
 from magnetar.shard.shard import ServedShard
-from magnetar.v1 import access_pb2, admin_pb2, broker_pb2, common_pb2, schemas_pb2, transactions_pb2
+from magnetar.v1 import (
+    access_pb2,
+    admin_pb2,
+    broker_pb2,
+    common_pb2,
+    geo_admin_pb2,
+    geo_pb2,
+    schemas_pb2,
+    transactions_pb2,
+)
 
 FORGET_INTERVAL_S = 60.0
 REPLACED_INTERVAL_S = 2.0
@@ -153,6 +166,7 @@ class Broker:
         kafka: ProtocolHandler | None = None,
         identity_provider: Authenticate | None = None,
         tier_settings: TierSettings | None = None,
+        peer_transport: OpenTransport | None = None,
     ) -> Self:
         """Starts a broker, which is serving when this method returns.
 
@@ -165,6 +179,7 @@ class Broker:
             authorizer: Replaces the default authorizer, which admits callers that have a grant.
             kafka: The protocol handler for Kafka clients.
             identity_provider: Authenticates users whose tokens were not created in this cluster.
+            peer_transport: Connects to other clusters for geo-replication.
 
         Raises ListenError, IdInUse, AuditFileError or MetadataError.
         """
@@ -184,6 +199,7 @@ class Broker:
             authorizer=authorizer,
             identity_provider=identity_provider,
             tier_settings=tier_settings,
+            peer_transport=peer_transport,
         )
         try:
             await broker._start(http_address, schedule_target)
@@ -210,6 +226,7 @@ class Broker:
         authorizer: Authorizer | None,
         identity_provider: Authenticate | None,
         tier_settings: TierSettings | None,
+        peer_transport: OpenTransport | None,
     ) -> None:
         self.settings = settings
         self.max_message_bytes = settings.max_message_bytes
@@ -234,15 +251,7 @@ class Broker:
             on_session=lambda session: self.changes.session_began(session),
             on_lost=self._session_lost,
         )
-        self.clock = ClockTask(
-            settings=settings,
-            store=store,
-            keyspace=keyspace,
-            bookies=bookies,
-            registry=registry,
-            wall_us=now_us,
-            may_store=lambda: CLOCK_CHECKPOINT in self.features,
-        )
+        self.clock = self._clock_task(store, keyspace, bookies, registry, now_us)
         self._follow_rules(store, keyspace, now_us, registry, identity_provider)
         self.authorizer: Authorizer = authorizer or self.access.authorizer
         self.tier = TierService(
@@ -260,8 +269,30 @@ class Broker:
         parts = self._log_parts(bookies, log_settings, registry, now_us, rng)
         self._make_shard_components(store, keyspace, parts, registry, now_us, rng)
         self._make_placement_and_admin(store, keyspace, bookies, now_us, rng)
+        geo = GeoParts(
+            self, settings, store, keyspace, self.topics, self._owners, self._background, registry, now_us, rng
+        )
+        self.geo = GeoReplication(geo, peer_transport)
         self.changes: ChangeFanOut = self._change_fan_out()
         self._openings = itertools.count(1)
+
+    def _clock_task(
+        self,
+        store: MetadataStore,
+        keyspace: Keyspace,
+        bookies: Bookies,
+        registry: CollectorRegistry,
+        now_us: Callable[[], int],
+    ) -> ClockTask:
+        return ClockTask(
+            settings=self.settings,
+            store=store,
+            keyspace=keyspace,
+            bookies=bookies,
+            registry=registry,
+            wall_us=now_us,
+            may_store=lambda: CLOCK_CHECKPOINT in self.features,
+        )
 
     def _log_parts(
         self,
@@ -476,6 +507,7 @@ class Broker:
         self._topic_watches.end_all()
         await self.placement.hand_off_all()
         await self.transactions.stop()
+        await self.geo.stop()
         if self.schedules.target is not None:
             await self.schedules.target.close()
         if self._kafka is not None:
@@ -629,7 +661,11 @@ class Broker:
         }
         transaction_methods = {name: guard.unary(method) for name, method in self.transactions.methods().items()}
         transactions = transactions_pb2.DESCRIPTOR.services_by_name["TransactionService"]
+        geo_methods = {name: guard.unary(method) for name, method in self.geo.peer_methods().items()}
+        geo_admin = {name: guard.administration(method) for name, method in self.geo.admin_methods().items()}
         return [
+            Service(geo_pb2.DESCRIPTOR.services_by_name["GeoService"], geo_methods, GEO_SERVICE),
+            Service(geo_admin_pb2.DESCRIPTOR.services_by_name["GeoAdminService"], geo_admin, GEO_ADMIN_SERVICE),
             Service(transactions, transaction_methods, TRANSACTION_SERVICE),
             Service(schemas_pb2.DESCRIPTOR.services_by_name["SchemaService"], schema_methods, SCHEMA_SERVICE),
             Service(broker_pb2.DESCRIPTOR.services_by_name["BrokerService"], broker_methods, BROKER_SERVICE),

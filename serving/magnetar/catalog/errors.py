@@ -113,6 +113,11 @@ def operation_refused(message: str) -> RpcError:
     return RpcError(common_pb2.ERROR_REASON_REFUSED, message)
 
 
+def geo_conflict(message: str) -> RpcError:
+    """Returns an error that stops the replication of a topic or namespace until an operator resolves the conflict."""
+    return RpcError(common_pb2.ERROR_REASON_GEO_CONFLICT, message)
+
+
 def rpc_error_of(error: Exception) -> RpcError | None:
     """Returns the RPC error for an operational failure that any request can hit, or None if the exception is a bug."""
     if isinstance(error, RpcError):

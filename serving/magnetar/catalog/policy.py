@@ -22,6 +22,7 @@ from magnetar.metadata.model.records import (
     NEVER_OFFLOAD,
     AutoScaling,
     Cleanup,
+    GeoPolicy,
     PlacementPolicy,
     Policy,
     QuotaAction,
@@ -50,6 +51,7 @@ DEFAULT = Policy(
     ),
     placement=PlacementPolicy(racks=RackMode.PREFER),
     tiering=TieringPolicy(NEVER_OFFLOAD, LOCAL_RETENTION_US, local_bytes=0),
+    geo=GeoPolicy(geo=True),
 )
 """The default policy. The split threshold of 16 MB/s is about a third of one broker's write throughput."""
 

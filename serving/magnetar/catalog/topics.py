@@ -24,6 +24,7 @@ from magnetar.catalog.errors import (
     topic_not_found,
 )
 from magnetar.catalog.exclusivity import ExclusivityRecords
+from magnetar.catalog.geo_records import GeoRecords
 from magnetar.catalog.internal_topics import TABLE_SUBSCRIPTION, as_internal, is_internal
 from magnetar.catalog.layout import SHARDS_MAX, shard_of
 from magnetar.catalog.limit_records import LimitRecords
@@ -108,6 +109,7 @@ class TopicCatalog:
         self.drained = DrainedRecords(store, keyspace)
         self.policies = PolicyRecords(store, keyspace)
         self.limits = LimitRecords(store, keyspace)
+        self.geo = GeoRecords(store, keyspace)
         self._topic_limits = TopicLimits(store, keyspace, self.limits)
         self.ask_owner: AskOwner = ask_owner or _no_owner
         self.on_topic: list[Callable[[str, TopicRecord | None], None]] = []
@@ -129,6 +131,7 @@ class TopicCatalog:
             Follower(store, keyspace.drained_prefix(), self.drained.listed, self.drained.changed),
             Follower(store, keyspace.policies_prefix(), self._policies_listed, self._policies_changed),
             Follower(store, keyspace.limits_prefix(), self.limits.listed, self.limits.changed),
+            Follower(store, keyspace.geo_prefix(), self.geo.listed, self.geo.changed),
         )
 
     async def start(self) -> None:

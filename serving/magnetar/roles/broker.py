@@ -18,9 +18,9 @@ from magnetar.node.settings import BrokerSettings
 from magnetar.node.telemetry import new_registry
 from magnetar.roles.connections import bookie_directory
 from magnetar.roles.identity_provider import identity_provider
+from magnetar.roles.late_imports import LateScheduleTarget, open_peer_transport
 from magnetar.roles.own_certificate import own_certificate
 from magnetar.roles.process import Ready, join, run_role, start_http, with_cluster_defaults
-from magnetar.roles.schedule_target import LateScheduleTarget
 
 if TYPE_CHECKING:
     from magnetar.kafka.server import KafkaServer
@@ -70,6 +70,7 @@ async def _start(settings: BrokerSettings, parts: Stack) -> Ready:
         registry=registry,
         http_address=http,
         schedule_target=LateScheduleTarget,
+        peer_transport=open_peer_transport,
         encrypted=certificate,
         kafka=kafka,
         identity_provider=await identity_provider(settings, registry, parts),

@@ -40,9 +40,9 @@ from magnetar.roles.bookie import repair_workers
 from magnetar.roles.broker import kafka_server
 from magnetar.roles.errors import StandaloneError
 from magnetar.roles.identity_provider import identity_provider
+from magnetar.roles.late_imports import LateScheduleTarget, open_peer_transport
 from magnetar.roles.own_certificate import own_certificate
 from magnetar.roles.process import RoleError, unless_stopped, with_cluster_defaults
-from magnetar.roles.schedule_target import LateScheduleTarget
 from magnetar.rpc.address import split_address
 from magnetar.rpc.version import VERSION
 
@@ -224,6 +224,7 @@ async def _start(standalone: Standalone, store: SqliteStore, parts: lifecycle.St
         directory,
         registry=registry,
         schedule_target=LateScheduleTarget,
+        peer_transport=open_peer_transport,
         encrypted=certificate,
         kafka=kafka,
         identity_provider=await identity_provider(settings, registry, parts),

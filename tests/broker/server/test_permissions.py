@@ -25,7 +25,8 @@ from testing.broker_world import Cluster
 
 NONE, PRODUCE, CONSUME, ADMIN, VIEW, OPERATE = "anonymous", "produce", "consume", "admin", "view", "operate"
 OPERATOR, BROKER, BOOKIE, METADATA = "operator:ann", "broker", "bookie", "metadata"
-CLIENTS = (NONE, PRODUCE, CONSUME, ADMIN, VIEW, OPERATE)
+REPLICATE = "replicate"
+CLIENTS = (NONE, PRODUCE, CONSUME, ADMIN, VIEW, OPERATE, REPLICATE)
 """By what they are granted on all topics."""
 CERTIFICATES = (OPERATOR, BROKER, BOOKIE, METADATA)
 
@@ -45,18 +46,23 @@ WHO_MAY: dict[frozenset[str], str] = {
     frozenset({ADMIN, OPERATOR}): """
         CreateTopic DeleteTopic SplitShard MergeShards ConfigurePolicy AdminService.ListLedgers DeleteSubject
         AddPartitions ShareTopic CompactTopic
+        EnableGeo DisableGeo ConfigureGeo SwitchPrimary FailOver ReseedTopic
+        """,
+    frozenset({REPLICATE, OPERATOR}): """
+        GreetPeer
         """,
     frozenset({ADMIN, OPERATE, OPERATOR}): "ChangeGrant ListGrants CheckAccess",
     frozenset({VIEW, OPERATE, OPERATOR}): """
         ClusterHealth DescribeTraffic DescribeUsage DescribeBroker ListBrokers ListBookies ConfigureRepair
         ListRebalances DescribeRebalance ListRebalanceMoves ConfigureLimits ListLimits ConfigureTier ListTransactions
+        ListPeers
         """,
     frozenset({*CLIENTS, *CERTIFICATES}): "WhoAmI",
     frozenset({OPERATE, OPERATOR}): """
         DrainBroker UndrainBroker DrainBookie UndrainBookie
         DecommissionBookie PlanRebalance ApplyRebalance RollBackRebalance ChangeRebalance ForgetDisk
         DescribeLedger VerifyLedger RecoverLedger OffloadTopic VerifyArchive RestoreTopic
-        ConfigureAccess CreateToken ListTokens RevokeToken ImportSchema AbortTransaction
+        ConfigureAccess CreateToken ListTokens RevokeToken ImportSchema AbortTransaction AddPeer RemovePeer
         """,
     frozenset({OPERATE, OPERATOR, BROKER}): "MoveShard",
     frozenset({BROKER}): """
@@ -122,6 +128,8 @@ async def is_let_in(channel: grpc.aio.Channel, method: Any, caller: str) -> bool
     request = GetMessageClass(method.input_type)()
     if "topic" in method.input_type.fields_by_name:
         request.topic = "a/b/c"
+    elif "namespace" in method.input_type.fields_by_name and method.containing_service.name.startswith("Geo"):
+        request.namespace = "a/b"
     path = f"/{method.containing_service.full_name}/{method.name}"
     metadata = (("authorization", f"Bearer {caller}"),)
     if method.client_streaming:

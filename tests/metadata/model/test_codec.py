@@ -166,7 +166,8 @@ PLACEMENT_POLICIES = st.builds(
     st.none() | st.sampled_from(records.RackMode),
 )
 TIERING_POLICIES = st.builds(records.TieringPolicy, st.none() | I64, st.none() | I64, st.none() | U64)
-POLICIES = st.builds(Policy, SCALING_POLICIES, KEEPING_POLICIES, PLACEMENT_POLICIES, TIERING_POLICIES)
+GEO_POLICIES = st.builds(records.GeoPolicy, st.none() | st.booleans(), st.none() | TEXT)
+POLICIES = st.builds(Policy, SCALING_POLICIES, KEEPING_POLICIES, PLACEMENT_POLICIES, TIERING_POLICIES, GEO_POLICIES)
 
 MOVES = st.builds(CopyMove, ID, TEXT, TEXT, U64, st.sampled_from(MoveState), TEXT) | st.builds(
     ShardMove, ID, TEXT, TEXT, st.sampled_from(MoveState), TEXT
@@ -263,7 +264,7 @@ def test_every_codec_is_in_this_test() -> None:
     parts |= {"TimestampBounds", "Archive", "TieringPolicy", "AtOffsets", "CompactionState", "TombstoneMark"}
     parts |= {"Reshard", "ReshardedShard", "Scaling", "ScalingPolicy", "RetentionPolicy", "PlacementPolicy", "Replicas"}
     parts |= {"CopyOperation", "ShardOperation"}  # of which each Operation is one
-    parts |= {"Exclusivity"}
+    parts |= {"Exclusivity", "GeoPolicy"}
     kinds = {name for name, value in vars(records).items() if isinstance(value, type) and is_dataclass(value)} - parts
     assert len(kinds) == len(set(CODECS) - {"page", "moves", "counter", "text"})
 

@@ -45,6 +45,8 @@ KINDS: dict[KeyKind, tuple[str, tuple[st.SearchStrategy[Any], ...]]] = {
     KeyKind.COPY: ("copy", (NUMBERS, NAMES)),
     KeyKind.BOOKIE_DRAIN: ("bookie_drain", (NAMES,)),
     KeyKind.LOSS: ("loss", (NAMES,)),
+    KeyKind.GEO_PEER: ("geo_peer", (NAMES,)),
+    KeyKind.GEO_NAMESPACE: ("geo_namespace", (st.tuples(NAMES, NAMES).map("/".join),)),
     KeyKind.OPERATION: ("operation", (NAMES,)),
     KeyKind.MOVES: ("moves", (NAMES, NUMBERS)),
     KeyKind.SCHEMA: ("schema", (NUMBERS,)),

@@ -33,7 +33,7 @@ app = typer.Typer(no_args_is_help=True)
 tokens = typer.Typer(help="Create, list and revoke tokens.", no_args_is_help=True)
 app.add_typer(tokens, name="token")
 
-ACTIONS = ("produce", "consume", "admin", "view", "operate")
+ACTIONS = ("produce", "consume", "admin", "view", "operate", "replicate")
 COLUMNS = ["principal", "actions", "topics", "subscriptions", "granted by", "at"]
 
 

@@ -16,7 +16,7 @@ from magnetar.client.errors import InvalidArgument
 from magnetar.client.message import from_microseconds, to_microseconds
 from magnetar.v1 import access_pb2
 
-AccessAction: TypeAlias = Literal["produce", "consume", "admin", "view", "operate"]
+AccessAction: TypeAlias = Literal["produce", "consume", "admin", "view", "operate", "replicate"]
 AccessModeName: TypeAlias = Literal["off", "observe", "enforce"]
 
 PAGE_SIZE = 1000

@@ -32,7 +32,7 @@ def permissions_of(actions: Iterable[str], offered: Permissions) -> Permissions:
     """Returns the features for a user who was granted `actions` on any topic, at a console that offers `offered`."""
     granted = frozenset(actions)
     return Permissions(
-        changes=offered.changes and bool(granted - {"view"}),
+        changes=offered.changes and bool(granted - {"view", "replicate"}),
         messages=offered.messages and not granted.isdisjoint({"consume", "admin"}),
         servers="operate" in granted,
         cluster=not granted.isdisjoint({"view", "operate"}),

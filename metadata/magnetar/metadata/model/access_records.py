@@ -17,6 +17,7 @@ class Action(Enum):
     ADMIN = "admin"
     VIEW = "view"
     OPERATE = "operate"
+    REPLICATE = "replicate"
 
 
 OF_THE_CLUSTER = frozenset({Action.VIEW, Action.OPERATE})

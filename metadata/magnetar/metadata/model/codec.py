@@ -40,6 +40,7 @@ from magnetar.metadata.model.records import (
     Drained,
     Exclusivity,
     Fragment,
+    GeoPolicy,
     Goal,
     LayoutShard,
     LedgerPurpose,
@@ -102,7 +103,7 @@ def parse_record(message_class: type[M], data: bytes) -> M:
         raise DamagedRecord(f"a stored record cannot be parsed: kind=`{message_class.DESCRIPTOR.name}`") from error
 
 
-def _enum(enum_class: type[E], value: int) -> E:
+def enum_of(enum_class: type[E], value: int) -> E:
     try:
         return enum_class(value)
     except ValueError:
@@ -216,7 +217,7 @@ def decode_shard(data: bytes) -> ShardRecord:
     return ShardRecord(
         shard_id=message.shard_id,
         topic=message.topic,
-        state=_enum(ShardState, message.state),
+        state=enum_of(ShardState, message.state),
         epoch=message.epoch,
         owner=owner,
         first_slot=message.first_slot,
@@ -279,8 +280,8 @@ def decode_ledger(data: bytes) -> LedgerRecord:
     record = LedgerRecord(
         ledger_id=message.ledger_id,
         shard_id=message.shard_id,
-        purpose=_enum(LedgerPurpose, message.purpose),
-        state=_enum(LedgerState, message.state),
+        purpose=enum_of(LedgerPurpose, message.purpose),
+        state=enum_of(LedgerState, message.state),
         epoch=message.epoch,
         token=message.token,
         write_quorum=message.write_quorum,
@@ -345,7 +346,7 @@ def decode_copy(data: bytes) -> CopyTask:
         ledger_id=message.ledger_id,
         replica_slot=message.place,
         target=message.target,
-        reason=_enum(CopyReason, message.reason),
+        reason=enum_of(CopyReason, message.reason),
         operation=message.operation,
         first_entry=message.first_entry,
         last_entry=message.last_entry,
@@ -429,7 +430,7 @@ def decode_operation(data: bytes) -> Operation:
     _check((message.bytes_per_s > 0) != of_shards, "Operation", "rate")
     common: dict[str, Any] = {
         "operation_id": message.operation_id,
-        "state": _enum(OperationState, message.state),
+        "state": enum_of(OperationState, message.state),
         "revision": message.revision,
         "moves": message.moves,
         "pages": message.pages,
@@ -446,7 +447,7 @@ def decode_operation(data: bytes) -> Operation:
         return ShardOperation(**common, shards_per_s=message.rate)
     return CopyOperation(
         **common,
-        goal=_enum(Goal, message.goal),
+        goal=enum_of(Goal, message.goal),
         bytes_per_s=message.bytes_per_s,
         size_bytes=message.size_bytes,
         bytes_done=message.bytes_done,
@@ -491,7 +492,7 @@ def _move_from_message(message: pb.Move, names: Sequence[str]) -> Move:
     _check((message.ledger_id > 0) != (message.shard_id > 0), "Move", "neither ledger nor shard, or both")
     _check(max(message.source, message.target) < len(names), "Move", "no such bookie")
     source, target = names[message.source], names[message.target]
-    state = _enum(MoveState, message.state)
+    state = enum_of(MoveState, message.state)
     if message.shard_id:
         return ShardMove(message.shard_id, source, target, state, message.reason)
     return CopyMove(message.ledger_id, source, target, message.size_bytes, state, message.reason)
@@ -525,6 +526,7 @@ def encode_topic(record: TopicRecord) -> bytes:
         keeping=_stored_retention(record.policy),
         placement=_stored_placement(record.policy),
         tiering=_stored_tiering(record.policy),
+        geo=_stored_geo(record.policy),
         purpose=cast("pb.TopicPurpose", 0 if record.purpose is None else record.purpose.value),
         source=record.source,
         partitions=record.partitions,
@@ -554,8 +556,9 @@ def decode_topic(data: bytes) -> TopicRecord:
             retention_policy_from_message(message.keeping),
             placement_policy_from_message(message.placement),
             tiering_policy_from_message(message.tiering),
+            geo_policy_from_message(message.geo),
         ),
-        purpose=_enum(TopicPurpose, message.purpose) if message.purpose else None,
+        purpose=enum_of(TopicPurpose, message.purpose) if message.purpose else None,
         source=message.source,
         partitions=message.partitions,
         kafka_settings=tuple(sorted(message.kafka_settings.items())),
@@ -573,7 +576,7 @@ def _layout_shard_from_message(message: pb.LayoutShard) -> LayoutShard:
         shard_id=message.shard_id,
         first_slot=message.first_slot,
         last_slot=message.last_slot,
-        state=_enum(ShardState, message.state),
+        state=enum_of(ShardState, message.state),
         parents=tuple(message.parents),
         born_epoch=message.born_epoch,
         added=message.added,
@@ -600,7 +603,7 @@ def scaling_policy_to_message(policy: ScalingPolicy) -> pb.ScalingPolicy:
 
 
 def scaling_policy_from_message(message: pb.ScalingPolicy) -> ScalingPolicy:
-    auto = _enum(AutoScaling, message.auto) if message.auto else None
+    auto = enum_of(AutoScaling, message.auto) if message.auto else None
     return ScalingPolicy(auto, message.min_shards, message.max_shards, message.split_above)
 
 
@@ -629,9 +632,9 @@ def retention_policy_from_message(message: pb.KeepingPolicy) -> RetentionPolicy:
         retention_bytes=given("retention_bytes"),
         ttl_us=given("ttl_us"),
         quota_bytes=given("quota_bytes"),
-        quota_action=_enum(QuotaAction, message.quota_action) if message.quota_action else None,
+        quota_action=enum_of(QuotaAction, message.quota_action) if message.quota_action else None,
         expire_subscriptions_us=given("expire_subscriptions_us"),
-        cleanup=_enum(Cleanup, message.cleanup) if message.cleanup else None,
+        cleanup=enum_of(Cleanup, message.cleanup) if message.cleanup else None,
         compaction_lag_us=given("compaction_lag_us"),
         compaction_max_lag_us=given("compaction_max_lag_us"),
         compaction_ratio=given("compaction_ratio"),
@@ -656,7 +659,7 @@ def placement_policy_from_message(message: pb.PlacementPolicy) -> PlacementPolic
     given = message.replicas
     return PlacementPolicy(
         Replicas(given.ensemble_size, given.write_quorum, given.ack_quorum) if message.HasField("replicas") else None,
-        _enum(RackMode, message.racks) if message.racks else None,
+        enum_of(RackMode, message.racks) if message.racks else None,
     )
 
 
@@ -676,12 +679,31 @@ def _stored_tiering(policy: Policy) -> pb.TieringPolicy | None:
     return None if policy.tiering == TieringPolicy() else tiering_policy_to_message(policy.tiering)
 
 
+def geo_policy_to_message(policy: GeoPolicy) -> pb.GeoPolicy:
+    message = pb.GeoPolicy(subscriptions=policy.geo_subscriptions)
+    if policy.geo is not None:
+        message.replicated = policy.geo
+    return message
+
+
+def geo_policy_from_message(message: pb.GeoPolicy) -> GeoPolicy:
+    return GeoPolicy(
+        message.replicated if message.HasField("replicated") else None,
+        message.subscriptions if message.HasField("subscriptions") else None,
+    )
+
+
+def _stored_geo(policy: Policy) -> pb.GeoPolicy | None:
+    return None if policy.geo == GeoPolicy() else geo_policy_to_message(policy.geo)
+
+
 def encode_policy(policy: Policy) -> bytes:
     message = pb.Policy(
         scaling=scaling_policy_to_message(policy.scaling),
         keeping=_stored_retention(policy),
         placement=_stored_placement(policy),
         tiering=_stored_tiering(policy),
+        geo=_stored_geo(policy),
     )
     return message.SerializeToString(deterministic=True)
 
@@ -693,6 +715,7 @@ def decode_policy(data: bytes) -> Policy:
         retention_policy_from_message(message.keeping),
         placement_policy_from_message(message.placement),
         tiering_policy_from_message(message.tiering),
+        geo_policy_from_message(message.geo),
     )
 
 
@@ -714,7 +737,7 @@ def _reshard_from_message(message: pb.Cut) -> Reshard:
     _check(len(message.parents) > 0 and len(message.children) > 0, "Cut", "no parents or children")
     return Reshard(
         time_us=message.time_us,
-        kind=_enum(ReshardKind, message.kind),
+        kind=enum_of(ReshardKind, message.kind),
         reason=message.reason,
         mark=message.mark,
         parents=tuple(ReshardedShard(s.shard_id, s.first_slot, s.last_slot) for s in message.parents),
@@ -767,7 +790,7 @@ def decode_subscription(data: bytes) -> SubscriptionRecord:
         topic=message.topic,
         name=message.name,
         subscription_id=message.subscription_id,
-        type=_enum(SubscriptionType, message.type),
+        type=enum_of(SubscriptionType, message.type),
         start=start_position_from_message(message.start),
         created_us=message.created_us,
         layout_epoch=message.layout_epoch,
@@ -832,7 +855,7 @@ def decode_bookie(data: bytes) -> BookieRegistration:
         bookie_id=message.bookie_id,
         address=message.address,
         rack=message.rack,
-        state=_enum(BookieState, message.state),
+        state=enum_of(BookieState, message.state),
         disk_free_bytes=message.disk_free_bytes,
         disk_total_bytes=message.disk_total_bytes,
         ledger_floor=message.ledger_floor,

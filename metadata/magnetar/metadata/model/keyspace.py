@@ -45,6 +45,8 @@ drains/bookies/<bookie>             Drain                       any broker, for 
 losses/<bookie>                     Loss                        the auditor, CAS                    bookie back, removed
 repair                              RepairSettings              any broker, for an operator, CAS    never
 tier                                TierRecord                  any broker, CAS                     never
+geo/peers/<peer>                    GeoPeer                     any broker, for an operator, CAS    removed
+geo/namespaces/<t>/<n>              GeoNamespace                any broker, CAS                     never
 operations/<operation>              Operation                   any broker; its runner, CAS         once many are newer
 moves/<operation>/<page>            its moves                   any broker; its runner, CAS         with the operation
 schemas/id/<schema>                 Schema                      any broker, with its hash           never
@@ -121,6 +123,8 @@ class KeyKind(Enum):
     LOSS = ("losses", NAME)
     REPAIR = ("repair",)
     TIER = ("tier",)
+    GEO_PEER = ("geo", "peers", NAME)
+    GEO_NAMESPACE = ("geo", "namespaces", NAME, NAME)
     OPERATION = ("operations", NAME)
     MOVES = ("moves", NAME, NUMBER)
     SCHEMA = ("schemas", "id", NUMBER)
@@ -398,6 +402,24 @@ class Keyspace:
         """Returns (shard id, subscription id)."""
         shard_id, subscription_id = self._numbers(KeyKind.DRAINED, key)
         return shard_id, subscription_id
+
+    # Geo-replication.
+
+    def geo_prefix(self) -> str:
+        return self.root + "geo/"
+
+    def geo_peer(self, name: str) -> str:
+        return self._key(KeyKind.GEO_PEER, name)
+
+    def geo_peers_prefix(self) -> str:
+        return self._prefix(KeyKind.GEO_PEER)
+
+    def geo_namespace(self, namespace: str) -> str:
+        tenant, _, name = namespace.partition("/")
+        return self._key(KeyKind.GEO_NAMESPACE, tenant, name)
+
+    def geo_namespaces_prefix(self) -> str:
+        return self._prefix(KeyKind.GEO_NAMESPACE)
 
     # Schemas. A subject is percent-encoded.
 

@@ -73,6 +73,9 @@ TRANSACTIONS = "transactions"
 EXCLUSIVE = "exclusive"
 """A topic can be restricted to one producer."""
 
+GEO = "geo"
+"""Namespaces can be replicated to another cluster, and batches can name the cluster in which they were published."""
+
 FEATURE_LEVELS = {
     ELASTIC: 2,
     LOSSES: 2,
@@ -93,6 +96,7 @@ FEATURE_LEVELS = {
     TRANSACTIONS: 7,
     EXCLUSIVE: 7,
     COMPACTION: 7,
+    GEO: 7,
 }
 """The minimum feature level of each feature."""
 

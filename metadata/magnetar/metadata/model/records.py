@@ -567,6 +567,20 @@ class TieringPolicy:
 
 
 @dataclass(frozen=True, slots=True)
+class GeoPolicy:
+    """Controls what is replicated if the namespace has a peer. Fields that are None are inherited.
+
+    Attributes:
+        geo: Whether the topic is replicated.
+        geo_subscriptions: Comma-separated names of the subscriptions and Kafka groups that fail over. A name may end in
+            `*`, and an empty string names none. If no policy sets this field, the namespace's mode decides.
+    """
+
+    geo: bool | None = None
+    geo_subscriptions: str | None = None
+
+
+@dataclass(frozen=True, slots=True)
 class Policy:
     """The policy of a topic, a namespace, or the cluster."""
 
@@ -574,6 +588,7 @@ class Policy:
     keeping: RetentionPolicy = RetentionPolicy()
     placement: PlacementPolicy = PlacementPolicy()
     tiering: TieringPolicy = TieringPolicy()
+    geo: GeoPolicy = GeoPolicy()
 
 
 @dataclass(frozen=True, slots=True)

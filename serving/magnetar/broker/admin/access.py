@@ -45,7 +45,7 @@ from magnetar.metadata.model.access_codec import (
 from magnetar.metadata.model.access_records import OF_THE_CLUSTER, AccessMode, Action, GrantRecord, TokenRecord
 from magnetar.metadata.model.codec import DamagedRecord, decode_broker
 from magnetar.metadata.model.keyspace import Keyspace
-from magnetar.metadata.model.levels import ACCESS, VIEW
+from magnetar.metadata.model.levels import ACCESS, GEO, VIEW
 from magnetar.metadata.model.records import BrokerRegistration
 from magnetar.metadata.store import (
     Compare,
@@ -69,7 +69,11 @@ _RULE_OF = {
     Action.ADMIN: Rule.ADMIN,
     Action.OPERATE: Rule.OPERATE,
     Action.VIEW: Rule.VIEW,
+    Action.REPLICATE: Rule.REPLICATE,
 }
+
+_FEATURE_OF = {Action.VIEW: VIEW, Action.REPLICATE: GEO}
+"""The actions that older brokers do not know, and the feature that each of them needs."""
 
 LISTED_AFTER_END_US = 30 * 86_400_000_000
 """How long an expired token is kept, so that operators can see which token a program is still using."""
@@ -116,8 +120,9 @@ class AccessAdmin:
             changed, change = _named(request.grant, wanted, stored.values(), context), _without(wanted.actions)
         else:
             _check_may_give(wanted, context)
-            if Action.VIEW in wanted.actions and (blocker := await feature_blocker(self._store, self._keyspace, VIEW)):
-                raise operation_refused(f"the view permission cannot be granted yet: {blocker}")
+            for action, feature in _FEATURE_OF.items():
+                if action in wanted.actions and (why := await feature_blocker(self._store, self._keyspace, feature)):
+                    raise operation_refused(f"the {action.value} permission cannot be granted yet: {why}")
             changed, change = [wanted], _with(wanted, context.caller.principal, self._now_us())
         operator_stays: list[Compare] = []
         if request.revoke and Action.OPERATE in (wanted.actions or Action):

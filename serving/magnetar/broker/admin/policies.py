@@ -18,6 +18,8 @@ from magnetar.metadata.cluster.cluster_records import ClusterRecords
 from magnetar.metadata.cluster.feature_level import feature_blocker
 from magnetar.metadata.model.codec import (
     DamagedRecord,
+    geo_policy_from_message,
+    geo_policy_to_message,
     placement_policy_from_message,
     placement_policy_to_message,
     retention_policy_from_message,
@@ -28,7 +30,7 @@ from magnetar.metadata.model.codec import (
     tiering_policy_to_message,
 )
 from magnetar.metadata.model.keyspace import Keyspace
-from magnetar.metadata.model.levels import COMPACTION, DELIVERY, PLACEMENT
+from magnetar.metadata.model.levels import COMPACTION, DELIVERY, GEO, PLACEMENT
 from magnetar.metadata.model.records import (
     NEVER_OFFLOAD,
     AutoScaling,
@@ -84,6 +86,7 @@ class PolicyAdmin:
                 retention_policy_from_message(request.keeping),
                 placement_policy_from_message(request.placement),
                 tiering_policy_from_message(request.tiering),
+                geo_policy_from_message(request.geo),
             )
             before, scopes[scope] = scopes[scope], changed(scopes[scope], values, request.unset)
             applied, sources = resolved(scopes, default)
@@ -99,6 +102,8 @@ class PolicyAdmin:
                     await self._check_compaction(record, scopes[scope], values.keeping, applied.keeping)
                 if before.tiering != scopes[scope].tiering:
                     await self._check_tiering(values.tiering, record, request.dry_run)
+                if before.geo != scopes[scope].geo:
+                    await self._check_geo()
                 if not request.dry_run:
                     await self._change(topic, namespace, values, request.unset)
         except (DamagedRecord, InvalidPolicy) as error:
@@ -109,6 +114,7 @@ class PolicyAdmin:
             keeping=retention_policy_to_message(applied.keeping),
             placement=placement_policy_to_message(replace(applied.placement, replicas=replicas)),
             tiering=tiering_policy_to_message(applied.tiering),
+            geo=geo_policy_to_message(applied.geo),
             sources=sources,
         ).SerializeToString()
 
@@ -116,6 +122,10 @@ class PolicyAdmin:
         """Checks the feature level. Older brokers would drop the retention fields and then delete messages early."""
         if blocker := await feature_blocker(self._store, self._keyspace, DELIVERY):
             raise operation_refused(f"retention policies cannot be set yet: {blocker}")
+
+    async def _check_geo(self) -> None:
+        if blocker := await feature_blocker(self._store, self._keyspace, GEO):
+            raise operation_refused(f"geo-replication cannot be configured yet: {blocker}")
 
     async def _check_compaction(
         self, record: TopicRecord | None, own: Policy, values: RetentionPolicy, applied: RetentionPolicy

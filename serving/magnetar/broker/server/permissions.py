@@ -115,6 +115,22 @@ TRANSACTION_SERVICE: Mapping[str, Rule] = {
 }
 """EndTransaction also checks that the caller owns the id and has a permission on the topic of each participant."""
 
+GEO_SERVICE: Mapping[str, Rule] = {
+    "GreetPeer": Rule.REPLICATE,
+}
+
+GEO_ADMIN_SERVICE: Mapping[str, Rule] = {
+    "AddPeer": Rule.OPERATE,
+    "RemovePeer": Rule.OPERATE,
+    "ListPeers": Rule.VIEW,
+    "EnableGeo": Rule.ADMIN,
+    "DisableGeo": Rule.ADMIN,
+    "ConfigureGeo": Rule.ADMIN,
+    "SwitchPrimary": Rule.ADMIN,
+    "FailOver": Rule.ADMIN,
+    "ReseedTopic": Rule.ADMIN,
+}
+
 ACCESS_SERVICE: Mapping[str, Rule] = {
     "ChangeGrant": Rule.GRANTS,
     "ListGrants": Rule.GRANTS,

@@ -1,4 +1,4 @@
-"""Connects a broker to the client library (`schedule_client.py`) when it first has scheduled messages to publish.
+"""Connects a broker to the client library when it first publishes a scheduled message or calls another cluster.
 
 The library is imported only then, and in a thread, so that brokers start faster and never block on the import.
 """
@@ -10,6 +10,7 @@ from collections.abc import Sequence
 from importlib import import_module
 
 from magnetar.placement.broker_links import BrokerLinks
+from magnetar.shard.geo.peer import PeerTransport
 from magnetar.shard.scheduling.scheduler import ScheduledMessage
 from magnetar.shard.scheduling.scheduler_task import ScheduleTarget
 
@@ -36,3 +37,10 @@ class LateScheduleTarget:
     async def close(self) -> None:
         if self._target is not None:
             await self._target.close()
+
+
+async def open_peer_transport(context: str) -> PeerTransport:
+    """Implements `OpenTransport`."""
+    module = await asyncio.to_thread(import_module, "magnetar.roles.peer_transport")
+    transport: PeerTransport = await module.open_grpc_transport(context)
+    return transport

@@ -1,0 +1,160 @@
+from magnetar.v1 import geo_pb2 as _geo_pb2
+from google.protobuf.internal import containers as _containers
+from google.protobuf import descriptor as _descriptor
+from google.protobuf import message as _message
+from collections.abc import Iterable as _Iterable, Mapping as _Mapping
+from typing import ClassVar as _ClassVar, Optional as _Optional, Union as _Union
+
+DESCRIPTOR: _descriptor.FileDescriptor
+
+class AddPeerRequest(_message.Message):
+    __slots__ = ("name", "context", "without_schemas", "dry_run")
+    NAME_FIELD_NUMBER: _ClassVar[int]
+    CONTEXT_FIELD_NUMBER: _ClassVar[int]
+    WITHOUT_SCHEMAS_FIELD_NUMBER: _ClassVar[int]
+    DRY_RUN_FIELD_NUMBER: _ClassVar[int]
+    name: str
+    context: str
+    without_schemas: bool
+    dry_run: bool
+    def __init__(self, name: _Optional[str] = ..., context: _Optional[str] = ..., without_schemas: bool = ..., dry_run: bool = ...) -> None: ...
+
+class AddPeerResponse(_message.Message):
+    __slots__ = ("peer",)
+    PEER_FIELD_NUMBER: _ClassVar[int]
+    peer: _geo_pb2.GeoPeerRecord
+    def __init__(self, peer: _Optional[_Union[_geo_pb2.GeoPeerRecord, _Mapping]] = ...) -> None: ...
+
+class RemovePeerRequest(_message.Message):
+    __slots__ = ("name", "dry_run")
+    NAME_FIELD_NUMBER: _ClassVar[int]
+    DRY_RUN_FIELD_NUMBER: _ClassVar[int]
+    name: str
+    dry_run: bool
+    def __init__(self, name: _Optional[str] = ..., dry_run: bool = ...) -> None: ...
+
+class RemovePeerResponse(_message.Message):
+    __slots__ = ()
+    def __init__(self) -> None: ...
+
+class ListPeersRequest(_message.Message):
+    __slots__ = ()
+    def __init__(self) -> None: ...
+
+class ListPeersResponse(_message.Message):
+    __slots__ = ("peers",)
+    PEERS_FIELD_NUMBER: _ClassVar[int]
+    peers: _containers.RepeatedCompositeFieldContainer[_geo_pb2.GeoPeerRecord]
+    def __init__(self, peers: _Optional[_Iterable[_Union[_geo_pb2.GeoPeerRecord, _Mapping]]] = ...) -> None: ...
+
+class EnableGeoRequest(_message.Message):
+    __slots__ = ("namespace", "peer", "mode", "merge", "dry_run")
+    NAMESPACE_FIELD_NUMBER: _ClassVar[int]
+    PEER_FIELD_NUMBER: _ClassVar[int]
+    MODE_FIELD_NUMBER: _ClassVar[int]
+    MERGE_FIELD_NUMBER: _ClassVar[int]
+    DRY_RUN_FIELD_NUMBER: _ClassVar[int]
+    namespace: str
+    peer: str
+    mode: _geo_pb2.GeoMode
+    merge: bool
+    dry_run: bool
+    def __init__(self, namespace: _Optional[str] = ..., peer: _Optional[str] = ..., mode: _Optional[_Union[_geo_pb2.GeoMode, str]] = ..., merge: bool = ..., dry_run: bool = ...) -> None: ...
+
+class EnableGeoResponse(_message.Message):
+    __slots__ = ("record", "topics")
+    RECORD_FIELD_NUMBER: _ClassVar[int]
+    TOPICS_FIELD_NUMBER: _ClassVar[int]
+    record: _geo_pb2.GeoNamespaceRecord
+    topics: int
+    def __init__(self, record: _Optional[_Union[_geo_pb2.GeoNamespaceRecord, _Mapping]] = ..., topics: _Optional[int] = ...) -> None: ...
+
+class DisableGeoRequest(_message.Message):
+    __slots__ = ("namespace", "dry_run")
+    NAMESPACE_FIELD_NUMBER: _ClassVar[int]
+    DRY_RUN_FIELD_NUMBER: _ClassVar[int]
+    namespace: str
+    dry_run: bool
+    def __init__(self, namespace: _Optional[str] = ..., dry_run: bool = ...) -> None: ...
+
+class DisableGeoResponse(_message.Message):
+    __slots__ = ("record",)
+    RECORD_FIELD_NUMBER: _ClassVar[int]
+    record: _geo_pb2.GeoNamespaceRecord
+    def __init__(self, record: _Optional[_Union[_geo_pb2.GeoNamespaceRecord, _Mapping]] = ...) -> None: ...
+
+class ConfigureGeoRequest(_message.Message):
+    __slots__ = ("namespace", "is_paused", "bytes_per_s", "merge", "dry_run")
+    NAMESPACE_FIELD_NUMBER: _ClassVar[int]
+    IS_PAUSED_FIELD_NUMBER: _ClassVar[int]
+    BYTES_PER_S_FIELD_NUMBER: _ClassVar[int]
+    MERGE_FIELD_NUMBER: _ClassVar[int]
+    DRY_RUN_FIELD_NUMBER: _ClassVar[int]
+    namespace: str
+    is_paused: bool
+    bytes_per_s: int
+    merge: bool
+    dry_run: bool
+    def __init__(self, namespace: _Optional[str] = ..., is_paused: bool = ..., bytes_per_s: _Optional[int] = ..., merge: bool = ..., dry_run: bool = ...) -> None: ...
+
+class ConfigureGeoResponse(_message.Message):
+    __slots__ = ("record",)
+    RECORD_FIELD_NUMBER: _ClassVar[int]
+    record: _geo_pb2.GeoNamespaceRecord
+    def __init__(self, record: _Optional[_Union[_geo_pb2.GeoNamespaceRecord, _Mapping]] = ...) -> None: ...
+
+class SwitchPrimaryRequest(_message.Message):
+    __slots__ = ("namespace", "to", "timeout_ms", "dry_run")
+    NAMESPACE_FIELD_NUMBER: _ClassVar[int]
+    TO_FIELD_NUMBER: _ClassVar[int]
+    TIMEOUT_MS_FIELD_NUMBER: _ClassVar[int]
+    DRY_RUN_FIELD_NUMBER: _ClassVar[int]
+    namespace: str
+    to: str
+    timeout_ms: int
+    dry_run: bool
+    def __init__(self, namespace: _Optional[str] = ..., to: _Optional[str] = ..., timeout_ms: _Optional[int] = ..., dry_run: bool = ...) -> None: ...
+
+class SwitchPrimaryResponse(_message.Message):
+    __slots__ = ("record", "warnings")
+    RECORD_FIELD_NUMBER: _ClassVar[int]
+    WARNINGS_FIELD_NUMBER: _ClassVar[int]
+    record: _geo_pb2.GeoNamespaceRecord
+    warnings: _containers.RepeatedScalarFieldContainer[str]
+    def __init__(self, record: _Optional[_Union[_geo_pb2.GeoNamespaceRecord, _Mapping]] = ..., warnings: _Optional[_Iterable[str]] = ...) -> None: ...
+
+class FailOverRequest(_message.Message):
+    __slots__ = ("namespace", "accept_loss", "dry_run")
+    NAMESPACE_FIELD_NUMBER: _ClassVar[int]
+    ACCEPT_LOSS_FIELD_NUMBER: _ClassVar[int]
+    DRY_RUN_FIELD_NUMBER: _ClassVar[int]
+    namespace: str
+    accept_loss: bool
+    dry_run: bool
+    def __init__(self, namespace: _Optional[str] = ..., accept_loss: bool = ..., dry_run: bool = ...) -> None: ...
+
+class FailOverResponse(_message.Message):
+    __slots__ = ("record", "unprotected")
+    RECORD_FIELD_NUMBER: _ClassVar[int]
+    UNPROTECTED_FIELD_NUMBER: _ClassVar[int]
+    record: _geo_pb2.GeoNamespaceRecord
+    unprotected: _containers.RepeatedScalarFieldContainer[str]
+    def __init__(self, record: _Optional[_Union[_geo_pb2.GeoNamespaceRecord, _Mapping]] = ..., unprotected: _Optional[_Iterable[str]] = ...) -> None: ...
+
+class ReseedTopicRequest(_message.Message):
+    __slots__ = ("topic", "accept_loss", "dry_run")
+    TOPIC_FIELD_NUMBER: _ClassVar[int]
+    ACCEPT_LOSS_FIELD_NUMBER: _ClassVar[int]
+    DRY_RUN_FIELD_NUMBER: _ClassVar[int]
+    topic: str
+    accept_loss: bool
+    dry_run: bool
+    def __init__(self, topic: _Optional[str] = ..., accept_loss: bool = ..., dry_run: bool = ...) -> None: ...
+
+class ReseedTopicResponse(_message.Message):
+    __slots__ = ("discarded_messages", "discarded_bytes")
+    DISCARDED_MESSAGES_FIELD_NUMBER: _ClassVar[int]
+    DISCARDED_BYTES_FIELD_NUMBER: _ClassVar[int]
+    discarded_messages: int
+    discarded_bytes: int
+    def __init__(self, discarded_messages: _Optional[int] = ..., discarded_bytes: _Optional[int] = ...) -> None: ...

@@ -1,0 +1,71 @@
+"""Assembles a broker's components for geo-replication."""
+
+from __future__ import annotations
+
+import random
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass
+
+from prometheus_client import CollectorRegistry
+
+from magnetar.broker.geo.callers import PeerCallers
+from magnetar.broker.server.background import BackgroundTasks
+from magnetar.broker.stats.shard_owners import OwningBroker, ShardOwners
+from magnetar.catalog.topics import TopicCatalog
+from magnetar.metadata.cluster.feature_level import feature_blocker
+from magnetar.metadata.model.keyspace import Keyspace
+from magnetar.metadata.model.levels import GEO
+from magnetar.metadata.store import MetadataStore
+from magnetar.node.rpc import Context, UnaryHandler
+from magnetar.node.settings import BrokerSettings
+from magnetar.shard.geo.peer import OpenTransport, PeerConnections
+from magnetar.v1 import geo_pb2
+
+
+@dataclass(frozen=True, slots=True)
+class GeoParts:
+    """The components of a broker that geo-replication uses."""
+
+    broker: OwningBroker
+    settings: BrokerSettings
+    store: MetadataStore
+    keyspace: Keyspace
+    topics: TopicCatalog
+    owners: ShardOwners
+    background: BackgroundTasks
+    registry: CollectorRegistry
+    now_us: Callable[[], int]
+    rng: random.Random
+
+
+class GeoReplication:
+    """Provides the handlers of GeoService and GeoAdminService.
+
+    Attributes:
+        connections: Makes calls to the peers.
+        callers: Checks the calls from the peers.
+    """
+
+    def __init__(self, parts: GeoParts, open_transport: OpenTransport | None) -> None:
+        self._parts = parts
+        self.connections = PeerConnections(parts.topics.geo, open_transport)
+        self.callers = PeerCallers(parts.topics.geo, self.connections)
+
+    def peer_methods(self) -> Mapping[str, UnaryHandler]:
+        return {
+            "GreetPeer": self._greet,
+        }
+
+    def admin_methods(self) -> Mapping[str, UnaryHandler]:
+        return {}
+
+    async def stop(self) -> None:
+        await self.connections.close()
+
+    async def _greet(self, _data: bytes, _context: Context) -> bytes:
+        parts = self._parts
+        return geo_pb2.GreetPeerResponse(
+            instance=await parts.topics.geo.instance(),
+            obstacle=await feature_blocker(parts.store, parts.keyspace, GEO),
+            max_message_bytes=parts.settings.max_message_bytes,
+        ).SerializeToString()

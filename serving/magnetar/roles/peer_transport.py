@@ -1,0 +1,88 @@
+"""Connects a broker to the brokers of another cluster, using the client library's transport."""
+
+from __future__ import annotations
+
+import asyncio
+from contextlib import suppress
+from pathlib import Path
+from typing import NamedTuple
+
+from magnetar.client._transport.broker_error import BrokerError
+from magnetar.client._transport.contexts import NamedFile, read_context
+from magnetar.client._transport.credentials import Credentials, credentials
+from magnetar.client._transport.rpc import GrpcRpc
+from magnetar.client.client import parse_servers
+from magnetar.client.errors import InvalidArgument
+from magnetar.node.rpc import RpcError, invalid_argument
+
+REREAD_S = 5.0
+"""While calls fail, the context file is read again at this interval, because an operator may have corrected it."""
+
+
+class PeerSettings(NamedTuple):
+    servers: tuple[str, ...]
+    credentials: Credentials
+    token_file: Path | None
+
+    def is_like(self, other: PeerSettings) -> bool:
+        return (self.credentials.tls, self.token_file) == (other.credentials.tls, other.token_file)
+
+
+def read_settings(context: str) -> PeerSettings:
+    """Reads a context file and the files that it names. Raises RpcError(INVALID_ARGUMENT)."""
+    try:
+        found = read_context(NamedFile(Path(context), "on the broker,"))
+        if not found.server:
+            raise InvalidArgument(
+                f'the context does not name the peer: add a line such as server = "west:7650" (file=`{context}`)'
+            )
+        token_file = None if found.token_file is None else found.token_file.path
+        return PeerSettings(parse_servers(found.server), credentials(None, None, None, None, found), token_file)
+    except InvalidArgument as error:
+        raise invalid_argument(str(error)) from None
+
+
+class GrpcPeerTransport:
+    """A PeerTransport with the addresses and credentials of a context file. The token file is read for each call."""
+
+    def __init__(self, context: str, settings: PeerSettings) -> None:
+        self._context = context
+        self._settings = settings
+        self._rpc = GrpcRpc(settings.credentials)
+        self._read_at = asyncio.get_running_loop().time()
+        self._is_closed = False
+
+    @property
+    def servers(self) -> tuple[str, ...]:
+        return self._settings.servers
+
+    async def call(self, address: str, method: str, request: bytes, timeout_s: float) -> bytes:
+        try:
+            return await self._rpc.call(address, method, request, timeout_s)
+        except BrokerError as refused:
+            retry_after_ms = round(refused.retry_after_s * 1000)
+            error = RpcError(refused.reason, refused.message, owner=refused.owner, retry_after_ms=retry_after_ms)
+        if not error.owner:
+            await self._reread()
+        raise error
+
+    async def close(self) -> None:
+        self._is_closed = True
+        await self._rpc.close()
+
+    async def _reread(self) -> None:
+        now = asyncio.get_running_loop().time()
+        if now - self._read_at < REREAD_S:
+            return
+        self._read_at = now
+        with suppress(RpcError):  # The file may be being replaced. The last settings stay in use until then.
+            settings = await asyncio.to_thread(read_settings, self._context)
+            before, self._settings = self._settings, settings
+            if not self._is_closed and not settings.is_like(before):
+                replaced, self._rpc = self._rpc, GrpcRpc(settings.credentials)
+                await replaced.close()
+
+
+async def open_grpc_transport(context: str) -> GrpcPeerTransport:
+    """Implements `OpenTransport`."""
+    return GrpcPeerTransport(context, await asyncio.to_thread(read_settings, context))
