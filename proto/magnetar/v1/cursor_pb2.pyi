@@ -181,10 +181,24 @@ class CursorState(_message.Message):
     def __init__(self, subscription: _Optional[str] = ..., subscription_id: _Optional[int] = ..., type: _Optional[_Union[_metadata_pb2.SubscriptionType, str]] = ..., floor: _Optional[int] = ..., acked: _Optional[bytes] = ..., delivery_counts: _Optional[_Iterable[int]] = ..., seeks: _Optional[int] = ..., returned: _Optional[_Iterable[_Union[CursorReturned, _Mapping]]] = ..., outgoing: _Optional[_Union[OutgoingMessages, _Mapping]] = ..., positions: _Optional[int] = ..., holds: _Optional[_Iterable[_Union[CursorHold, _Mapping]]] = ...) -> None: ...
 
 class ProducerTableChunk(_message.Message):
-    __slots__ = ("producers",)
+    __slots__ = ("producers", "frontiers")
     PRODUCERS_FIELD_NUMBER: _ClassVar[int]
+    FRONTIERS_FIELD_NUMBER: _ClassVar[int]
     producers: _containers.RepeatedCompositeFieldContainer[ProducerTableEntry]
-    def __init__(self, producers: _Optional[_Iterable[_Union[ProducerTableEntry, _Mapping]]] = ...) -> None: ...
+    frontiers: _containers.RepeatedCompositeFieldContainer[FrontierStep]
+    def __init__(self, producers: _Optional[_Iterable[_Union[ProducerTableEntry, _Mapping]]] = ..., frontiers: _Optional[_Iterable[_Union[FrontierStep, _Mapping]]] = ...) -> None: ...
+
+class FrontierStep(_message.Message):
+    __slots__ = ("origin", "first_slot", "last_slot", "end_position")
+    ORIGIN_FIELD_NUMBER: _ClassVar[int]
+    FIRST_SLOT_FIELD_NUMBER: _ClassVar[int]
+    LAST_SLOT_FIELD_NUMBER: _ClassVar[int]
+    END_POSITION_FIELD_NUMBER: _ClassVar[int]
+    origin: bytes
+    first_slot: int
+    last_slot: int
+    end_position: int
+    def __init__(self, origin: _Optional[bytes] = ..., first_slot: _Optional[int] = ..., last_slot: _Optional[int] = ..., end_position: _Optional[int] = ...) -> None: ...
 
 class ProducerTableEntry(_message.Message):
     __slots__ = ("producer_id", "epoch", "last_sequence", "named", "last_time_us", "batches", "stored_epoch", "inherited")

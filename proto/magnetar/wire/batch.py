@@ -11,7 +11,7 @@ The header is big-endian and has 72 bytes:
      8 crc32c u32: covers all bytes from byte 12 on
     12 flags u16: 1 = keyed, which means that each message has its own slot
     14 codec u8
-    15 reserved u8
+    15 u8: 1 in a batch that geo-replication has copied from another cluster (see `replicated.py`), otherwise 0
     16 count u32
     20 min_slot u16
     22 max_slot u16
@@ -93,6 +93,7 @@ __all__ = [
     "extensions",
     "kafka_records_of",
     "only_subscription",
+    "overwritten",
     "parse_header",
     "restamp",
     "slots",
@@ -116,6 +117,7 @@ SCHEMA_ID = 4
 TRANSACTION = 5
 ENCRYPTION_KEY = 6
 ORIGIN = 7
+"""Extension with the offsets that the messages of a replicated batch have in their own cluster."""
 KEY_TYPE = 8
 TOMBSTONES = 10
 """Extension with a bitmap (see `selection.py`) of the messages that delete their keys. Their payloads are empty."""
@@ -347,6 +349,12 @@ def with_extension(data: bytes, kind: int, value: bytes) -> bytes:
     *fields, body_offset = _FIELDS.unpack_from(data, _CHECKED_FROM)
     changed = _FIELDS.pack(*fields, body_offset + len(added))
     return _seal((changed, view[HEADER_SIZE:body_offset], added, view[body_offset:]))
+
+
+def overwritten(data: bytes | memoryview, at: int, fields: bytes) -> bytes:
+    """Returns a copy of a validated batch in which `fields` replace the header's bytes from position `at` on."""
+    view = memoryview(data)
+    return _seal((view[_CHECKED_FROM:at], fields, view[at + len(fields) :]))
 
 
 def only_subscription(data: bytes | memoryview, count: int) -> str:

@@ -20,6 +20,13 @@ REDRIVE = "redrive"
 DUE_PROPERTY = "magnetar.due"
 """The property of a scheduled message that says when it enters its topic, in microseconds since the epoch, UTC."""
 
+LINK = "~geo"
+"""The hidden subscription that retains a topic's messages until geo-replication has copied them to the peer."""
+SHADOW_PREFIX = "~geo."
+"""Begins the name of a hidden subscription that records which acknowledgements of another one the peer has."""
+GROUP_PREFIX = "~kafka."
+"""Begins the name of a hidden subscription that mirrors the committed offsets of a Kafka group."""
+
 _NAME = re.compile(r"[A-Za-z0-9_][A-Za-z0-9_.-]{0,248}", re.ASCII)
 _SHOWN_LENGTH_MAX = 64
 
@@ -31,6 +38,19 @@ class InvalidName(ValueError):
 def is_name(value: str) -> bool:
     """Returns whether this is a valid topic or subscription name. Kafka consumer groups may have other names too."""
     return _NAME.fullmatch(value) is not None
+
+
+def is_hidden(subscription: str) -> bool:
+    """Returns whether brokers keep the subscription for their own use. Clients can neither see nor name it."""
+    return subscription.startswith("~")
+
+
+def retains_messages(subscription: str) -> bool:
+    """Returns whether a topic keeps the messages that the subscription has not acknowledged.
+
+    A Kafka group does not retain messages, so the hidden subscriptions that follow a group must not retain them either.
+    """
+    return GROUP_PREFIX not in subscription
 
 
 def check_name(kind: str, value: str) -> str:

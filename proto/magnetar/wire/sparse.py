@@ -13,12 +13,13 @@ Pure: this module does no I/O.
 from __future__ import annotations
 
 import gzip
+import re
 from collections.abc import Iterator, Sequence
 from itertools import compress
 from typing import TypeVar
 
 from magnetar.wire import batch as batches
-from magnetar.wire import selection
+from magnetar.wire import replicated, selection
 from magnetar.wire.batch import BODY_BYTES_MAX, BatchBody, BatchHeader, Columns, MalformedBatch
 from magnetar.wire.entry import EntryBatch
 from magnetar.wire.kafka_compression import RecordsCodec, decompress_records
@@ -38,6 +39,7 @@ PLACEHOLDERS_MAX = 32
 GROWN_BYTES_MAX = 1 << 20
 """The size up to which a new batch may be larger than the original, which may have been compressed better."""
 
+_PRESENT = re.compile(b"\1+")
 _DIVIDER = bytes(PLACEHOLDERS_MAX)
 _OF_WHOLE_BATCH = frozenset({batches.SCHEMA_ID, batches.KEY_TYPE, batches.FOR_SUBSCRIPTION, batches.SCHEDULED_BY})
 """The batch extensions that describe the batch as a whole, and so stay correct when messages are removed."""
@@ -67,7 +69,7 @@ def keep_messages(stored: EntryBatch, mask: bytes) -> list[EntryBatch]:
 def _encode_parts(stored: EntryBatch, mask: bytes) -> Iterator[EntryBatch]:
     header = batches.parse_header(stored.batch, check=False)
     records = batches.kafka_records_of(stored.batch)
-    encoder = _NativeEncoder(stored.batch, header) if records is None else _KafkaEncoder(records, header)
+    encoder = _NativeEncoder(stored.batch, header) if records is None else _KafkaEncoder(stored.batch, records, header)
     start = mask.find(1)
     while start >= 0:
         divider = mask.find(_DIVIDER, start)
@@ -78,12 +80,41 @@ def _encode_parts(stored: EntryBatch, mask: bytes) -> Iterator[EntryBatch]:
         start = mask.find(1, end)
 
 
+def kafka_runs(stored: EntryBatch) -> Iterator[EntryBatch]:
+    """Yields a batch for each run of present messages in a batch of Kafka records. Raises MalformedBatch."""
+    records = batches.kafka_records_of(stored.batch)
+    assert records is not None
+    encoder = _KafkaEncoder(stored.batch, records, batches.parse_header(stored.batch, check=False))
+    for run in _PRESENT.finditer(selection.to_mask(stored.present, stored.count)):
+        yield EntryBatch(stored.first_offset + run.start(), len(run[0]), encoder.encode(slice(*run.span()), run[0]))
+
+
+class _Positions:
+    """Lets the parts of a replicated batch keep the positions of their messages. Other batches are not changed."""
+
+    def __init__(self, data: bytes | memoryview, header: BatchHeader) -> None:
+        self._source = replicated.source_of(data, header) if replicated.is_replicated(data) else None
+        self._positions = () if self._source is None else replicated.positions_of(data, header)
+
+    def extensions(self, part: slice) -> list[tuple[int, bytes]]:
+        return [replicated.origin_extension(self._source_of(part), self._positions[part])] if self._source else []
+
+    def marked(self, data: bytes, part: slice) -> bytes:
+        return replicated.with_source(data, self._source_of(part)) if self._source else data
+
+    def _source_of(self, part: slice) -> replicated.Source:
+        assert self._source is not None
+        first, last = self._positions[part.start], self._positions[part.stop - 1]
+        return self._source._replace(first_position=first, end_position=last + 1)
+
+
 class _NativeEncoder:
     def __init__(self, data: bytes | memoryview, header: BatchHeader) -> None:
         self._header = header
         self._body = BatchBody(data, header)
         self._slots = batches.slots(data, header) if header.keyed else None
-        self._extensions = [one for one in batches.extensions(data, header) if one[0] != batches.TOMBSTONES]
+        self._positions = _Positions(data, header)
+        self._extensions = [one for one in replicated.own_extensions(data, header) if one[0] != batches.TOMBSTONES]
         if any(kind not in _OF_WHOLE_BATCH for kind, _ in self._extensions):
             raise MalformedBatch(
                 "messages cannot be removed from a batch that has an extension, which may refer to them"
@@ -99,7 +130,7 @@ class _NativeEncoder:
         )
         deleted = bytes(_blanked(body.deleted[part], mask, 0)) if body.deleted else b""
         tombstones = [(batches.TOMBSTONES, selection.pack(deleted))] if 1 in deleted else []
-        return batches.encode_batch(
+        data = batches.encode_batch(
             columns,
             producer_id=header.producer_id,
             epoch=header.epoch,
@@ -108,8 +139,9 @@ class _NativeEncoder:
             slots=None if self._slots is None else self._slots[part],
             slot=header.min_slot,
             codec=header.codec,
-            extensions=[*tombstones, *self._extensions],
+            extensions=[*self._positions.extensions(part), *tombstones, *self._extensions],
         )
+        return self._positions.marked(data, part)
 
 
 def _blanked(values: Sequence[T], mask: bytes, blank: T) -> list[T]:
@@ -121,8 +153,9 @@ class _KafkaEncoder:
 
     _PLACEHOLDER = 0, 0, varint_of(-1) + varint_of(0) + varint_of(0)
 
-    def __init__(self, records: memoryview, header: BatchHeader) -> None:
+    def __init__(self, data: bytes | memoryview, records: memoryview, header: BatchHeader) -> None:
         self._header = header
+        self._positions = _Positions(data, header)
         self._kafka, self._records = _parse_records(records)
 
     def encode(self, part: slice, mask: bytes) -> bytes:
@@ -137,7 +170,7 @@ class _KafkaEncoder:
             first_timestamp=kafka.first_timestamp,
             max_timestamp=_max_timestamp(kafka, list(compress(records, mask))),
         )
-        return batches.wrap_kafka_records(
+        wrapped = batches.wrap_kafka_records(
             sealed,
             count=len(mask),
             producer_id=header.producer_id,
@@ -146,6 +179,7 @@ class _KafkaEncoder:
             last=header.first_sequence + part.stop - 1,
             slot=header.min_slot,
         )
+        return self._positions.marked(wrapped, part)
 
 
 def present_records(stored: EntryBatch, publish_time_ms: int) -> Iterator[bytes]:

@@ -17,6 +17,7 @@ from magnetar.metadata.store import Compare, Delete, MetadataStore, MetadataUnav
 from magnetar.metadata.txns.subscriptions import seek_txn, sought
 from magnetar.node.rpc import RpcError
 from magnetar.v1 import common_pb2
+from magnetar.wire.names import is_hidden
 
 FIRST_EPOCH = 1
 """The layout epoch of a topic that was never resharded.
@@ -96,13 +97,14 @@ class SubscriptionRecords:
                 return False
         raise too_many_changes("subscription", name)
 
-    async def all(self, topic: str, at_least: int = 0) -> list[SubscriptionRecord]:
+    async def all(self, topic: str, at_least: int = 0, *, hidden: bool = False) -> list[SubscriptionRecord]:
         """Returns the topic's subscriptions in name order, as of revision `at_least` or later.
 
-        Raises MetadataUnavailable.
+        The hidden subscriptions are included only if `hidden` is true. Raises MetadataUnavailable.
         """
         found = listing.items(self._store, self._keyspace.subscriptions_prefix(topic), at_least=at_least)
-        return [decode_subscription(item.value) async for item in found]
+        records = [decode_subscription(item.value) async for item in found]
+        return [record for record in records if hidden or not is_hidden(record.name)]
 
     async def check_free(self, topic: str) -> None:
         """Raises RpcError if the topic is a schedule topic, which allows only its own built-in subscription."""

@@ -59,6 +59,7 @@ class ArchiveTrimmer:
         """
         record, rules, floor = self._shard.record, self._trimmer.rules, self._trimmer.floor
         archive, now_us = record.archive, self._trimmer.time_us()
+        unsubscribed_us, only_hidden = self._shard.settings.retention_unsubscribed_us, self._trimmer.only_hidden
         if record.log_start == record.start_offset or not self._trimmer.may_trim:
             return
         spare_bytes = await self._spare_bytes(archive, floor) if rules.retention_bytes else 0
@@ -70,7 +71,7 @@ class ArchiveTrimmer:
             start = archive.start_offset
             below = Segment(0, start, archive.start_time_us, offset - start, end_bytes - archive.start_bytes)
             oldest = OldestSegments([below], last_time_us, spare_bytes, record.kept_from)
-            boundary = droppable_below(oldest, floor, rules, self._shard.settings.retention_unsubscribed_us, now_us)
+            boundary = droppable_below(oldest, floor, rules, unsubscribed_us, now_us, only_hidden=only_hidden)
             return offset <= min(boundary, record.start_offset)
 
         if may_drop(archive.end_offset, archive.end_bytes, archive.end_time_us):

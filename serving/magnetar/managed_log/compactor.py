@@ -34,6 +34,7 @@ from magnetar.metadata.model.records import ShardRecord, ShardState
 from magnetar.metadata.store import MetadataError
 from magnetar.runtime.shielding import shield
 from magnetar.wire.entry import MalformedEntry
+from magnetar.wire.names import is_hidden, retains_messages
 
 FAILURES_REPORTED = 3
 PAUSES_MAX = 30
@@ -170,10 +171,13 @@ class Compactor:
 
     def _unacknowledged(self) -> str:
         """Names the slowest subscription, unless only an open transaction keeps it from acknowledging more."""
-        slowest = min(self._cursors.table.cursors.values(), key=lambda cursor: cursor.floor, default=None)
-        if slowest is not None and slowest.floor < self._trimmer.stable_offset:
-            return f"subscription {slowest.name} has not acknowledged the remaining messages"
-        return ""
+        cursors = [cursor for cursor in self._cursors.table.cursors.values() if retains_messages(cursor.name)]
+        slowest = min(cursors, key=lambda cursor: (cursor.floor, cursor.name), default=None)
+        if slowest is None or slowest.floor >= self._trimmer.stable_offset:
+            return ""
+        if is_hidden(slowest.name):
+            return "the remaining messages wait for geo-replication"
+        return f"subscription {slowest.name} has not acknowledged the remaining messages"
 
     def _blocker(self) -> str:
         record = self._shard.record

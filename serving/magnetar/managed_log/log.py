@@ -700,7 +700,8 @@ class ManagedLog:
         floor = self._cursors.table.safe_floor()
         unacked_time_us = 0 if floor is None or floor >= self.end_offset else self.published_about_us(floor)
         segments, evicted = self.record.segments, evicted_part(self.record, ())
-        closed = ClosedLog(segments, floor, self._appender.known_last_time_us, unacked_time_us, evicted)
+        last_time_us, only_hidden = self._appender.known_last_time_us, self._trimmer.only_hidden
+        closed = ClosedLog(segments, floor, last_time_us, unacked_time_us, evicted, only_hidden)
         unsubscribed_us = self._shard.settings.retention_unsubscribed_us
         due_us = look_again_us(closed, self.keeping, unsubscribed_us, self._shard.now_us())
         if (compactor := self.compactor) is not None and self.keeping.compaction is not None:

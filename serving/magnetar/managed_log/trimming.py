@@ -89,6 +89,15 @@ class Trimmer:
         return self._cursors.table.safe_floor()
 
     @property
+    def only_hidden(self) -> bool:
+        """Whether all subscriptions are hidden, so that the log is retained like one without subscriptions."""
+        return self._cursors.table.is_only_hidden
+
+    @property
+    def _keeps_acknowledged(self) -> bool:
+        return self.rules.keeps_acknowledged or self.only_hidden
+
+    @property
     def transactions(self) -> TransactionTable:
         return self._cursors.table.transactions
 
@@ -106,7 +115,7 @@ class Trimmer:
         """Cheaply checks whether the cursors have advanced far enough for `trim` to delete something."""
         floor = self._cursors.table.safe_floor()
         oldest = self._chain.oldest()
-        if self._may_not_begin or floor is None or self.rules.keeps_acknowledged:
+        if self._may_not_begin or floor is None or self._keeps_acknowledged:
             return False
         return isinstance(oldest, PageNeeded) or trimmable_below(oldest, min(floor, self.stable_offset)) > 0
 
@@ -134,7 +143,7 @@ class Trimmer:
 
     def end_acknowledged(self) -> bool:
         """Ends the open segment if it is fully acknowledged, so that a trim can delete it. Returns whether it did."""
-        if self.rules.keeps_acknowledged:
+        if self._keeps_acknowledged:
             return False
         appender = self._appender
         floor = self._cursors.table.safe_floor()
@@ -242,7 +251,7 @@ class Trimmer:
     async def _boundary(self, oldest: tuple[Segment, ...]) -> int:
         """Returns the offset below which messages may be dropped."""
         floor = self._cursors.table.safe_floor()
-        if floor is not None and not self.rules.keeps_acknowledged:
+        if floor is not None and not self._keeps_acknowledged:
             return floor
         next_time_us = await self._next_time_us(oldest)
         if self.rules.retention_bytes:
@@ -251,7 +260,7 @@ class Trimmer:
             oldest, next_time_us, self.spare_bytes(self._chain.start_offset, floor), self._shard.record.kept_from
         )
         unsubscribed_us = self._shard.settings.retention_unsubscribed_us
-        return droppable_below(found, floor, self.rules, unsubscribed_us, self.time_us())
+        return droppable_below(found, floor, self.rules, unsubscribed_us, self.time_us(), only_hidden=self.only_hidden)
 
     async def _next_time_us(self, oldest: tuple[Segment, ...]) -> int:
         """Returns an upper bound on the time of the last write to these segments, or 0 if it is not known."""

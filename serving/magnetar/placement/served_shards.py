@@ -381,7 +381,8 @@ class ServedShards(ShardTable):
             # Without a session, the metadata store is probably unresponsive, and each read would have to time out.
             if self._ownership.session is not None:
                 await self._topics.find(shard.topic)
-                records = {record.name: record for record in await self._topics.subscriptions.all(shard.topic)}
+                found = await self._topics.subscriptions.all(shard.topic, hidden=True)
+                records = {record.name: record for record in found}
                 cursors = [served.log.cursors.keys() for served in self.of_topic(shard.topic)]
                 for name in {name for names in cursors for name in names ^ records.keys()}:
                     for callback in self._topics.on_subscription:  # Report the change as the watch would have.

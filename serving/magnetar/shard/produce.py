@@ -62,6 +62,7 @@ from magnetar.wire.batch import (
     parse_header,
 )
 from magnetar.wire.framing import Pieces, message_field
+from magnetar.wire.replicated import is_replicated
 
 HANDLES_MAX = 10_000
 """Maximum number of handles per stream. A handle closed by an error counts until the client also closes it."""
@@ -431,6 +432,11 @@ class ProduceSession:
         if kafka_records_of(data) is not None:
             self._refuse(
                 producer, malformed("batches of Kafka records cannot be published over the native protocol"), header
+            )
+            return
+        if is_replicated(data):
+            self._refuse(
+                producer, malformed("only geo-replication can store a batch that is marked as replicated"), header
             )
             return
         self._handle_batch(producer, header, data, tag, share)

@@ -11,6 +11,7 @@ import asyncio
 import math
 from collections.abc import Callable, Collection, Container, Iterable
 from contextlib import suppress
+from itertools import chain
 from typing import NamedTuple, Protocol
 
 import structlog
@@ -32,11 +33,12 @@ from magnetar.shard.metrics import BrokerMetrics
 from magnetar.shard.producers.budget import ByteBudget
 from magnetar.shard.producers.dedup import ChainLink, LastStored, PersistedBatch, ProducerTable, StaleOpening
 from magnetar.shard.producers.slot_sample import SlotSample
-from magnetar.shard.producers.snapshot import decode_states, encoded_chunks
+from magnetar.shard.producers.snapshot import decode_frontiers, decode_states, encode_frontiers, encoded_chunks
 from magnetar.shard.scheduling.scheduler_task import SchedulerTask
 from magnetar.shard.subscriptions.shard_subscriptions import SubscribedShard
 from magnetar.v1 import common_pb2
 from magnetar.wire.batch import parse_header, slots
+from magnetar.wire.replicated import is_replicated, source_of
 from magnetar.wire.tags import is_tag
 
 RETURN_S = 300.0
@@ -320,7 +322,8 @@ class ServedShard(SubscribedShard):
         self.slot_sample.add(slots(batch, header) if header.keyed else (), now_us)
 
     def _producer_snapshot(self) -> tuple[Iterable[bytes], int]:
-        return encoded_chunks(self.producers.states()), self.producers.covered_offset
+        table = self.producers
+        return chain(encode_frontiers(table.frontiers.steps()), encoded_chunks(table.states())), table.covered_offset
 
     # --- transactions ---
 
@@ -355,7 +358,7 @@ class ServedShard(SubscribedShard):
             if (subscription := self.subscriptions.get(name)) is not None:
                 subscription.hold_ended(ranges, committed=bool(committed))
         if committed:
-            self._note_consumed(name for name in held if self.log.cursors[name].floor >= self.log.end_offset)
+            self.note_consumed(name for name in held if self.log.cursors[name].floor >= self.log.end_offset)
         await shield(durable)
 
     # --- closing when idle ---
@@ -493,6 +496,7 @@ async def _replay(shard_log: ManagedLog) -> ProducerTable:
     table = ProducerTable(max(shard_log.producers_covered_offset, shard_log.record.start_offset))
     for chunk in shard_log.producer_chunks:
         table.restore(decode_states([chunk]))
+        table.frontiers.restore(decode_frontiers([chunk]))
         await asyncio.sleep(0)  # With many producers, decoding all the chunks takes seconds.
     while table.covered_offset < shard_log.end_offset:
         entries = await shard_log.read(table.covered_offset, uncommitted=True)
@@ -506,6 +510,9 @@ async def _replay(shard_log: ManagedLog) -> ProducerTable:
                     # A batch with a selection was appended by a broker, not by a producer, so it is not deduplicated.
                     continue
                 header = parse_header(batch.batch, check=False)
+                if is_replicated(batch.batch):
+                    table.frontiers.add(source_of(batch.batch, header))
+                    continue
                 stored = PersistedBatch(
                     header.producer_id, header.epoch, header.first_sequence, header.last, batch.first_offset
                 )

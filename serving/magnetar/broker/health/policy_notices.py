@@ -13,6 +13,7 @@ from magnetar.node.wording import number_of
 from magnetar.placement.served_shards import ServedShards
 from magnetar.shard.shard import ServedShard
 from magnetar.shard.subscriptions.backlog_quota import NEAR_QUOTA
+from magnetar.wire.names import LINK, is_hidden
 
 LOST_S = 3600.0
 """How long a loss of messages continues to be reported."""
@@ -78,12 +79,13 @@ def _notices(served: Iterable[ServedShard], idle: Iterable[QuotaNotices]) -> lis
     for shard in served:
         near |= _quota_notices(shard)
         if now - shard.expiry.lost_at < LOST_S:
-            lost.update({(shard.topic, name): messages for name, messages in shard.expiry.lost.items()})
+            shown = [name for name in shard.expiry.lost if name == LINK or not is_hidden(name)]
+            lost.update({(shard.topic, name): shard.expiry.lost[name] for name in shown})
     return [
         *[notice for subscription, notice in near.items() if subscription not in lost][:NOTICES_MAX],
         *(
-            f"subscription {name} of topic {topic} lost {number_of(messages, 'message')} because of the topic's TTL "
-            f"or quota: add consumers, or see `magnetar topics policy {topic}`"
+            f"{_holder(name)} of topic {topic} lost {number_of(messages, 'message')} because of the topic's TTL "
+            f"or quota: {_remedy(name)}, or see `magnetar topics policy {topic}`"
             for (topic, name), messages in lost.most_common(NOTICES_MAX)
         ),
     ]
@@ -96,7 +98,15 @@ def _near(shard: ServedShard) -> str:
     else:
         then = "and at 100% " + ("the oldest messages are dropped" if rules.drops_oldest else "producers wait")
     return (
-        f"subscription {quota.slowest} of topic {shard.topic} holds {quota.held_bytes / rules.quota_bytes:.0%} of its "
-        f"quota in shard {shard.shard_id}, {then}: add consumers, or raise it with `magnetar topics policy "
+        f"{_holder(quota.slowest)} of topic {shard.topic} holds {quota.held_bytes / rules.quota_bytes:.0%} of its "
+        f"quota in shard {shard.shard_id}, {then}: {_remedy(quota.slowest)}, or raise it with `magnetar topics policy "
         f"{shard.topic} --quota-bytes`"
     )
+
+
+def _holder(subscription: str) -> str:
+    return "geo-replication" if is_hidden(subscription) else f"subscription {subscription}"
+
+
+def _remedy(subscription: str) -> str:
+    return "restore the link to the peer" if is_hidden(subscription) else "add consumers"

@@ -15,7 +15,7 @@ from magnetar.catalog.errors import NameNotFound
 from magnetar.metadata.model.codec import decode_topic
 from magnetar.metadata.model.keyspace import Keyspace
 from magnetar.metadata.store import MetadataError, MetadataStore
-from magnetar.wire.names import TopicName
+from magnetar.wire.names import TopicName, is_hidden
 
 PAGE_NAMES = 200
 COMPARED_MAX = 20
@@ -48,7 +48,8 @@ class SimilarNames:
 
     async def _subscriptions(self, topic: str) -> list[str]:
         page = await self._store.range(self._keyspace.subscriptions_prefix(topic), limit=PAGE_NAMES)
-        return [self._keyspace.parse_subscription(item.key)[1] for item in page.items]
+        names = [self._keyspace.parse_subscription(item.key)[1] for item in page.items]
+        return [name for name in names if not is_hidden(name)]
 
     async def _topics(self, topic: str) -> set[str]:
         name = TopicName.parse(topic)

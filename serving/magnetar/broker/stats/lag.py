@@ -15,6 +15,7 @@ from itertools import islice
 from typing import TYPE_CHECKING
 
 from magnetar.catalog.internal_topics import is_internal
+from magnetar.wire.names import is_hidden
 
 if TYPE_CHECKING:
     from magnetar.shard.shard import ServedShard
@@ -110,7 +111,7 @@ def lags_of(shard: ServedShard, now_us: int) -> Iterator[tuple[SubscriptionKey, 
     shard_log = shard.log
     for name, cursor in list(shard_log.cursors.items()):
         messages = cursor.backlog(shard_log.end_offset)
-        if messages:
+        if messages and not is_hidden(name):
             first = max(cursor.floor, shard_log.start_offset)
             subscription = shard.subscriptions.get(name)
             lag = SubscriptionLag(

@@ -22,6 +22,7 @@ from magnetar.node.authorization import Resource, Rule
 from magnetar.node.rpc import Context, UnaryHandler, parse
 from magnetar.node.settings import BrokerSettings
 from magnetar.v1 import admin_pb2 as pb
+from magnetar.wire.names import is_hidden
 
 SHOWN_DEFAULT = 20
 SHOWN_MAX = 1_000
@@ -90,7 +91,7 @@ class OverviewAdmin:
         found = {(one.subscription, one.topic, True) for one in groups if matches(one.subscription, one.topic)}
         async for item in self._records.under(self._keyspace.root + "subscriptions/"):
             topic, name = self._keyspace.parse_subscription(item.key)
-            if matches(name, topic):
+            if matches(name, topic) and not is_hidden(name):
                 found.add((name, topic, False))
         response = pb.SearchSubscriptionsResponse(total=len(found), silent_brokers=silent)
         for name, topic, kafka in nsmallest(request.skip + limit, found)[request.skip :]:

@@ -34,6 +34,7 @@ from magnetar.runtime.backoff import ExponentialBackoff
 from magnetar.shard.shard import ServedShard
 from magnetar.v1 import admin_pb2 as pb
 from magnetar.v1 import common_pb2, compaction_pb2, tier_pb2
+from magnetar.wire.names import is_hidden
 
 DESCRIBE_ATTEMPTS = 3
 """Number of attempts per request, because a shard's owner may change during a call."""
@@ -101,7 +102,9 @@ class ShardOwners:
 
     async def settle_subscription(self, data: bytes, _context: Context) -> bytes:
         request = parse(pb.SettleSubscriptionRequest, data)
-        name = checked_name("subscription", request.subscription)
+        name = request.subscription
+        if "/" in name or not is_hidden(name):
+            checked_name("subscription", name)
         shard = await self._broker.shard(topic_name(request.topic), request.shard_id)
         state = await _update_cursor_here(shard, name, request.consumer)
         response = pb.SettleSubscriptionResponse(consumer=state.consumer, backlog_messages=state.backlog_messages)

@@ -30,7 +30,7 @@ from magnetar.placement.cluster_view import ClusterView
 from magnetar.placement.ownership import Ownership
 from magnetar.placement.served_shards import ServedShards
 from magnetar.shard.subscriptions.backlog_quota import NEAR_QUOTA
-from magnetar.wire.names import SCHEDULE_SUFFIX
+from magnetar.wire.names import SCHEDULE_SUFFIX, is_hidden
 
 REFRESH_S = 5.0
 """Interval between refreshes.
@@ -179,7 +179,7 @@ class StoredLags:
         lags, chain = {}, (*evicted_part(record, chain), *chain)
         for name, cursor in (inline_cursors(record) or {}).items():
             unread = [segment for segment in chain if segment.messages and segment.end_offset > cursor.floor]
-            if unread and (messages := cursor.backlog(unread[-1].end_offset)):
+            if unread and not is_hidden(name) and (messages := cursor.backlog(unread[-1].end_offset)):
                 size_bytes = sum(bytes_above(segment, cursor.floor) for segment in unread)
                 lags[record.topic, name] = SubscriptionLag(messages, size_bytes, unread[0].first_time_us)
         if lags:

@@ -29,6 +29,7 @@ from magnetar.managed_log.cursors.redeliveries import CursorRedelivery, Range, R
 from magnetar.managed_log.cursors.schedule_outbox import NOTHING_OUTGOING, OutgoingList
 from magnetar.managed_log.cursors.transactions import TransactionPiece, TransactionSettled, TransactionTable
 from magnetar.metadata.model.records import SubscriptionType
+from magnetar.wire.names import is_hidden, retains_messages
 from magnetar.wire.selection import ALL, pack
 
 PART_BYTES_MAX = 512 * 1024
@@ -600,10 +601,16 @@ class CursorTable:
     def safe_floor(self) -> int | None:
         """Returns the offset below which no cursor needs messages, even if unstored changes are lost.
 
-        Returns None if there are no cursors.
+        Returns None if no cursor retains messages.
         """
-        floors = [*self._stored_floors.values(), *(cursor.floor for cursor in self.cursors.values())]
+        floors = [floor for name, floor in self._stored_floors.items() if retains_messages(name)]
+        floors += [cursor.floor for name, cursor in self.cursors.items() if retains_messages(name)]
         return min(floors) if floors else None
+
+    @property
+    def is_only_hidden(self) -> bool:
+        """Whether no cursor belongs to a subscription that clients can see."""
+        return all(map(is_hidden, self.cursors)) and all(map(is_hidden, self._stored_floors))
 
     def _queue(self, change: CursorCreated | CursorDeleted | CursorSeeked | CursorHeld) -> None:
         self.apply(change)

@@ -8,6 +8,8 @@
    the size of the log in this case too.
 4. Messages that were deleted by request (Kafka's DeleteRecords) are dropped regardless of the retention rules.
 5. Only whole segments are dropped, so up to one extra segment is retained.
+6. A hidden subscription counts for rule 1, but not for rule 3. Otherwise, a topic without subscriptions would lose its
+   messages as soon as geo-replication has copied them.
 
 Pure: this module does no I/O.
 """
@@ -94,16 +96,24 @@ class OldestSegments:
 
 
 def droppable_below(
-    oldest: OldestSegments, floor: int | None, rules: RetentionRules, unsubscribed_us: int, now_us: int
+    oldest: OldestSegments,
+    floor: int | None,
+    rules: RetentionRules,
+    unsubscribed_us: int,
+    now_us: int,
+    *,
+    only_hidden: bool = False,
 ) -> int:
     """Returns the offset below which messages may be dropped.
 
     `floor` is the offset below which no subscription needs messages, or None if there is no subscription.
+    `only_hidden` is true if all subscriptions are hidden.
     """
-    if floor is not None and not rules.keeps_acknowledged:
+    subscribed = floor is not None and not only_hidden
+    if floor is not None and subscribed and not rules.keeps_acknowledged:
         return floor
     boundary = _below_size(oldest, rules.retention_bytes) if rules.retention_bytes else 0
-    kept_us = rules.kept_us(unsubscribed_us, subscribed=floor is not None)
+    kept_us = rules.kept_us(unsubscribed_us, subscribed=subscribed)
     if kept_us is not None:
         boundary = max(boundary, boundary_before(oldest.segments, now_us - kept_us, oldest.next_time_us))
     boundary = max(boundary, oldest.kept_from)
@@ -135,6 +145,7 @@ class ClosedLog:
         unacked_time_us: The approximate publish time of the first message that a subscription has not acknowledged, or
             0 if there is none.
         evicted: The messages that are only in the archive, as one segment, if there are any.
+        only_hidden: The same as in `droppable_below`.
     """
 
     segments: Sequence[Segment]
@@ -142,19 +153,19 @@ class ClosedLog:
     last_time_us: int = 0
     unacked_time_us: int = 0
     evicted: Sequence[Segment] = ()
+    only_hidden: bool = False
 
 
 def look_again_us(closed: ClosedLog, rules: RetentionRules, unsubscribed_us: int, now_us: int) -> int:
     """Returns the time at which to reopen the log, because messages may then need to be dropped or expired by TTL."""
     due_us = [now_us + LOOK_AGAIN_US]
+    kept_us = rules.kept_us(unsubscribed_us, subscribed=closed.floor is not None and not closed.only_hidden)
     if closed.segments:
         oldest, *later = closed.segments
         until_us = later[0].first_time_us if later else closed.last_time_us or oldest.first_time_us
-        kept_us = rules.kept_us(unsubscribed_us, subscribed=closed.floor is not None)
         if kept_us is not None and (closed.floor is None or (kept_us and closed.floor >= oldest.end_offset)):
             due_us.append(until_us + kept_us)
     for evicted in closed.evicted:
-        kept_us = rules.kept_us(unsubscribed_us, subscribed=closed.floor is not None)
         if kept_us is not None and (closed.floor is None or (kept_us and closed.floor >= evicted.end_offset)):
             due_us.append(max(evicted.first_time_us + kept_us, now_us + LOOK_AGAIN_LEAST_US))
     if rules.ttl_us and closed.unacked_time_us:

@@ -46,8 +46,9 @@ from magnetar.metadata.model.records import (
     TopicRecord,
 )
 from magnetar.metadata.txns.layouts import NewShard
+from magnetar.shard.producers.frontier import steps_within
 from magnetar.shard.producers.inherited import ParentProducers, child_producers
-from magnetar.shard.producers.snapshot import TooManyProducers, encode_within
+from magnetar.shard.producers.snapshot import TooManyProducers, encode_frontiers, encode_within
 
 FIRST_EPOCH = 1
 """The first epoch of a child shard. Its owner does not need to claim it."""
@@ -156,11 +157,12 @@ def inherited_state(
             "cannot split or merge because the topic has too many subscriptions: delete unused ones "
             f"(subscriptions=`{len(cursors)}`)"
         )
-    states = []
+    states, steps = [], [step for parent in parents for step in parent.producers.frontiers]
     for first_slot, last_slot in plan.ranges:
         producers = child_producers([parent.producers for parent in parents], first_slot, last_slot)
+        frontiers = encode_frontiers(list(steps_within(steps, first_slot, last_slot)))
         try:
-            chunks = encode_within(producers, capacity, now_us)
+            chunks = frontiers + encode_within(producers, max(0, capacity - sum(map(len, frontiers))), now_us)
         except TooManyProducers as many:
             raise CannotReshard(
                 f"{many.producers} producers use shard {plan.parents[0].shard_id}, but the new shards can inherit the "

@@ -392,7 +392,7 @@ class ReshardTask:
 
         Raises CannotReshard, or an error of the log or the metadata store.
         """
-        subscriptions = await self._topics.subscriptions.all(topic)
+        subscriptions = await self._topics.subscriptions.all(topic, hidden=True)
         await self._inherited_state(plan, [await _ended(shard) for shard in parents], subscriptions)
         return subscriptions
 
@@ -628,7 +628,8 @@ async def _seal(shard: ServedShard, part: ShardTxn, revision: int) -> None:
 
 async def _ended(shard: ServedShard) -> EndedParent:
     """Returns the state that the shard's children would inherit if it were sealed now. Raises ReadFailed."""
-    producers = ParentProducers(shard.first_slot, shard.last_slot, tuple(shard.producers.states()))
+    table = shard.producers
+    producers = ParentProducers(shard.first_slot, shard.last_slot, tuple(table.states()), table.frontiers.steps())
     last_time_us = await shard.log.last_time_us()
     seeks = {cursor.subscription_id: cursor.seeks for cursor in shard.log.cursors.values()}
     return EndedParent(shard.log.end_offset, last_time_us, producers, seeks)

@@ -35,6 +35,8 @@ from enum import Enum
 from itertools import pairwise
 from typing import NamedTuple, Protocol
 
+from magnetar.shard.producers.frontier import Frontiers
+
 NO_SEQUENCE = -1
 NO_OFFSET = -1
 PRODUCER_ID_BYTES = 16
@@ -246,6 +248,8 @@ class ProducerTable:
         self._next_forget_us = 0
         self.covered_offset = covered_offset
         """`states` includes every batch below this offset, and none above it."""
+        self.frontiers = Frontiers()
+        """The deduplication state of the replicated batches below `covered_offset`."""
 
     def __len__(self) -> int:
         return len(self._producers)

@@ -20,6 +20,7 @@ from collections.abc import Iterable, Iterator, Sequence
 from typing import NamedTuple
 
 from magnetar.shard.producers.dedup import NO_SEQUENCE, InheritedSequence, ProducerState
+from magnetar.shard.producers.frontier import OriginStep
 
 
 class ParentProducers(NamedTuple):
@@ -29,6 +30,7 @@ class ParentProducers(NamedTuple):
     first_slot: int
     last_slot: int
     states: Sequence[ProducerState]
+    frontiers: Sequence[OriginStep] = ()
 
 
 def child_producers(parents: Iterable[ParentProducers], first_slot: int, last_slot: int) -> list[ProducerState]:

@@ -10,9 +10,13 @@ from collections.abc import Iterable, Iterator, Sequence
 from google.protobuf.message import DecodeError
 
 from magnetar.shard.producers.dedup import NO_SEQUENCE, InheritedSequence, ProducerState, StoredBatch
+from magnetar.shard.producers.frontier import OriginStep, Step
 from magnetar.v1 import cursor_pb2
 
 CHUNK_BYTES_MAX = 64 * 1024
+
+STEPS_PER_CHUNK = 1_500
+"""This many steps of frontiers always fit into a chunk."""
 
 UNNAMED_KEPT_US = 600 * 1_000_000
 """Unnamed producers that have been idle this long may be omitted if a split or merge would create too large a table."""
@@ -78,13 +82,7 @@ def encoded_chunks(states: Iterable[ProducerState]) -> Iterator[bytes]:
 def decode_states(chunks: Iterable[bytes]) -> Iterator[ProducerState]:
     """Decodes the producer states from all chunks. Raises DamagedProducerTable."""
     for data in chunks:
-        try:
-            chunk = cursor_pb2.ProducerTableChunk.FromString(data)
-        except DecodeError as error:
-            raise DamagedProducerTable(
-                f"a stored chunk of the producer table cannot be parsed (bytes=`{len(data)}`)"
-            ) from error
-        for entry in chunk.producers:
+        for entry in _parsed(data).producers:
             recent = tuple(StoredBatch(b.first_sequence, b.last_sequence, b.first_offset) for b in entry.batches)
             inherited = tuple(
                 InheritedSequence(part.first_slot, part.last_slot, part.last_sequence, part.stored_epoch)
@@ -100,6 +98,34 @@ def decode_states(chunks: Iterable[bytes]) -> Iterator[ProducerState]:
                 entry.stored_epoch or own_epoch,
                 inherited,
             )
+
+
+def encode_frontiers(steps: Sequence[OriginStep]) -> list[bytes]:
+    """Encodes the steps of frontiers in chunks of their own. Returns no chunks if there are no steps."""
+    messages = [
+        cursor_pb2.FrontierStep(origin=origin, first_slot=first, last_slot=last, end_position=end)
+        for origin, (first, last, end) in steps
+    ]
+    return [
+        cursor_pb2.ProducerTableChunk(frontiers=messages[at : at + STEPS_PER_CHUNK]).SerializeToString()
+        for at in range(0, len(messages), STEPS_PER_CHUNK)
+    ]
+
+
+def decode_frontiers(chunks: Iterable[bytes]) -> Iterator[OriginStep]:
+    """Decodes the steps of frontiers from all chunks. Raises DamagedProducerTable."""
+    for data in chunks:
+        for one in _parsed(data).frontiers:
+            yield OriginStep(one.origin, Step(one.first_slot, one.last_slot, one.end_position))
+
+
+def _parsed(data: bytes) -> cursor_pb2.ProducerTableChunk:
+    try:
+        return cursor_pb2.ProducerTableChunk.FromString(data)
+    except DecodeError as error:
+        raise DamagedProducerTable(
+            f"a stored chunk of the producer table cannot be parsed (bytes=`{len(data)}`)"
+        ) from error
 
 
 def _entry(state: ProducerState) -> cursor_pb2.ProducerTableEntry:

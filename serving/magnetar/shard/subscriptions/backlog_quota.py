@@ -33,6 +33,7 @@ from magnetar.shard.subscriptions.backlog_size import (
 )
 from magnetar.shard.subscriptions.ttl import Expiry
 from magnetar.v1 import common_pb2
+from magnetar.wire.names import is_hidden, retains_messages
 
 RETRY_AFTER_MS = 250
 
@@ -105,6 +106,8 @@ class Quota:
         self._rules, self._span_bytes, self._backlogs = rules, rules.quota_bytes // SPANS_PER_QUOTA, {}
         shard_log.on_entry = self._entry_stored if rules.quota_bytes else None
         for name, cursor in shard_log.cursors.items() if rules.quota_bytes else ():
+            if not retains_messages(name):
+                continue
             backlog = known.get(name)
             if backlog is not None and backlog.describes(cursor):
                 backlog.update(self._appended)
@@ -113,8 +116,9 @@ class Quota:
                 backlog = BacklogSize(cursor, self._span_bytes, shard_log.end_offset, estimate)
             self._backlogs[name] = backlog
         self._appended, self._appended_bytes = [], 0
-        sizes = ((backlog.size_bytes, name) for name, backlog in self._backlogs.items())
-        self.held_bytes, self.slowest = max(sizes, default=(0, ""))
+        # A shadow is as large as its subscription while the peer is up to date, and the subscription is then the cause.
+        sizes = ((backlog.size_bytes, not is_hidden(name), name) for name, backlog in self._backlogs.items())
+        self.held_bytes, _, self.slowest = max(sizes, default=(0, False, ""))
         may_wait = bool(self._backlogs) and not rules.drops_oldest
         self.is_reached = may_wait and is_full(self.held_bytes + self.pending_bytes(), rules, was_full=self.is_reached)
 
@@ -186,9 +190,12 @@ class Quota:
         if not self.is_reached:
             return ""
         topic = self._log.record.topic
+        holder, remedy = f"subscription {self.slowest}", "add consumers, delete the subscription"
+        if is_hidden(self.slowest):
+            holder, remedy = "the backlog of geo-replication", "restore the link to the peer"
         return (
-            f"subscription {self.slowest} has reached the topic's backlog quota: add consumers, delete the "
-            f"subscription, or raise the quota with `magnetar topics policy {topic} --quota-bytes` (topic=`{topic}` "
+            f"{holder} has reached the topic's backlog quota: {remedy}, "
+            f"or raise the quota with `magnetar topics policy {topic} --quota-bytes` (topic=`{topic}` "
             f"shard=`{self._log.shard_id}` bytes=`{self.held_bytes}` quota=`{self._log.keeping.quota_bytes}`)"
         )
 
@@ -201,6 +208,17 @@ class Quota:
             return None
         self._metrics.quota_refusals.inc()
         return RpcError(common_pb2.ERROR_REASON_QUOTA_EXCEEDED, self.problem, retry_after_ms=RETRY_AFTER_MS)
+
+    def admit_replicated(self) -> RpcError | None:
+        """Like `admit`, for messages from the peer, which never wait for a hidden subscription.
+
+        Two clusters whose links have both reached the quota would otherwise wait for each other forever.
+        """
+        refused = self.admit() if self._log.keeping.quota_bytes else None
+        if refused is None or not is_hidden(self.slowest):
+            return refused
+        sizes = [backlog.size_bytes for name, backlog in self._backlogs.items() if not is_hidden(name)]
+        return refused if max(sizes, default=0) > self._rules.quota_bytes else None
 
     def _may_be_full(self) -> bool:
         """Returns whether the quota is reached, assuming that nothing was acknowledged since the last `_update`."""

@@ -42,6 +42,7 @@ from magnetar.runtime.shielding import shield
 from magnetar.shard.metrics import BrokerMetrics
 from magnetar.shard.subscriptions.backlog_quota import Quota
 from magnetar.shard.subscriptions.expiry_task import UnusedSubscriptions
+from magnetar.shard.subscriptions.hidden import HiddenCursor
 from magnetar.shard.subscriptions.lineage import ancestors, is_born_later, left_in, slots_of, was_sealed_before
 from magnetar.shard.subscriptions.queue_subscription import QueueSubscription
 from magnetar.shard.subscriptions.sealed_cursors import DrainedRecorder, DrainProgress
@@ -49,6 +50,7 @@ from magnetar.shard.subscriptions.stream_subscription import StreamSubscription
 from magnetar.shard.subscriptions.subscription import Attached, ConsumerPort, Subscription
 from magnetar.shard.subscriptions.ttl import Expiry
 from magnetar.v1 import common_pb2
+from magnetar.wire.names import is_hidden
 
 RECONNECT_GRACE_S = 1.0
 """How long a shard's queues wait for the former owner's consumers after this broker opens the shard."""
@@ -81,6 +83,7 @@ class SubscribedShard:
 
     Attributes:
         grace_ends_at: The event loop time until which queues wait for the former owner's consumers to reconnect.
+        on_cursor: Callbacks that are called with a subscription's name after its cursor was created or dropped.
     """
 
     def __init__(
@@ -98,6 +101,9 @@ class SubscribedShard:
         self.first_slot = record.first_slot
         self.last_slot = record.last_slot
         self.subscriptions: dict[str, Subscription] = {}
+        self.on_cursor: list[Callable[[str], None]] = []
+        self._hidden_records: dict[str, SubscriptionRecord] = {}
+        self._open_hidden: list[HiddenCursor] = []
         self.grace_ends_at = 0.0
         self.begin_grace()
         self._topics = topics
@@ -203,7 +209,9 @@ class SubscribedShard:
         async with self._subscription_changes:
             # The listing must not be stale. A subscription that it missed would get no cursor, and its messages could
             # be trimmed.
-            found = await self._topics.subscriptions.all(self.topic, max(revision, self.log.record_revision))
+            found = await self._topics.subscriptions.all(
+                self.topic, max(revision, self.log.record_revision), hidden=True
+            )
             records = {record.name: record for record in found}
             for name in [name for name in self.log.cursors if name not in records]:
                 await self._drop_subscription(name)
@@ -239,11 +247,11 @@ class SubscribedShard:
 
     async def expire(self) -> None:
         """Drops the messages that exceed the policy's TTL or quota from all subscriptions. Raises LogReleased."""
-        self._note_consumed(await self.quota.check())
+        self.note_consumed(await self.quota.check())
         if self._expected != {} and asyncio.get_running_loop().time() < self.grace_ends_at:
             return  # The former owner's consumers may still reconnect with messages that they hold.
         if self.log.keeping.ttl_us:
-            self._note_consumed(await self.expiry.expire())
+            self.note_consumed(await self.expiry.expire())
 
     async def _delete_unused(self) -> None:
         """Deletes subscriptions that have had no consumer for the time that the policy specifies."""
@@ -256,7 +264,8 @@ class SubscribedShard:
             # become stale.
             await self._unused.check(with_consumers, self.log.keeping.expire_subscriptions_us if now_us else 0, now_us)
 
-    def _note_consumed(self, subscriptions: Iterable[str]) -> None:
+    def note_consumed(self, subscriptions: Iterable[str]) -> None:
+        """Checks whether these subscriptions have fully consumed the shard, if it is sealed, and records that."""
         for name in subscriptions if self.is_sealed else ():
             self._drained.note(name)
 
@@ -504,7 +513,28 @@ class SubscribedShard:
                 moved = await self._move_cursor(record.name, await self._beginning(record), record.seeks, by)
         if self.is_sealed:
             self._drained.note(record.name)
+        is_new = cursor is None
+        if is_hidden(record.name):
+            is_new = is_new or record.name not in self._hidden_records
+            self._hidden_records[record.name] = record
+        if is_new:
+            self._cursor_changed(record.name)
         return moved
+
+    def open_hidden(self, name: str, on_unblocked: Callable[[], None]) -> HiddenCursor | None:
+        """Returns the cursor of a hidden subscription, or None until the shard has applied the subscription's record.
+
+        The caller must close the result.
+        """
+        record, cursor = self._hidden_records.get(name), self.log.cursors.get(name)
+        if record is None or cursor is None or cursor.subscription_id != record.subscription_id:
+            return None
+        note_consumed = partial(self.note_consumed, [name])
+        return HiddenCursor(self.log, self._topics, record, self._open_hidden, on_unblocked, note_consumed)
+
+    def _cursor_changed(self, name: str) -> None:
+        for callback in list(self.on_cursor):
+            callback(name)
 
     async def _beginning(self, record: SubscriptionRecord) -> int:
         """Returns the position at which the subscription begins in this shard."""
@@ -586,7 +616,9 @@ class SubscribedShard:
         if subscription is not None:
             subscription.close(subscription_not_found(self.topic, name))
         if cursor is not None:
+            self._hidden_records.pop(name, None)
             await self.log.delete_cursor(name)
+            self._cursor_changed(name)
         return True
 
     # --- before and after a split or merge ---
@@ -603,6 +635,8 @@ class SubscribedShard:
         """Notifies the subscriptions that shards of the topic, possibly this one, were sealed, created or retired."""
         for subscription in self.subscriptions.values():
             subscription.layout_changed(layout)
+        for hidden in self._open_hidden:
+            hidden.layout_changed(layout)
 
     def _end_subscriptions(self) -> None:
         """Notifies consumers and readers that the shard is sealed, and records which subscriptions have consumed it."""

@@ -1,0 +1,187 @@
+"""Turns the stored batches of a shard into replicated batches for the shards of the peer.
+
+A *piece* is a replicated batch (see `wire/replicated.py`) with all messages that one stored batch has in a range of
+slots. The range is the overlap of the sending shard and the receiving shard, less the slots in which the peer is known
+to have the batch. A batch that lies within the range keeps its body. Any other batch is decoded and encoded again.
+
+Pure: this module does no I/O.
+"""
+
+from __future__ import annotations
+
+from array import array
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from itertools import compress
+from typing import NamedTuple, TypeVar
+
+from magnetar.managed_log.segments.cache import StoredEntry
+from magnetar.shard.producers.frontier import Frontiers
+from magnetar.wire import batch as batches
+from magnetar.wire import replicated, selection
+from magnetar.wire.batch import BatchBody, BatchHeader, Columns, MalformedBatch
+from magnetar.wire.entry import EntryBatch
+from magnetar.wire.replicated import Source
+from magnetar.wire.sparse import kafka_runs
+
+PIECE_BYTES_MAX = (8 << 20) - (64 << 10)
+"""The maximum size of a piece, which is that of any stored batch."""
+
+SlotRange = tuple[int, int]
+"""The first slot and the last slot."""
+
+T = TypeVar("T")
+
+
+class CannotSend(Exception):
+    """A stored batch cannot be turned into pieces. It has the offsets first_offset <= o < end_offset."""
+
+    def __init__(self, batch: EntryBatch, problem: str) -> None:
+        super().__init__(problem)
+        self.first_offset = batch.first_offset
+        self.end_offset = batch.end_offset
+
+
+class Outgoing(NamedTuple):
+    """A stored batch that the peer needs."""
+
+    stored: EntryBatch
+    header: BatchHeader
+    source: Source
+
+
+class Ends(NamedTuple):
+    """The two ends of a link: the origins of the topic here and at the peer, and the slots of the sending shard."""
+
+    origin: bytes
+    peer_origin: bytes
+    first_slot: int
+    last_slot: int
+
+
+def outgoing(entry: StoredEntry, stored: EntryBatch, ends: Ends) -> Iterator[Outgoing]:
+    """Yields what has to be sent for a stored batch, which is nothing if it came from the peer. Raises CannotSend."""
+    origin = replicated.origin_of(stored.batch)
+    if origin == ends.peer_origin:
+        return
+    try:
+        # The offsets in a batch of Kafka records cannot have gaps, and such a batch cannot have the extension ORIGIN.
+        has_runs = stored.present and batches.kafka_records_of(stored.batch) is not None
+        for part in kafka_runs(stored) if has_runs else (stored,):
+            header = batches.parse_header(part.batch, check=False)
+            if origin:
+                source = replicated.source_of(part.batch, header)
+            else:
+                slots = ends.first_slot, ends.last_slot
+                source = Source(ends.origin, *slots, part.first_offset, part.end_offset, entry.publish_time_us)
+            yield Outgoing(part, header, source)
+    except MalformedBatch as error:
+        raise CannotSend(stored, str(error)) from error
+
+
+def needs_decoding(sent: Iterable[Outgoing], targets: Sequence[SlotRange]) -> bool:
+    """Returns whether some of the batches have to be decoded, which takes much longer than copying them."""
+    return any(not any(_fits(one, *target) for target in targets) for one in sent)
+
+
+def pieces_for(sent: Iterable[Outgoing], targets: Sequence[SlotRange], stored: Frontiers) -> list[list[bytes]]:
+    """Returns the pieces for each target, in the order in which they must be stored. Raises CannotSend.
+
+    Args:
+        stored: What the peer is known to have. These messages are left out.
+    """
+    found: list[list[bytes]] = [[] for _ in targets]
+    for one in sent:
+        divider = None
+        for pieces, target in zip(found, targets, strict=True):
+            for first, last in _missing_slots(one, target, stored):
+                source = one.source._replace(first_slot=first, last_slot=last)
+                if _fits(one, first, last):
+                    pieces.append(replicated.with_source(one.stored.batch, source))
+                elif first <= one.header.max_slot and one.header.min_slot <= last:
+                    divider = divider or _checked(one, _Divider, one)
+                    if piece := _checked(one, divider.piece, source):
+                        pieces.append(piece)
+    return found
+
+
+def _fits(one: Outgoing, first_slot: int, last_slot: int) -> bool:
+    """Returns whether the batch can be sent with its body as the piece for these slots."""
+    stored, header = one.stored, one.header
+    if header.min_slot < first_slot or header.max_slot > last_slot or stored.present or stored.selection:
+        return False
+    # If a producer has added the extension ORIGIN itself, the peer must not take it for the positions.
+    return not replicated.has_origin_extension(stored.batch, header) or replicated.is_replicated(stored.batch)
+
+
+def _missing_slots(one: Outgoing, target: SlotRange, stored: Frontiers) -> list[SlotRange]:
+    """Returns the ranges of the target's slots in which the peer may lack the batch."""
+    source = one.source
+    first, last = max(source.first_slot, target[0]), min(source.last_slot, target[1])
+    missing: list[SlotRange] = []
+    for step in stored.of(source.origin).steps(first, last) if first <= last else ():
+        if step.end >= source.end_position:
+            continue
+        if step.end > source.first_position:
+            raise CannotSend(one.stored, f"the peer has other messages at its positions (position=`{step.end}`)")
+        if missing and missing[-1][1] + 1 == step.first_slot:
+            missing[-1] = missing[-1][0], step.last_slot
+        else:
+            missing.append((step.first_slot, step.last_slot))
+    return missing
+
+
+def _checked(one: Outgoing, work: Callable[..., T], argument: object) -> T:
+    try:
+        return work(argument)
+    except ValueError as error:  # This includes MalformedBatch.
+        raise CannotSend(one.stored, str(error)) from error
+
+
+class _Divider:
+    """A decoded batch, from which pieces are encoded."""
+
+    def __init__(self, one: Outgoing) -> None:
+        stored, header = one.stored, one.header
+        if batches.kafka_records_of(stored.batch) is not None:
+            raise MalformedBatch("a batch of Kafka records cannot be divided")
+        chosen = selection.intersect(stored.selection, stored.present, header.count)
+        mask = selection.to_mask(chosen, header.count)
+        self._header = header
+        self._body = BatchBody(stored.batch, header, selection=chosen)
+        self._slots = list(compress(batches.slots(stored.batch, header), mask))
+        self._extensions = [e for e in replicated.own_extensions(stored.batch, header) if e[0] != batches.TOMBSTONES]
+        positions: Sequence[int] = range(stored.first_offset, stored.end_offset)
+        if replicated.is_replicated(stored.batch):
+            positions = replicated.positions_of(stored.batch, header)
+        # The messages outside a stored selection have no offsets, but the placeholders of compaction have.
+        self._positions = positions if stored.selection else list(compress(positions, mask))
+
+    def piece(self, source: Source) -> bytes:
+        """Returns the piece for the source's slots, or empty bytes if it has no message. Raises ValueError."""
+        first, last, body = source.first_slot, source.last_slot, self._body
+        mask = bytes([first <= slot <= last for slot in self._slots])
+        positions = list(compress(self._positions, mask))
+        if not positions:
+            return b""
+        columns = Columns(
+            list(compress(body.payloads, mask)),
+            body.keys and list(compress(body.keys, mask)),
+            body.properties and list(compress(body.properties, mask)),
+            body.event_times and list(compress(body.event_times, mask)),
+        )
+        deleted = bytes(compress(body.deleted or (), mask))
+        tombstones = [(batches.TOMBSTONES, selection.pack(deleted))] if 1 in deleted else []
+        data = batches.encode_batch(
+            columns,
+            producer_id=bytes(batches.PRODUCER_ID_SIZE),
+            epoch=0,
+            previous=0,
+            last=source.end_position - 1,
+            slots=array("H", compress(self._slots, mask)) if self._header.keyed else None,
+            slot=self._header.min_slot,
+            codec=self._header.codec,
+            extensions=[replicated.origin_extension(source, positions), *tombstones, *self._extensions],
+        )
+        if len(data) > PIECE_BYTES_MAX:
+            raise ValueError(f"a part of the batch is too large (bytes=`{len(data)}` max=`{PIECE_BYTES_MAX}`)")
+        return replicated.with_source(data, source)
