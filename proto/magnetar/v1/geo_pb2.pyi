@@ -1,6 +1,7 @@
 from google.protobuf.internal import enum_type_wrapper as _enum_type_wrapper
 from google.protobuf import descriptor as _descriptor
 from google.protobuf import message as _message
+from collections.abc import Mapping as _Mapping
 from typing import ClassVar as _ClassVar, Optional as _Optional, Union as _Union
 
 DESCRIPTOR: _descriptor.FileDescriptor
@@ -26,17 +27,39 @@ GEO_PHASE_DRAINING: GeoPhase
 GEO_PHASE_DISABLED: GeoPhase
 
 class GeoPeerRecord(_message.Message):
-    __slots__ = ("name", "instance", "context")
+    __slots__ = ("name", "instance", "context", "without_schemas", "is_restored")
     NAME_FIELD_NUMBER: _ClassVar[int]
     INSTANCE_FIELD_NUMBER: _ClassVar[int]
     CONTEXT_FIELD_NUMBER: _ClassVar[int]
+    WITHOUT_SCHEMAS_FIELD_NUMBER: _ClassVar[int]
+    IS_RESTORED_FIELD_NUMBER: _ClassVar[int]
     name: str
     instance: str
     context: str
-    def __init__(self, name: _Optional[str] = ..., instance: _Optional[str] = ..., context: _Optional[str] = ...) -> None: ...
+    without_schemas: bool
+    is_restored: bool
+    def __init__(self, name: _Optional[str] = ..., instance: _Optional[str] = ..., context: _Optional[str] = ..., without_schemas: bool = ..., is_restored: bool = ...) -> None: ...
+
+class GeoMarker(_message.Message):
+    __slots__ = ("number", "value")
+    NUMBER_FIELD_NUMBER: _ClassVar[int]
+    VALUE_FIELD_NUMBER: _ClassVar[int]
+    number: int
+    value: bytes
+    def __init__(self, number: _Optional[int] = ..., value: _Optional[bytes] = ...) -> None: ...
+
+class GeoMarkersRecord(_message.Message):
+    __slots__ = ("confirmed", "offered", "of_peer")
+    CONFIRMED_FIELD_NUMBER: _ClassVar[int]
+    OFFERED_FIELD_NUMBER: _ClassVar[int]
+    OF_PEER_FIELD_NUMBER: _ClassVar[int]
+    confirmed: GeoMarker
+    offered: GeoMarker
+    of_peer: GeoMarker
+    def __init__(self, confirmed: _Optional[_Union[GeoMarker, _Mapping]] = ..., offered: _Optional[_Union[GeoMarker, _Mapping]] = ..., of_peer: _Optional[_Union[GeoMarker, _Mapping]] = ...) -> None: ...
 
 class GeoNamespaceRecord(_message.Message):
-    __slots__ = ("namespace", "peer", "mode", "term", "is_primary", "phase", "is_paused", "bytes_per_s")
+    __slots__ = ("namespace", "peer", "mode", "term", "is_primary", "phase", "is_paused", "bytes_per_s", "generation", "is_failover", "merges", "is_restored", "subjects_term", "conflict", "deadline_us", "switch_problem")
     NAMESPACE_FIELD_NUMBER: _ClassVar[int]
     PEER_FIELD_NUMBER: _ClassVar[int]
     MODE_FIELD_NUMBER: _ClassVar[int]
@@ -45,6 +68,14 @@ class GeoNamespaceRecord(_message.Message):
     PHASE_FIELD_NUMBER: _ClassVar[int]
     IS_PAUSED_FIELD_NUMBER: _ClassVar[int]
     BYTES_PER_S_FIELD_NUMBER: _ClassVar[int]
+    GENERATION_FIELD_NUMBER: _ClassVar[int]
+    IS_FAILOVER_FIELD_NUMBER: _ClassVar[int]
+    MERGES_FIELD_NUMBER: _ClassVar[int]
+    IS_RESTORED_FIELD_NUMBER: _ClassVar[int]
+    SUBJECTS_TERM_FIELD_NUMBER: _ClassVar[int]
+    CONFLICT_FIELD_NUMBER: _ClassVar[int]
+    DEADLINE_US_FIELD_NUMBER: _ClassVar[int]
+    SWITCH_PROBLEM_FIELD_NUMBER: _ClassVar[int]
     namespace: str
     peer: str
     mode: GeoMode
@@ -53,7 +84,15 @@ class GeoNamespaceRecord(_message.Message):
     phase: GeoPhase
     is_paused: bool
     bytes_per_s: int
-    def __init__(self, namespace: _Optional[str] = ..., peer: _Optional[str] = ..., mode: _Optional[_Union[GeoMode, str]] = ..., term: _Optional[int] = ..., is_primary: bool = ..., phase: _Optional[_Union[GeoPhase, str]] = ..., is_paused: bool = ..., bytes_per_s: _Optional[int] = ...) -> None: ...
+    generation: int
+    is_failover: bool
+    merges: bool
+    is_restored: bool
+    subjects_term: int
+    conflict: str
+    deadline_us: int
+    switch_problem: str
+    def __init__(self, namespace: _Optional[str] = ..., peer: _Optional[str] = ..., mode: _Optional[_Union[GeoMode, str]] = ..., term: _Optional[int] = ..., is_primary: bool = ..., phase: _Optional[_Union[GeoPhase, str]] = ..., is_paused: bool = ..., bytes_per_s: _Optional[int] = ..., generation: _Optional[int] = ..., is_failover: bool = ..., merges: bool = ..., is_restored: bool = ..., subjects_term: _Optional[int] = ..., conflict: _Optional[str] = ..., deadline_us: _Optional[int] = ..., switch_problem: _Optional[str] = ...) -> None: ...
 
 class GeoSender(_message.Message):
     __slots__ = ("instance", "target_instance", "term")

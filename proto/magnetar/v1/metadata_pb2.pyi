@@ -97,6 +97,13 @@ class RackMode(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
     RACK_MODE_PREFER: _ClassVar[RackMode]
     RACK_MODE_STRICT: _ClassVar[RackMode]
 
+class LinkState(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
+    __slots__ = ()
+    LINK_STATE_UNSPECIFIED: _ClassVar[LinkState]
+    LINK_STATE_WAITING: _ClassVar[LinkState]
+    LINK_STATE_PAIRED: _ClassVar[LinkState]
+    LINK_STATE_LEAVING: _ClassVar[LinkState]
+
 class TopicPurpose(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
     __slots__ = ()
     TOPIC_PURPOSE_UNSPECIFIED: _ClassVar[TopicPurpose]
@@ -160,6 +167,10 @@ CLEANUP_COMPACT_DELETE: Cleanup
 RACK_MODE_UNSPECIFIED: RackMode
 RACK_MODE_PREFER: RackMode
 RACK_MODE_STRICT: RackMode
+LINK_STATE_UNSPECIFIED: LinkState
+LINK_STATE_WAITING: LinkState
+LINK_STATE_PAIRED: LinkState
+LINK_STATE_LEAVING: LinkState
 TOPIC_PURPOSE_UNSPECIFIED: TopicPurpose
 TOPIC_PURPOSE_DEAD_LETTERS: TopicPurpose
 TOPIC_PURPOSE_SCHEDULE: TopicPurpose
@@ -619,6 +630,20 @@ class GeoPolicy(_message.Message):
     subscriptions: str
     def __init__(self, replicated: bool = ..., subscriptions: _Optional[str] = ...) -> None: ...
 
+class TopicLink(_message.Message):
+    __slots__ = ("state", "link_id", "peer_origins", "is_diverged", "conflict")
+    STATE_FIELD_NUMBER: _ClassVar[int]
+    LINK_ID_FIELD_NUMBER: _ClassVar[int]
+    PEER_ORIGINS_FIELD_NUMBER: _ClassVar[int]
+    IS_DIVERGED_FIELD_NUMBER: _ClassVar[int]
+    CONFLICT_FIELD_NUMBER: _ClassVar[int]
+    state: LinkState
+    link_id: int
+    peer_origins: _containers.RepeatedScalarFieldContainer[bytes]
+    is_diverged: bool
+    conflict: str
+    def __init__(self, state: _Optional[_Union[LinkState, str]] = ..., link_id: _Optional[int] = ..., peer_origins: _Optional[_Iterable[bytes]] = ..., is_diverged: bool = ..., conflict: _Optional[str] = ...) -> None: ...
+
 class Policy(_message.Message):
     __slots__ = ("scaling", "keeping", "tiering", "placement", "geo")
     SCALING_FIELD_NUMBER: _ClassVar[int]
@@ -634,7 +659,7 @@ class Policy(_message.Message):
     def __init__(self, scaling: _Optional[_Union[ScalingPolicy, _Mapping]] = ..., keeping: _Optional[_Union[KeepingPolicy, _Mapping]] = ..., tiering: _Optional[_Union[TieringPolicy, _Mapping]] = ..., placement: _Optional[_Union[PlacementPolicy, _Mapping]] = ..., geo: _Optional[_Union[GeoPolicy, _Mapping]] = ...) -> None: ...
 
 class TopicRecord(_message.Message):
-    __slots__ = ("topic", "layout_epoch", "shards", "created_us", "deleting", "scaling", "cuts", "by_use", "policy", "keeping", "purpose", "source", "partitions", "kafka_settings", "exact_retention", "tiering", "placement", "restoring", "geo", "created_by", "exclusive_epoch", "exclusive")
+    __slots__ = ("topic", "layout_epoch", "shards", "created_us", "deleting", "scaling", "cuts", "by_use", "policy", "keeping", "purpose", "source", "partitions", "kafka_settings", "exact_retention", "tiering", "placement", "restoring", "geo", "link", "created_by", "exclusive_epoch", "exclusive")
     class KafkaSettingsEntry(_message.Message):
         __slots__ = ("key", "value")
         KEY_FIELD_NUMBER: _ClassVar[int]
@@ -661,6 +686,7 @@ class TopicRecord(_message.Message):
     PLACEMENT_FIELD_NUMBER: _ClassVar[int]
     RESTORING_FIELD_NUMBER: _ClassVar[int]
     GEO_FIELD_NUMBER: _ClassVar[int]
+    LINK_FIELD_NUMBER: _ClassVar[int]
     CREATED_BY_FIELD_NUMBER: _ClassVar[int]
     EXCLUSIVE_EPOCH_FIELD_NUMBER: _ClassVar[int]
     EXCLUSIVE_FIELD_NUMBER: _ClassVar[int]
@@ -683,10 +709,11 @@ class TopicRecord(_message.Message):
     placement: PlacementPolicy
     restoring: str
     geo: GeoPolicy
+    link: TopicLink
     created_by: str
     exclusive_epoch: int
     exclusive: bool
-    def __init__(self, topic: _Optional[str] = ..., layout_epoch: _Optional[int] = ..., shards: _Optional[_Iterable[_Union[LayoutShard, _Mapping]]] = ..., created_us: _Optional[int] = ..., deleting: bool = ..., scaling: _Optional[_Union[Scaling, _Mapping]] = ..., cuts: _Optional[_Iterable[_Union[Cut, _Mapping]]] = ..., by_use: bool = ..., policy: _Optional[_Union[ScalingPolicy, _Mapping]] = ..., keeping: _Optional[_Union[KeepingPolicy, _Mapping]] = ..., purpose: _Optional[_Union[TopicPurpose, str]] = ..., source: _Optional[str] = ..., partitions: _Optional[int] = ..., kafka_settings: _Optional[_Mapping[str, str]] = ..., exact_retention: bool = ..., tiering: _Optional[_Union[TieringPolicy, _Mapping]] = ..., placement: _Optional[_Union[PlacementPolicy, _Mapping]] = ..., restoring: _Optional[str] = ..., geo: _Optional[_Union[GeoPolicy, _Mapping]] = ..., created_by: _Optional[str] = ..., exclusive_epoch: _Optional[int] = ..., exclusive: bool = ...) -> None: ...
+    def __init__(self, topic: _Optional[str] = ..., layout_epoch: _Optional[int] = ..., shards: _Optional[_Iterable[_Union[LayoutShard, _Mapping]]] = ..., created_us: _Optional[int] = ..., deleting: bool = ..., scaling: _Optional[_Union[Scaling, _Mapping]] = ..., cuts: _Optional[_Iterable[_Union[Cut, _Mapping]]] = ..., by_use: bool = ..., policy: _Optional[_Union[ScalingPolicy, _Mapping]] = ..., keeping: _Optional[_Union[KeepingPolicy, _Mapping]] = ..., purpose: _Optional[_Union[TopicPurpose, str]] = ..., source: _Optional[str] = ..., partitions: _Optional[int] = ..., kafka_settings: _Optional[_Mapping[str, str]] = ..., exact_retention: bool = ..., tiering: _Optional[_Union[TieringPolicy, _Mapping]] = ..., placement: _Optional[_Union[PlacementPolicy, _Mapping]] = ..., restoring: _Optional[str] = ..., geo: _Optional[_Union[GeoPolicy, _Mapping]] = ..., link: _Optional[_Union[TopicLink, _Mapping]] = ..., created_by: _Optional[str] = ..., exclusive_epoch: _Optional[int] = ..., exclusive: bool = ...) -> None: ...
 
 class SubscriptionRecord(_message.Message):
     __slots__ = ("topic", "name", "subscription_id", "type", "start", "created_us", "layout_epoch", "begun_us", "seeks", "seek_marks", "used_us")

@@ -86,10 +86,24 @@ def new_topic(
         LayoutShard(shard_id, first, last, ShardState.OPEN)
         for shard_id, (first, last) in zip(shard_ids, ranges, strict=True)
     )
-    records = tuple(
-        ShardRecord(s.shard_id, topic, s.state, 0, None, s.first_slot, s.last_slot, created_us=now_us) for s in layout
+    record = TopicRecord(topic, 1, layout, created_us=now_us, by_use=by_use)
+    return record, _new_shards(record)
+
+
+def new_topic_like(
+    template: TopicRecord, shard_ids: Sequence[int], now_us: int
+) -> tuple[TopicRecord, tuple[ShardRecord, ...]]:
+    """Like `new_topic`, but takes the slots of the shards and all settings from a template."""
+    layout = tuple(replace(shard, shard_id=one) for one, shard in zip(shard_ids, template.shards, strict=True))
+    record = replace(template, layout_epoch=1, shards=layout, created_us=now_us)
+    return record, _new_shards(record)
+
+
+def _new_shards(record: TopicRecord) -> tuple[ShardRecord, ...]:
+    return tuple(
+        ShardRecord(s.shard_id, record.topic, s.state, 0, None, s.first_slot, s.last_slot, created_us=record.created_us)
+        for s in record.shards
     )
-    return TopicRecord(topic, 1, layout, created_us=now_us, by_use=by_use), records
 
 
 def deleting(record: TopicRecord) -> TopicRecord:

@@ -67,6 +67,11 @@ def used_by_kafka(record: TopicRecord) -> TopicRecord:
     """Returns the record with one partition per shard, for use by a Kafka client. Raises CannotPartition."""
     if record.partitions:
         return record
+    if record.geo.is_linked:
+        raise CannotPartition(
+            "Kafka clients cannot use a replicated topic that has no partitions, because its shards may differ between "
+            "the clusters: create a topic with --partitions"
+        )
     if record.policy.scaling.auto is AutoScaling.ON:
         raise CannotPartition(
             "Kafka clients cannot use a topic whose shards split and merge automatically: turn that off with "

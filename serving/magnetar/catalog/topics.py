@@ -11,7 +11,7 @@ from collections.abc import AsyncIterator, Callable, Sequence
 from contextlib import suppress
 from dataclasses import replace
 
-from magnetar.catalog import companion_topics, layout
+from magnetar.catalog import companion_topics, geo_topics, layout
 from magnetar.catalog.companion_topics import SCHEDULE_SUBSCRIPTION, Role
 from magnetar.catalog.drained_records import AncestorState, AskOwner, DrainedRecords
 from magnetar.catalog.errors import (
@@ -24,7 +24,8 @@ from magnetar.catalog.errors import (
     topic_not_found,
 )
 from magnetar.catalog.exclusivity import ExclusivityRecords
-from magnetar.catalog.geo_records import GeoRecords
+from magnetar.catalog.geo_records import GeoRecords, namespace_of
+from magnetar.catalog.geo_topics import LINK
 from magnetar.catalog.internal_topics import TABLE_SUBSCRIPTION, as_internal, is_internal
 from magnetar.catalog.layout import SHARDS_MAX, shard_of
 from magnetar.catalog.limit_records import LimitRecords
@@ -32,7 +33,7 @@ from magnetar.catalog.partitions import CannotPartition, Partitions, used_by_kaf
 from magnetar.catalog.policy import rules_of
 from magnetar.catalog.policy_records import PolicyRecords
 from magnetar.catalog.producer_names import ProducerNames
-from magnetar.catalog.subscription_records import SubscriptionRecords
+from magnetar.catalog.subscription_records import FIRST_EPOCH, SubscriptionRecords
 from magnetar.catalog.topic_cache import CAS_ATTEMPTS, StoredTopic, TopicCache, usable
 from magnetar.catalog.topic_limits import Admission, TopicLimits
 from magnetar.managed_log.segments.retention import RetentionRules
@@ -45,7 +46,9 @@ from magnetar.metadata.model.keyspace import COUNTER_SHARD, COUNTER_SUBSCRIPTION
 from magnetar.metadata.model.levels import DELIVERY, KAFKA
 from magnetar.metadata.model.records import (
     Anchor,
+    LinkState,
     Policy,
+    ShardRecord,
     SubscriptionRecord,
     SubscriptionType,
     TopicPurpose,
@@ -358,6 +361,15 @@ class TopicCatalog:
         self.written(stored)
         return stored.record
 
+    async def create_like(self, template: TopicRecord, compares: Sequence[Compare]) -> StoredTopic | None:
+        """Creates a topic with the slot ranges and settings of a template, as the copy of a topic of the peer.
+
+        Returns None if the topic exists or a comparison fails. Raises MetadataUnavailable.
+        """
+        shard_ids = [await self._ids.next_id(COUNTER_SHARD) for _ in template.shards]
+        record, shard_records = layout.new_topic_like(template, shard_ids, self._now_us())
+        return await self._store_new(record, shard_records, compares, [], is_linked=True)
+
     async def _try_create(
         self,
         topic: str,
@@ -370,37 +382,60 @@ class TopicCatalog:
         caller: Caller | None = None,
     ) -> StoredTopic | None:
         """Creates the topic and its shards. Returns None if another broker created the topic first."""
+        namespace = namespace_of(topic)
         for _ in range(CAS_ATTEMPTS):
             async with self._topic_limits.admit(topic, caller) as admission:
-                created = await self._store_new(topic, shards, by_use, role, partitions, compares, admission)
-            # Under a topic limit, the transaction also fails if another broker has created a different topic.
-            if created is not None or not admission.compares or await self._cache.read(topic) is not None:
+                shard_ids = [await self._ids.next_id(COUNTER_SHARD) for _ in range(shards)]
+                record, shard_records = layout.new_topic(topic, shard_ids, self._now_us(), by_use=by_use)
+                record = _configured(record, role, partitions, admission)
+                # The namespace's record is compared, so that no topic misses the start of its replication.
+                geo = self.geo.namespaces.get(namespace)
+                conditions = [*compares, *admission.compares, self.geo.is_unchanged(namespace, geo)]
+                if is_linked := await self._wants_link(record):
+                    geo_topics.check_compaction(record, self.geo.namespaces[namespace].record)
+                created = await self._store_new(record, shard_records, conditions, admission.operations, is_linked)
+            if created is not None or await self._cache.read(topic) is not None:
                 return created
+            # Under a topic limit, the transaction also fails if another broker has created a different topic.
+            if await self.geo.read(namespace) == geo and not admission.compares:
+                return None
         raise too_many_changes("topic", topic)
+
+    async def _wants_link(self, record: TopicRecord) -> bool:
+        """Returns whether the topic should be replicated, according to the known namespaces and policies."""
+        if self.geo.of_topic(record.topic) is None:
+            return False
+        source = await self._cache.read(record.source) if record.purpose is TopicPurpose.SCHEDULE else None
+        return geo_topics.wants_link(record, self.policies.known, None if source is None else source.record)
+
+    async def with_new_link(self, record: TopicRecord) -> tuple[TopicRecord, Operation]:
+        """Returns the record with a new link, and the operation that creates the link's subscription.
+
+        The subscription replaces that of an earlier link, so the link starts at the earliest message.
+        """
+        number = await self._ids.next_id(COUNTER_SUBSCRIPTION)
+        link = SubscriptionRecord(record.topic, LINK, number, SubscriptionType.STREAM, Anchor.EARLIEST, self._now_us())
+        if record.layout_epoch > FIRST_EPOCH:
+            link = replace(link, layout_epoch=record.layout_epoch)
+        state = record.geo.state if record.geo.state is LinkState.PAIRED else LinkState.WAITING
+        put = Put(self._keyspace.subscription(record.topic, LINK), encode_subscription(link))
+        return replace(record, geo=replace(record.geo, state=state, link_id=number)), put
 
     async def _store_new(
         self,
-        topic: str,
-        shards: int,
-        by_use: bool,
-        role: Role | None,
-        partitions: Partitions | None,
-        compares: Sequence[Compare],
-        admission: Admission,
+        record: TopicRecord,
+        shard_records: Sequence[ShardRecord],
+        conditions: Sequence[Compare],
+        further: Sequence[Operation],
+        is_linked: bool,
     ) -> StoredTopic | None:
         """Stores a new topic and its shards in one transaction. Returns None if a comparison fails."""
-        shard_ids = [await self._ids.next_id(COUNTER_SHARD) for _ in range(shards)]
-        record, shard_records = layout.new_topic(topic, shard_ids, self._now_us(), by_use=by_use)
-        if role is not None:
-            record = companion_topics.with_role(record, role)
-        if partitions is not None:
-            record = with_partitions(record, partitions)
-        if is_internal(topic):
-            record = as_internal(record)
-        record = replace(record, created_by=admission.created_by)
-        key = self._keyspace.topic(topic)
-        compares = [absent(key), *compares, *admission.compares]
-        operations: list[Operation] = [Put(key, encode_topic(record)), *admission.operations]
+        topic, key = record.topic, self._keyspace.topic(record.topic)
+        compares, operations = [absent(key), *conditions], list(further)
+        if is_linked:
+            record, link = await self.with_new_link(record)
+            operations.append(link)
+        operations.insert(0, Put(key, encode_topic(record)))
         for shard_record in shard_records:
             more_compares, more_operations = shard_creation_operations(self._keyspace, shard_record)
             compares.extend(more_compares)
@@ -454,6 +489,7 @@ class TopicCatalog:
             after = change(stored.record)
             if after == stored.record:
                 return stored
+            geo_topics.check_change(stored.record, after, self.geo.of_topic(topic), self.policies.known)
             put = Put(self._keyspace.topic(topic), encode_topic(after))
             result = await self._store.txn([self._cache.is_unchanged(stored)], [put])
             if result.succeeded:
@@ -495,10 +531,15 @@ class TopicCatalog:
 
     # --- deleting: mark the topic, delete its shards, then delete the rest ---
 
+    async def check_deletable(self, record: TopicRecord) -> None:
+        """Raises RpcError if the topic cannot be deleted because it is replicated."""
+        geo_topics.check_deletable(record, is_wanted=await self._wants_link(record))
+
     async def mark_deleting(self, topic: str) -> TopicRecord:
         """Marks the topic as being deleted, after which no part of it is served.
 
-        Returns the topic's record, even if the topic was already marked. Raises RpcError(TOPIC_NOT_FOUND).
+        Returns the topic's record, even if the topic was already marked. Raises RpcError(TOPIC_NOT_FOUND) and the
+        errors of `check_deletable`.
         """
         for _ in range(CAS_ATTEMPTS):
             stored = await self._cache.read(topic)
@@ -506,6 +547,7 @@ class TopicCatalog:
                 raise topic_not_found(topic)
             if stored.record.deleting:
                 return stored.record
+            await self.check_deletable(stored.record)
             put = Put(self._keyspace.topic(topic), encode_topic(layout.deleting(stored.record)))
             await self._store.txn([self._cache.is_unchanged(stored)], [put])
         raise too_many_changes("topic", topic)
@@ -628,6 +670,19 @@ class TopicCatalog:
             record = None if change.current is None else decode_subscription(change.current.value)
             for callback in self.on_subscription:
                 callback(topic, name, record)
+
+
+def _configured(
+    record: TopicRecord, role: Role | None, partitions: Partitions | None, admission: Admission
+) -> TopicRecord:
+    """Returns the record of a new topic with the settings that its creator has asked for."""
+    if role is not None:
+        record = companion_topics.with_role(record, role)
+    if partitions is not None:
+        record = with_partitions(record, partitions)
+    if is_internal(record.topic):
+        record = as_internal(record)
+    return replace(record, created_by=admission.created_by)
 
 
 async def _no_owner(topic: str, shard_id: int, _subscription: str, _consumer: str) -> AncestorState:

@@ -46,6 +46,7 @@ KINDS: dict[KeyKind, tuple[str, tuple[st.SearchStrategy[Any], ...]]] = {
     KeyKind.BOOKIE_DRAIN: ("bookie_drain", (NAMES,)),
     KeyKind.LOSS: ("loss", (NAMES,)),
     KeyKind.GEO_PEER: ("geo_peer", (NAMES,)),
+    KeyKind.GEO_MARKERS: ("geo_markers", (NAMES,)),
     KeyKind.GEO_NAMESPACE: ("geo_namespace", (st.tuples(NAMES, NAMES).map("/".join),)),
     KeyKind.OPERATION: ("operation", (NAMES,)),
     KeyKind.MOVES: ("moves", (NAMES, NUMBERS)),
@@ -81,6 +82,7 @@ def test_every_kind_of_key_is_in_this_test_and_has_a_builder() -> None:
         KeyKind.CLUSTER_POLICY,
         KeyKind.ACCESS_MODE,
         KeyKind.SCHEMA_NEXT,
+        KeyKind.SCHEMA_RESIDUE,
         KeyKind.ALL_SCHEMA_SETTINGS,
     } == set(KeyKind)
     public = {name for name, _ in inspect.getmembers(Keyspace, inspect.isfunction) if not name.startswith("_")}

@@ -16,6 +16,7 @@ from typing import Any, TypeVar, cast
 from google.protobuf.message import DecodeError, Message
 
 from magnetar.metadata.model.records import (
+    NEVER_LINKED,
     NO_ARCHIVE,
     NO_ENTRY,
     NOT_COMPACTED,
@@ -46,6 +47,7 @@ from magnetar.metadata.model.records import (
     LedgerPurpose,
     LedgerRecord,
     LedgerState,
+    LinkState,
     Loss,
     Move,
     MoveState,
@@ -77,6 +79,7 @@ from magnetar.metadata.model.records import (
     TieringPolicy,
     TimestampBounds,
     TombstoneMark,
+    TopicLink,
     TopicPurpose,
     TopicRecord,
 )
@@ -536,6 +539,7 @@ def encode_topic(record: TopicRecord) -> bytes:
         restoring=record.restoring,
         exclusive_epoch=record.exclusivity.epoch,
         exclusive=record.exclusivity.is_exclusive,
+        link=None if record.geo == NEVER_LINKED else _link_to_message(record.geo),
     ).SerializeToString(deterministic=True)
 
 
@@ -566,7 +570,24 @@ def decode_topic(data: bytes) -> TopicRecord:
         created_by=message.created_by,
         restoring=message.restoring,
         exclusivity=Exclusivity(message.exclusive_epoch, message.exclusive),
+        geo=_link_from_message(message.link) if message.HasField("link") else NEVER_LINKED,
     )
+
+
+def _link_to_message(link: TopicLink) -> pb.TopicLink:
+    return pb.TopicLink(
+        state=cast("pb.LinkState", link.state.value),
+        link_id=link.link_id,
+        peer_origins=link.peer_origins,
+        is_diverged=link.is_diverged,
+        conflict=link.conflict,
+    )
+
+
+def _link_from_message(message: pb.TopicLink) -> TopicLink:
+    state = enum_of(LinkState, message.state)
+    _check(state is not LinkState.PAIRED or len(message.peer_origins) > 0, "TopicLink", "no origin")
+    return TopicLink(state, message.link_id, tuple(message.peer_origins), message.is_diverged, message.conflict)
 
 
 def _layout_shard_from_message(message: pb.LayoutShard) -> LayoutShard:

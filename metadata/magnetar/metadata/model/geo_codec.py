@@ -5,12 +5,18 @@ from __future__ import annotations
 from typing import cast
 
 from magnetar.metadata.model.codec import enum_of, parse_record
-from magnetar.metadata.model.geo_records import GeoMode, GeoNamespace, GeoPeer, GeoPhase
+from magnetar.metadata.model.geo_records import GeoMarkers, GeoMode, GeoNamespace, GeoPeer, GeoPhase, Marker
 from magnetar.v1 import geo_pb2 as pb
 
 
 def peer_to_message(peer: GeoPeer) -> pb.GeoPeerRecord:
-    return pb.GeoPeerRecord(name=peer.name, instance=peer.instance, context=peer.context)
+    return pb.GeoPeerRecord(
+        name=peer.name,
+        instance=peer.instance,
+        context=peer.context,
+        without_schemas=peer.without_schemas,
+        is_restored=peer.is_restored,
+    )
 
 
 def encode_peer(peer: GeoPeer) -> bytes:
@@ -19,7 +25,29 @@ def encode_peer(peer: GeoPeer) -> bytes:
 
 def decode_peer(data: bytes) -> GeoPeer:
     message = parse_record(pb.GeoPeerRecord, data)
-    return GeoPeer(message.name, message.instance, message.context)
+    return GeoPeer(message.name, message.instance, message.context, message.without_schemas, message.is_restored)
+
+
+def marker_to_message(marker: Marker) -> pb.GeoMarker:
+    return pb.GeoMarker(number=marker.number, value=marker.value)
+
+
+def marker_from_message(message: pb.GeoMarker) -> Marker:
+    return Marker(message.number, message.value)
+
+
+def encode_markers(markers: GeoMarkers) -> bytes:
+    return pb.GeoMarkersRecord(
+        confirmed=marker_to_message(markers.confirmed),
+        offered=None if markers.offered is None else marker_to_message(markers.offered),
+        of_peer=marker_to_message(markers.of_peer),
+    ).SerializeToString(deterministic=True)
+
+
+def decode_markers(data: bytes) -> GeoMarkers:
+    message = parse_record(pb.GeoMarkersRecord, data)
+    offered = marker_from_message(message.offered) if message.HasField("offered") else None
+    return GeoMarkers(marker_from_message(message.confirmed), offered, marker_from_message(message.of_peer))
 
 
 def namespace_to_message(record: GeoNamespace) -> pb.GeoNamespaceRecord:
@@ -32,6 +60,14 @@ def namespace_to_message(record: GeoNamespace) -> pb.GeoNamespaceRecord:
         phase=cast("pb.GeoPhase", record.phase.value),
         is_paused=record.is_paused,
         bytes_per_s=record.bytes_per_s,
+        generation=record.generation,
+        is_failover=record.is_failover,
+        merges=record.merges,
+        is_restored=record.is_restored,
+        subjects_term=record.subjects_term,
+        conflict=record.conflict,
+        deadline_us=record.deadline_us,
+        switch_problem=record.switch_problem,
     )
 
 
@@ -50,4 +86,12 @@ def decode_namespace(data: bytes) -> GeoNamespace:
         phase=enum_of(GeoPhase, message.phase),
         is_paused=message.is_paused,
         bytes_per_s=message.bytes_per_s,
+        generation=message.generation,
+        is_failover=message.is_failover,
+        merges=message.merges,
+        is_restored=message.is_restored,
+        subjects_term=message.subjects_term,
+        conflict=message.conflict,
+        deadline_us=message.deadline_us,
+        switch_problem=message.switch_problem,
     )

@@ -29,11 +29,39 @@ class GeoPeer:
     Attributes:
         instance: The instance id of that cluster.
         context: The path of the context file on the brokers. The metadata store holds no secret.
+        without_schemas: Whether schemas are not copied to or from that cluster.
+        is_restored: Whether this cluster was restored or copied since the peer was added. Nothing is exchanged with the
+            peer until an operator adds it again, because the original of this cluster may still be running.
     """
 
     name: str
     instance: str
     context: str
+    without_schemas: bool = False
+    is_restored: bool = False
+
+
+@dataclass(frozen=True, slots=True)
+class Marker:
+    """A random value that a cluster leaves with its peer. Each marker has a higher number than the one before it."""
+
+    number: int = 0
+    value: bytes = b""
+
+
+@dataclass(frozen=True, slots=True)
+class GeoMarkers:
+    """The markers that show whether this cluster or its peer has gone back to an earlier state.
+
+    Attributes:
+        confirmed: The newest marker of this cluster that the peer is known to have stored.
+        offered: A newer marker that the peer may have stored, if there is one.
+        of_peer: The newest marker of the peer.
+    """
+
+    confirmed: Marker = Marker()
+    offered: Marker | None = None
+    of_peer: Marker = Marker()
 
 
 @dataclass(frozen=True, slots=True)
@@ -46,6 +74,16 @@ class GeoNamespace:
         is_primary: Whether this cluster is the primary.
         is_paused: Whether an operator has paused sending from this cluster.
         bytes_per_s: The limit on the rate at which each broker sends; 0 means no limit.
+        generation: Increases when replication is enabled or disabled, or its mode changes. If the clusters disagree,
+            the higher generation wins.
+        is_failover: Whether the term began without a switch, so that the former primary may have unsent changes.
+        merges: Whether, in this term, the peer's older messages may supersede newer values in compacted topics.
+        is_restored: Whether this cluster was restored or copied, and has not learned the peer's term since. It is then
+            not the primary.
+        subjects_term: The last term in which the primary was found to have all schema versions of this standby.
+        conflict: The schema subject that stops all links of the namespace, as an error message, or "".
+        deadline_us: While draining, the time at which the switch is undone.
+        switch_problem: Why the last switch of this term was undone, or "".
     """
 
     namespace: str
@@ -56,6 +94,14 @@ class GeoNamespace:
     phase: GeoPhase = GeoPhase.ACTIVE
     is_paused: bool = False
     bytes_per_s: int = 0
+    generation: int = 0
+    is_failover: bool = False
+    merges: bool = False
+    is_restored: bool = False
+    subjects_term: int = 0
+    conflict: str = ""
+    deadline_us: int = 0
+    switch_problem: str = ""
 
     @property
     def is_enabled(self) -> bool:

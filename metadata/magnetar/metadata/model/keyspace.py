@@ -46,12 +46,14 @@ losses/<bookie>                     Loss                        the auditor, CAS
 repair                              RepairSettings              any broker, for an operator, CAS    never
 tier                                TierRecord                  any broker, CAS                     never
 geo/peers/<peer>                    GeoPeer                     any broker, for an operator, CAS    removed
+geo/markers/<peer instance>         GeoMarkers                  any broker, CAS                     never
 geo/namespaces/<t>/<n>              GeoNamespace                any broker, CAS                     never
 operations/<operation>              Operation                   any broker; its runner, CAS         once many are newer
 moves/<operation>/<page>            its moves                   any broker; its runner, CAS         with the operation
 schemas/id/<schema>                 Schema                      any broker, with its hash           never
 schemas/hash/<sha-256>              its id, decimal text        any broker, with the counter, CAS   never
 schemas/next                        next id, decimal text       any broker, CAS                     never
+schemas/residue                     id modulo 16, decimal text  any broker, with the counter, CAS   never
 schemas/settings                    SubjectSettings, global     any broker                          unset
 schemas/settings/<subject>          SubjectSettings             any broker                          unset
 topic-schemas/<subject>/<version>   SubjectVersion              any broker, with its schema, CAS    hard-deleted
@@ -124,12 +126,14 @@ class KeyKind(Enum):
     REPAIR = ("repair",)
     TIER = ("tier",)
     GEO_PEER = ("geo", "peers", NAME)
+    GEO_MARKERS = ("geo", "markers", NAME)
     GEO_NAMESPACE = ("geo", "namespaces", NAME, NAME)
     OPERATION = ("operations", NAME)
     MOVES = ("moves", NAME, NUMBER)
     SCHEMA = ("schemas", "id", NUMBER)
     SCHEMA_HASH = ("schemas", "hash", NAME)
     SCHEMA_NEXT = ("schemas", "next")
+    SCHEMA_RESIDUE = ("schemas", "residue")
     ALL_SCHEMA_SETTINGS = ("schemas", "settings")
     SCHEMA_SETTINGS = ("schemas", "settings", NAME)
     SUBJECT_VERSION = ("topic-schemas", NAME, NUMBER)
@@ -414,6 +418,9 @@ class Keyspace:
     def geo_peers_prefix(self) -> str:
         return self._prefix(KeyKind.GEO_PEER)
 
+    def geo_markers(self, peer_instance: str) -> str:
+        return self._key(KeyKind.GEO_MARKERS, peer_instance)
+
     def geo_namespace(self, namespace: str) -> str:
         tenant, _, name = namespace.partition("/")
         return self._key(KeyKind.GEO_NAMESPACE, tenant, name)
@@ -426,11 +433,24 @@ class Keyspace:
     def schema(self, schema_id: int) -> str:
         return self._key(KeyKind.SCHEMA, schema_id)
 
+    def schemas_prefix(self) -> str:
+        return self._prefix(KeyKind.SCHEMA)
+
+    def parse_schema(self, key: str) -> int:
+        return self._numbers(KeyKind.SCHEMA, key)[0]
+
     def schema_hash(self, digest: str) -> str:
         return self._key(KeyKind.SCHEMA_HASH, digest)
 
     def schema_next(self) -> str:
         return self._key(KeyKind.SCHEMA_NEXT)
+
+    def schema_residue(self) -> str:
+        return self._key(KeyKind.SCHEMA_RESIDUE)
+
+    def schema_settings_prefix(self) -> str:
+        """Returns the prefix of the settings of all subjects, without the cluster-wide settings."""
+        return self._prefix(KeyKind.SCHEMA_SETTINGS)
 
     def schema_settings(self, subject: str) -> str:
         """Returns the key of a subject's settings, or of the cluster-wide settings if `subject` is empty."""

@@ -591,6 +591,49 @@ class Policy:
     geo: GeoPolicy = GeoPolicy()
 
 
+class LinkState(Enum):
+    """The state of a topic's replication to the peer of its namespace."""
+
+    OFF = 0
+    WAITING = 1
+    """The topic is replicated, but its copy at the peer is not known yet."""
+    PAIRED = 2
+    LEAVING = 3
+    """The topic is no longer replicated, but the peer has not confirmed that yet."""
+
+
+@dataclass(frozen=True, slots=True)
+class TopicLink:
+    """The replication of one topic. `catalog/geo_topics.py` explains the terms.
+
+    Attributes:
+        link_id: The id of the hidden subscription from which messages are sent; 0 unless the topic is linked. A new
+            origin at the peer gets a new subscription, which starts at the earliest message.
+        peer_origins: The origins with which the topic was paired, the most recent last.
+        is_diverged: Whether the topic may have lost messages that the peer has, or may have reused their offsets.
+        conflict: Why the two topics cannot be replicated to each other, or "".
+    """
+
+    state: LinkState = LinkState.OFF
+    link_id: int = 0
+    peer_origins: tuple[bytes, ...] = ()
+    is_diverged: bool = False
+    conflict: str = ""
+
+    @property
+    def is_linked(self) -> bool:
+        """Whether the topic is replicated."""
+        return self.link_id != 0
+
+    @property
+    def peer_origin(self) -> bytes:
+        """The origin of the peer's topic, or b"" unless the topics are paired."""
+        return self.peer_origins[-1] if self.state is LinkState.PAIRED else b""
+
+
+NEVER_LINKED = TopicLink()
+
+
 @dataclass(frozen=True, slots=True)
 class TopicRecord:
     """The record of a topic.
@@ -626,6 +669,7 @@ class TopicRecord:
     created_by: str = ""
     restoring: str = ""
     exclusivity: Exclusivity = ALWAYS_SHARED
+    geo: TopicLink = NEVER_LINKED
 
     @property
     def is_hidden(self) -> bool:
