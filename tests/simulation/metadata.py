@@ -66,8 +66,8 @@ class MetadataFaults:
 class MetadataServer:
     """The store and the process that it runs in."""
 
-    def __init__(self, network: Network, seed: str) -> None:
-        self.process = Process("metadata")
+    def __init__(self, network: Network, seed: str, name: str = "metadata") -> None:
+        self.process = Process(name)
         self.store = MemoryStore()
         self.network = network
         self.faults = MetadataFaults()

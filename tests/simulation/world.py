@@ -45,6 +45,7 @@ from magnetar.node.registration import IdInUse
 from magnetar.node.settings import BookieSettings, BrokerSettings
 from magnetar.placement.peers import Peers
 from magnetar.roles.schedule_client import ScheduleClient
+from magnetar.shard.geo.peer import OpenTransport
 from magnetar.v1 import admin_pb2
 
 CLUSTER = "simulated"
@@ -97,18 +98,30 @@ class Host:
 
 
 class World:
-    """See the module."""
+    """See the module.
 
-    def __init__(self, seed: int, shape: Shape, on_error: Callable[[str], None]) -> None:
+    Two clusters can run in one event loop and network. Each then has a `site`, with which the names of its processes
+    end, and the second one is created `beside` the first.
+    """
+
+    def __init__(
+        self, seed: int, shape: Shape, on_error: Callable[[str], None], site: str = "", beside: World | None = None
+    ) -> None:
+        self.site = site
+        self.suffix = suffix = f"-{site}" if site else ""
         self.seed = seed
         self.shape = shape
         self.keyspace = Keyspace(CLUSTER)
-        self.loop = SimulatedLoop(f"loop {seed}", lambda context: on_error(_words(context)))
-        self.transcript = Transcript(self.loop.time)
-        self.network = Network(self.loop, f"network {seed}", self.transcript)
-        self.metadata = MetadataServer(self.network, f"metadata {seed}")
-        self.reachable = Reachable()
         self.listeners = Listeners()
+        if beside is None:
+            self.loop = SimulatedLoop(f"loop {seed}", lambda context: on_error(_words(context)))
+            self.transcript = Transcript(self.loop.time)
+            self.network = Network(self.loop, f"network {seed}", self.transcript)
+        else:
+            self.loop, self.transcript, self.network = beside.loop, beside.transcript, beside.network
+            self.listeners.at = beside.listeners.at
+        self.metadata = MetadataServer(self.network, f"metadata{suffix} {seed}", f"metadata{suffix}")
+        self.reachable = Reachable()
         self.rng = random.Random(f"world {seed}")
         self.hosts: dict[str, Host] = {}
         self.disks: dict[str, SimulatedDisk] = {}
@@ -121,16 +134,17 @@ class World:
         self.on_served: Callable[[int, Mapping[str, Cursor]], None] = lambda shard, cursors: None
         """Hears of each shard that has a new owner, and of the cursors that it found."""
         self.tier_settings: Callable[[Process], TierSettings | None] = lambda process: None
+        self.peer_transport: Callable[[Process], OpenTransport | None] = lambda process: None
         self._broker_offsets_us = {0}
         self._replaced_at: dict[int, float] = {}
         self._dead: list[Any] = []
         """Tasks of killed processes: were they let go, Python would run their clean-up code."""
         for number in range(shape.bookies):
-            name = f"bookie{number}"
+            name = f"bookie{number}{suffix}"
             self.disks[name] = SimulatedDisk(self.loop, f"disk {name} {seed}")
             self.hosts[name] = Host(name, lambda process, name=name: self._start_bookie(name, process))
         for number in range(shape.brokers):
-            name = f"broker{number}"
+            name = f"broker{number}{suffix}"
             self.hosts[name] = Host(name, lambda process, name=name: self._start_broker(name, process))
         self.racks = dict(zip(self.bookies(), shape.racks, strict=False))
 
@@ -433,6 +447,7 @@ class World:
                 lacking_rack_s=LACKING_RACK_S,
             ),
             tier_settings=self.tier_settings(process),
+            peer_transport=self.peer_transport(process),
             schedule_target=lambda *_: ScheduleClient(self.client(process, SCHEDULE_TIMEOUT_S)),
         )
         self._observe_its_own_hand_offs(broker)
