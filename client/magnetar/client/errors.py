@@ -20,6 +20,7 @@
     ├── SchemaMismatch            a value or a schema is incompatible: the message names the field
     ├── ArchiveDamaged            an archived object is missing or damaged: the message names it
     ├── ProducerFenced            a newer producer has the same name: stop this producer
+    ├── NotPrimary                this cluster is the standby of a replicated namespace: connect to the primary
     ├── EndOfTopic                a reader with stop=LATEST has delivered all messages
     ├── ConsumerStopped           `stop` was called
     ├── ConsumerBusy              the subscription has a different type or `key_ordered`: use another name
@@ -144,6 +145,24 @@ class ProducerFenced(MagnetarError):
 
     Messages that were not confirmed may or may not be stored.
     """
+
+
+class NotPrimary(MagnetarError):
+    """The namespace is replicated, and this cluster is its standby. Create a new client for the primary.
+
+    The refused request had no effect. If a producer had other messages in flight, the error says that these may or may
+    not be stored.
+
+    Attributes:
+        address: The comma-separated addresses of the primary's brokers, or an empty string if they are not known.
+    """
+
+    def __init__(self, message: str = "", address: str = "") -> None:
+        super().__init__(message)
+        self.address = address
+
+    def again(self) -> Self:
+        return type(self)(str(self), self.address)
 
 
 class ConsumerBusy(MagnetarError):

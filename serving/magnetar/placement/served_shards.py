@@ -283,6 +283,7 @@ class ServedShards(ShardTable):
                 self._parts.now_us,
                 lambda: self._ownership.session is not None,
             )
+            await shard.gate.read_role()
             if arrived is None:
                 await shard.adopt()
                 if is_unused:

@@ -30,8 +30,9 @@ from typing import Protocol
 import structlog
 
 from magnetar.catalog.errors import checked_name, operation_refused, rpc_error_of, topic_name
+from magnetar.catalog.geo_roles import for_client
 from magnetar.catalog.producer_names import named_producer_id
-from magnetar.metadata.model.levels import ELASTIC, LIMITS, SCHEDULE_SENDERS
+from magnetar.metadata.model.levels import ELASTIC, GEO, LIMITS, SCHEDULE_SENDERS
 from magnetar.node.authorization import Caller, Resource, Rule
 from magnetar.node.rpc import GONE, RpcError, ServerStream, invalid_argument, malformed, parse
 from magnetar.rpc.wakeup import Wakeup
@@ -146,6 +147,7 @@ class OpenProducer:
         "handle",
         "held",
         "in_flight",
+        "is_scheduler",
         "opening",
         "outstanding_bytes",
         "producer_id",
@@ -173,6 +175,7 @@ class OpenProducer:
         self.failure: RpcError | None = None
         self.failure_sequence = NO_SEQUENCE
         self.tenant = ""
+        self.is_scheduler = False
         self.throttle = UNLIMITED
         self.held: HeldResponses | None = None
 
@@ -210,7 +213,7 @@ class OpenProducer:
         if self.state is not OpenProducerState.CLOSED:
             self.respond_to_held()
             self.close()
-            self.session.report_failed(self, refused)
+            self.session.report_failed(self, for_client(refused, knows_geo=self.session.knows_geo))
 
     def pause(self) -> None:
         if self.state in (OpenProducerState.OPENING, OpenProducerState.OPEN):
@@ -294,6 +297,7 @@ class ProduceSession:
     def __init__(self, stream: ServerStream, broker: ProduceBroker) -> None:
         self.older_client = ""
         self.knows_limits = False
+        self.knows_geo = False
         self.accounts = broker.accounts
         self._stream = stream
         self._broker = broker
@@ -318,6 +322,7 @@ class ProduceSession:
             raise violation("the first frame of a stream must contain only a hello")
         self.older_client = "" if ELASTIC in hello.hello.features else self._stream.peer
         self.knows_limits = LIMITS in hello.hello.features
+        self.knows_geo = GEO in hello.hello.features
         reply = broker_pb2.ProduceResponse(hello=self._broker.handshake(hello.hello))
         reply.hello.address = self._stream.address_for(reply.hello.address)
         await self._stream.write(reply.SerializeToString())
@@ -554,7 +559,8 @@ class ProduceSession:
             topic = topic_name(request.topic)
             self._stream.check(Rule.PRODUCE, Resource(topic))
             _check_producer(topic, request)
-            is_limited = not self._broker.is_scheduler(self._stream.caller, request.name)
+            producer.is_scheduler = self._broker.is_scheduler(self._stream.caller, request.name)
+            is_limited = not producer.is_scheduler
             if is_limited and self.accounts.limited:
                 debt_s = partial(self.accounts.abandoned_debt_s, self._stream.caller, topic)
                 await wait_before_opening(producer, debt_s, knows_limits=self.knows_limits)
@@ -573,8 +579,7 @@ class ProduceSession:
             shard.open_producer(producer, request.exclusive_epoch)
         except ProducerExcluded as excluded:
             # The scheduler would take PRODUCER_FENCED to mean that it was replaced, and would retry without a pause.
-            is_scheduler = self._broker.is_scheduler(self._stream.caller, request.name)
-            producer.end(operation_refused(excluded.message) if is_scheduler else excluded)
+            producer.end(operation_refused(excluded.message) if producer.is_scheduler else excluded)
         except Exception as error:
             refused = rpc_error_of(error)
             if refused is None:

@@ -29,6 +29,7 @@ from magnetar.metadata.model.records import LedgerRecord, Owner, ShardState
 from magnetar.node.rpc import RpcError, malformed, unavailable
 from magnetar.runtime.shielding import shield
 from magnetar.shard.exclusive_access import ExclusiveAccess
+from magnetar.shard.geo.producer_gate import ProducerGate
 from magnetar.shard.metrics import BrokerMetrics
 from magnetar.shard.producers.budget import ByteBudget
 from magnetar.shard.producers.dedup import ChainLink, LastStored, PersistedBatch, ProducerTable, StaleOpening
@@ -65,6 +66,10 @@ class ProducerPort(Protocol):
     @property
     def older_client(self) -> str:
         """The client's address if the client does not support shard splits and merges, otherwise an empty string."""
+
+    @property
+    def is_scheduler(self) -> bool:
+        """Whether this is a broker's producer of scheduled messages that are due."""
 
     def opened(self, stored: LastStored) -> None:
         """Reports that the producer is open. No batch that was sent earlier can be stored from now on."""
@@ -132,6 +137,7 @@ class ServedShard(SubscribedShard):
         self.producers = producers
         self.pending = ByteBudget(pending_bytes_max)
         self._access = ExclusiveAccess(shard_log, topics.exclusivity, self.pending, self._fail_producers)
+        self.gate = ProducerGate(shard_log, topics, self.pending, lambda: self._open_producers)
         self.quota.pending_bytes = lambda: self.pending.used_bytes
         self.published_bytes = 0
         self.published_messages = 0
@@ -163,6 +169,7 @@ class ServedShard(SubscribedShard):
     async def follow_policy(self) -> None:
         await super().follow_policy()
         self._follow_layout()
+        self.gate.follow()
 
     def _follow_layout(self) -> None:
         topic = self._topics.known_layout(self.topic)
@@ -179,12 +186,14 @@ class ServedShard(SubscribedShard):
         Calls `producer.opened` immediately, or as soon as none of the producer's batches is in flight.
 
         Raises:
-            RpcError: A newer connection has already opened the producer, another producer has exclusive access, or the
-                shard is sealed or released.
+            RpcError: A newer connection has already opened the producer, another producer has exclusive access, the
+                cluster is not the namespace's primary, or the shard is sealed or released.
         """
         self.check_served()
         if self.is_sealed:
             raise shard_sealed(self.shard_id)
+        if (wrong_role := self.gate.refusal(is_scheduler=producer.is_scheduler)) is not None:
+            raise wrong_role
         self._access.check(exclusive_epoch)
         self._follow_layout()
         if (rules := self._topics.known_retention(self.topic)) is not None:
@@ -232,7 +241,16 @@ class ServedShard(SubscribedShard):
         if not self.is_sealed:
             with suppress(LogReleased):
                 await self._access.prepare(exclusive_epoch)
+            await self.gate.prepare()
         await self._takes_openings.wait()
+
+    async def geo_stop_producers(self) -> None:
+        """Stops the producers that the namespace's current record excludes, and waits until their batches are stored.
+
+        Raises RpcError or MetadataUnavailable.
+        """
+        await self.gate.stop()
+        await self.check_owned()
 
     def pause_producers(self) -> None:
         """Drops incoming batches and makes new producers wait to open, until `end_producers` or `release` is called."""

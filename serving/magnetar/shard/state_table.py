@@ -68,6 +68,7 @@ class StateLog:
         rewrite_bytes_min: The log size below which the log is not rewritten.
     """
 
+    is_scheduler = False
     older_client = ""
     epoch = 0
 

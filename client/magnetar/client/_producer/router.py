@@ -36,7 +36,14 @@ from magnetar.client._transport.connection import ProduceStream
 from magnetar.client._transport.lookup import Layout
 from magnetar.client._transport.reconnect import LinkContext
 from magnetar.client._transport.rpc import BROKER_SERVICE
-from magnetar.client.errors import ClientClosed, ClusterUnavailable, MagnetarError, QueueFull, RetriableError
+from magnetar.client.errors import (
+    ClientClosed,
+    ClusterUnavailable,
+    MagnetarError,
+    NotPrimary,
+    QueueFull,
+    RetriableError,
+)
 from magnetar.runtime.backoff import ExponentialBackoff
 from magnetar.v1 import broker_pb2, metadata_pb2
 from magnetar.wire.slots import SLOTS, slot_of
@@ -458,7 +465,10 @@ class Router:
 
     def shard_failed(self, refused: BrokerError) -> None:
         error = self._fatal_error = refused.public()
-        self._end(error, unconfirmed=error)
+        unconfirmed = error
+        if isinstance(error, NotPrimary) and any(shard_producer.chain for shard_producer in self._row):
+            unconfirmed = NotPrimary(f"the messages in flight may or may not be stored, and {error}", error.address)
+        self._end(error, unconfirmed=unconfirmed)
 
     def _end_numbered(self, cause: MagnetarError) -> None:
         """Ends the producer because a message that the application numbered has failed.

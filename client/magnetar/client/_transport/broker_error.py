@@ -16,6 +16,7 @@ from magnetar.client.errors import (
     MessageTooLarge,
     NotAuthenticated,
     NotAuthorized,
+    NotPrimary,
     OrderRefused,
     ProducerFenced,
     QuotaExceeded,
@@ -59,6 +60,7 @@ _PUBLIC: Mapping[int, type[MagnetarError]] = {
     common_pb2.ERROR_REASON_ARCHIVE_DAMAGED: ArchiveDamaged,
     common_pb2.ERROR_REASON_TRANSACTION_ABORTED: TransactionAborted,
     common_pb2.ERROR_REASON_TRANSACTION_CONFLICT: TransactionConflict,
+    common_pb2.ERROR_REASON_NOT_PRIMARY: NotPrimary,
 }
 """The reasons that are not retried. For any other reason the client reconnects, looks up the owner, or waits."""
 
@@ -82,6 +84,7 @@ class BrokerError(Exception):
         no_broker: Whether the server at this address is not a broker.
         hung_up: Whether the server closed the connection before responding, or could not prove its identity.
         one_batch: Whether the error rejects only one identified batch.
+        primary: The addresses of the primary cluster, if the broker belongs to a standby.
     """
 
     def __init__(
@@ -104,10 +107,13 @@ class BrokerError(Exception):
         self.no_broker = no_broker
         self.hung_up = hung_up
         self.one_batch = False
+        self.primary = ""
 
     @classmethod
     def of(cls, error: common_pb2.Error) -> BrokerError:
-        return cls(error.reason, error.message, owner=error.owner, retry_after_s=error.retry_after_ms / 1000.0)
+        refused = cls(error.reason, error.message, owner=error.owner, retry_after_s=error.retry_after_ms / 1000.0)
+        refused.primary = error.primary
+        return refused
 
     @property
     def final(self) -> bool:
@@ -117,6 +123,8 @@ class BrokerError(Exception):
     def public(self) -> MagnetarError:
         """Returns the corresponding public error."""
         kind = _PUBLIC.get(self.reason)
+        if kind is NotPrimary:
+            return NotPrimary(self.message, self.primary)
         if kind is not None:
             return kind(self.message)
         if self.reason == CONNECTION_LIMIT:

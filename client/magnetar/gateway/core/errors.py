@@ -54,6 +54,7 @@ STATUSES: Mapping[type[BaseException], Status] = {
     errors.ConsumerBusy: Status("wrong_subscription_type", 409, "FAILED_PRECONDITION"),
     errors.OperationRefused: Status("refused", 409, "FAILED_PRECONDITION"),
     errors.ProducerFenced: Status("producer_fenced", 409, "ABORTED"),
+    errors.NotPrimary: Status("not_primary", 409, "FAILED_PRECONDITION"),
     errors.MessageTooLarge: Status("too_large", 413, "INVALID_ARGUMENT"),
     UnsupportedBody: Status("unsupported_body", 415, "INVALID_ARGUMENT"),
     Overloaded: Status("overloaded", 429, "RESOURCE_EXHAUSTED"),

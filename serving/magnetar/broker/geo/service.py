@@ -50,6 +50,7 @@ class GeoReplication:
         self._parts = parts
         self.connections = PeerConnections(parts.topics.geo, open_transport)
         self.callers = PeerCallers(parts.topics.geo, self.connections)
+        parts.topics.geo.on_namespace.append(self._stop_excluded_producers)
 
     def peer_methods(self) -> Mapping[str, UnaryHandler]:
         return {
@@ -61,6 +62,10 @@ class GeoReplication:
 
     async def stop(self) -> None:
         await self.connections.close()
+
+    def _stop_excluded_producers(self, _namespace: str) -> None:
+        for shard in self._parts.broker.served:
+            shard.gate.follow()
 
     async def _greet(self, _data: bytes, _context: Context) -> bytes:
         parts = self._parts

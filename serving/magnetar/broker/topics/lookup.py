@@ -14,6 +14,7 @@ from magnetar.metadata.model.records import Anchor, SubscriptionType, TopicPurpo
 from magnetar.node.authorization import Resource, Rule
 from magnetar.node.rpc import AddressFor, Context, RpcError, ServerStream, invalid_argument, parse, unavailable
 from magnetar.placement.ownership import Ownership
+from magnetar.shard.geo.producer_gate import refusal_of_topic
 from magnetar.v1 import broker_pb2, common_pb2
 from magnetar.wire.framing import message_field
 from magnetar.wire.names import REDRIVE
@@ -120,6 +121,11 @@ class Resolver:
     async def claim_topic(self, data: bytes, context: Context) -> bytes:
         request = parse(broker_pb2.ClaimTopicRequest, data)
         topic = topic_name(request.topic)
+        if self._topics.geo.of_topic(topic) is not None:
+            # A claim at the standby would hold back the messages from the primary.
+            await self._topics.get(topic)
+            if (refused := refusal_of_topic(self._topics, topic)) is not None:
+                raise refused
         check_admin = partial(context.check, Rule.ADMIN, Resource(topic))
         change = await self._topics.exclusivity.claim(topic, request.newest_known, check_admin)
         return broker_pb2.ClaimTopicResponse(epoch=change.epoch, outdated=change.is_outdated).SerializeToString()

@@ -25,6 +25,7 @@ from typing import TYPE_CHECKING
 import structlog
 
 from magnetar.catalog.errors import rpc_error_of, topic_name, topic_not_found
+from magnetar.catalog.geo_roles import NotPrimary
 from magnetar.catalog.partitions import partition_shards
 from magnetar.kafka.network.quotas import ClientQuotas
 from magnetar.kafka.partitions.configs import RECORDS_OVERHEAD_BYTES
@@ -287,7 +288,7 @@ class ProduceRequests:
             if problem := connection.why_refused(Rule.PRODUCE, topic):  # Permissions may have changed meanwhile.
                 producer.close_opening()
                 return ErrorCode.TOPIC_AUTHORIZATION_FAILED, problem
-        except ProducerExcluded as excluded:
+        except (ProducerExcluded, NotPrimary) as excluded:
             return ErrorCode.POLICY_VIOLATION, excluded.message
         except Exception as error:
             refused = rpc_error_of(error)

@@ -120,6 +120,7 @@ class KafkaOpening:
 
     older_client = ""
     """Always empty. The field concerns splits and merges, which never happen in a topic with partitions."""
+    is_scheduler = False
 
     def __init__(self, shard: ServedShard, producer_id: bytes, epoch: int, opening: int) -> None:
         self.shard = shard
