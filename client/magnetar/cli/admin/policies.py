@@ -50,6 +50,11 @@ class Auto(StrEnum):
     by_use = "by-use"
 
 
+class Geo(StrEnum):
+    on = "on"
+    off = "off"
+
+
 class Racks(StrEnum):
     prefer = "prefer"
     strict = "strict"
@@ -138,6 +143,12 @@ VALUES = {
         float, {"min": 0, "max": 1, "help": "Compact a shard when this share of it is uncompacted."}, "{:g}".format
     ),
     "tombstone_retention": _period("How long a tombstone is kept after it was first compacted.", "none"),
+    "geo": Value(Geo, {"help": "off: do not copy a topic to the peer of its geo-replicated namespace."}),
+    "geo_subscriptions": Value(
+        str,
+        {"metavar": "NAMES", "help": "Subscriptions and Kafka groups that fail over, such as 'billing,audit-*'."},
+        lambda names: "all if one-way" if names is None else names or "none",
+    ),
 }
 """The policy values by their field names in PolicyDescription, which are also the names of the options."""
 

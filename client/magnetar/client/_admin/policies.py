@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import math
 import re
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, fields
 from datetime import timedelta
 from typing import Any, TypedDict
@@ -65,6 +65,8 @@ class PolicyValues(TypedDict, total=False):
     compaction_max_lag: float | timedelta | str | None
     compaction_ratio: float | None
     tombstone_retention: float | timedelta | str | None
+    geo: str | None
+    geo_subscriptions: str | Sequence[str] | None
 
 
 @dataclass(frozen=True, slots=True)
@@ -73,8 +75,10 @@ class _Sent:
 
     part: str
     wire_name: str
-    encode: Callable[[str, Any], float | metadata_pb2.Replicas]
+    encode: Callable[[str, Any], object]
     decode: Callable[[Any], Any]
+    is_optional: bool = False
+    """Whether the effective policy may lack this setting, which is then None."""
 
 
 def _choice(part: str, wire_name: str, choices: Mapping[str, int]) -> dict[str, _Sent]:
@@ -143,10 +147,20 @@ def _time(part: str, wire_name: str) -> dict[str, _Sent]:
 def _time_or_never(part: str, wire_name: str) -> dict[str, _Sent]:
     time = _time(part, wire_name)["sent"]
 
-    def encode(name: str, value: float | timedelta | str) -> float | metadata_pb2.Replicas:
+    def encode(name: str, value: float | timedelta | str) -> object:
         return NEVER_US if value == "never" else time.encode(name, value)
 
     return {"sent": _Sent(part, wire_name, encode, lambda time_us: None if time_us < 0 else time.decode(time_us))}
+
+
+def _names(part: str, wire_name: str) -> dict[str, _Sent]:
+    def encode(name: str, value: object) -> str:
+        names = value.split(",") if isinstance(value, str) else value
+        if not isinstance(names, list | tuple) or not all(isinstance(one, str) for one in names):
+            raise InvalidArgument(f"{name} must be a list of names, such as billing,audit-* ({name}=`{value}`)")
+        return ",".join(filter(None, map(str.strip, names)))
+
+    return {"sent": _Sent(part, wire_name, encode, str, is_optional=True)}
 
 
 @dataclass(frozen=True, slots=True)
@@ -184,6 +198,9 @@ class PolicyDescription:
         compaction_max_lag: Messages of this age are compacted regardless of the ratio; 0 means a week after the lag.
         compaction_ratio: The share of a shard's bytes that must be uncompacted before the shard is compacted.
         tombstone_retention: How long a tombstone is retained after it was first compacted.
+        geo: Whether the topic is copied to the peer if its namespace is geo-replicated: `on` or `off`.
+        geo_subscriptions: The comma-separated names of the subscriptions and Kafka groups that fail over. A name may
+            end in `*`. None means all of them in one-way mode, and none in active-active mode.
     """
 
     auto: str = field(metadata=_choice("scaling", "auto", AUTO_SCALING))
@@ -207,6 +224,8 @@ class PolicyDescription:
     compaction_max_lag: timedelta = field(default=timedelta(0), metadata=_time("keeping", "compaction_max_lag_us"))
     compaction_ratio: float = field(default=0.5, metadata=_ratio("keeping", "compaction_ratio"))
     tombstone_retention: timedelta = field(default=timedelta(1), metadata=_time("keeping", "tombstone_retention_us"))
+    geo: str = field(default="on", metadata=_choice("geo", "replicated", {"on": True, "off": False}))
+    geo_subscriptions: str | None = field(default=None, metadata=_names("geo", "subscriptions"))
 
 
 _SENT: Mapping[str, _Sent] = {one.name: one.metadata["sent"] for one in fields(PolicyDescription) if one.metadata}
@@ -245,6 +264,8 @@ class PolicyCalls(AdminCalls):
             response.keeping.cleanup = metadata_pb2.CLEANUP_DELETE
         if request.HasField("placement") and not response.HasField("placement"):
             raise OrderRefused("the broker runs an older version, which cannot set replicas or racks: upgrade it")
+        if request.HasField("geo") and not response.HasField("geo"):
+            raise OrderRefused("the broker runs an older version, which has no geo-replication: upgrade it")
         if not response.HasField("tiering"):
             if request.HasField("tiering"):
                 raise OrderRefused("the broker runs an older version, which has no tiered storage: upgrade it")
@@ -253,7 +274,12 @@ class PolicyCalls(AdminCalls):
 
 
 def _description(response: admin_pb2.ConfigurePolicyResponse) -> PolicyDescription:
+    def value(sent: _Sent) -> Any:
+        part = getattr(response, sent.part)
+        is_unset = sent.is_optional and not part.HasField(sent.wire_name)
+        return None if is_unset else sent.decode(getattr(part, sent.wire_name))
+
     return PolicyDescription(
-        **{name: sent.decode(getattr(getattr(response, sent.part), sent.wire_name)) for name, sent in _SENT.items()},
+        **{name: value(sent) for name, sent in _SENT.items()},
         sources={name: response.sources.get(name, "default") for name in _SENT},
     )
