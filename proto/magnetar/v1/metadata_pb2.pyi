@@ -110,6 +110,14 @@ class TopicPurpose(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
     TOPIC_PURPOSE_DEAD_LETTERS: _ClassVar[TopicPurpose]
     TOPIC_PURPOSE_SCHEDULE: _ClassVar[TopicPurpose]
 
+class ReplicationState(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
+    __slots__ = ()
+    REPLICATION_STATE_UNSPECIFIED: _ClassVar[ReplicationState]
+    REPLICATION_STATE_ADDING: _ClassVar[ReplicationState]
+    REPLICATION_STATE_COPIED: _ClassVar[ReplicationState]
+    REPLICATION_STATE_REMOVING: _ClassVar[ReplicationState]
+    REPLICATION_STATE_CONFLICT: _ClassVar[ReplicationState]
+
 class BookieState(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
     __slots__ = ()
     BOOKIE_STATE_UNSPECIFIED: _ClassVar[BookieState]
@@ -174,6 +182,11 @@ LINK_STATE_LEAVING: LinkState
 TOPIC_PURPOSE_UNSPECIFIED: TopicPurpose
 TOPIC_PURPOSE_DEAD_LETTERS: TopicPurpose
 TOPIC_PURPOSE_SCHEDULE: TopicPurpose
+REPLICATION_STATE_UNSPECIFIED: ReplicationState
+REPLICATION_STATE_ADDING: ReplicationState
+REPLICATION_STATE_COPIED: ReplicationState
+REPLICATION_STATE_REMOVING: ReplicationState
+REPLICATION_STATE_CONFLICT: ReplicationState
 BOOKIE_STATE_UNSPECIFIED: BookieState
 BOOKIE_STATE_WRITABLE: BookieState
 BOOKIE_STATE_READ_ONLY: BookieState
@@ -716,7 +729,7 @@ class TopicRecord(_message.Message):
     def __init__(self, topic: _Optional[str] = ..., layout_epoch: _Optional[int] = ..., shards: _Optional[_Iterable[_Union[LayoutShard, _Mapping]]] = ..., created_us: _Optional[int] = ..., deleting: bool = ..., scaling: _Optional[_Union[Scaling, _Mapping]] = ..., cuts: _Optional[_Iterable[_Union[Cut, _Mapping]]] = ..., by_use: bool = ..., policy: _Optional[_Union[ScalingPolicy, _Mapping]] = ..., keeping: _Optional[_Union[KeepingPolicy, _Mapping]] = ..., purpose: _Optional[_Union[TopicPurpose, str]] = ..., source: _Optional[str] = ..., partitions: _Optional[int] = ..., kafka_settings: _Optional[_Mapping[str, str]] = ..., exact_retention: bool = ..., tiering: _Optional[_Union[TieringPolicy, _Mapping]] = ..., placement: _Optional[_Union[PlacementPolicy, _Mapping]] = ..., restoring: _Optional[str] = ..., geo: _Optional[_Union[GeoPolicy, _Mapping]] = ..., link: _Optional[_Union[TopicLink, _Mapping]] = ..., created_by: _Optional[str] = ..., exclusive_epoch: _Optional[int] = ..., exclusive: bool = ...) -> None: ...
 
 class SubscriptionRecord(_message.Message):
-    __slots__ = ("topic", "name", "subscription_id", "type", "start", "created_us", "layout_epoch", "begun_us", "seeks", "seek_marks", "used_us")
+    __slots__ = ("topic", "name", "subscription_id", "type", "start", "created_us", "layout_epoch", "begun_us", "seeks", "seek_marks", "used_us", "geo", "is_local", "exchange_term", "exchange_revision")
     TOPIC_FIELD_NUMBER: _ClassVar[int]
     NAME_FIELD_NUMBER: _ClassVar[int]
     SUBSCRIPTION_ID_FIELD_NUMBER: _ClassVar[int]
@@ -728,6 +741,10 @@ class SubscriptionRecord(_message.Message):
     SEEKS_FIELD_NUMBER: _ClassVar[int]
     SEEK_MARKS_FIELD_NUMBER: _ClassVar[int]
     USED_US_FIELD_NUMBER: _ClassVar[int]
+    GEO_FIELD_NUMBER: _ClassVar[int]
+    IS_LOCAL_FIELD_NUMBER: _ClassVar[int]
+    EXCHANGE_TERM_FIELD_NUMBER: _ClassVar[int]
+    EXCHANGE_REVISION_FIELD_NUMBER: _ClassVar[int]
     topic: str
     name: str
     subscription_id: int
@@ -739,7 +756,42 @@ class SubscriptionRecord(_message.Message):
     seeks: int
     seek_marks: _containers.RepeatedScalarFieldContainer[bytes]
     used_us: int
-    def __init__(self, topic: _Optional[str] = ..., name: _Optional[str] = ..., subscription_id: _Optional[int] = ..., type: _Optional[_Union[SubscriptionType, str]] = ..., start: _Optional[_Union[StartPosition, _Mapping]] = ..., created_us: _Optional[int] = ..., layout_epoch: _Optional[int] = ..., begun_us: _Optional[int] = ..., seeks: _Optional[int] = ..., seek_marks: _Optional[_Iterable[bytes]] = ..., used_us: _Optional[int] = ...) -> None: ...
+    geo: GeoSubscription
+    is_local: bool
+    exchange_term: int
+    exchange_revision: int
+    def __init__(self, topic: _Optional[str] = ..., name: _Optional[str] = ..., subscription_id: _Optional[int] = ..., type: _Optional[_Union[SubscriptionType, str]] = ..., start: _Optional[_Union[StartPosition, _Mapping]] = ..., created_us: _Optional[int] = ..., layout_epoch: _Optional[int] = ..., begun_us: _Optional[int] = ..., seeks: _Optional[int] = ..., seek_marks: _Optional[_Iterable[bytes]] = ..., used_us: _Optional[int] = ..., geo: _Optional[_Union[GeoSubscription, _Mapping]] = ..., is_local: bool = ..., exchange_term: _Optional[int] = ..., exchange_revision: _Optional[int] = ...) -> None: ...
+
+class GeoSubscription(_message.Message):
+    __slots__ = ("replication_id", "state", "term", "is_copy", "is_protected", "marks", "outputs")
+    REPLICATION_ID_FIELD_NUMBER: _ClassVar[int]
+    STATE_FIELD_NUMBER: _ClassVar[int]
+    TERM_FIELD_NUMBER: _ClassVar[int]
+    IS_COPY_FIELD_NUMBER: _ClassVar[int]
+    IS_PROTECTED_FIELD_NUMBER: _ClassVar[int]
+    MARKS_FIELD_NUMBER: _ClassVar[int]
+    OUTPUTS_FIELD_NUMBER: _ClassVar[int]
+    replication_id: int
+    state: ReplicationState
+    term: int
+    is_copy: bool
+    is_protected: bool
+    marks: ShardMarks
+    outputs: _containers.RepeatedScalarFieldContainer[str]
+    def __init__(self, replication_id: _Optional[int] = ..., state: _Optional[_Union[ReplicationState, str]] = ..., term: _Optional[int] = ..., is_copy: bool = ..., is_protected: bool = ..., marks: _Optional[_Union[ShardMarks, _Mapping]] = ..., outputs: _Optional[_Iterable[str]] = ...) -> None: ...
+
+class ShardMarks(_message.Message):
+    __slots__ = ("offsets",)
+    class OffsetsEntry(_message.Message):
+        __slots__ = ("key", "value")
+        KEY_FIELD_NUMBER: _ClassVar[int]
+        VALUE_FIELD_NUMBER: _ClassVar[int]
+        key: int
+        value: int
+        def __init__(self, key: _Optional[int] = ..., value: _Optional[int] = ...) -> None: ...
+    OFFSETS_FIELD_NUMBER: _ClassVar[int]
+    offsets: _containers.ScalarMap[int, int]
+    def __init__(self, offsets: _Optional[_Mapping[int, int]] = ...) -> None: ...
 
 class Drained(_message.Message):
     __slots__ = ("seeks", "except_slots")

@@ -79,6 +79,7 @@ class ManagedLog:
         on_appended: Called once for each confirmed group of batches, in order, after `end_offset` has advanced. The
             batches have their offsets by then.
         on_end: Callbacks that are called each time `end_offset` or `stable_offset` advances.
+        on_cursors_stored: Callbacks that are called each time changes of cursors have become durable.
         on_unsettled: Called when the log has stored a batch or an acknowledgement of a transaction.
         transactions: The unsettled and the aborted messages.
         on_entry: If set, it is called with each confirmed entry, before `on_appended`.
@@ -95,6 +96,7 @@ class ManagedLog:
         self._chain = Chain(shard.record)
         self.on_appended: Callable[[list[PendingBatch]], None] = lambda batches: None
         self.on_end: list[Callable[[], None]] = []
+        self.on_cursors_stored: list[Callable[[], None]] = []
         self.on_unsettled: Callable[[], None] = lambda: None
         self.on_entry: Callable[[StoredEntry], None] | None = None
         self.producer_chunks = taken.replay.producers
@@ -226,6 +228,11 @@ class ManagedLog:
     def start_offset(self) -> int:
         """The first offset that is not trimmed."""
         return self._chain.log_start
+
+    @property
+    def trimmed_to(self) -> int:
+        """Like `start_offset`, but includes a trim whose transaction is in progress."""
+        return max(self.start_offset, self._trimmer.start_offset)
 
     @property
     def kept_from(self) -> int:
@@ -576,6 +583,8 @@ class ManagedLog:
         await shield(future)
 
     def _cursors_stored(self) -> None:
+        for callback in self.on_cursors_stored:
+            callback()
         if self._trimmer.due():
             self._shard.spawn(self._trim_quietly)
 

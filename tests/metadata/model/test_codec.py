@@ -222,6 +222,15 @@ CODECS: dict[str, st.SearchStrategy[Any]] = {
         SubscriptionRecord,
         *(NAME, NAME, U64, st.sampled_from(SubscriptionType), STARTS, I64),
         *(U64, I64, U64, tuples(st.binary(max_size=6)), I64),
+        geo=st.none()
+        | st.builds(
+            records.GeoSubscription,
+            *(ID, st.sampled_from(records.ReplicationState), U64, st.booleans(), st.booleans()),
+            st.none() | st.dictionaries(ID, U64, max_size=3).map(lambda marks: tuple(sorted(marks.items()))),
+            tuples(NAME),
+        ),
+        is_local=st.booleans(),
+        exchange=st.builds(records.Exchange, U64, I64),
     ),
     "drained": st.builds(Drained, U64, st.binary(max_size=9)),
     "producer": st.builds(ProducerRecord, st.binary(min_size=16, max_size=16), U64),
@@ -264,7 +273,7 @@ def test_every_codec_is_in_this_test() -> None:
     parts |= {"TimestampBounds", "Archive", "TieringPolicy", "AtOffsets", "CompactionState", "TombstoneMark"}
     parts |= {"Reshard", "ReshardedShard", "Scaling", "ScalingPolicy", "RetentionPolicy", "PlacementPolicy", "Replicas"}
     parts |= {"CopyOperation", "ShardOperation"}  # of which each Operation is one
-    parts |= {"Exclusivity", "GeoPolicy", "TopicLink"}
+    parts |= {"Exclusivity", "GeoPolicy", "TopicLink", "GeoSubscription", "Exchange"}
     kinds = {name for name, value in vars(records).items() if isinstance(value, type) and is_dataclass(value)} - parts
     assert len(kinds) == len(set(CODECS) - {"page", "moves", "counter", "text"})
 

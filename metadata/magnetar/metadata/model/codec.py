@@ -39,9 +39,11 @@ from magnetar.metadata.model.records import (
     CopyTask,
     Drain,
     Drained,
+    Exchange,
     Exclusivity,
     Fragment,
     GeoPolicy,
+    GeoSubscription,
     Goal,
     LayoutShard,
     LedgerPurpose,
@@ -61,6 +63,7 @@ from magnetar.metadata.model.records import (
     RackMode,
     RepairSettings,
     Replicas,
+    ReplicationState,
     Reshard,
     ReshardedShard,
     ReshardKind,
@@ -801,6 +804,10 @@ def encode_subscription(record: SubscriptionRecord) -> bytes:
         seeks=record.seeks,
         seek_marks=record.seek_marks,
         used_us=record.used_us,
+        geo=None if record.geo is None else _geo_subscription_to_message(record.geo),
+        is_local=record.is_local,
+        exchange_term=record.exchange.term,
+        exchange_revision=record.exchange.revision,
     ).SerializeToString(deterministic=True)
 
 
@@ -819,6 +826,33 @@ def decode_subscription(data: bytes) -> SubscriptionRecord:
         seeks=message.seeks,
         seek_marks=tuple(message.seek_marks),
         used_us=message.used_us,
+        geo=_geo_subscription_from_message(message.geo) if message.HasField("geo") else None,
+        is_local=message.is_local,
+        exchange=Exchange(message.exchange_term, message.exchange_revision),
+    )
+
+
+def _geo_subscription_to_message(geo: GeoSubscription) -> pb.GeoSubscription:
+    return pb.GeoSubscription(
+        replication_id=geo.replication_id,
+        state=cast("pb.ReplicationState", geo.state.value),
+        term=geo.term,
+        is_copy=geo.is_copy,
+        is_protected=geo.is_protected,
+        marks=None if geo.marks is None else pb.ShardMarks(offsets=dict(geo.marks)),
+        outputs=geo.outputs,
+    )
+
+
+def _geo_subscription_from_message(message: pb.GeoSubscription) -> GeoSubscription:
+    return GeoSubscription(
+        replication_id=message.replication_id,
+        state=enum_of(ReplicationState, message.state),
+        term=message.term,
+        is_copy=message.is_copy,
+        is_protected=message.is_protected,
+        marks=tuple(sorted(message.marks.offsets.items())) if message.HasField("marks") else None,
+        outputs=tuple(message.outputs),
     )
 
 

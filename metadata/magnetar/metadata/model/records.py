@@ -710,6 +710,52 @@ class AtTime:
 StartPosition = Anchor | AtOffset | AtOffsets | AtTime
 
 
+class ReplicationState(Enum):
+    """What is known about the peer's copy of a replicated subscription."""
+
+    ADDING = 1
+    """The peer has not confirmed that it has a copy."""
+    COPIED = 2
+    REMOVING = 3
+    """The peer has not confirmed that it has deleted its copy."""
+    CONFLICT = 4
+    """The peer has a local subscription with the same name."""
+
+
+@dataclass(frozen=True, slots=True)
+class GeoSubscription:
+    """The replication of a subscription. `catalog/replicated_subscriptions.py` explains the terms.
+
+    Attributes:
+        replication_id: A random number that both clusters store.
+        term: In a subscription, the last term in which its use was recorded. In a shadow, the term of the deletion.
+        is_copy: Whether the subscription was created as a copy of the peer's subscription.
+        is_protected: Whether the copy has every sent message that the subscription has not acknowledged.
+        marks: The shards and offsets that an unprotected subscription still has to pass, or None if they are not known.
+        outputs: The dead letter topics that the subscription's consumers use.
+    """
+
+    replication_id: int
+    state: ReplicationState
+    term: int = 0
+    is_copy: bool = False
+    is_protected: bool = False
+    marks: tuple[tuple[int, int], ...] | None = None
+    outputs: tuple[str, ...] = ()
+
+
+@dataclass(frozen=True, slots=True)
+class Exchange:
+    """The last exchange of a topic's subscriptions with the peer.
+
+    Attributes:
+        revision: At the standby, the primary's metadata revision after it had listed the subscriptions.
+    """
+
+    term: int = 0
+    revision: int = 0
+
+
 @dataclass(frozen=True, slots=True)
 class SubscriptionRecord:
     """The record of a subscription.
@@ -724,6 +770,9 @@ class SubscriptionRecord:
             newest last. They keep a retried request from being applied twice.
         used_us: When the subscription last had a consumer. Recorded at most once a day, while subscription expiry is
             enabled; 0 if not recorded.
+        geo: Set in a replicated subscription and in its shadow.
+        is_local: Whether the subscription is never replicated, whatever the topic's policy says.
+        exchange: Set in the link's subscription.
     """
 
     topic: str
@@ -737,6 +786,9 @@ class SubscriptionRecord:
     seeks: int = 0
     seek_marks: tuple[bytes, ...] = ()
     used_us: int = 0
+    geo: GeoSubscription | None = None
+    is_local: bool = False
+    exchange: Exchange = Exchange()
 
 
 @dataclass(frozen=True, slots=True)
