@@ -19,13 +19,14 @@ from magnetar.ledger.transport.bookie_rpc import AddResult, AddStatus, EntryOutc
 from magnetar.ledger.transport.bookie_wire import (
     FRAME_BYTES_MAX,
     GROUPS_PER_FRAME_MAX,
+    ITEMS_PER_FRAME_MAX,
     UnexpectedResponse,
     frame_of_adds,
     frame_of_lac_queries,
     frame_of_reads,
     read_result_from_message,
 )
-from magnetar.ledger.transport.grpc_bookie import ITEMS_PER_FRAME_MAX, GrpcBookie
+from magnetar.ledger.transport.grpc_bookie import GrpcBookie
 from magnetar.node.authorization import Authorizer, Caller, Resource, Rule
 from magnetar.v1 import bookie_pb2 as pb
 from magnetar.v1 import common_pb2

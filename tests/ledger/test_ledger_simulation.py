@@ -11,11 +11,12 @@ import random
 import sys
 import types
 from collections.abc import Callable
+from dataclasses import replace
 
 import pytest
 
 from magnetar.ledger import recovery, writer
-from magnetar.ledger.writer import Phase
+from magnetar.ledger.writer import Phase, WriterLimits
 from magnetar.metadata.model.records import BookieState, LedgerState
 from testing import ledger_world
 from testing.ledger_world import (
@@ -37,11 +38,11 @@ STEPS_MAX = 90
 class History:
     """One history. Each seed has its own mix of actions and omits some of them, so that rare orders become likely."""
 
-    def __init__(self, seed: int) -> None:
+    def __init__(self, seed: int, limits: WriterLimits = SMALL) -> None:
         self.rng = random.Random(seed)
         quorums, ensemble = self.rng.choice(SHAPES)
         self.world = World(ledger_record(ensemble, quorums), BOOKIES, seed)
-        self.writer = self.world.writer("w", SMALL)
+        self.writer = self.world.writer("w", limits)
         self.recoverers: list[RecovererActor] = []
         self.hung: set[str] = set()
         often: dict[Callable[[], None], float] = {
@@ -156,6 +157,15 @@ def test_nothing_confirmed_is_ever_lost(part: int) -> None:
 def test_a_seed_gives_the_same_history_twice() -> None:
     for seed in range(5):
         assert History(seed).run() == History(seed).run()
+
+
+@pytest.mark.parametrize("seeds", [30, pytest.param(SEEDS, marks=pytest.mark.slow)])
+def test_broadcasts_change_nothing_that_the_writer_does(seeds: int) -> None:
+    for seed in range(seeds):
+        limits = SMALL if seed % 2 else WriterLimits()
+        histories = History(seed, limits), History(seed, replace(limits, broadcast_entries_max=0))
+        with_them, without = [(one.run(), one.writer.core.unreplicated()) for one in histories]
+        assert with_them == without, f"seed {seed}"
 
 
 REACHED = (

@@ -9,6 +9,7 @@ from dataclasses import replace
 import pytest
 
 from magnetar.ledger.effects import (
+    Broadcast,
     Commit,
     Confirmed,
     Lost,
@@ -25,7 +26,7 @@ from magnetar.ledger.transport.bookie_rpc import AddGroup, AddResult, AddStatus
 from magnetar.ledger.writer import CommitOutcome, WriterCore, WriterLimits
 from magnetar.metadata.model.records import VACANT, BookieRegistration, BookieState, Fragment, LedgerRecord, LedgerState
 from magnetar.wire import envelope
-from testing.ledger_world import TOKEN, ledger_record, registration
+from testing.ledger_world import TOKEN, as_sends, ledger_record, registration
 
 OK = AddResult(AddStatus.OK)
 RECORD = ledger_record(("a", "b", "c"))
@@ -43,6 +44,7 @@ class Writer:
 
     def event(self, effects: list[WriterEffect]) -> list[WriterEffect]:
         self.core.check()
+        effects = as_sends(effects)
         for effect in effects:
             if isinstance(effect, Wake):
                 self.wakes.append(effect.at)
@@ -479,3 +481,28 @@ def test_an_entry_that_no_frame_could_carry_is_refused(make: MakeWriter) -> None
     with pytest.raises(ValueError, match="too large"):
         writer.core.add(b"x" * (8 << 20))
     assert writer.core.next_entry == 0
+
+
+def test_a_healthy_ensemble_gets_one_broadcast_until_too_many_entries_await_a_member(make: MakeWriter) -> None:
+    writer = make(broadcast_entries_max=2)
+    writer.start()
+    core = writer.core
+
+    def sent_as() -> list[type]:
+        core.add(b"x")
+        return [type(effect) for effect in core.flush(0.0) if not isinstance(effect, Wake)]
+
+    assert [sent_as(), sent_as(), sent_as()] == [[Broadcast], [Broadcast], [Send] * 3]
+    for sequence in range(1, 10):
+        core.on_response(sequence, OK, 0.0)
+    assert (core.lac, core.is_replicated, sent_as()) == (2, True, [Broadcast])
+
+
+def test_a_repeated_acknowledgement_of_a_broadcast_counts_once(make: MakeWriter) -> None:
+    writer = make()
+    writer.start()
+    writer.add(b"x")
+    assert [writer.event(writer.core.on_response(1, OK, 0.0)) for _ in range(2)] == [[], []]
+    assert [writer.response("b"), writer.core.is_replicated] == [[Confirmed(0)], False]
+    assert writer.core.unreplicated() == [Unreplicated(2, "c", 0, 0)]
+    assert [writer.response("c"), writer.core.is_replicated] == [[], True]

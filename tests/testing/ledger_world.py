@@ -33,6 +33,7 @@ from magnetar.bookie.storage.entry_store import LedgerStatus as StoredState
 from magnetar.ledger.effects import (
     AskEntries,
     AskLac,
+    Broadcast,
     Commit,
     Confirmed,
     Found,
@@ -112,6 +113,17 @@ def ledger_record(
     return LedgerRecord(
         ledger_id, 1, LedgerPurpose.DATA, LedgerState.OPEN, epoch, TOKEN, write_quorum, ack_quorum, fragments
     )
+
+
+def as_sends(effects: Sequence[WriterEffect]) -> list[WriterEffect]:
+    """Replaces each Broadcast with the Send effects that it stands for."""
+    replaced: list[WriterEffect] = []
+    for effect in effects:
+        if isinstance(effect, Broadcast):
+            replaced += [Send(n, bookie, effect.group) for n, bookie in enumerate(effect.bookies, effect.sequence)]
+        else:
+            replaced.append(effect)
+    return replaced
 
 
 def registration(bookie_id: str, **facts: object) -> BookieRegistration:
@@ -347,7 +359,7 @@ class WriterActor(Actor):
 
     def _did(self, effects: Sequence[WriterEffect]) -> None:
         self.core.check()
-        self.perform(effects)
+        self.perform(as_sends(effects))
 
 
 class RecovererActor(Actor):

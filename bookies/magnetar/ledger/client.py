@@ -8,10 +8,12 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from dataclasses import dataclass
+from functools import cached_property
 from random import Random
 
 from prometheus_client import CollectorRegistry
 
+from magnetar.ledger.add_queue import AddQueue
 from magnetar.ledger.ensemble import (
     choose_ensemble,
     could_gain_rack,
@@ -119,6 +121,11 @@ class LedgerClient:
         self._recovery_limits = RecoveryLimits(give_up_s=self.settings.recovery_give_up_s)
         self._read_limits = ReadLimits(hedge_s=self.settings.hedge_s)
         self._slow = SlowBookies()
+
+    @cached_property
+    def _adds(self) -> AddQueue:
+        """The queue of all writers. It is created with the first writer, because it needs a running event loop."""
+        return AddQueue(self._bookies)
 
     def lowest_id(self) -> int:
         """Returns the lowest ledger id that every bookie accepts.
@@ -233,6 +240,7 @@ class LedgerClient:
         return WriterTask(
             record,
             self._bookies,
+            queue=self._adds,
             commit=commit,
             on_confirmed=on_confirmed,
             on_lost=on_lost,

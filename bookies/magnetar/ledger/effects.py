@@ -1,6 +1,6 @@
 """Effects: immutable commands that the ledger state machines return and their tasks execute in order.
 
-- The writer emits Send, Confirmed, Commit, Lost, RollNeeded, Wake and Report.
+- The writer emits Send, Broadcast, Confirmed, Commit, Lost, RollNeeded, Wake and Report.
 - A recovery emits AskLac, AskEntries, Send, Recovered, Undecided, Wake and Report.
 - A read emits AskEntries, Found, NotFound and Wake.
 
@@ -35,6 +35,14 @@ class Send(NamedTuple):
 
     sequence: int
     bookie: str
+    group: AddGroup
+
+
+class Broadcast(NamedTuple):
+    """Stands for one Send to each of the bookies, with consecutive sequence numbers that start at `sequence`."""
+
+    sequence: int
+    bookies: tuple[str, ...]
     group: AddGroup
 
 
@@ -147,6 +155,6 @@ class Report:
     detail: str
 
 
-WriterEffect = Send | Confirmed | Commit | Lost | RollNeeded | Wake | Report
+WriterEffect = Send | Broadcast | Confirmed | Commit | Lost | RollNeeded | Wake | Report
 RecoveryEffect = AskLac | AskEntries | Send | Recovered | Undecided | Wake | Report
 ReadEffect = AskEntries | Found | NotFound | Wake

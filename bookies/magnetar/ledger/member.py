@@ -86,6 +86,21 @@ class Chunk:
         self.group = group
 
 
+class BroadcastChunk(Chunk):
+    """A chunk that was sent to all members at once. It stands for one Outstanding per member that has not responded.
+
+    Attributes:
+        sequence: The sequence number of the first replica's response. Those of the other replicas follow.
+        awaited: The bit mask of the replicas that have not responded.
+    """
+
+    __slots__ = ("awaited", "sequence", "since")
+
+    sequence: int
+    since: float
+    awaited: int
+
+
 class Outstanding:
     """A chunk that a member has not stored yet.
 

@@ -20,6 +20,10 @@ Events are method calls, and each call returns the effects that it caused, in or
 6. A FENCED or STALE_EPOCH response, or a failed compare-and-set of an ensemble change, stops the writer immediately.
    Unconfirmed entries may or may not survive.
 
+While all members are LIVE and store every entry, a few small chunks are tracked once per ledger instead of once per
+member (a *broadcast*), which is much cheaper for a broker with many ledgers. This changes only the bookkeeping. Before
+the writer handles anything but an acknowledgement, `_track_per_member` converts the broadcasts to the general form.
+
 Pure: this module does no I/O.
 """
 
@@ -32,7 +36,18 @@ from enum import Enum
 from itertools import pairwise
 from math import inf
 
-from magnetar.ledger.effects import Commit, Confirmed, Lost, Report, ReportKind, RollNeeded, Send, Wake, WriterEffect
+from magnetar.ledger.effects import (
+    Broadcast,
+    Commit,
+    Confirmed,
+    Lost,
+    Report,
+    ReportKind,
+    RollNeeded,
+    Send,
+    Wake,
+    WriterEffect,
+)
 from magnetar.ledger.ensemble import Randomness, choose_replacements, racks_of
 from magnetar.ledger.errors import LedgerBusy, LostReason, WriterClosed
 from magnetar.ledger.fragments import FRAGMENTS_MAX, Unreplicated, appends_fragment, closed, with_ensemble
@@ -42,6 +57,7 @@ from magnetar.ledger.member import (
     PROBING,
     RESENDING,
     SENDING,
+    BroadcastChunk,
     Chunk,
     Member,
     MemberState,
@@ -82,6 +98,7 @@ class WriterLimits:
         resend_first_s: The delay before the first resend. It doubles up to `resend_last_s`.
         probe_first_s: The delay before the first probe of a failed member. It doubles up to `probe_last_s`.
         avoid_s: How long a failed bookie is not used as a spare, unless it registers again.
+        broadcast_entries_max: The maximum number of entries in a ledger's broadcasts.
     """
 
     add_timeout_s: float = 5.0
@@ -96,6 +113,7 @@ class WriterLimits:
     probe_first_s: float = 0.1
     probe_last_s: float = 2.0
     avoid_s: float = 30.0
+    broadcast_entries_max: int = 8
 
 
 class CommitOutcome(Enum):
@@ -144,6 +162,8 @@ class WriterCore:
         _pending: The unconfirmed entries, in order. `_queued` holds the newest of them, which have not been sent yet.
         _retained: The entries confirmed since the in-flight ensemble change began. The new members still need them.
         _counted: The replicas whose acknowledgements count, which excludes replicas that an in-flight change replaces.
+        _sends: The chunks that await a member's response, by sequence number.
+        _broadcasts: Further such chunks, oldest first. All of them are newer than those in `_sends`.
         _history: The members of each fragment, used at the end to determine which entries each member lacks.
     """
 
@@ -185,6 +205,11 @@ class WriterCore:
         self._changes_held = False
         self._counted = self._all = (1 << self.quorum.ensemble_size) - 1
         self._sends: dict[int, Outstanding] = {}
+        self._broadcasts: list[BroadcastChunk] = []
+        # Broadcasts stay within the lag limits, so that they alone cannot make a member fail.
+        entries_max = min(self.limits.broadcast_entries_max, self.limits.lag_entries_max)
+        self._broadcast_entries_max = 0 if recovery or self.quorum.striped else entries_max
+        self._broadcast_bytes_max = min(self.limits.group_bytes_max, self.limits.lag_bytes_max)
         self._sequence = 0
         self._avoid: dict[str, float] = {}
         self._review = True
@@ -209,7 +234,7 @@ class WriterCore:
     @property
     def is_replicated(self) -> bool:
         """Whether no member has outstanding entries."""
-        return not any(member.outstanding for member in self._members)
+        return not self._broadcasts and not any(member.outstanding for member in self._members)
 
     @property
     def certain_members(self) -> int:
@@ -297,7 +322,8 @@ class WriterCore:
     def flush(self, now: float) -> list[WriterEffect]:
         """Sends the entries added since the last flush."""
         queued, self._queued = self._queued, []
-        if self.phase in _WRITING:
+        if queued and self.phase in _WRITING and not self._broadcast(queued, now):
+            self._track_per_member()
             for chunk in self._chunks(queued):
                 for member in self._members:
                     self._offer(member, chunk, now)
@@ -305,10 +331,14 @@ class WriterCore:
 
     def on_response(self, sequence: int, result: AddResult, now: float) -> list[WriterEffect]:
         """Handles a bookie's response, or its failure to respond. A response that is no longer expected is ignored."""
+        status = result.status
+        if self._broadcasts:
+            if status is _OK and not self._sends:
+                return self._broadcast_stored(sequence)
+            self._track_per_member()
         sent = self._sends.get(sequence)
         if sent is None:
             return []
-        status = result.status
         if status is _OK:
             self._stored(sent, now)
             return self._end(now) if self._review else self._take()
@@ -364,6 +394,7 @@ class WriterCore:
         """Handles the timer that a Wake effect requested."""
         self._wake_at = inf
         if self.phase in _WRITING:
+            self._track_per_member()
             for member in self._members:
                 self._check_time(member, now)
             self._review = True
@@ -404,6 +435,61 @@ class WriterCore:
             )
         self._stop(Phase.CLOSED)
         return closed(self.record, self.lac, self.length)
+
+    # Broadcasts.
+
+    def _broadcast(self, entries: list[PendingEntry], now: float) -> bool:
+        """Sends the entries to all members as one broadcast if that is allowed, and returns whether it did."""
+        broadcasts, first, last = self._broadcasts, entries[0].entry_id, self.next_entry - 1
+        if last - (broadcasts[0].first if broadcasts else first) >= self._broadcast_entries_max:
+            return False
+        for member in self._members:
+            if member.state is not LIVE:
+                return False
+        data = tuple([entry.data for entry in entries])
+        size = sum(map(len, data))
+        if size + (sum([one.size for one in broadcasts]) if broadcasts else 0) > self._broadcast_bytes_max:
+            return False
+        record = self.record
+        group = AddGroup(record.ledger_id, record.epoch, record.token, data, False, self._reserve)
+        chunk = BroadcastChunk(first, last, entries, size, group)
+        chunk.sequence, chunk.since, chunk.awaited = self._sequence + 1, now, self._all
+        self._sequence += len(self._members)
+        broadcasts.append(chunk)
+        self._out.append(Broadcast(chunk.sequence, record.fragments[-1].bookies, group))
+        if now + self.limits.add_timeout_s < self._wake_at:
+            self._wake(now + self.limits.add_timeout_s)
+        return True
+
+    def _broadcast_stored(self, sequence: int) -> list[WriterEffect]:
+        """Counts an acknowledgement while all chunks that await a response are broadcasts."""
+        for chunk in self._broadcasts:
+            replica = sequence - chunk.sequence
+            if replica >= 0 and chunk.awaited >> replica & 1:
+                break
+        else:
+            return []
+        bit, member = 1 << replica, self._members[replica]
+        chunk.awaited ^= bit
+        if not chunk.awaited:
+            self._broadcasts.remove(chunk)
+        member.stored.add(chunk.first, chunk.last)
+        member.resends = 0
+        for entry in chunk.entries:
+            entry.acks |= bit
+        if chunk.last > self.lac and self._advance():
+            return self._take()
+        return []
+
+    def _track_per_member(self) -> None:
+        """Replaces each broadcast with an Outstanding for every member that has not responded to it."""
+        for chunk in self._broadcasts:
+            for member in self._members:
+                if chunk.awaited & member.bit:
+                    sequence = chunk.sequence + member.replica
+                    self._sends[sequence] = sent = Outstanding(sequence, member, chunk, chunk.since, False)
+                    member.add_outstanding(sent)
+        self._broadcasts.clear()
 
     # Sending.
 
@@ -512,8 +598,8 @@ class WriterCore:
         member.resends = 0
         if member.state is PROBING:
             self._restore(member, now)
-        if chunk.last > self.lac:
-            self._advance(now)
+        if chunk.last > self.lac and self._advance():
+            self._check_lag(now)
 
     def _restore(self, member: Member, now: float) -> None:
         member.become(LIVE)
@@ -528,8 +614,8 @@ class WriterCore:
         del self._sends[sent.sequence]
         sent.member.remove_outstanding(sent)
 
-    def _advance(self, now: float) -> None:
-        """Confirms, in order, the entries that Qa counted members stored."""
+    def _advance(self) -> bool:
+        """Confirms, in order, the entries that Qa counted members stored. Returns whether it confirmed any."""
         pending, counted, needed = self._pending, self._counted, self.quorum.ack_quorum
         lac = self.lac
         while pending and (pending[0].acks & counted).bit_count() >= needed:
@@ -538,10 +624,11 @@ class WriterCore:
             self.in_flight_bytes -= len(entry.data)
             if self._change is not None:
                 self._retain(entry)
-        if lac != self.lac:
-            self.lac = lac
-            self._out.append(Confirmed(lac))
-            self._check_lag(now)
+        if lac == self.lac:
+            return False
+        self.lac = lac
+        self._out.append(Confirmed(lac))
+        return True
 
     def _retain(self, entry: PendingEntry) -> None:
         self._retained.append(entry)
@@ -700,6 +787,7 @@ class WriterCore:
         self._queued.clear()
         self._retained.clear()
         self._sends.clear()
+        self._broadcasts.clear()
         for member in self._members:
             member.outstanding.clear()
             member.outstanding_bytes = member.outstanding_entries = 0
@@ -715,6 +803,7 @@ class WriterCore:
         """Replaces and probes members and sets the next timer, if needed. Called at the end of every event."""
         if self._review and self.phase in _WRITING:
             self._review = False
+            self._track_per_member()
             self._change_if_needed(now)
             for member in self._members:
                 if member.state is MemberState.FAILED:
@@ -745,6 +834,7 @@ class WriterCore:
         ]
         lines += [f"  from {f.first_entry}: {' '.join(b or '-' for b in f.bookies)}" for f in self.record.fragments]
         lines += [f"  member {member.describe()}" for member in self._members]
+        lines += [f"  broadcast {one.first}-{one.last} awaited={one.awaited:b}" for one in self._broadcasts]
         if self._change is not None:
             change = " ".join(f"{replica}->{bookie}" for replica, bookie in self._change.spares.items())
             lines.append(f"  change in flight from {self._change.first_entry}: {change} retained={len(self._retained)}")
@@ -757,6 +847,7 @@ class WriterCore:
         if self.phase not in _WRITING:
             assert not self._pending
             assert not self._sends
+            assert not self._broadcasts
             assert self._change is None
             return
         assert [entry.entry_id for entry in self._pending] == list(range(self.lac + 1, self.next_entry))
@@ -777,8 +868,12 @@ class WriterCore:
         names = [member.bookie for member in self._members if member.bookie != VACANT]
         assert len(names) == len(set(names)), "a bookie fills two replica slots"
         assert tuple(member.bookie for member in self._members) == self.record.fragments[-1].bookies
+        for chunk in self._broadcasts:
+            assert 0 < chunk.awaited <= self._all
+            assert chunk.sequence > max(self._sends, default=0)
         for replica, member in enumerate(self._members):
             assert member.replica == replica
+            assert member.state is LIVE or not self._broadcasts
             assert (member.bookie == VACANT) <= (member.state in (MemberState.VACANT, LEAVING))
             assert not member.outstanding or member.state in SENDING or member.state is LEAVING
             assert member.state is not PROBING or len(member.outstanding) <= 1

@@ -5,15 +5,15 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable, Sequence
 from enum import Enum
-from functools import partial
 
-from magnetar.ledger.driver import NO_ADD_RESPONSE, NO_LAC_RESPONSE, Alarm, log, log_report, response_of
-from magnetar.ledger.effects import Commit, Confirmed, Lost, Report, RollNeeded, Send, Wake, WriterEffect
+from magnetar.ledger.add_queue import AddQueue
+from magnetar.ledger.driver import NO_LAC_RESPONSE, Alarm, log, log_report, response_of
+from magnetar.ledger.effects import Broadcast, Commit, Confirmed, Lost, Report, RollNeeded, Send, Wake, WriterEffect
 from magnetar.ledger.ensemble import Randomness
 from magnetar.ledger.errors import LedgerLost, LostReason, WriterClosed
 from magnetar.ledger.fragments import Unreplicated
 from magnetar.ledger.metrics import LedgerMetrics
-from magnetar.ledger.transport.bookie_rpc import AddResult, Bookies, EntryOutcome, LacQuery, LacResult, PendingResult
+from magnetar.ledger.transport.bookie_rpc import AddResult, Bookies, EntryOutcome, LacQuery, LacResult
 from magnetar.ledger.writer import CommitOutcome, Phase, WriterCore, WriterLimits
 from magnetar.metadata.model.records import VACANT, LedgerRecord
 
@@ -44,6 +44,7 @@ class WriterTask:
         record: LedgerRecord,
         bookies: Bookies,
         *,
+        queue: AddQueue,
         commit: CommitChange,
         on_confirmed: Callable[[int], None],
         on_lost: Callable[[LedgerLost], None],
@@ -55,6 +56,7 @@ class WriterTask:
         self._loop = asyncio.get_running_loop()
         self._core = WriterCore(record, bookies.registered(), rng, limits)
         self._bookies = bookies
+        self._queue = queue
         self._commit_change = commit
         self._on_confirmed = on_confirmed
         self._on_lost = on_lost
@@ -144,7 +146,7 @@ class WriterTask:
             raise
         if not self._flush_due:
             self._flush_due = True
-            self._loop.call_soon(self._flush)
+            self._queue.before_sending(self._flush)
         return entry_id
 
     async def confirmed(self) -> None:
@@ -252,9 +254,9 @@ class WriterTask:
 
     # Events.
 
-    def _flush(self) -> None:
+    def _flush(self, now: float) -> None:
         self._flush_due = False
-        self._drive(self._core.flush(self._loop.time()))
+        self._drive(self._core.flush(now))
 
     def _tick(self) -> None:
         self._drive(self._core.tick(self._loop.time()))
@@ -262,8 +264,8 @@ class WriterTask:
     def _bookies_changed(self) -> None:
         self._drive(self._core.bookies_changed(self._bookies.registered(), self._loop.time()))
 
-    def _on_response(self, sequence: int, response: PendingResult[AddResult]) -> None:
-        effects = self._core.on_response(sequence, response_of(response, NO_ADD_RESPONSE), self._loop.time())
+    def _on_response(self, sequence: int, result: AddResult, now: float) -> None:
+        effects = self._core.on_response(sequence, result, now)
         if effects or self._waiters:
             self._drive(effects)
 
@@ -280,11 +282,12 @@ class WriterTask:
 
     def _drive(self, effects: Sequence[WriterEffect]) -> None:
         for effect in effects:
-            if type(effect) is Send:
-                response = self._bookies.rpc(effect.bookie).add(effect.group)
-                response.add_done_callback(partial(self._listener, effect.sequence))
-            elif type(effect) is Confirmed:
+            if type(effect) is Confirmed:
                 self._confirm(effect.last_entry)
+            elif type(effect) is Broadcast:
+                self._queue.add(effect.bookies, effect.group, self._listener, effect.sequence)
+            elif type(effect) is Send:
+                self._queue.add((effect.bookie,), effect.group, self._listener, effect.sequence)
             else:
                 self._drive_other(effect)
         if self._waiters:

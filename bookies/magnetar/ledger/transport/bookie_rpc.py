@@ -10,6 +10,7 @@ Entries are sent as envelopes. An envelope is an entry with its header and check
 
 from __future__ import annotations
 
+from abc import ABC, abstractmethod
 from collections.abc import Callable, Generator, Sequence
 from dataclasses import dataclass
 from enum import Enum
@@ -170,6 +171,19 @@ class BookieRpc(Protocol):
     def read(self, group: ReadGroup) -> asyncio.Future[ReadResult]: ...
 
     def read_lac(self, query: LacQuery) -> asyncio.Future[LacResult]: ...
+
+
+class BatchingBookieRpc(ABC):
+    """The base class of the connections for which one call with many adds is cheaper than many calls."""
+
+    @abstractmethod
+    def add_all(self, groups: Sequence[AddGroup], frame_bytes: int) -> PendingResult[Sequence[AddResult]]:
+        """Like `BookieRpc.add` for each of the groups. The results are in the same order.
+
+        Args:
+            groups: One group, or as many as fit in a frame.
+            frame_bytes: The total size of the groups, according to `bookie_wire.frame_bytes_of`.
+        """
 
 
 class Bookies(Protocol):

@@ -34,6 +34,8 @@ GROUPS_PER_FRAME_MAX = 1024
 
 Without this limit, a frame could list millions of empty groups, each of which would use memory.
 """
+ITEMS_PER_FRAME_MAX = 128
+"""A client ends a frame once it has this many items, so that the bookie can work while the client encodes the rest."""
 ITEM_OVERHEAD_BYTES = 64
 """An upper bound for the size of an item in a frame, not counting its envelopes."""
 _ITEMS_FIELD = 2
@@ -56,6 +58,14 @@ class UnexpectedResponse(ValueError):
 def frame_of_items(items: Sequence[Pieces]) -> bytes:
     """Returns a request or response frame containing the items, which were encoded by functions of this module."""
     return b"".join([piece for item in items for piece in message_field(_ITEMS_FIELD, item)])
+
+
+def frame_bytes_of(group: AddGroup) -> int:
+    """Returns an upper bound for the size of the group in a frame."""
+    size_bytes = ITEM_OVERHEAD_BYTES
+    for entry in group.entries:
+        size_bytes += len(entry) + ITEM_OVERHEAD_BYTES
+    return size_bytes
 
 
 def frame_of_adds(first_request: int, groups: Sequence[AddGroup]) -> bytes:

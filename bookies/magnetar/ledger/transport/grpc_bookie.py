@@ -25,6 +25,7 @@ from magnetar.ledger.transport.bookie_rpc import (
     AddGroup,
     AddResult,
     AddStatus,
+    BatchingBookieRpc,
     EntryOutcome,
     EntryReply,
     LacQuery,
@@ -36,9 +37,11 @@ from magnetar.ledger.transport.bookie_rpc import (
 from magnetar.ledger.transport.bookie_wire import (
     FRAME_BYTES_MAX,
     ITEM_OVERHEAD_BYTES,
+    ITEMS_PER_FRAME_MAX,
     PROTOCOL_MAX,
     PROTOCOL_MIN,
     add_results_from_frame,
+    frame_bytes_of,
     frame_of_adds,
     frame_of_lac_queries,
     frame_of_reads,
@@ -54,8 +57,6 @@ from magnetar.v1 import common_pb2
 CALL_TIMEOUT_S = 5.0
 PAUSE_FIRST_S = 0.05
 PAUSE_MAX_S = 2.0
-ITEMS_PER_FRAME_MAX = 128
-"""Limits the items per frame, so that the bookie can process some small groups while the client encodes the rest."""
 SMALL_FRAMES_MAX = 2
 """The maximum number of small frames of adds in flight: one that the bookie is storing, and the next. Adds that arrive
 in the meantime are batched into one frame.
@@ -76,39 +77,44 @@ class StreamLost(Exception):
     """The stream was closed or cannot be opened. The message gives the reason."""
 
 
-class _Call(EagerFuture[ResultT], Generic[ItemT, ResultT]):
-    """A call that is queued or in flight. It doubles as the future for its response, which saves an allocation.
+class _Call(EagerFuture[Sequence[ResultT]], Generic[ItemT, ResultT]):
+    """A call that is queued or in flight. It doubles as the future for its results, which saves an allocation.
 
     Attributes:
-        frame_bytes: The size of the call's item in a frame.
-        held_bytes: The memory accounted for the item and its response.
+        items: The items, which are sent in one frame. Each has its own request id and gets its own result.
+        frame_bytes: The size of the items in a frame.
+        held_bytes: The memory accounted for the items and their responses.
     """
 
-    __slots__ = ("frame_bytes", "held_bytes", "item", "since")
+    __slots__ = ("frame_bytes", "held_bytes", "items", "since")
 
-    def __init__(self, loop: asyncio.AbstractEventLoop, item: ItemT, frame_bytes: int, held_bytes: int) -> None:
+    def __init__(
+        self, loop: asyncio.AbstractEventLoop, items: Sequence[ItemT], frame_bytes: int, held_bytes: int
+    ) -> None:
         self._loop, self._listener, self._result = loop, None, None  # Inlines EagerFuture.__init__.
-        self.item = item
+        self.items = items
         self.frame_bytes = frame_bytes
         self.held_bytes = held_bytes
         self.since = 0.0
 
 
 class _AwaitedCall(_Call[ItemT, ResultT]):
-    """A call whose caller awaits a future, and may stop waiting."""
+    """A call with one item whose caller awaits a future, and may stop waiting."""
 
     __slots__ = ("future",)
 
-    def __init__(self, loop: asyncio.AbstractEventLoop, item: ItemT, held_bytes: int) -> None:
-        super().__init__(loop, item, ITEM_OVERHEAD_BYTES, held_bytes)
+    def __init__(
+        self, loop: asyncio.AbstractEventLoop, item: ItemT, held_bytes: int, frame_bytes: int = ITEM_OVERHEAD_BYTES
+    ) -> None:
+        super().__init__(loop, (item,), frame_bytes, held_bytes)
         self.future: asyncio.Future[ResultT] = loop.create_future()
 
     def done(self) -> bool:
         return self.future.done()
 
-    def set_result(self, result: ResultT) -> None:
+    def set_result(self, result: Sequence[ResultT]) -> None:
         if not self.future.done():
-            self.future.set_result(result)
+            self.future.set_result(result[0])
 
 
 @dataclass(frozen=True, slots=True)
@@ -172,7 +178,7 @@ _LACS: _Kind[LacQuery, LacResult] = _Kind(
 )
 
 
-class GrpcBookie:
+class GrpcBookie(BatchingBookieRpc):
     """Implements `bookie_rpc.BookieRpc` over gRPC. It connects on the first call.
 
     It must be created and closed on a running event loop.
@@ -201,11 +207,14 @@ class GrpcBookie:
     def bookie_id(self) -> str:
         return self._bookie_id
 
-    def add(self, group: AddGroup) -> PendingResult[AddResult]:
-        size_bytes = ITEM_OVERHEAD_BYTES
-        for entry in group.entries:
-            size_bytes += len(entry) + ITEM_OVERHEAD_BYTES
-        call: _Call[AddGroup, AddResult] = _Call(self._loop, group, size_bytes, size_bytes)
+    def add(self, group: AddGroup) -> asyncio.Future[AddResult]:
+        frame_bytes = frame_bytes_of(group)
+        call: _AwaitedCall[AddGroup, AddResult] = _AwaitedCall(self._loop, group, frame_bytes, frame_bytes)
+        self._adds.submit(call)
+        return call.future
+
+    def add_all(self, groups: Sequence[AddGroup], frame_bytes: int) -> PendingResult[Sequence[AddResult]]:
+        call: _Call[AddGroup, AddResult] = _Call(self._loop, groups, frame_bytes, frame_bytes)
         self._adds.submit(call)
         return call
 
@@ -248,8 +257,10 @@ class _Pipe(Generic[ItemT, ResultT]):
         self._held_bytes_max = held_bytes_max
         self._queue: deque[_Call[ItemT, ResultT]] = deque()
         self._sent: dict[int, _Call[ItemT, ResultT]] = {}
+        """The calls in flight, by the request id of their first item."""
         self._small_frames: deque[int] = deque()
-        """The last request id of each small frame that may still be in flight."""
+        """The request id of the last call of each small frame that may still be in flight."""
+        self._omitted = kind.lost("the bookie's response left out this request")
         self._call_completed = Wakeup()
         self._held_bytes = 0
         self._next_request = 1
@@ -262,11 +273,11 @@ class _Pipe(Generic[ItemT, ResultT]):
     def submit(self, call: _Call[ItemT, ResultT]) -> None:
         """Queues the call. It completes with the bookie's response, or without one on a timeout or a lost stream."""
         if self._closed:
-            call.set_result(self._kind.lost("the connection is closed"))
+            call.set_result([self._kind.lost("the connection is closed")] * len(call.items))
             return
         held_bytes = self._held_bytes + call.held_bytes
         if self._held_bytes > 0 and held_bytes > self._held_bytes_max:
-            call.set_result(self._kind.refused("too many requests are queued for this bookie"))
+            call.set_result([self._kind.refused("too many requests are queued for this bookie")] * len(call.items))
             return
         if not self._queue:
             self._work.notify()
@@ -293,7 +304,7 @@ class _Pipe(Generic[ItemT, ResultT]):
     def _lose(self, waiting: Iterable[_Call[ItemT, ResultT]], reason: str) -> None:
         for one in waiting:
             self._held_bytes -= one.held_bytes
-            one.set_result(self._kind.lost(reason))
+            one.set_result([self._kind.lost(reason)] * len(one.items))
 
     def _end_late(self) -> None:
         """Completes the calls that have exceeded the timeout, without a response."""
@@ -378,7 +389,7 @@ class _Pipe(Generic[ItemT, ResultT]):
         """Encodes as many queued calls as fit in a frame, skipping calls whose callers have stopped waiting."""
         items: list[ItemT] = []
         size_bytes = 0
-        first_request = self._next_request
+        first_request = last_call = self._next_request
         while self._queue and len(items) < ITEMS_PER_FRAME_MAX:
             one = self._queue[0]
             size_with_it = size_bytes + one.frame_bytes
@@ -389,24 +400,25 @@ class _Pipe(Generic[ItemT, ResultT]):
                 self._held_bytes -= one.held_bytes
                 continue
             size_bytes = size_with_it
-            items.append(one.item)
-            self._sent[self._next_request] = one
-            self._next_request += 1
+            items += one.items
+            last_call = self._next_request
+            self._sent[last_call] = one
+            self._next_request += len(one.items)
         if not items:
             return None
         if len(items) < ITEMS_PER_FRAME_MAX and size_bytes < SMALL_FRAME_BYTES:
-            self._small_frames.append(self._next_request - 1)
+            self._small_frames.append(last_call)
         return self._kind.encode(first_request, items)
 
     async def _receive(self, stream: Any) -> None:
-        sent = self._sent
+        """Completes each call when its first item gets a result. A bookie responds to all adds of a frame at once."""
+        sent, omitted = self._sent, self._omitted
         while True:
-            frame = self._parse(await stream.read())
-            for request_id, result in self._kind.results(frame):
-                one = sent.pop(request_id, None)
-                if one is not None:
-                    self._held_bytes -= one.held_bytes
-                    one.set_result(result)
+            results = dict(self._kind.results(self._parse(await stream.read())))
+            for first in sorted(sent.keys() & results.keys()):
+                one = sent.pop(first)
+                self._held_bytes -= one.held_bytes
+                one.set_result([results.get(request, omitted) for request in range(first, first + len(one.items))])
             self._call_completed.notify()
 
     def _parse(self, data: Any) -> Any:

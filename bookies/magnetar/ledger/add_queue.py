@@ -1,0 +1,107 @@
+"""The queue through which all ledger writers of a process send their adds.
+
+The adds that writers queue for a bookie during one iteration of the event loop are sent as one call. A broker with many
+ledgers therefore needs one future per bookie instead of one per add. The queue does not change what a writer observes:
+
+1. A bookie receives the adds in the order in which they were queued.
+2. Each add gets its own result, so one fenced or rejected ledger does not affect the others in its call.
+3. Bookies are independent of each other. The queue holds nothing back and never waits for a response. The limits on the
+   bytes in flight are those of the writers and of the connection to each bookie.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Sequence
+from functools import partial
+
+from magnetar.ledger.driver import NO_ADD_RESPONSE, log, response_of
+from magnetar.ledger.transport.bookie_rpc import AddGroup, AddResult, BatchingBookieRpc, Bookies, PendingResult
+from magnetar.ledger.transport.bookie_wire import FRAME_BYTES_MAX, ITEMS_PER_FRAME_MAX, frame_bytes_of
+
+Listener = Callable[[int, AddResult, float], None]
+"""Receives the sequence number of an add, its result and the event loop time."""
+
+
+class _Batch:
+    """The adds of one call. The three lists have one item per add."""
+
+    __slots__ = ("bookie", "frame_bytes", "groups", "listeners", "sequences")
+
+    def __init__(self, bookie: str) -> None:
+        self.bookie = bookie
+        self.frame_bytes = 0
+        self.groups: list[AddGroup] = []
+        self.listeners: list[Listener] = []
+        self.sequences: list[int] = []
+
+
+class AddQueue:
+    """Collects adds by bookie. It must be created and used on one running event loop."""
+
+    def __init__(self, bookies: Bookies) -> None:
+        self._loop = asyncio.get_running_loop()
+        self._bookies = bookies
+        self._flushes: list[Callable[[float], None]] = []
+        self._batches: list[_Batch] = []
+        self._newest: dict[str, _Batch] = {}
+        """The batch to which each bookie's next add is appended."""
+        self._is_due = False
+
+    def before_sending(self, flush: Callable[[float], None]) -> None:
+        """Calls `flush` with the event loop time before the queue next sends, so that it can still queue adds."""
+        self._flushes.append(flush)
+        if not self._is_due:
+            self._schedule()
+
+    def add(self, bookies: Sequence[str], group: AddGroup, listener: Listener, sequence: int) -> None:
+        """Queues the group for each of the bookies. Their results have consecutive numbers, starting at `sequence`."""
+        frame_bytes = frame_bytes_of(group)
+        for bookie in bookies:
+            batch = self._newest.get(bookie)
+            if (
+                batch is None
+                or batch.frame_bytes + frame_bytes > FRAME_BYTES_MAX
+                or len(batch.groups) == ITEMS_PER_FRAME_MAX
+            ):
+                batch = self._newest[bookie] = _Batch(bookie)
+                self._batches.append(batch)
+            batch.frame_bytes += frame_bytes
+            batch.groups.append(group)
+            batch.listeners.append(listener)
+            batch.sequences.append(sequence)
+            sequence += 1
+        if not self._is_due:
+            self._schedule()
+
+    def _schedule(self) -> None:
+        self._is_due = True
+        self._loop.call_soon(self._send)
+
+    def _send(self) -> None:
+        now = self._loop.time()
+        for flush in self._flushes:  # The loop also reaches the flushes that are appended while it runs.
+            try:
+                flush(now)
+            except Exception:  # A bug in one writer must not stop the other writers.
+                log.exception("flushing a ledger's entries failed")
+        batches, self._batches, self._flushes, self._newest = self._batches, [], [], {}
+        self._is_due = False
+        for batch in batches:
+            rpc = self._bookies.rpc(batch.bookie)
+            if isinstance(rpc, BatchingBookieRpc):
+                rpc.add_all(batch.groups, batch.frame_bytes).add_done_callback(partial(self._on_results, batch))
+                continue
+            for group, listener, sequence in zip(batch.groups, batch.listeners, batch.sequences, strict=True):
+                rpc.add(group).add_done_callback(partial(self._on_result, listener, sequence))
+
+    def _on_results(self, batch: _Batch, results: PendingResult[Sequence[AddResult]]) -> None:
+        now = self._loop.time()
+        for listener, sequence, result in zip(batch.listeners, batch.sequences, results.result(), strict=True):
+            try:
+                listener(sequence, result, now)
+            except Exception:
+                log.exception("handling a bookie's response failed", bookie=batch.bookie)
+
+    def _on_result(self, listener: Listener, sequence: int, result: PendingResult[AddResult]) -> None:
+        listener(sequence, response_of(result, NO_ADD_RESPONSE), self._loop.time())
