@@ -1,7 +1,9 @@
+from magnetar.v1 import cursor_pb2 as _cursor_pb2
+from google.protobuf.internal import containers as _containers
 from google.protobuf.internal import enum_type_wrapper as _enum_type_wrapper
 from google.protobuf import descriptor as _descriptor
 from google.protobuf import message as _message
-from collections.abc import Mapping as _Mapping
+from collections.abc import Iterable as _Iterable, Mapping as _Mapping
 from typing import ClassVar as _ClassVar, Optional as _Optional, Union as _Union
 
 DESCRIPTOR: _descriptor.FileDescriptor
@@ -103,6 +105,62 @@ class GeoSender(_message.Message):
     target_instance: str
     term: int
     def __init__(self, instance: _Optional[str] = ..., target_instance: _Optional[str] = ..., term: _Optional[int] = ...) -> None: ...
+
+class ResolveCopyRequest(_message.Message):
+    __slots__ = ("topic", "sender", "origin", "target_origin")
+    TOPIC_FIELD_NUMBER: _ClassVar[int]
+    SENDER_FIELD_NUMBER: _ClassVar[int]
+    ORIGIN_FIELD_NUMBER: _ClassVar[int]
+    TARGET_ORIGIN_FIELD_NUMBER: _ClassVar[int]
+    topic: str
+    sender: GeoSender
+    origin: bytes
+    target_origin: bytes
+    def __init__(self, topic: _Optional[str] = ..., sender: _Optional[_Union[GeoSender, _Mapping]] = ..., origin: _Optional[bytes] = ..., target_origin: _Optional[bytes] = ...) -> None: ...
+
+class ResolveCopyResponse(_message.Message):
+    __slots__ = ("shards", "partitions")
+    SHARDS_FIELD_NUMBER: _ClassVar[int]
+    PARTITIONS_FIELD_NUMBER: _ClassVar[int]
+    shards: _containers.RepeatedCompositeFieldContainer[CopyShard]
+    partitions: int
+    def __init__(self, shards: _Optional[_Iterable[_Union[CopyShard, _Mapping]]] = ..., partitions: _Optional[int] = ...) -> None: ...
+
+class CopyShard(_message.Message):
+    __slots__ = ("shard_id", "first_slot", "last_slot")
+    SHARD_ID_FIELD_NUMBER: _ClassVar[int]
+    FIRST_SLOT_FIELD_NUMBER: _ClassVar[int]
+    LAST_SLOT_FIELD_NUMBER: _ClassVar[int]
+    shard_id: int
+    first_slot: int
+    last_slot: int
+    def __init__(self, shard_id: _Optional[int] = ..., first_slot: _Optional[int] = ..., last_slot: _Optional[int] = ...) -> None: ...
+
+class ReplicateRequest(_message.Message):
+    __slots__ = ("topic", "sender", "origin", "target_origin", "shard_id", "batches")
+    TOPIC_FIELD_NUMBER: _ClassVar[int]
+    SENDER_FIELD_NUMBER: _ClassVar[int]
+    ORIGIN_FIELD_NUMBER: _ClassVar[int]
+    TARGET_ORIGIN_FIELD_NUMBER: _ClassVar[int]
+    SHARD_ID_FIELD_NUMBER: _ClassVar[int]
+    BATCHES_FIELD_NUMBER: _ClassVar[int]
+    topic: str
+    sender: GeoSender
+    origin: bytes
+    target_origin: bytes
+    shard_id: int
+    batches: _containers.RepeatedScalarFieldContainer[bytes]
+    def __init__(self, topic: _Optional[str] = ..., sender: _Optional[_Union[GeoSender, _Mapping]] = ..., origin: _Optional[bytes] = ..., target_origin: _Optional[bytes] = ..., shard_id: _Optional[int] = ..., batches: _Optional[_Iterable[bytes]] = ...) -> None: ...
+
+class ReplicateResponse(_message.Message):
+    __slots__ = ("is_complete", "frontiers", "term")
+    IS_COMPLETE_FIELD_NUMBER: _ClassVar[int]
+    FRONTIERS_FIELD_NUMBER: _ClassVar[int]
+    TERM_FIELD_NUMBER: _ClassVar[int]
+    is_complete: bool
+    frontiers: _containers.RepeatedCompositeFieldContainer[_cursor_pb2.FrontierStep]
+    term: int
+    def __init__(self, is_complete: bool = ..., frontiers: _Optional[_Iterable[_Union[_cursor_pb2.FrontierStep, _Mapping]]] = ..., term: _Optional[int] = ...) -> None: ...
 
 class GreetPeerRequest(_message.Message):
     __slots__ = ()

@@ -488,6 +488,7 @@ class Broker:
             (self.placement.balance_task.measure, "measure loads"),
             (self.placement.balance_task.lead, "balance"),
             (self.tier.run, "manage the object store"),
+            (self.geo.senders.run, "open shards with unsent messages"),
         ):
             self._background.spawn(work, name)
         log.info("broker is ready", broker=self.settings.id, address=self.address)
@@ -550,11 +551,13 @@ class Broker:
     def _shard_served(self, shard: ServedShard, topic: TopicRecord) -> None:
         self.schedules.shard_served(shard, topic)
         self.transactions.shard_served(shard)
+        self.geo.senders.shard_served(shard)
 
     def _closing_idle(self, shard: ServedShard) -> None:
         self.lag_task.closing_idle(shard)
         self.policy_notices.closing_idle(shard)
         self.schedules.closing_idle(shard)
+        self.geo.senders.closing_idle(shard)
 
     def _watch_sizes(self) -> None:
         self.metrics.watch(

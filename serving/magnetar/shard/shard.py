@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import asyncio
 import math
-from collections.abc import Callable, Collection, Container, Iterable
+from collections.abc import Callable, Collection, Container, Iterable, Sequence
 from contextlib import suppress
 from itertools import chain
 from typing import NamedTuple, Protocol
@@ -29,6 +29,8 @@ from magnetar.metadata.model.records import LedgerRecord, Owner, ShardState
 from magnetar.node.rpc import RpcError, malformed, unavailable
 from magnetar.runtime.shielding import shield
 from magnetar.shard.exclusive_access import ExclusiveAccess
+from magnetar.shard.geo.incoming import IncomingPieces, Piece
+from magnetar.shard.geo.link_task import LinkTask, PeerWork
 from magnetar.shard.geo.producer_gate import ProducerGate
 from magnetar.shard.metrics import BrokerMetrics
 from magnetar.shard.producers.budget import ByteBudget
@@ -39,6 +41,7 @@ from magnetar.shard.scheduling.scheduler_task import SchedulerTask
 from magnetar.shard.subscriptions.shard_subscriptions import SubscribedShard
 from magnetar.v1 import common_pb2
 from magnetar.wire.batch import parse_header, slots
+from magnetar.wire.names import LINK
 from magnetar.wire.replicated import is_replicated, source_of
 from magnetar.wire.tags import is_tag
 
@@ -119,6 +122,8 @@ class ServedShard(SubscribedShard):
         taken_at: The event loop time at which this broker took over the shard. It is -inf if this broker already owned
             the shard and only reopened it after an idle period.
         schedule: The task that publishes due messages, if this shard holds scheduled messages.
+        link: The task that sends the messages to the peer, if the topic is replicated.
+        peer_work: All tasks that send something to the peer, by name.
         on_settle: Callbacks that are called with a transaction's tag before its outcome is stored.
     """
 
@@ -152,6 +157,9 @@ class ServedShard(SubscribedShard):
         self.owner = ""
         self.is_resharding = False
         self.schedule: SchedulerTask | None = None
+        self.link: LinkTask | None = None
+        self.peer_work: dict[str, PeerWork] = {}
+        self._incoming = IncomingPieces()
         self.on_settle: list[Callable[[bytes], None]] = []
         self.transaction_time_left_s: Callable[[bytes], float | None] = lambda tag: None
         """Returns the time until the coordinator aborts the transaction with this tag, or None if it is not known."""
@@ -308,8 +316,10 @@ class ServedShard(SubscribedShard):
 
     def _batches_stored(self, group: list[PendingBatch]) -> None:
         persisted = []
-        messages = size_bytes = 0
-        for batch in group:
+        produced, messages, size_bytes = group, 0, 0
+        if self._incoming.in_flight:
+            produced, messages, size_bytes = self._incoming.stored(group, self.producers.frontiers)
+        for batch in produced:
             producer, first, last = batch.context
             persisted.append(PersistedBatch(producer.producer_id, producer.epoch, first, last, batch.first_offset))
             messages += batch.count
@@ -327,7 +337,7 @@ class ServedShard(SubscribedShard):
         self._metrics.published_batches.value += len(group)
         self._metrics.published_messages.value += messages
         self._metrics.published_bytes.value += size_bytes
-        for batch in group:
+        for batch in produced:
             producer, first, last = batch.context
             producer.stored(first, last, batch.first_offset, len(batch.data))
         for opening in ready:
@@ -342,6 +352,63 @@ class ServedShard(SubscribedShard):
     def _producer_snapshot(self) -> tuple[Iterable[bytes], int]:
         table = self.producers
         return chain(encode_frontiers(table.frontiers.steps()), encoded_chunks(table.states())), table.covered_offset
+
+    # --- geo-replication ---
+
+    async def store_pieces(self, pieces: Sequence[Piece], check_new: Callable[[], None]) -> bool:
+        """Appends the replicated batches that the shard lacks, and waits until they and all earlier ones are durable.
+
+        Args:
+            check_new: Called before new batches are appended. It raises RpcError to refuse them.
+
+        Returns:
+            Whether the shard has all the batches. See `AppendPlan`.
+
+        Raises:
+            RpcError: The shard takes no batches, or it was released and may have stored some of them.
+        """
+        if not self.is_sealed:
+            await self._access.prepare(0)
+        await self._budget.capacity()
+        await self.pending.capacity()
+        while not self._takes_openings.is_set():
+            await self._takes_openings.wait()
+        self.check_served()
+        if self.is_sealed:
+            raise shard_sealed(self.shard_id)
+        plan = self._incoming.plan(pieces, self.producers.frontiers)
+        if plan.new:
+            check_new()
+            self._access.check(0)
+            self._follow_layout()
+            if (over_quota := self.quota.admit_replicated()) is not None:
+                raise over_quota
+            for batch in self._incoming.queue(plan):
+                self.pending.take(len(batch.data))
+                self._budget.take(len(batch.data))
+                self.log.append(batch)
+        await self._wait_for_pending()
+        return plan.is_complete
+
+    async def _wait_for_pending(self) -> None:
+        """Waits until the accepted batches are durable. Raises RpcError(NOT_OWNER) if the shard is released first."""
+        is_durable: asyncio.Future[bool] = asyncio.get_running_loop().create_future()
+        self.pending.when_released(lambda: is_durable.set_result(not self.released.is_set()))
+        if not await shield(is_durable):
+            raise self.not_owner_error()
+
+    def set_link(self, link: LinkTask | None) -> None:
+        """Replaces the link. The shard stops it when the shard is closed or released."""
+        if self.peer_work.pop(LINK, None) is not None and self.link is not None:
+            self.link.stop()
+        self.link = link
+        if link is not None:
+            self.peer_work[LINK] = link
+            self._incoming.on_stored = link.received
+
+    def stop_peer_work(self) -> None:
+        for work in self.peer_work.values():
+            work.stop()
 
     # --- transactions ---
 
@@ -383,7 +450,7 @@ class ServedShard(SubscribedShard):
 
     @property
     def in_use(self) -> bool:
-        """Whether a client is attached, a request or transaction is in progress, or a scheduled message is due soon."""
+        """Whether a client is attached, or a request, a transaction, replication or scheduling is in progress."""
         return bool(
             self._open_producers
             or self.readers
@@ -395,6 +462,7 @@ class ServedShard(SubscribedShard):
             or self._subscription_changes.locked()
             or any(subscription.consumers for subscription in self.subscriptions.values())
             or (self.schedule is not None and self.schedule.is_needed)
+            or any(work.is_needed for work in self.peer_work.values())
         )
 
     def begin_idle_close(self) -> None:
@@ -465,6 +533,7 @@ class ServedShard(SubscribedShard):
         self.owner = address
         if self.schedule is not None:
             self.schedule.stop()
+        self.stop_peer_work()
         self._fail_producers(self.not_owner_error())
         self._closing = True
 
@@ -485,6 +554,7 @@ class ServedShard(SubscribedShard):
         self._drained.stop()
         if self.schedule is not None:
             self.schedule.stop()
+        self.stop_peer_work()
         refused = self.not_owner_error()
         producers, self._open_producers = self._open_producers, {}
         self._waiting_openings.clear()

@@ -50,6 +50,7 @@ WHO_MAY: dict[frozenset[str], str] = {
         """,
     frozenset({REPLICATE, OPERATOR}): """
         GreetPeer
+        ResolveCopy Replicate
         """,
     frozenset({ADMIN, OPERATE, OPERATOR}): "ChangeGrant ListGrants CheckAccess",
     frozenset({VIEW, OPERATE, OPERATOR}): """

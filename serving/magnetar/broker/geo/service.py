@@ -9,16 +9,22 @@ from dataclasses import dataclass
 from prometheus_client import CollectorRegistry
 
 from magnetar.broker.geo.callers import PeerCallers
+from magnetar.broker.geo.links.receiver import Receiver
+from magnetar.broker.geo.links.senders import Senders
 from magnetar.broker.server.background import BackgroundTasks
 from magnetar.broker.stats.shard_owners import OwningBroker, ShardOwners
 from magnetar.catalog.topics import TopicCatalog
+from magnetar.metadata.cluster.cluster_records import ClusterRecords
 from magnetar.metadata.cluster.feature_level import feature_blocker
+from magnetar.metadata.model.geo_records import GeoNamespace
 from magnetar.metadata.model.keyspace import Keyspace
 from magnetar.metadata.model.levels import GEO
 from magnetar.metadata.store import MetadataStore
 from magnetar.node.rpc import Context, UnaryHandler
 from magnetar.node.settings import BrokerSettings
+from magnetar.shard.geo.link_task import LinkParts
 from magnetar.shard.geo.peer import OpenTransport, PeerConnections
+from magnetar.shard.subscriptions.shard_subscriptions import SubscribedShard
 from magnetar.v1 import geo_pb2
 
 
@@ -44,24 +50,36 @@ class GeoReplication:
     Attributes:
         connections: Makes calls to the peers.
         callers: Checks the calls from the peers.
+        senders: Runs the links that send the messages of this broker's shards.
     """
 
     def __init__(self, parts: GeoParts, open_transport: OpenTransport | None) -> None:
         self._parts = parts
         self.connections = PeerConnections(parts.topics.geo, open_transport)
         self.callers = PeerCallers(parts.topics.geo, self.connections)
+        links = LinkParts(parts.topics, self.connections, self._before_round, self._saw_term, parts.now_us, parts.rng)
+        self.senders = Senders(parts.broker, links, ClusterRecords(parts.store, parts.keyspace), parts.registry)
+        self._receiver = Receiver(parts.topics, parts.owners, self.callers)
         parts.topics.geo.on_namespace.append(self._stop_excluded_producers)
 
     def peer_methods(self) -> Mapping[str, UnaryHandler]:
         return {
             "GreetPeer": self._greet,
+            **self._receiver.methods(),
         }
 
     def admin_methods(self) -> Mapping[str, UnaryHandler]:
         return {}
 
     async def stop(self) -> None:
+        self.senders.stop()
         await self.connections.close()
+
+    async def _before_round(self, shard: SubscribedShard) -> None:
+        """Sends what the peer must have before the messages that a link has just read. Raises RpcError."""
+
+    async def _saw_term(self, record: GeoNamespace, term: int) -> None:
+        await self.callers.adopt_term(record, await self.connections.peer_of(record), term)
 
     def _stop_excluded_producers(self, _namespace: str) -> None:
         for shard in self._parts.broker.served:

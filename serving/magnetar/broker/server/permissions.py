@@ -117,6 +117,8 @@ TRANSACTION_SERVICE: Mapping[str, Rule] = {
 
 GEO_SERVICE: Mapping[str, Rule] = {
     "GreetPeer": Rule.REPLICATE,
+    "ResolveCopy": Rule.REPLICATE,
+    "Replicate": Rule.REPLICATE,
 }
 
 GEO_ADMIN_SERVICE: Mapping[str, Rule] = {

@@ -102,10 +102,7 @@ def decode_states(chunks: Iterable[bytes]) -> Iterator[ProducerState]:
 
 def encode_frontiers(steps: Sequence[OriginStep]) -> list[bytes]:
     """Encodes the steps of frontiers in chunks of their own. Returns no chunks if there are no steps."""
-    messages = [
-        cursor_pb2.FrontierStep(origin=origin, first_slot=first, last_slot=last, end_position=end)
-        for origin, (first, last, end) in steps
-    ]
+    messages = list(map(step_to_message, steps))
     return [
         cursor_pb2.ProducerTableChunk(frontiers=messages[at : at + STEPS_PER_CHUNK]).SerializeToString()
         for at in range(0, len(messages), STEPS_PER_CHUNK)
@@ -115,8 +112,16 @@ def encode_frontiers(steps: Sequence[OriginStep]) -> list[bytes]:
 def decode_frontiers(chunks: Iterable[bytes]) -> Iterator[OriginStep]:
     """Decodes the steps of frontiers from all chunks. Raises DamagedProducerTable."""
     for data in chunks:
-        for one in _parsed(data).frontiers:
-            yield OriginStep(one.origin, Step(one.first_slot, one.last_slot, one.end_position))
+        yield from map(step_from_message, _parsed(data).frontiers)
+
+
+def step_to_message(step: OriginStep) -> cursor_pb2.FrontierStep:
+    origin, (first_slot, last_slot, end) = step
+    return cursor_pb2.FrontierStep(origin=origin, first_slot=first_slot, last_slot=last_slot, end_position=end)
+
+
+def step_from_message(message: cursor_pb2.FrontierStep) -> OriginStep:
+    return OriginStep(message.origin, Step(message.first_slot, message.last_slot, message.end_position))
 
 
 def _parsed(data: bytes) -> cursor_pb2.ProducerTableChunk:

@@ -1,0 +1,124 @@
+"""Handles the calls with which the peer copies messages to this cluster."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from functools import partial
+
+from magnetar.broker.geo.callers import PeerCallers
+from magnetar.broker.stats.shard_owners import ShardOwners
+from magnetar.catalog.errors import RETRY_AFTER_MS, geo_conflict, topic_name
+from magnetar.catalog.geo_records import namespace_of
+from magnetar.catalog.geo_topics import topic_origin, why_stopped
+from magnetar.catalog.layout import open_shards, shard_of
+from magnetar.catalog.partitions import partition_shards
+from magnetar.catalog.topics import TopicCatalog
+from magnetar.metadata.model.geo_records import GeoMode
+from magnetar.metadata.model.records import TopicRecord
+from magnetar.node.rpc import Context, RpcError, UnaryHandler, parse, unavailable
+from magnetar.shard.exclusive_access import ProducerExcluded
+from magnetar.shard.geo.incoming import Piece, parse_piece
+from magnetar.shard.producers.snapshot import step_to_message
+from magnetar.shard.shard import ServedShard
+from magnetar.v1 import geo_pb2 as pb
+from magnetar.wire.batch import MalformedBatch
+
+Request = pb.ReplicateRequest | pb.ResolveCopyRequest
+
+
+class Receiver:
+    """Stores the peer's messages in this broker's shards.
+
+    Each request names the origins of both topics. A request for a topic that has since been recreated is refused,
+    because its positions would make the new topic skip all earlier messages.
+    """
+
+    def __init__(self, topics: TopicCatalog, owners: ShardOwners, callers: PeerCallers) -> None:
+        self._topics = topics
+        self._owners = owners
+        self._callers = callers
+
+    def methods(self) -> Mapping[str, UnaryHandler]:
+        return {"ResolveCopy": self._resolve, "Replicate": self._replicate}
+
+    async def _resolve(self, data: bytes, _context: Context) -> bytes:
+        request = parse(pb.ResolveCopyRequest, data)
+        topic = topic_name(request.topic)
+        await self._callers.admit(namespace_of(topic), request.sender)
+        record = await self._paired(await self._topics.get(topic), request)
+        shards = {shard.shard_id: shard for shard in record.shards}
+        response = pb.ResolveCopyResponse(partitions=record.partitions)
+        for shard_id in partition_shards(record) if record.partitions else open_shards(record):
+            shard = shards[shard_id]
+            response.shards.add(shard_id=shard_id, first_slot=shard.first_slot, last_slot=shard.last_slot)
+        return response.SerializeToString()
+
+    async def _replicate(self, data: bytes, _context: Context) -> bytes:
+        request = parse(pb.ReplicateRequest, data)
+        topic = topic_name(request.topic)
+        namespace = await self._callers.admit(namespace_of(topic), request.sender)
+        # Shard ids are never reused, so a record that has both the shard and the origin describes the right topic.
+        record = await self._paired(await self._topics.layout_with(topic, request.shard_id), request)
+        shard = await self._owners.find_here(topic, request.shard_id)
+        if shard_of(record, shard.shard_id) is None:
+            raise unavailable(f"the topic has changed: try again (topic=`{topic}`)", retry_after_ms=RETRY_AFTER_MS)
+        pieces = _parsed(request, shard)
+        try:
+            is_complete = await shard.store_pieces(pieces, partial(self._check_compaction, shard))
+        except ProducerExcluded:
+            raise geo_conflict(
+                "messages wait to be replicated, because the peer's topic has an exclusive producer: to append them "
+                f"after that producer's messages, run `magnetar topics share {topic}` at the peer"
+            ) from None
+        origins = {piece.source.origin for piece in pieces}
+        steps = [step_to_message(step) for step in shard.producers.frontiers.steps() if step.origin in origins]
+        return pb.ReplicateResponse(is_complete=is_complete, frontiers=steps, term=namespace.term).SerializeToString()
+
+    async def _paired(self, record: TopicRecord, request: Request) -> TopicRecord:
+        """Returns the topic's record if it admits the request. A cached record is read again before it refuses."""
+        instance = await self._topics.geo.instance()
+        if _refusal(record, instance, request) is not None:
+            record = (await self._topics.read(record.topic)).record
+        if (refused := _refusal(record, instance, request)) is not None:
+            raise refused
+        return record
+
+    def _check_compaction(self, shard: ServedShard) -> None:
+        """Refuses new messages for a compacted topic of the primary, where they would supersede newer values."""
+        namespace = self._topics.geo.of_topic(shard.topic)
+        if namespace is None:
+            raise unavailable(f"the namespace is no longer replicated (topic=`{shard.topic}`)")
+        takes_producers = namespace.is_primary or namespace.mode is GeoMode.ACTIVE_ACTIVE
+        rules = self._topics.known_retention(shard.topic) or shard.log.keeping
+        if rules.compaction is not None and takes_producers and not namespace.merges:
+            raise geo_conflict(
+                "the standby has messages that the primary lacks, and they would supersede newer values in the "
+                f"compacted topic: accept that with `magnetar geo resume {namespace.namespace} --merge` at the "
+                f"primary, or discard them with `magnetar geo reseed {shard.topic}` at the standby"
+            )
+
+
+def _refusal(record: TopicRecord, instance: str, request: Request) -> RpcError | None:
+    if conflict := why_stopped(record):
+        return geo_conflict(f"the peer reports: {conflict}")
+    if (request.target_origin, request.origin) != (topic_origin(instance, record), record.geo.peer_origin):
+        return unavailable(
+            "the peer's topic is not paired with this topic, because it is new, was recreated or is no longer "
+            f"replicated: wait, or see `magnetar geo status` at the peer (topic=`{record.topic}`)",
+            retry_after_ms=RETRY_AFTER_MS,
+        )
+    return None
+
+
+def _parsed(request: pb.ReplicateRequest, shard: ServedShard) -> list[Piece]:
+    """Returns the request's pieces. Raises RpcError(GEO_CONFLICT), because leaving one out would lose messages."""
+    try:
+        pieces = [parse_piece(data, shard.first_slot, shard.last_slot) for data in request.batches[:]]
+        if any(piece.source.origin == request.target_origin for piece in pieces):
+            raise MalformedBatch("the batch was published to this very topic")
+    except MalformedBatch as error:
+        raise geo_conflict(
+            f"the peer cannot store a batch, because {error}: check that both clusters run the same version "
+            f"(topic=`{shard.topic}`)"
+        ) from None
+    return pieces

@@ -1,0 +1,400 @@
+"""Sends the messages of one shard to the peer. The link's position is the cursor of the hidden subscription LINK.
+
+1. The link sends every committed batch that did not come from the peer's topic, so no message returns to its origin.
+2. A shard that was created by a split or merge sends only after the link has passed all messages of its ancestors.
+3. The link works in *rounds*. It reads some batches, sends their pieces (see `pieces.py`) to all shards of the peer
+   that have their slots, and moves the cursor when the peer's responses show that it has all of them. Only then does
+   the next round begin.
+
+The peer therefore has every earlier message of a slot whenever it receives a piece. This is why it can detect
+duplicates with one position for each slot (`producers/frontier.py`), and why a request may arrive late or twice, even
+from a former owner of the shard.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import random
+from collections.abc import Awaitable, Callable, Sequence
+from contextlib import suppress
+from dataclasses import dataclass
+from typing import NamedTuple, Protocol
+
+import structlog
+
+from magnetar.catalog.errors import geo_conflict, rpc_error_of
+from magnetar.catalog.geo_topics import topic_origin, why_stopped
+from magnetar.catalog.topics import TopicCatalog
+from magnetar.managed_log.errors import LogReleased, OffsetTrimmed
+from magnetar.managed_log.log import ManagedLog
+from magnetar.metadata.model.geo_records import GeoNamespace
+from magnetar.metadata.model.records import TopicRecord
+from magnetar.node.rpc import RpcError, unavailable
+from magnetar.runtime.backoff import ExponentialBackoff
+from magnetar.shard.geo.outbound import Outbound
+from magnetar.shard.geo.peer import PeerConnections
+from magnetar.shard.geo.pieces import CannotSend, Ends, needs_decoding, pieces_for
+from magnetar.shard.geo.rounds import ROUND_BYTES_MAX, Round, Target, one_request, targets_of
+from magnetar.shard.producers.frontier import Frontiers, steps_within
+from magnetar.shard.producers.snapshot import step_from_message
+from magnetar.shard.subscriptions.hidden import HiddenCursor
+from magnetar.shard.subscriptions.shard_subscriptions import SubscribedShard
+from magnetar.v1 import common_pb2
+from magnetar.v1 import geo_pb2 as pb
+from magnetar.wire.names import LINK
+
+LINGER_S = 0.02
+"""The pause after a round that was not full. Without it, each small batch would cost a call and a cursor write."""
+
+RECHECK_S = 30.0
+"""How often a link that waits for a change checks the records, in case the watch has missed the change."""
+
+REPLICATE_S = 30.0
+RETRY_FIRST_S = 0.02
+RETRY_S_MAX = 5.0
+
+SMALLEST_ROUND_BYTES = 64 << 10
+"""The size of the round after a failure, which may have been a timeout. Each successful round is four times larger."""
+
+_PASSING = (common_pb2.ERROR_REASON_NOT_OWNER, common_pb2.ERROR_REASON_WRONG_SHARD)
+"""The reasons of errors that occur while the peer moves, splits or merges a shard."""
+
+REPORTED_FAILURES = 5
+"""After this many failures in a row, an error with one of those reasons is reported, too."""
+
+log = structlog.get_logger("magnetar.geo")
+
+
+class PeerWork(Protocol):
+    """A task that sends something from a shard to the peer."""
+
+    @property
+    def is_needed(self) -> bool:
+        """Whether the shard must stay open."""
+
+    @property
+    def is_waiting(self) -> bool:
+        """Whether something is unsent, so that a closed shard must be opened again when sending becomes possible."""
+
+    def stop(self) -> None: ...
+
+
+class LinkStatus(NamedTuple):
+    """The state of the link in one shard.
+
+    Attributes:
+        unsent_messages: The messages that the link has not passed, including those of open transactions.
+        oldest_us: The publish time of the first of these messages, or 0 if there is none.
+        problem: Why the link cannot send, or "".
+        is_stopped: Whether the problem remains until an operator acts.
+    """
+
+    unsent_messages: int = 0
+    backlog_bytes: int = 0
+    oldest_us: int = 0
+    problem: str = ""
+    is_stopped: bool = False
+
+    def lag_s(self, now_us: int) -> float:
+        return max(0, now_us - self.oldest_us) / 1e6 if self.oldest_us else 0.0
+
+
+def unsent_in(shard_log: ManagedLog, link_id: int | None, oldest_us: int = 0) -> LinkStatus:
+    """Returns what the link with this id, or with any id, has not sent. `oldest_us` improves the estimated time."""
+    cursor, end = shard_log.cursors.get(LINK), shard_log.end_offset
+    if cursor is None or link_id not in (None, cursor.subscription_id):
+        floor, messages, oldest_us = shard_log.kept_from, end - shard_log.kept_from, 0
+    else:
+        floor, messages = cursor.floor, cursor.backlog(end)
+    if messages <= 0:
+        return LinkStatus()
+    return LinkStatus(messages, shard_log.backlog_bytes(floor), max(oldest_us, shard_log.published_about_us(floor)))
+
+
+@dataclass(frozen=True, slots=True)
+class LinkParts:
+    """The components of a broker that its links use.
+
+    Attributes:
+        before_send: Called with the shard after a round was read. It sends what the peer must have before the messages,
+            and raises RpcError if that fails.
+        saw_term: Called with the namespace's record and a higher term with which the peer has responded.
+    """
+
+    topics: TopicCatalog
+    connections: PeerConnections
+    before_send: Callable[[SubscribedShard], Awaitable[None]]
+    saw_term: Callable[[GeoNamespace, int], Awaitable[None]]
+    now_us: Callable[[], int]
+    rng: random.Random
+
+
+class _Pairing:
+    """What a link knows about the peer's topic. It is discarded when the link or the peer's topic is replaced."""
+
+    def __init__(self, hidden: HiddenCursor, ends: Ends) -> None:
+        self.hidden = hidden
+        self.ends = ends
+        self.stored = Frontiers()
+        self.targets: list[Target] = []
+
+
+class LinkTask:
+    """Runs the link of one shard. The task waits without a timer while there is nothing to send."""
+
+    def __init__(self, shard: SubscribedShard, parts: LinkParts, outbound: Outbound) -> None:
+        self._shard = shard
+        self._log = shard.log
+        self._parts = parts
+        self._outbound = outbound
+        self._hidden: HiddenCursor | None = None
+        self._pairing: _Pairing | None = None
+        self._round_bytes = ROUND_BYTES_MAX
+        self._oldest_us = 0
+        """The publish time of the first unsent message, a somewhat earlier time, or 0 if it is not known."""
+        self._was_caught_up = False
+        self._refused: RpcError | None = None
+        self._has_messages = asyncio.Event()
+        self._changed = asyncio.Event()
+        self._log.on_end.append(self._log_grew)
+        self._task = asyncio.create_task(self._run(), name=f"geo link shard {shard.shard_id}")
+
+    def stop(self) -> None:
+        if self._log_grew in self._log.on_end:
+            self._log.on_end.remove(self._log_grew)
+        self._task.cancel()
+        if self._hidden is not None:
+            self._hidden.close()
+
+    # --- facts ---
+
+    @property
+    def floor(self) -> int:
+        """The offset below which all messages were confirmed by the peer, came from the peer, or were dropped."""
+        cursor = self._log.cursors.get(LINK)
+        return self._log.start_offset if cursor is None else cursor.floor
+
+    @property
+    def is_waiting(self) -> bool:
+        return self.floor < self._log.end_offset
+
+    @property
+    def is_needed(self) -> bool:
+        topic = self._parts.topics.known_layout(self._shard.topic)
+        return self.is_waiting and self._outbound.may_send and (topic is None or can_send(topic))
+
+    def status(self) -> LinkStatus:
+        topic = self._parts.topics.known_layout(self._shard.topic)
+        status = unsent_in(self._log, None if topic is None else topic.geo.link_id, self._oldest_us)
+        if topic is not None and (conflict := why_stopped(topic)):
+            return status._replace(problem=conflict, is_stopped=True)
+        if not status.unsent_messages:
+            return status
+        if self._outbound.problem or self._refused is None:
+            return status._replace(problem=self._outbound.problem)
+        is_stopped = self._refused.reason == common_pb2.ERROR_REASON_GEO_CONFLICT
+        return status._replace(problem=self._refused.message, is_stopped=is_stopped)
+
+    # --- events ---
+
+    def wake(self) -> None:
+        """Makes the link try again at once, because a record, the cursor or the peer's availability has changed."""
+        self._changed.set()
+        self._has_messages.set()
+
+    def received(self, origin: bytes, first_offset: int, end_offset: int) -> None:
+        """Passes messages that have just come from the peer, so that a standby need not read them again."""
+        topic, cursor = self._parts.topics.known_layout(self._shard.topic), self._log.cursors.get(LINK)
+        if topic is None or cursor is None or cursor.floor != first_offset or self._task.cancelling():
+            return
+        if (topic.geo.link_id, topic.geo.peer_origin) == (cursor.subscription_id, origin):
+            with suppress(LogReleased):
+                self._log.ack(LINK, floor=end_offset)
+
+    def _log_grew(self) -> None:
+        if self.is_waiting:
+            if self._was_caught_up:
+                self._was_caught_up, self._oldest_us = False, self._parts.now_us()
+            self._has_messages.set()
+
+    # --- the task ---
+
+    async def _run(self) -> None:
+        backoff = ExponentialBackoff(self._parts.rng.random, first_s=RETRY_FIRST_S, max_s=RETRY_S_MAX)
+        failures = 0
+        while True:
+            self._has_messages.clear()
+            self._changed.clear()
+            try:
+                await self._step()
+            except LogReleased:
+                return
+            except Exception as error:
+                failures += 1
+                self._failed(error, failures)
+                with suppress(TimeoutError):
+                    async with asyncio.timeout(backoff.next_s()):
+                        await self._changed.wait()
+            else:
+                failures = 0
+                backoff.reset()
+
+    async def _step(self) -> None:
+        """Sends one round, or waits until that may be possible."""
+        self._was_caught_up = not self.is_waiting
+        if self._was_caught_up:
+            self._refused = None
+        if self.floor >= self._log.stable_offset:
+            await self._has_messages.wait()
+            return
+        if not self._oldest_us and not self._log.is_cold(self.floor):
+            self._oldest_us = await self._log.publish_time_of(max(self.floor, self._log.start_offset))
+        topic = await self._parts.topics.layout_with(self._shard.topic, self._shard.shard_id)
+        pairing = await self._pair(topic) if self._outbound.may_send else None
+        if pairing is None or pairing.hidden.is_blocked:
+            with suppress(TimeoutError):
+                async with asyncio.timeout(RECHECK_S):
+                    await self._changed.wait()
+            return
+        size_bytes = min(self._round_bytes, self._log.backlog_bytes(self.floor))
+        async with self._outbound.reserving(size_bytes):
+            is_full = await self._send_round(topic, pairing)
+        self._refused, self._round_bytes = None, min(4 * self._round_bytes, ROUND_BYTES_MAX)
+        self._was_caught_up = not self.is_waiting
+        await asyncio.sleep(0 if is_full else LINGER_S)
+
+    async def _pair(self, topic: TopicRecord) -> _Pairing | None:
+        """Returns the pairing that the topic's record describes, or None if the link has to wait for a change."""
+        if self._hidden is None or not self._hidden.is_current:
+            if self._hidden is not None:
+                self._hidden.close()
+                self._oldest_us = 0
+            self._hidden = self._shard.open_hidden(LINK, self.wake)
+        hidden = self._hidden
+        if hidden is None or hidden.record.subscription_id != topic.geo.link_id or not can_send(topic):
+            return None
+        hidden.start()
+        origin = topic_origin(await self._parts.topics.geo.instance(), topic)
+        ends = Ends(origin, topic.geo.peer_origin, self._shard.first_slot, self._shard.last_slot)
+        if self._pairing is None or (self._pairing.hidden, self._pairing.ends) != (hidden, ends):
+            self._pairing = _Pairing(hidden, ends)
+        return self._pairing
+
+    def _failed(self, error: Exception, failures: int) -> None:
+        refused = _cannot_send(self._shard, error) if isinstance(error, CannotSend) else rpc_error_of(error)
+        if refused is None:
+            log.exception("replicating a shard failed", topic=self._shard.topic, shard=self._shard.shard_id)
+            refused = RpcError(common_pb2.ERROR_REASON_INTERNAL, "internal error: the broker's log has the details")
+        if self._pairing is not None:
+            self._pairing.targets = []
+        if (refused.reason in _PASSING or isinstance(error, OffsetTrimmed)) and failures < REPORTED_FAILURES:
+            return
+        if self._refused is None:
+            log.warning("a shard cannot be replicated", shard=self._shard.shard_id, problem=refused.message)
+        self._refused, self._round_bytes = refused, SMALLEST_ROUND_BYTES
+        if refused.reason != common_pb2.ERROR_REASON_GEO_CONFLICT:
+            self._outbound.check_peer()
+
+    # --- one round ---
+
+    async def _send_round(self, topic: TopicRecord, pairing: _Pairing) -> bool:
+        """Sends a round and moves the cursor past it. Returns whether the round was full."""
+        sent = await self._read(pairing)
+        if sent.batches:
+            await self._parts.before_send(self._shard)
+            pairing.targets = pairing.targets or await self._resolve(topic, pairing.ends)
+            await self._deliver(sent, pairing)
+        if pairing.hidden.is_current:
+            # The next round need not wait until this is durable, because the peer skips what it receives again.
+            self._log.ack(LINK, floor=sent.end_offset)
+            self._oldest_us = sent.last_time_us
+            if not self.is_waiting:
+                self._shard.note_consumed([LINK])
+        return sent.is_full
+
+    async def _read(self, pairing: _Pairing) -> Round:
+        cursor, record = pairing.hidden.cursor, self._outbound.record
+        bytes_per_s = record.bytes_per_s if record is not None and record.bytes_per_s else ROUND_BYTES_MAX
+        sent = Round(max(cursor.floor, self._log.start_offset), min(self._round_bytes, bytes_per_s))
+        end_offset = self._log.stable_offset
+        while not sent.is_full and sent.end_offset < end_offset:
+            entries = await self._log.read(sent.end_offset, max_bytes=sent.bytes_max)
+            if not sent.size_bytes:
+                self._oldest_us = entries[0].publish_time_us
+            sent.add(entries, pairing.ends, cursor.next_unacked)
+        return sent
+
+    async def _deliver(self, sent: Round, pairing: _Pairing) -> None:
+        """Returns when the peer has the whole round. Raises RpcError or CannotSend."""
+        slots = [(target.first_slot, target.last_slot) for target in pairing.targets]
+        while True:
+            known = pairing.stored.steps()
+            try:
+                if needs_decoding(sent.batches, slots):
+                    pieces = await asyncio.to_thread(pieces_for, sent.batches, slots, Frontiers(known))
+                else:
+                    pieces = pieces_for(sent.batches, slots, pairing.stored)
+            except CannotSend as refused:
+                if not sent.end_before(refused):
+                    raise
+                continue
+            requests = [(target, some) for target, some in zip(pairing.targets, pieces, strict=True) if some]
+            calls = [self._replicate(pairing, target, some) for target, some in requests]
+            results = await asyncio.gather(*calls, return_exceptions=True)
+            if failures := [result for result in results if isinstance(result, BaseException)]:
+                raise failures[0]
+            if all(results):
+                return
+            if pairing.stored.steps() == known:
+                raise unavailable(f"the peer does not store the messages: check its version (topic=`{self._topic}`)")
+
+    async def _replicate(self, pairing: _Pairing, target: Target, pieces: Sequence[bytes]) -> bool:
+        """Sends pieces to one shard of the peer, and returns whether that shard now has all of them."""
+        some, ends = one_request(pieces), pairing.ends
+        await self._outbound.spend(sum(map(len, some)))
+        record = self._namespace()
+        connection, sender = await self._parts.connections.to(record)
+        request = pb.ReplicateRequest(
+            topic=self._topic,
+            sender=sender,
+            origin=ends.origin,
+            target_origin=ends.peer_origin,
+            shard_id=target.shard_id,
+            batches=some,
+        )
+        response = await connection.call_owner(target.shard_id, "Replicate", request, pb.ReplicateResponse, REPLICATE_S)
+        steps = map(step_from_message, response.frontiers)
+        pairing.stored.restore(steps_within(steps, target.first_slot, target.last_slot))
+        if response.term > record.term:
+            await self._parts.saw_term(record, response.term)
+        return response.is_complete and len(some) == len(pieces)
+
+    async def _resolve(self, topic: TopicRecord, ends: Ends) -> list[Target]:
+        connection, sender = await self._parts.connections.to(self._namespace())
+        request = pb.ResolveCopyRequest(
+            topic=self._topic, sender=sender, origin=ends.origin, target_origin=ends.peer_origin
+        )
+        layout = await connection.call("ResolveCopy", request, pb.ResolveCopyResponse)
+        return targets_of(self._log.record, topic, layout)
+
+    @property
+    def _topic(self) -> str:
+        return self._shard.topic
+
+    def _namespace(self) -> GeoNamespace:
+        record = self._outbound.record
+        if record is None:
+            raise unavailable(f"the namespace is no longer replicated (topic=`{self._topic}`)")
+        return record
+
+
+def can_send(topic: TopicRecord) -> bool:
+    """Returns whether the topic is paired with a topic of the peer, and has no known conflict with it."""
+    return bool(topic.geo.peer_origin) and not why_stopped(topic)
+
+
+def _cannot_send(shard: SubscribedShard, refused: CannotSend) -> RpcError:
+    return geo_conflict(
+        f"a batch cannot be replicated, because {refused}: leave it out with `magnetar subscriptions skip "
+        f"{shard.topic} '{LINK}' --id {shard.shard_id}:{refused.first_offset}`"
+    )

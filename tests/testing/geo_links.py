@@ -1,0 +1,74 @@
+"""Replicated topics for the two clusters of `geo_world.py`, and ways to observe their links."""
+
+from __future__ import annotations
+
+import asyncio
+from collections import defaultdict
+from collections.abc import Iterable
+from dataclasses import replace
+
+from magnetar.catalog.geo_topics import topic_origin
+from magnetar.client import EARLIEST, LATEST, Message
+from magnetar.metadata.model.codec import encode_topic
+from magnetar.metadata.model.geo_records import GeoMode
+from magnetar.metadata.model.records import LinkState
+from magnetar.metadata.store import Put
+from magnetar.shard.geo.link_task import LinkStatus
+from magnetar.shard.shard import ServedShard
+from testing.broker_world import PATIENCE_S
+from testing.geo_world import TOPIC, Regions, Site
+
+
+async def link_topic(
+    regions: Regions, mode: GeoMode = GeoMode.ONE_WAY, *, shards: tuple[int, int] = (1, 1), partitions: int = 0
+) -> None:
+    """Replicates TOPIC, which has the given numbers of shards at east and at west. East is the primary."""
+    for site, count in zip((regions.east, regions.west), shards, strict=True):
+        topics = (await site.client()).admin.topics
+        await (topics.create(TOPIC, partitions=partitions) if partitions else topics.create(TOPIC, shards=count))
+    await regions.store_records(mode)
+    for site in (regions.east, regions.west):
+        record, put = await site.broker.topics.with_new_link(await site.broker.topics.get(TOPIC))
+        origin = topic_origin(site.peer.instance, await site.peer.broker.topics.get(TOPIC))
+        record = replace(record, geo=replace(record.geo, state=LinkState.PAIRED, peer_origins=(origin,)))
+        await site.store.txn([], [Put(site.keyspace.topic(TOPIC), encode_topic(record)), put])
+
+
+async def publish(site: Site, numbers: Iterable[int], keys: int = 16, size_bytes: int = 0) -> None:
+    """Publishes one message for each number. Its payload begins with the site's name and the number."""
+    async with (await site.client()).producer(TOPIC) as producer:
+        for number in numbers:
+            producer.send_nowait(f"{site.name} {number} ".encode().ljust(size_bytes, b"."), key=f"key {number % keys}")
+
+
+async def messages(site: Site) -> list[Message]:
+    async with (await site.client()).reader(TOPIC, start=EARLIEST, stop=LATEST) as reader:
+        return [message async for message in reader]
+
+
+async def by_key(site: Site) -> dict[tuple[object, bytes], list[int]]:
+    """Returns the numbers that `publish` has sent, by key and by publishing site, in the order of a reader."""
+    found = defaultdict(list)
+    for message in await messages(site):
+        name, number, _ = message.payload.split(b" ")
+        found[message.key, name].append(int(number))
+    return dict(found)
+
+
+async def numbers(site: Site) -> list[int]:
+    return sorted(number for some in (await by_key(site)).values() for number in some)
+
+
+def open_shards(site: Site) -> list[ServedShard]:
+    return [shard for broker in site.brokers for shard in broker.served.of_topic(TOPIC)]
+
+
+def statuses(site: Site) -> list[LinkStatus]:
+    return [broker.geo.senders.status(shard) for broker in site.brokers for shard in broker.served.of_topic(TOPIC)]
+
+
+async def copied(site: Site, count: int) -> None:
+    """Waits until a site has at least this many messages. It does not open the shards of the other site."""
+    async with asyncio.timeout(PATIENCE_S):
+        while len(await messages(site)) < count:  # noqa: ASYNC110  # The links work in tasks of the cluster.
+            await asyncio.sleep(0.02)
