@@ -36,6 +36,16 @@ log = structlog.get_logger("magnetar.bookie")
 _Waiting = tuple[ReadGroup, "asyncio.Future[ReadResult]"]
 
 
+def _query(group: ReadGroup) -> EntryQuery:
+    """Returns the store's query for a read.
+
+    Scrubbing and repair read only headers. Their reads also verify the store's own checksums, because damage next to an
+    intact envelope would make a later compaction fail.
+    """
+    max_bytes = min(max(group.max_bytes, 1), READ_BYTES_MAX)
+    return EntryQuery(group.ledger_id, group.first_entry, group.last_entry, max_bytes, not group.headers_only)
+
+
 class Reads:
     """Batches reads. At most TRIPS_MAX batches run concurrently, and further reads join the next batch."""
 
@@ -102,10 +112,7 @@ class Reads:
 
     async def _run_trip(self, waiting: Sequence[_Waiting]) -> None:
         try:
-            queries = [
-                EntryQuery(g.ledger_id, g.first_entry, g.last_entry, min(max(g.max_bytes, 1), READ_BYTES_MAX))
-                for g, _ in waiting
-            ]
+            queries = [_query(group) for group, _ in waiting]
             before = [self._conditions(group.ledger_id) for group, _ in waiting]
             found = await self._store.read(queries)
             await self._commits.wait_durable(group.ledger_id for group, _ in waiting)

@@ -133,12 +133,18 @@ class GroupWrites:
 
 @dataclass(frozen=True, slots=True)
 class EntryQuery:
-    """A query for the entries first..last (inclusive). The result has at least one entry, and more up to max_bytes."""
+    """A query for the entries first..last (inclusive). The result has at least one entry, and more up to max_bytes.
+
+    Attributes:
+        caller_verifies: Whether the caller verifies the envelopes and needs to know of no other damage. The store may
+            then return a damaged value instead of Damaged. It still never reports a damaged entry as absent.
+    """
 
     ledger_id: int
     first: int
     last: int
     max_bytes: int
+    caller_verifies: bool = False
 
 
 @dataclass(frozen=True, slots=True)

@@ -56,6 +56,7 @@ from magnetar.bookie.storage.entry_store import (
     encode_mark,
 )
 from magnetar.bookie.storage.io_priority import Flushes
+from magnetar.bookie.storage.unchecked_blobs import ENTRY_BYTES_MIN, UncheckedBlobs
 from magnetar.runtime.files import sync_directory
 from magnetar.wire.envelope import verify
 
@@ -191,6 +192,7 @@ class RocksEntryStore:
         self._path = Path(opened.db.path())
         self._db = opened.db
         self._entries = opened.entries
+        self._unchecked = UncheckedBlobs(opened.db, "entries")
         self._ledgers = opened.ledgers
         self._entries_handle = opened.db.get_column_family_handle("entries")
         self._ledgers_handle = opened.db.get_column_family_handle("ledgers")
@@ -354,7 +356,10 @@ class RocksEntryStore:
         chunk = 1
         while (start := query.first + len(values)) < end:
             keys = [_KEY.pack(query.ledger_id, entry_id) for entry_id in range(start, min(end, start + chunk))]
-            for value in _get(self._entries, keys):
+            # The size of the first entry is not known yet, so it is treated as large.
+            skips_checksum = query.caller_verifies and size_bytes >= len(values) * ENTRY_BYTES_MIN
+            unchecked = self._unchecked.get(keys) if skips_checksum else None
+            for value in unchecked or _get(self._entries, keys):
                 size_bytes += len(value) if isinstance(value, bytes) else 0
                 if values and size_bytes > query.max_bytes:
                     return values
@@ -439,7 +444,7 @@ class RocksEntryStore:
             executor.shutdown(wait=True, cancel_futures=True)
         self._flushes.set_urgent(True)
         # RocksDB's lock is released when the last reference to a column family is dropped, not by close().
-        del self._entries, self._ledgers, self._entries_handle, self._ledgers_handle, self._meta_handle
+        del self._entries, self._unchecked, self._ledgers, self._entries_handle, self._ledgers_handle, self._meta_handle
         self._db.close()
         del self._db
         self._flushes.set_urgent(False)
