@@ -112,6 +112,21 @@ async def test_several_reads_ahead_go_on_where_the_one_before_ends(cluster: Clus
     assert len(ahead) < 5 * len(first)
 
 
+async def test_reading_ahead_continues_before_the_reader_has_used_up_the_prefetched_entries(cluster: Cluster) -> None:
+    owner = await cluster.open(settings=LogSettings(segment_bytes=300_000, read_bytes=500), cache_bytes=64 << 20)
+    for _ in range(200):
+        await owner.append(b"%030d" % owner.sent)
+    owner.cache.forget(SHARD_ID)
+    ahead = []
+    for offset in range(100):
+        await owner.log.read(offset, max_bytes=1)
+        await until(lambda: owner.log._reads._reading == {})
+        ahead.append(owner.cache.get(SHARD_ID, offset, 1 << 20)[-1].end_offset - offset)
+    per_read = ahead[0]
+    assert min(ahead[per_read:]) > 2 * per_read
+    assert max(ahead) <= 2 * segment_reads.READS_AHEAD_MAX * per_read + 1
+
+
 async def test_little_is_read_ahead_where_the_cache_is_small(cluster: Cluster) -> None:
     owner = await cluster.open(settings=LogSettings(segment_bytes=30_000, read_bytes=500), cache_bytes=8 * 600)
     for _ in range(200):

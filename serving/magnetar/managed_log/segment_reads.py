@@ -41,6 +41,8 @@ READS_AHEAD_MAX = 4
 
 A bookie can then serve one read while the broker parses the result of another.
 """
+PREFETCHED_MAX = 8
+"""The number of finished reads ahead that a log remembers. Each sequential reader needs up to two."""
 FILLED = 0.9
 """The fraction of `read_bytes` to aim for when estimating how many entries to request."""
 
@@ -103,6 +105,8 @@ class SegmentReads:
         self._end_offset = end_offset
         self._sources: OrderedDict[int, _Source] = OrderedDict()
         self._reading: dict[int, asyncio.Future[list[StoredEntry]]] = {}
+        self._prefetched: tuple[tuple[int, int], ...] = ()
+        """The first offset and the end offset of each of the last reads ahead."""
         shard.on_lost.append(self._stop)
 
     # --- events of the log ---
@@ -155,17 +159,24 @@ class SegmentReads:
             raise
 
     def read_ahead(self, offset: int) -> None:
-        """Prefetches the entries at the offset into the cache, unless too many reads are already in progress."""
-        busy = len(self._reading) >= self._shard.settings.read_ahead_max
-        if (
-            busy
-            or offset in self._reading
-            or offset >= self._end_offset()
-            or self._cache.has(self._shard.shard_id, offset)
-        ):
+        """Prefetches the entries at the offset into the cache, unless too many reads are already in progress.
+
+        Once a reader has reached prefetched entries, the entries after those are prefetched. The bookie then reads the
+        next entries while the broker delivers the previous ones, and each of the two sets gets half of the capacity.
+        """
+        shard_id, settings = self._shard.shard_id, self._shard.settings
+        reads = min(self._cache.ahead_bytes // settings.read_bytes // 2, READS_AHEAD_MAX)
+        if reads and self._cache.has(shard_id, offset):
+            offset = next((end for first, end in self._prefetched if first <= offset < end), offset)
+        busy = len(self._reading) >= settings.read_ahead_max
+        if busy or offset in self._reading or offset >= self._end_offset() or self._cache.has(shard_id, offset):
             return
-        capacity = self._cache.ahead_bytes // self._shard.settings.read_bytes
-        self._begin(offset, max(1, min(capacity, READS_AHEAD_MAX)))
+        self._begin(offset, max(1, reads)).add_done_callback(self._note_prefetched)
+
+    def _note_prefetched(self, reading: asyncio.Future[list[StoredEntry]]) -> None:
+        if not reading.cancelled() and reading.exception() is None:
+            entries = reading.result()
+            self._prefetched = ((entries[0].first_offset, entries[-1].end_offset), *self._prefetched)[:PREFETCHED_MAX]
 
     async def ledger_entries(self, offset: int) -> AsyncIterator[Entry]:
         """Yields the entries of a closed segment, from the one that holds the offset on, without caching them."""
