@@ -15,7 +15,7 @@ from testing.killed_engine import NUMBERS, copy_through_kills, payloads
 from testing.killed_standalone import KilledStandalone
 from testing.programs import run
 
-PROGRAM = Path(__file__).parent / "kafka/clients/programs/flink_copy.py"
+PROGRAM = Path(__file__).parent / "programs/flink_copy.py"
 RUN_S = 400.0
 SQL = (
     "org.apache.flink:flink-table-planner-loader:2.2.0",

@@ -11,7 +11,7 @@ from aiokafka import AIOKafkaConsumer, AIOKafkaProducer
 
 from testing.programs import run
 
-PROGRAM = Path(__file__).parent / "kafka/clients/programs/quix_count.py"
+PROGRAM = Path(__file__).parent / "programs/quix_count.py"
 TIME_MS = int(time.time()) // 3_600 * 3_600_000
 """The begin of a window. Kafka soon deletes messages whose own time is long ago."""
 
