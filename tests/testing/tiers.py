@@ -48,6 +48,7 @@ FILES = {
         "kafka/groups/test_lag.py",
         "kafka/handlers/test_acls.py",
         "kafka/handlers/test_positions.py",
+        "kafka/handlers/test_scram_users.py",
         "kafka/handlers/test_topics.py",
         "kafka/partitions/test_producers.py",
         "kafka/test_both_clients.py",

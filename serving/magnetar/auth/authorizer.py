@@ -210,7 +210,8 @@ class AccessView:
         """
         if self._now_us() > token.expires_us + SKEW_US:
             raise _not_authenticated(EXPIRED)
-        return replace(caller, principal=token.principal, token_id=token.token_id, ends_us=token.expires_us)
+        ends_us = 0 if token.is_password else token.expires_us
+        return replace(caller, principal=token.principal, token_id=token.token_id, ends_us=ends_us)
 
     def left_ms(self, caller: Caller) -> int:
         """Returns the milliseconds until the caller's token expires (at least 1), or 0 if it never expires."""

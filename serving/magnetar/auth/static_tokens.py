@@ -53,8 +53,8 @@ def new_token(name: str, expires_us: int, created_by: str, created_us: int) -> t
         name=name,
         expires_us=expires_us,
         digest=_digest(secret),
-        scram_sha_256=_scram_keys(text, "sha256"),
-        scram_sha_512=_scram_keys(text, "sha512"),
+        scram_sha_256=_keys_of_token(text, "sha256"),
+        scram_sha_512=_keys_of_token(text, "sha512"),
         created_by=created_by,
         created_us=created_us,
     )
@@ -64,14 +64,17 @@ def _digest(secret: str) -> bytes:
     return hashlib.sha256(secret.encode()).digest()
 
 
-def _scram_keys(text: str, algorithm: str) -> ScramKeys:
-    """Derives the SCRAM keys as specified in RFC 5802, section 3."""
+def _keys_of_token(text: str, algorithm: str) -> ScramKeys:
     salt = secrets.token_bytes(16)
-    salted = hashlib.pbkdf2_hmac(algorithm, text.encode(), salt, SCRAM_ROUNDS)
+    return scram_keys(hashlib.pbkdf2_hmac(algorithm, text.encode(), salt, SCRAM_ROUNDS), salt, SCRAM_ROUNDS, algorithm)
+
+
+def scram_keys(salted: bytes, salt: bytes, rounds: int, algorithm: str) -> ScramKeys:
+    """Derives the SCRAM keys from a salted password, as specified in RFC 5802, section 3."""
     client_key = hmac.digest(salted, b"Client Key", algorithm)
     return ScramKeys(
         salt=salt,
-        rounds=SCRAM_ROUNDS,
+        rounds=rounds,
         stored_key=hashlib.new(algorithm, client_key).digest(),
         server_key=hmac.digest(salted, b"Server Key", algorithm),
     )

@@ -34,6 +34,7 @@ from magnetar.kafka.handlers.metadata import MetadataHandler
 from magnetar.kafka.handlers.offsets import OffsetHandler
 from magnetar.kafka.handlers.produce import ProduceRequests
 from magnetar.kafka.handlers.sasl import SaslHandler
+from magnetar.kafka.handlers.scram_users import ScramUserRequests
 from magnetar.kafka.handlers.topics import TopicRequests
 from magnetar.kafka.handlers.transaction_admin import TransactionList
 from magnetar.kafka.handlers.transactions import TransactionHandler
@@ -146,6 +147,7 @@ class KafkaServer:
             LogDirs(broker, cluster, ClusterRecords(self._store, self._keyspace), node).handlers(),
             RecordDeletions(broker, readable).handlers(),
             AclRequests(broker).handlers(),
+            ScramUserRequests(broker.access, self._store, self._keyspace, broker.clock.now_us).handlers(),
             QuotaRequests(broker, LimitAdmin(broker.topics.limits, self._store, self._keyspace)).handlers(),
             InapplicableRequests(cluster.visible).handlers(),
         ):

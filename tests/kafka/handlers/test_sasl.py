@@ -1,14 +1,12 @@
 """Older clients log in: they use SaslHandshake 0, or repeat their SCRAM nonce."""
 
 import asyncio
-import base64
-import hashlib
-import hmac
 
 import pytest
 
 from magnetar.kafka.protocol.apis import ApiKey
 from testing.kafka_client import RawKafkaClient
+from testing.scram import scram_exchange
 from testing.secured_kafka import broker, ca, token, user
 
 __all__ = ["broker", "ca", "token"]
@@ -27,14 +25,8 @@ async def exchange(client, message):
 
 async def log_in_with_scram(client, token, nonce_prefix):
     await client.ask(ApiKey.SASL_HANDSHAKE, version=0, mechanism="SCRAM-SHA-256")
-    first = f"n={user(token)},r=mine".encode()
-    challenge = await exchange(client, b"n,," + first)
-    fields = dict(field.split(b"=", 1) for field in challenge.split(b","))
-    salted = hashlib.pbkdf2_hmac("sha256", token.encode(), base64.b64decode(fields[b"s"]), int(fields[b"i"]))
-    key, last = hmac.digest(salted, b"Client Key", "sha256"), b"c=biws,r=" + nonce_prefix + fields[b"r"]
-    signature = hmac.digest(hashlib.sha256(key).digest(), b",".join((first, challenge, last)), "sha256")
-    proof = bytes(a ^ b for a, b in zip(key, signature, strict=True))
-    return await exchange(client, last + b",p=" + base64.b64encode(proof))
+    messages = scram_exchange(user(token), token.encode(), nonce_prefix)
+    return await exchange(client, messages.send(await exchange(client, next(messages))))
 
 
 async def described(client):

@@ -68,7 +68,8 @@ class TokenRecord:
     """A token issued by this cluster. Its principal is "token:<name>", and several tokens may share a name.
 
     Attributes:
-        digest: The SHA-256 hash of the token's secret part. The secret itself is not stored.
+        digest: The SHA-256 hash of the token's secret part. The secret itself is not stored. The digest is empty if
+            the record holds the password of a SCRAM user (`auth/passwords.py`).
     """
 
     token_id: str
@@ -83,3 +84,11 @@ class TokenRecord:
     @property
     def principal(self) -> str:
         return f"token:{self.name}"
+
+    @property
+    def is_password(self) -> bool:
+        return not self.digest
+
+    def scram_keys(self, algorithm: str) -> ScramKeys:
+        """Returns the keys for the hash algorithm "sha256" or "sha512"."""
+        return self.scram_sha_256 if algorithm == "sha256" else self.scram_sha_512

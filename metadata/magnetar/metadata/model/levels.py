@@ -76,6 +76,9 @@ EXCLUSIVE = "exclusive"
 GEO = "geo"
 """Namespaces can be replicated to another cluster, and batches can name the cluster in which they were published."""
 
+PASSWORDS = "passwords"
+"""The record of a token can hold the password of a SCRAM user."""
+
 FEATURE_LEVELS = {
     ELASTIC: 2,
     LOSSES: 2,
@@ -93,6 +96,7 @@ FEATURE_LEVELS = {
     TIERING: 7,
     INCREMENTAL_GROUPS: 7,
     PARTITIONS: 7,
+    PASSWORDS: 7,
     TRANSACTIONS: 7,
     EXCLUSIVE: 7,
     COMPACTION: 7,

@@ -310,8 +310,11 @@ class AccessAdmin:
     def _operators(
         self, grants: Iterable[GrantRecord], tokens: Iterable[TokenRecord]
     ) -> list[tuple[GrantRecord, TokenRecord | None]]:
-        """Returns the usable `operate` grants, each with a valid token if its principal needs one."""
-        valid = {token.principal: token for token in tokens if token.expires_us > self._now_us()}
+        """Returns the usable `operate` grants, each with a valid token if its principal needs one.
+
+        A password does not count, because `magnetar` commands cannot log in with it.
+        """
+        valid = {one.principal: one for one in tokens if one.expires_us > self._now_us() and not one.is_password}
         return [
             (grant, valid.get(grant.principal))
             for grant in grants

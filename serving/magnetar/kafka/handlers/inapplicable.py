@@ -19,7 +19,6 @@ _NO_REPLICAS = {
     "error_code": ErrorCode.INVALID_REPLICA_ASSIGNMENT,
     "error_message": "partitions have no replicas on brokers: balance brokers and bookies with `magnetar rebalance`",
 }
-_NO_SCRAM_USERS = "SCRAM credentials come from tokens: manage them with `magnetar access token`"
 _NO_DELEGATION = {"error_code": ErrorCode.DELEGATION_TOKEN_AUTH_DISABLED, "expiry_timestamp_ms": -1}
 _UNSUPPORTED = {"error_code": ErrorCode.UNSUPPORTED_VERSION}
 _NO_CONTROLLERS = _UNSUPPORTED | {"error_message": "the cluster has no Kafka controllers: use `magnetar cluster`"}
@@ -48,18 +47,6 @@ def _create_delegation_token(_body: Message) -> Message:
     return _NO_DELEGATION | times | dict.fromkeys(texts, "") | {"token_id": "", "hmac": b""}
 
 
-def _describe_scram_users(body: Message) -> Message:
-    """Reports no credentials. `kafka-configs` sends this request whenever it describes the quotas of users."""
-    missing = {"error_code": ErrorCode.RESOURCE_NOT_FOUND, "error_message": _NO_SCRAM_USERS, "credential_infos": []}
-    return {"results": [missing | {"user": user["name"]} for user in body["users"] or ()]}
-
-
-def _alter_scram_users(body: Message) -> Message:
-    users = dict.fromkeys(change["name"] for change in body["deletions"] + body["upsertions"])
-    error = {"error_code": ErrorCode.INVALID_REQUEST, "error_message": _NO_SCRAM_USERS}
-    return {"results": [error | {"user": user} for user in users]}
-
-
 def _failed(numbers: list[int], code: ErrorCode) -> list[Message]:
     return [{"partition_index": number, "error_code": code} for number in numbers]
 
@@ -81,8 +68,6 @@ _ADVERTISED: Mapping[int, Callable[[Message], Message]] = {
     ApiKey.RENEW_DELEGATION_TOKEN: lambda _: _NO_DELEGATION,
     ApiKey.EXPIRE_DELEGATION_TOKEN: lambda _: _NO_DELEGATION,
     ApiKey.DESCRIBE_DELEGATION_TOKEN: lambda _: _NO_DELEGATION | {"tokens": []},
-    ApiKey.DESCRIBE_USER_SCRAM_CREDENTIALS: _describe_scram_users,
-    ApiKey.ALTER_USER_SCRAM_CREDENTIALS: _alter_scram_users,
 }
 UNADVERTISED: Mapping[int, Callable[[Message], Message]] = {
     ApiKey.OFFSET_FOR_LEADER_EPOCH: _each_partition,

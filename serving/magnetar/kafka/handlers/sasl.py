@@ -1,4 +1,4 @@
-"""Authenticates Kafka clients with the cluster's tokens.
+"""Authenticates Kafka clients with the cluster's tokens, or with the passwords of SCRAM users.
 
 A client selects a mechanism and sends one or two messages. From then on, its requests have the permissions of its
 token. The client may reauthenticate on the same connection before the token expires. A client that remains without
@@ -44,7 +44,7 @@ class SaslHandler:
         return {ApiKey.SASL_HANDSHAKE: self._handshake, ApiKey.SASL_AUTHENTICATE: self._authenticate}
 
     async def _handshake(self, request: KafkaRequest) -> Response:
-        mechanisms = offered(_is_private(request.connection))
+        mechanisms = offered(is_private(request.connection))
         mechanism = mechanisms.get(request.body["mechanism"])
         if mechanism is None:
             return {"error_code": ErrorCode.UNSUPPORTED_SASL_MECHANISM, "mechanisms": list(mechanisms)}
@@ -62,6 +62,8 @@ class SaslHandler:
             if isinstance(exchange, tuple):
                 scram, token = exchange
                 response = scram.last(message)
+                if await self._access.token(token.token_id) != token:
+                    raise SaslError("the password or token was changed or revoked during the login: use the new one")
                 return self._admitted(connection, self._access.proven(token, connection.caller), response)
             if exchange.sends_token:
                 # Loopback traffic cannot be eavesdropped on, so it counts as encrypted.
@@ -84,13 +86,13 @@ class SaslHandler:
     async def _begin_scram(self, connection: KafkaConnection, scram: ScramServer) -> Response:
         """Looks up the token and responds to the client's first SCRAM message. Raises SaslError or RpcError."""
         token = await self._access.token(scram.token_id)
-        if token is None:
+        if token is None or (token.is_password and token.name != scram.user):
             raise SaslError(
-                "the user name is not a token id: use the part of the token before its second underscore (mgt_...)"
+                "the user has no password for this mechanism, and the user name is not a token id: check the name, or "
+                "use the part of a token before its second underscore (mgt_...)"
             )
         self._exchanges[connection] = (scram, token)
-        keys = token.scram_sha_256 if scram.mechanism is Mechanism.SCRAM_SHA_256 else token.scram_sha_512
-        return {"error_message": None, "auth_bytes": scram.first(keys)}
+        return {"error_message": None, "auth_bytes": scram.first(token)}
 
     def _admitted(self, connection: KafkaConnection, caller: Caller, response: bytes) -> Response:
         connection.caller, connection.sends_raw_sasl = caller, False
@@ -99,7 +101,8 @@ class SaslHandler:
         return {"error_message": None, "auth_bytes": response, "session_lifetime_ms": self._access.left_ms(caller)}
 
 
-def _is_private(connection: KafkaConnection) -> bool:
+def is_private(connection: KafkaConnection) -> bool:
+    """Returns whether the connection cannot be eavesdropped on."""
     return connection.caller.port is PortKind.CLIENTS or is_loopback(split_address(connection.peer)[0])
 
 

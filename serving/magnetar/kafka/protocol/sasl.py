@@ -1,7 +1,7 @@
 """The SASL mechanisms for Kafka clients: PLAIN (RFC 4616), OAUTHBEARER (RFC 7628) and SCRAM (RFC 5802).
 
-With SCRAM, the client proves that it knows its token without sending it. With the other mechanisms, the client sends
-the token.
+With SCRAM, the client proves that it knows its token or password without sending it. With the other mechanisms, the
+client sends the token.
 
 Pure: this module does no I/O.
 """
@@ -14,8 +14,9 @@ import hashlib
 import hmac
 from enum import Enum
 
+from magnetar.auth.passwords import names_token, password_id
 from magnetar.auth.static_tokens import PREFIX
-from magnetar.metadata.model.access_records import ScramKeys
+from magnetar.metadata.model.access_records import ScramKeys, TokenRecord
 
 _NOT_BOUND = ("biws", "eSws")
 """`n,,` and `y,,` in base64: the client uses no channel binding."""
@@ -67,7 +68,7 @@ def token_in(mechanism: Mechanism, message: bytes) -> str:
 class ScramServer:
     """The server side of one SCRAM exchange.
 
-    `user` comes from the client's first message. Call `first` with that user's keys and then `last` to produce the two
+    `user` comes from the client's first message. Call `first` with that user's token and then `last` to produce the two
     server messages. Raises SaslError if a message is invalid.
     """
 
@@ -85,11 +86,13 @@ class ScramServer:
 
     @property
     def token_id(self) -> str:
-        """The token id. The user name is the beginning of the token, which contains the id."""
-        return self.user.removeprefix(PREFIX).partition("_")[0]
+        """The id of the user's password, or the id in the user name if that is the beginning of a token."""
+        if names_token(self.user):
+            return self.user.removeprefix(PREFIX).partition("_")[0]
+        return password_id(self.user, _HASHES[self.mechanism])
 
-    def first(self, keys: ScramKeys) -> bytes:
-        self._keys = keys
+    def first(self, token: TokenRecord) -> bytes:
+        self._keys = keys = token.scram_keys(_HASHES[self.mechanism])
         response = f"r={self._nonce},s={base64.b64encode(keys.salt).decode()},i={keys.rounds}".encode()
         self._exchanged += b"," + response
         return response
@@ -111,7 +114,7 @@ class ScramServer:
             raise _malformed(self.mechanism) from None
         client_key = bytes(a ^ b for a, b in zip(sent, signature, strict=False))
         if not hmac.compare_digest(hashlib.new(algorithm, client_key).digest(), self._keys.stored_key):
-            raise SaslError("the token is not valid: use another one")
+            raise SaslError("the password or token is not valid: use another one")
         return b"v=" + base64.b64encode(hmac.digest(self._keys.server_key, exchanged, algorithm))
 
 
