@@ -18,6 +18,7 @@ A batch that cannot be decoded may hold any key, so the round fails at such a ba
 from __future__ import annotations
 
 import asyncio
+import time
 from collections.abc import AsyncIterator, Callable, Sequence
 from dataclasses import replace
 from functools import partial
@@ -51,8 +52,8 @@ WRITE_S = 30.0
 ENTRY_BYTES = 256 << 10
 
 SLICE_S = 0.004
-LOOP_SHARE = 0.25
-"""A round pauses after each SLICE_S of work, so that it takes at most this share of the event loop's time."""
+PROCESSOR_SHARE = 0.25
+"""A round pauses after each SLICE_S of processor time, so that it uses at most this share of one processor."""
 BYTES_PER_S = 20e6
 INLINE_BYTES_MAX = 256 << 10
 INLINE_MESSAGES_MAX = 2_000
@@ -136,16 +137,14 @@ class Round:
 
     async def _process(self, batch: EntryBatch, work: Callable[[EntryBatch], T]) -> T:
         """Returns `work(batch)`, and pauses as the limits on a round's cost require."""
-        began_s = self._loop.time()
         try:
-            result = await asyncio.to_thread(work, batch) if _is_large(batch) else work(batch)
+            result, worked_s = await asyncio.to_thread(_timed, work, batch) if _is_large(batch) else _timed(work, batch)
         except MalformedBatch as error:
             raise CompactionBlocked(
                 f"a batch cannot be decoded, so its keys are unknown: {error} (offset=`{batch.first_offset}`)"
             ) from error
-        worked_s = self._loop.time() - began_s
-        self._pause_s += max(worked_s * (1 / LOOP_SHARE - 1), len(batch.batch) / BYTES_PER_S - worked_s)
-        if self._pause_s >= SLICE_S * (1 / LOOP_SHARE - 1):
+        self._pause_s += max(worked_s * (1 / PROCESSOR_SHARE - 1), len(batch.batch) / BYTES_PER_S - worked_s)
+        if self._pause_s >= SLICE_S * (1 / PROCESSOR_SHARE - 1):
             pause_s, self._pause_s = self._pause_s, 0.0
             await asyncio.sleep(pause_s)
         return result
@@ -290,6 +289,16 @@ def _link(ledger: LedgerRecord, record: ShardRecord) -> ShardChange:
     assert not record.compaction.next_ledger, "the ledger of a failed round is deleted before the next round"
     state = replace(record.compaction, next_ledger=ledger.ledger_id)
     return ShardChange(replace(record, compaction=state), put_ledgers=(ledger,))
+
+
+def _timed(work: Callable[[EntryBatch], T], batch: EntryBatch) -> tuple[T, float]:
+    """Returns `work(batch)` and the processor time that it took, in seconds.
+
+    The elapsed time would include waiting for a processor or a thread. On a busy machine, each such wait would then
+    cause a pause of several times its length.
+    """
+    began_s = time.thread_time()
+    return work(batch), time.thread_time() - began_s
 
 
 def _is_large(batch: EntryBatch) -> bool:

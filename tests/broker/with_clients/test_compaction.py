@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import time
 from collections.abc import AsyncIterator
 from datetime import UTC, datetime
 
@@ -24,7 +25,8 @@ from magnetar.client import (
 )
 from magnetar.client._admin import compaction
 from magnetar.client._fetcher.table_fetcher import TableFetcher
-from magnetar.managed_log import compactor
+from magnetar.managed_log import compaction_round, compactor
+from magnetar.managed_log.segments.key_map import KeyMap
 from magnetar.metadata.model.codec import encode_counter
 from magnetar.metadata.store import Put
 from testing.broker_world import KEYSPACE, PATIENCE_S, eventually
@@ -64,8 +66,8 @@ async def compact(client: Client) -> None:
 async def test_the_last_message_of_each_key_stays_unchanged(client):
     async with client.producer(TOPIC) as producer:
         for number, key in enumerate("abacbd"):
-            time = datetime(2020, 1, 1 + number, tzinfo=UTC)
-            producer.send_nowait(b"%d" % number, key=key, properties={"n": str(number)}, event_time=time)
+            day = datetime(2020, 1, 1 + number, tzinfo=UTC)
+            producer.send_nowait(b"%d" % number, key=key, properties={"n": str(number)}, event_time=day)
 
     async def everything():
         async with client.reader(TOPIC, stop=LATEST) as reader:
@@ -460,3 +462,24 @@ async def test_a_subscription_is_not_blamed_for_the_messages_of_an_open_transact
             await consumer.ack(await consumer.receive())
         assert "open transaction" in await problem()
         await stored.commit()
+
+
+async def test_a_round_does_not_pause_for_the_time_in_which_it_had_no_processor(client, monkeypatch):
+    """A blocking sleep takes no processor time, like a wait for the operating system's scheduler."""
+    add, process, pauses = KeyMap.add, compaction_round.Round._process, []
+
+    def add_slowly(keys: KeyMap, batch) -> None:
+        time.sleep(0.1)
+        add(keys, batch)
+
+    async def process_and_note(one, batch, work):
+        result = await process(one, batch, work)
+        pauses.append(one._pause_s)
+        return result
+
+    monkeypatch.setattr(KeyMap, "add", add_slowly)
+    monkeypatch.setattr(compaction_round.Round, "_process", process_and_note)
+    monkeypatch.setattr(compaction_round, "SLICE_S", PATIENCE_S)
+    await publish(client, "aab")
+    await compact(client)
+    assert 0 < pauses[0] < 0.29
