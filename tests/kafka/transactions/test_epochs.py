@@ -14,6 +14,7 @@ from magnetar.broker.transactions.records import (
     TransactionRecord,
     aborted_by_broker,
 )
+from magnetar.catalog.partitions import PARTITIONS_MAX
 from magnetar.kafka.protocol.errors import ErrorCode
 from magnetar.kafka.transactions import epochs
 from magnetar.kafka.transactions.epochs import EPOCH_MAX, NO_PAIR, Pair, Rejected, pair_of
@@ -65,6 +66,11 @@ def test_a_delayed_init_cannot_erase_the_outcome_of_a_later_transaction():
     record = end(epochs.added(record, Pair(7, 1), [SHARD], 0), Pair(7, 1), State.COMMITTED, version=1)
     with pytest.raises(Rejected, match="PRODUCER_FENCED"):
         init(record, first)
+
+
+def test_a_transaction_can_use_all_partitions_of_the_largest_topic_besides_another_shard():
+    partitions = [Participant("largest", number) for number in range(PARTITIONS_MAX)]
+    assert epochs.added(OPEN, LAST, partitions, 0).participants == {SHARD, *partitions}
 
 
 def test_too_many_partitions_are_rejected():

@@ -18,7 +18,8 @@ from typing import NamedTuple
 from magnetar.v1 import transactions_pb2 as pb
 from magnetar.wire.tags import tag_of
 
-PARTICIPANTS_MAX = 1_000
+PARTICIPANTS_MAX = 2_048
+"""Twice the maximum number of partitions of a topic, which leaves room for other topics and for consumer groups."""
 NATIVE_TIMEOUT_MS_MAX = 300_000
 RECOVERED_S_MIN = 10.0
 """A new coordinator leaves a transaction open for at least this long, because the client must first find it."""
