@@ -483,3 +483,20 @@ async def test_a_round_does_not_pause_for_the_time_in_which_it_had_no_processor(
     await publish(client, "aab")
     await compact(client)
     assert 0 < pauses[0] < 0.29
+
+
+async def test_why_names_compaction_unless_a_subscription_is_busy_with_later_messages(client):
+    async def causes(subscription: str | None = None) -> list[str]:
+        return [cause.code for cause in await client.admin.subscriptions.explain(TOPIC, subscription)]
+
+    await publish(client, "aab")
+    assert await causes() == ["no-subscription"]
+    await compact(client)
+    assert await causes() == ["no-subscription", "compacted"]
+    await client.admin.subscriptions.create(TOPIC, "s", start=EARLIEST)
+    assert await causes() == await causes("s") == ["no-consumer", "compacted"]
+    async with client.stream_consumer(TOPIC, subscription="s") as consumer:
+        await consumer.ack([await consumer.receive() for _ in range(2)][-1])
+    assert await causes("s") == ["all-acknowledged", "compacted"]
+    await publish(client, "a")
+    assert await causes("s") == ["no-consumer"]

@@ -13,6 +13,7 @@ from magnetar.broker.stats.group_reports import GroupReports
 from magnetar.broker.stats.shard_owners import ShardOwners
 from magnetar.catalog.companion_topics import SCHEDULE_SUBSCRIPTION
 from magnetar.catalog.errors import checked_name, topic_name
+from magnetar.catalog.policy import policy_of
 from magnetar.catalog.topics import TopicCatalog
 from magnetar.metadata.model.records import Anchor, SubscriptionRecord, SubscriptionType, TopicPurpose
 from magnetar.node.authorization import Resource, Rule
@@ -48,6 +49,7 @@ class ExplainAdmin:
         records = [record for record in known if context.allows(Rule.CONSUME, Resource(topic, record.name))]
         names = [record.name for record in records]
         is_whole = not request.subscription
+        is_compacted = policy_of(layout, self._topics.policies.known).keeping.compacts
         reasons = await bounded_map(self._owners.blocked, [shard.shard_id for shard in layout.shards])
         blocked = {shard.shard_id: why for shard, why in zip(layout.shards, reasons, strict=True) if why}
         shards = [shard.shard_id for shard in layout.shards if shard.shard_id not in blocked]
@@ -55,7 +57,7 @@ class ExplainAdmin:
             pb.DescribeShardRequest(
                 topic=topic,
                 shard_id=shard_id,
-                segments=is_whole,
+                segments=is_whole or is_compacted,
                 subscriptions=names,
                 causes=True,
                 open_only=request.open_only,
@@ -70,6 +72,8 @@ class ExplainAdmin:
             is_subscribed = bool(known or await self._groups.of_topic(topic, open_only=request.open_only))
             of_topic = _of_publishing(topic, by_shard, is_subscribed=is_subscribed)
             of_topic += await self._of_schedule(topic, request.open_only)
+            if not known:  # Otherwise the cause is listed for each subscription that it may affect.
+                of_topic += explain(topic, "", list(_compacted(by_shard)))
             response.causes.extend(encode_explanation("", cause) for cause in of_topic)
         for number, record in enumerate(records):
             keeps_letters = layout.purpose is TopicPurpose.DEAD_LETTERS and record.name == REDRIVE
@@ -151,6 +155,9 @@ def _of_subscription(
     blockers = list(_without_owner(responses))
     for shard_id, described in known.items():
         blockers += _reported(shard_id, described)
+    cursors = [cursor for described in known.values() for cursor in described.shards]
+    is_idle = not any(cursor.backlog_messages for cursor in cursors)
+    blockers += _compacted(responses, None if is_idle else {cursor.shard_id: cursor.floor for cursor in cursors})
     if record.type is SubscriptionType.STREAM:
         blockers += on_standby((one.consumer, one.active) for shard in known.values() for one in shard.consumers)
     if keeps_letters:
@@ -166,6 +173,20 @@ def _reported(shard_id: int, described: pb.SubscriptionDescription) -> Iterator[
         yield from map(decode_blocker, described.causes)
     else:
         yield from (Blocker("other", shard_id, detail=words) for words in described.waiting_for)
+
+
+def _compacted(responses: Responses, floors: Mapping[int, int] | None = None) -> Iterator[Blocker]:
+    """Yields a blocker for each shard in which compaction may have removed messages.
+
+    Args:
+        floors: A subscription's first unacknowledged offset in each shard. Compaction below these offsets is ignored.
+            Pass None for a subscription without a backlog, whose user may be looking for any earlier message.
+    """
+    for shard_id, response in responses.items():
+        if response is not None:
+            floor = 0 if floors is None else floors.get(shard_id, response.shard.end_offset)
+            if response.shard.compacted_to > max(floor, response.shard.start_offset):
+                yield Blocker(WaitReason.COMPACTED.value, shard_id)
 
 
 def _without_owner(responses: Responses) -> Iterator[Blocker]:

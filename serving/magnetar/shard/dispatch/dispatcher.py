@@ -190,6 +190,7 @@ class WaitReason(Enum):
     NOT_STORED = "not-stored"
     QUOTA = "quota"
     EXPIRED = "expired"
+    COMPACTED = "compacted"
     SEEK = "seek"
     OPEN_TRANSACTION = "open-transaction"
     HELD = "held-by-transaction"

@@ -70,6 +70,9 @@ _OF_SINGLE_CONSUMERS = {
     WaitReason.LOST,
 }
 
+_BESIDES_IDLE = {WaitReason.STANDBY.value, WaitReason.EXPIRED.value, WaitReason.COMPACTED.value}
+"""The reasons that can apply although all messages are acknowledged."""
+
 _PEEK = "`magnetar subscriptions peek {topic} {name}"
 _HEALTH = "`magnetar cluster health` shows what is wrong"
 
@@ -183,6 +186,11 @@ _WORDS = {
         "`magnetar subscriptions seek {topic} {name} --to earliest` delivers what was published before: {messages}",
     ),
     WaitReason.ALL_ACKNOWLEDGED: ("all messages are acknowledged{last}", ""),
+    WaitReason.COMPACTED: (
+        "the topic is compacted, so a consumer that starts at older messages of {shards} receives only the last "
+        "message of each key",
+        "to keep every message for longer, set `magnetar topics policy {topic} --compaction-lag PERIOD`",
+    ),
 }
 """The description and remedy for each reason, in the order in which causes are listed."""
 
@@ -238,7 +246,7 @@ def explain(topic: str, subscription: str, blockers: Sequence[Blocker], begun_us
     """
     idle = [one for one in blockers if one.reason == WaitReason.ALL_ACKNOWLEDGED.value]
     busy = [one for one in blockers if one.reason != WaitReason.ALL_ACKNOWLEDGED.value]
-    if idle and all(one.reason in (WaitReason.STANDBY.value, WaitReason.EXPIRED.value) for one in busy):
+    if idle and all(one.reason in _BESIDES_IDLE for one in busy):
         busy.append(_idle(idle, begun_us))
     by_reason: dict[str, list[Blocker]] = {}
     for blocker in busy:
