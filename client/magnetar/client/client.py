@@ -457,8 +457,18 @@ class Client(OnlyAsync):
                 reader._decode_with(schema, self.admin.schemas)
             return reader
 
+        async def find_transaction() -> str:
+            causes = await self.admin.subscriptions.explain(topic, open_only=True)
+            return next((f"{one.text}; {one.remedy}" for one in causes if one.code == "open-transaction"), "")
+
         view: TableView[Any] = TableView(
-            lifetime, cluster.layouts, topic, new_reader, max_bytes=max_bytes, decodes=schema is not None
+            lifetime,
+            cluster.layouts,
+            topic,
+            new_reader,
+            find_transaction,
+            max_bytes=max_bytes,
+            decodes=schema is not None,
         )
         lifetime.closer = view.close
         return view

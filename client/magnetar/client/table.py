@@ -11,8 +11,9 @@ then loads the topic into a new table, and reports the differences as changes.
 from __future__ import annotations
 
 import asyncio
+import logging
 from collections import OrderedDict
-from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Mapping
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Iterator, Mapping
 from contextlib import suppress
 from functools import partial
 from types import TracebackType
@@ -36,9 +37,14 @@ LOADS_MAX = 5
 
 RECEIVE_MESSAGES = 5_000
 LOAD_POLL_S = 0.02
+STALLED_S = 2.0
+"""When loading has received nothing for this long, the view asks whether an open transaction is the cause."""
+EXPLAIN_S = 5.0
 
 Key: TypeAlias = str | bytes
 RowT_co = TypeVar("RowT_co", covariant=True)
+
+log = logging.getLogger("magnetar.client")
 
 
 class _Rows:
@@ -88,6 +94,7 @@ class TableView(Mapping[Key, RowT_co], Generic[RowT_co]):
         layouts: Layouts,
         topic: str,
         new_reader: Callable[[], Reader],
+        find_transaction: Callable[[], Awaitable[str]],
         *,
         max_bytes: int,
         decodes: bool,
@@ -98,6 +105,7 @@ class TableView(Mapping[Key, RowT_co], Generic[RowT_co]):
         self._lifetime = lifetime
         self._layouts = layouts
         self._new_reader = new_reader
+        self._find_transaction = find_transaction
         self._new_rows = partial(_Rows, max_bytes, decodes=decodes)
         self._table = self._new_rows()
         self._reader: Reader | None = None
@@ -108,7 +116,7 @@ class TableView(Mapping[Key, RowT_co], Generic[RowT_co]):
     # --- lifecycle ---
 
     async def __aenter__(self) -> Self:
-        """Loads the table.
+        """Loads the table. Loading waits for open transactions, and logs a warning if one of them delays it.
 
         Raises:
             TopicNotFound: The topic does not exist.
@@ -208,8 +216,7 @@ class TableView(Mapping[Key, RowT_co], Generic[RowT_co]):
             table, reader = self._new_rows(), self._new_reader()
             try:
                 self._reader = await reader.__aenter__()
-                while not await self._has_caught_up(reader):
-                    table.apply(await reader.receive_batch(RECEIVE_MESSAGES, timeout=LOAD_POLL_S))
+                await self._catch_up(reader, table)
             except InvalidArgument as error:
                 if not _is_overtaken(error):
                     raise
@@ -219,6 +226,27 @@ class TableView(Mapping[Key, RowT_co], Generic[RowT_co]):
             "the topic deletes messages faster than the table is loaded: raise its retention or tombstone retention "
             f"(topic=`{self.topic}`)"
         )
+
+    async def _catch_up(self, reader: Reader, table: _Rows) -> None:
+        loop = asyncio.get_running_loop()
+        stalled_at, has_warned = loop.time() + STALLED_S, False
+        while not await self._has_caught_up(reader):
+            if messages := await reader.receive_batch(RECEIVE_MESSAGES, timeout=LOAD_POLL_S):
+                table.apply(messages)
+                stalled_at = loop.time() + STALLED_S
+            elif not has_warned and loop.time() >= stalled_at:
+                has_warned = await self._warn_of_transaction()
+                stalled_at = loop.time() + STALLED_S
+
+    async def _warn_of_transaction(self) -> bool:
+        """Logs a warning and returns True if an open transaction holds back messages of the topic."""
+        try:
+            found = await asyncio.wait_for(self._find_transaction(), EXPLAIN_S)
+        except (MagnetarError, TimeoutError):
+            return False  # The reader raises the errors that affect loading.
+        if found:
+            log.warning("waiting to load the table of %s, because %s", self.topic, found)
+        return bool(found)
 
     async def _has_caught_up(self, reader: Reader) -> bool:
         consumer, positions = topic_consumer_of(reader), reader.shards()

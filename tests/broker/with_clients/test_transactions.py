@@ -169,6 +169,18 @@ async def test_readers_and_tables_wait_for_a_transaction_that_was_open_when_they
     assert await reading == [[b"confirmed"], {"b": b"confirmed"}]
 
 
+async def test_a_table_names_the_transaction_that_it_waits_for(client, producer, caplog, monkeypatch):
+    monkeypatch.setattr("magnetar.client.table.STALLED_S", 0.1)
+    waiting = await OpenTransaction.begin(client, lambda tx: tx.send(producer, b"undecided", key="a"))
+    view = client.table(TOPIC)
+    loading = asyncio.create_task(view.__aenter__())
+    await eventually(lambda: waiting.id in caplog.text)
+    await waiting.commit()
+    assert dict(await loading) == {"a": b"undecided"}
+    await view.close()
+    assert caplog.text.count("waiting to load the table") == 1
+
+
 async def test_a_reader_reaches_the_end_behind_a_long_run_of_aborted_messages(client, producer):
     await publish_aborted(client, producer, *[bytes(1000)] * 3000)
     assert await read(client) == []
