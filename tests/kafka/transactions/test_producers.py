@@ -152,6 +152,25 @@ async def test_a_delayed_batch_does_not_follow_those_of_the_next_transaction(bro
     assert await visible(broker) == ["a"]
 
 
+async def test_a_delayed_batch_does_not_follow_those_that_an_earlier_owner_stored(cluster, broker, started, connected):
+    """The client has given up its connection to the successor, which does not know of the newer connection."""
+    producer = await started()
+    await write(producer, "aborted")
+    successor = await cluster.start_broker("successor", kafka_listen="127.0.0.1:0")
+    delayed = producer.copy(await connected(successor))
+    delayed.sequences[0] += 1
+    await delayed.client.ask(ApiKey.API_VERSIONS, version=0)  # A connection gets its number with its first request.
+    assert await producer.end(commit=False) is OK
+    await write(producer, "a")
+    await cluster.kill(broker)
+    await cluster.end_session(broker)
+    producer.client = await connected(successor)
+    assert await retried(producer.add) is OK
+    assert await delayed.send("delayed") is ErrorCode.NOT_ENOUGH_REPLICAS
+    assert await retried(partial(producer.send, "b")) is await retried(partial(producer.end, commit=True)) is OK
+    assert await visible(successor) == ["a", "b"]
+
+
 async def test_a_delayed_batch_does_not_open_a_transaction(broker, started):
     producer = await started(2)
     first = producer.copy()

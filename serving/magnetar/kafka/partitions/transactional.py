@@ -3,17 +3,19 @@
 A client commits only after all its batches are confirmed. A delayed batch of a committed transaction is therefore
 recognized as a duplicate. After an abort, however, librdkafka and kafkajs keep their epoch and reuse the sequence
 numbers of unconfirmed batches. Such a batch may have been stored, or may still arrive and be stored in the next
-transaction. Two rules apply after an abort:
+transaction. Three rules apply after an abort:
 
 1. A batch is a duplicate only if the stored batch is in the same transaction and has the same records. A client adds a
    partition to a transaction only to send a batch there. If a delayed batch has taken the sequence numbers of that new
    batch, the new batch fails. The transaction then cannot commit, so the delayed batch never becomes visible.
 2. Once a connection has sent a batch of the transaction to a partition, older connections cannot add batches to the
    transaction in that partition.
+3. A new owner of the partition does not know which connection has sent the transaction's earlier batches. It rejects
+   the first batch with a retriable error, and trusts the connection on which the client repeats that batch.
 
-Unlike requests to coordinators, batches do not need a proven connection (`transactions/proofs.py`), because proving a
-connection takes a retriable error. If a batch gets a retriable error while its transaction is being aborted, librdkafka
-neither resends nor drops the batch, and the abort hangs.
+Except for rule 3, batches do not need a proven connection (`transactions/proofs.py`), because proving a connection
+takes a retriable error. If a batch gets a retriable error while its transaction is being aborted, librdkafka neither
+resends nor drops the batch, and the abort hangs. Rule 3 applies only after a move, which causes such errors anyway.
 """
 
 from __future__ import annotations
@@ -26,7 +28,7 @@ from magnetar.broker.transactions.service import Transactions
 from magnetar.kafka.partitions.producer import SEQUENCES_TAKEN, PartitionProducer, ProducedBatch
 from magnetar.kafka.protocol.apis import KafkaConnection, KafkaRequest
 from magnetar.kafka.protocol.errors import ErrorCode
-from magnetar.kafka.transactions.admissions import Admissions
+from magnetar.kafka.transactions.admissions import Admission, Admissions
 from magnetar.kafka.transactions.connections import principal_of
 from magnetar.kafka.transactions.epochs import Pair, TransactionalProducer
 from magnetar.managed_log.errors import LogError
@@ -106,9 +108,20 @@ class TransactionalBatches:
             if connection.number < admission.newest_connection:
                 connection.flow.finish("a newer connection uses the same transaction")
                 return ErrorCode.NOT_LEADER_OR_FOLLOWER, "a newer connection uses the same transaction: reconnect"
+            is_continued = not admission.newest_connection and admission.tag in shard.log.transactions.parts
+            if is_continued and not _is_repeated(admission, connection, batch):
+                return ErrorCode.NOT_ENOUGH_REPLICAS, "the partition has moved during the transaction: try again"
             admission.newest_connection, batch.follows_abort = connection.number, True
         batch.tag = admission.tag
         return None
+
+
+def _is_repeated(admission: Admission, connection: KafkaConnection, batch: ProducedBatch) -> bool:
+    """Returns whether this is the first batch that was rejected on the connection. If there is none, notes this one."""
+    sequence = batch.header.first_sequence
+    is_repeated = admission.rejected.get(connection.number) == sequence
+    admission.rejected.setdefault(connection.number, sequence)
+    return is_repeated
 
 
 async def verify_duplicate(shard: ServedShard, batch: ProducedBatch, due_s: float) -> None:

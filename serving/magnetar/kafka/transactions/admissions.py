@@ -15,7 +15,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from functools import partial
 
 from magnetar.catalog.errors import rpc_error_of
@@ -37,11 +37,13 @@ class Admission:
     Attributes:
         last_aborted: The number of the latest aborted transaction of the producer's epoch, or 0 if there is none.
         newest_connection: The highest number of a connection that has sent a batch under this admission.
+        rejected: For each connection that has yet to be proven, the first sequence of the batch that was rejected.
     """
 
     tag: bytes
     last_aborted: int
     newest_connection: int = 0
+    rejected: dict[int, int] = field(default_factory=dict)
 
 
 @dataclass(slots=True, eq=False)
