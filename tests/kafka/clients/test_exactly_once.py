@@ -1,4 +1,4 @@
-"""Kafka Streams, Flink and Kafka Connect with their exactly-once guarantees, while they and the brokers are killed."""
+"""Kafka Streams, Flink and Kafka Connect with their exactly-once guarantees, while they and the brokers fail."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ import fetching
 import pytest
 import servers
 from aiokafka.errors import KafkaError
-from cluster.harness import Cluster
+from cluster.harness import TAKEOVER_S, Cluster
 
 from magnetar.client import connect
 from magnetar.kafka.protocol.apis import ApiKey
@@ -85,6 +85,14 @@ class Run:
             await self.catch_up(topic)
             await asyncio.to_thread(self.cluster.restart, broker)
 
+    async def pause_each_broker(self, topic: str) -> None:
+        """Each broker loses its shards while it is stopped, and then handles the requests that it had received."""
+        for broker in self.cluster.brokers:
+            self.cluster.pause(broker)
+            await asyncio.sleep(2 * TAKEOVER_S)
+            self.cluster.resume(broker)
+            await self.catch_up(topic)
+
     async def hold_a_commit(self) -> None:
         """Returns when an engine has sent an EndTxn that has not reached its broker."""
         for proxy in self.proxies:
@@ -130,6 +138,7 @@ async def test_streams_counts_exactly_once(run, release):
         first = run.start(instance)
         await run.catch_up(output)
         await run.kill_each_broker(output)
+        await run.pause_each_broker(output)
         await run.hold_a_commit()
         run.kill(first)
         run.start(instance)
@@ -154,6 +163,7 @@ async def test_flink_copies_exactly_once_although_it_is_killed_between_checkpoin
         first = run.start(lambda _: command)
         await run.catch_up(output)
         await run.kill_each_broker(output)
+        await run.pause_each_broker(output)
         await run.hold_a_commit()
         run.kill(first)
         latest = max(checkpoints.glob("*/chk-*/_metadata"), key=lambda path: int(path.parent.name.partition("-")[2]))

@@ -17,11 +17,13 @@ from confluent_kafka import TopicPartition
 from confluent_kafka.admin import AdminClient
 from docs.manual import ROOT, blocks_of
 
+from testing.kafka_transactions import values
 from testing.killed_engine import NUMBERS, copy_through_kills, payloads
 from testing.killed_standalone import KilledStandalone
+from testing.open_transaction import publish_aborted
 from testing.programs import run
 
-PROGRAM = Path(__file__).parent / "kafka/clients/programs/spark_copy.py"
+PROGRAM = Path(__file__).parent / "programs/spark_copy.py"
 SPARK = "pyspark==4.3.0"
 CONNECTOR = "org.apache.spark:spark-sql-kafka-0-10_2.13:4.3.0"
 RUN_S = 400.0
@@ -79,6 +81,30 @@ async def test_starts_at_a_time_and_stops_at_deleted_records_unless_it_may_pass_
     await copy("failOnDataLoss=false")
     async with AIOKafkaConsumer(f"{topic}-copy", bootstrap_servers=bootstrap, auto_offset_reset="earliest") as reader:
         assert [int((await reader.getone()).value) for _ in range(100)] == [*range(50, 100), *range(150, 200)]
+
+
+async def test_read_committed_skips_aborted_transactions_and_stops_at_an_open_one(bootstrap, native, tmp_path):
+    """Each run ends just after aborted messages, where Spark must not wait for a record or report lost data."""
+    command = (fetching.python("spark", (SPARK,)), PROGRAM, bootstrap, "rows", tmp_path, fetching.jars(CONNECTOR))
+
+    async def copied() -> list[str]:
+        await run(*command, "kafka.isolation.level=read_committed", timeout_s=RUN_S, **LOCAL)
+        return await values(bootstrap, "rows-copy")
+
+    await native.admin.topics.create("rows", partitions=1)
+    settings = {"transactional_id": "open", "transaction_timeout_ms": int(RUN_S * 1000)}
+    async with native.producer("rows") as producer, AIOKafkaProducer(bootstrap_servers=bootstrap, **settings) as kafka:
+        await publish_aborted(native, producer, b"aborted")
+        await producer.send(b"first")
+        await publish_aborted(native, producer, b"aborted", b"aborted")
+        async with kafka.transaction():
+            await kafka.send_and_wait("rows", b"open")
+            await producer.send(b"later")
+            assert await copied() == ["first"]
+        await kafka.begin_transaction()
+        await kafka.send_and_wait("rows", b"aborted")
+        await kafka.abort_transaction()
+        assert await copied() == ["first", "open", "later"]
 
 
 async def test_the_program_of_the_manual_counts_each_row_once_past_a_kill(broker, bootstrap, native, tmp_path):
