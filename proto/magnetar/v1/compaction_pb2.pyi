@@ -87,15 +87,17 @@ class DropKeysRequest(_message.Message):
     def __init__(self, topic: _Optional[str] = ..., shard_id: _Optional[int] = ..., passed_on: bool = ..., salt: _Optional[bytes] = ..., count: _Optional[int] = ..., first: _Optional[int] = ..., keys: _Optional[_Iterable[bytes]] = ...) -> None: ...
 
 class DropKeysResponse(_message.Message):
-    __slots__ = ("admitted", "received", "done", "problem", "size_bytes")
+    __slots__ = ("admitted", "received", "done", "problem", "size_bytes", "waits")
     ADMITTED_FIELD_NUMBER: _ClassVar[int]
     RECEIVED_FIELD_NUMBER: _ClassVar[int]
     DONE_FIELD_NUMBER: _ClassVar[int]
     PROBLEM_FIELD_NUMBER: _ClassVar[int]
     SIZE_BYTES_FIELD_NUMBER: _ClassVar[int]
+    WAITS_FIELD_NUMBER: _ClassVar[int]
     admitted: bool
     received: int
     done: bool
     problem: str
     size_bytes: int
-    def __init__(self, admitted: bool = ..., received: _Optional[int] = ..., done: bool = ..., problem: _Optional[str] = ..., size_bytes: _Optional[int] = ...) -> None: ...
+    waits: bool
+    def __init__(self, admitted: bool = ..., received: _Optional[int] = ..., done: bool = ..., problem: _Optional[str] = ..., size_bytes: _Optional[int] = ..., waits: bool = ...) -> None: ...

@@ -21,7 +21,7 @@ from magnetar.ledger.errors import LedgerError
 from magnetar.managed_log.appender import Appender
 from magnetar.managed_log.compaction_round import WRITE_S, Round
 from magnetar.managed_log.cursor_ledger import CursorLedger
-from magnetar.managed_log.errors import CompactionBlocked, OffsetTrimmed, ReadFailed
+from magnetar.managed_log.errors import CompactionBlocked, CompactionWaits, OffsetTrimmed, ReadFailed
 from magnetar.managed_log.owned_shard import OwnedShard
 from magnetar.managed_log.segment_reads import SegmentReads
 from magnetar.managed_log.segments.chain import Chain
@@ -38,7 +38,7 @@ from magnetar.wire.names import is_hidden, retains_messages
 
 FAILURES_REPORTED = 3
 PAUSES_MAX = 30
-"""After failures, the pause between rounds doubles up to this multiple of the usual interval."""
+"""After rounds that failed or had to wait, the pause doubles up to this multiple of the usual interval."""
 REQUESTED_RETRY_S = 1.0
 EMPTY_BYTES_MAX = 64 << 10
 """A sealed shard of up to this size might contain only entries without messages, so a round reads it to find out."""
@@ -85,7 +85,9 @@ class Compactor:
         self._task: asyncio.Task[None] | None = None
         self._began_s = -math.inf
         self._failures = 0
-        self._failure = ""
+        self._unfinished = 0
+        """The number of rounds in a row that failed or had to wait."""
+        self._problem = ""
         self._dirty_since = -1, 0
         """The first dirty offset and its publish time, as last read."""
         self.is_due = False
@@ -153,8 +155,8 @@ class Compactor:
     def problem(self) -> str:
         """What keeps the dirty messages from being compacted, or ""."""
         rules, offset = self._trimmer.rules.compaction, self._compacted_to
-        if failure := self._blocker() or self._failure:
-            return failure
+        if problem := self._blocker() or self._problem:
+            return problem
         if self.is_due or rules is None:
             return ""
         if offset == self._trimmer.stable_offset < self._appender.end_offset:
@@ -213,8 +215,8 @@ class Compactor:
             return
         if self._shard.record.compaction.is_emptied:
             return
-        is_requested = not self.has_reached(self._requested_to) and not self._failures
-        interval_s = self._shard.settings.compaction_interval_s * min(2**self._failures, PAUSES_MAX)
+        is_requested = not self.has_reached(self._requested_to) and not self._unfinished
+        interval_s = self._shard.settings.compaction_interval_s * min(2**self._unfinished, PAUSES_MAX)
         if self._loop.time() < self._began_s + interval_s and not is_requested:
             return
         floor, end = self._trimmer.floor, self._appender.end_offset
@@ -253,9 +255,13 @@ class Compactor:
         self._began_s = self._loop.time()
         try:
             await self._compact_if_due()
-            self._failures, self._failure = 0, ""
+            self._failures, self._unfinished, self._problem = 0, 0, ""
         except _FAILURES as error:
-            self._failures, self._failure = min(self._failures + 1, PAUSES_MAX), self._report(error)
+            self._unfinished = min(self._unfinished + 1, PAUSES_MAX)
+            if isinstance(error, CompactionWaits):
+                self._failures, self._problem = 0, str(error)
+            else:
+                self._failures, self._problem = self._failures + 1, self._report(error)
         finally:
             self._task, self.is_due = None, False
 
@@ -355,13 +361,16 @@ class Compactor:
 
     # --- drops ---
 
-    def why_no_drop(self) -> str:
-        """Returns why the keys of a descendant cannot be removed from this shard now, or ""."""
+    def check_drop(self) -> None:
+        """Raises CompactionBlocked or CompactionWaits if a descendant's keys cannot be removed from this shard now."""
         if not self._is_sealed or not self._trimmer.may_trim:
-            return "the shard is changing its owner"
+            raise CompactionWaits("the shard is changing its owner")
+        if blocker := self._blocker():
+            raise CompactionBlocked(blocker)
         if self._trimmer.stable_offset < self._appender.end_offset:
-            return "the shard has messages of an open transaction"
-        return self._blocker() or self._unacknowledged()
+            raise CompactionWaits("the shard has messages of an open transaction")
+        if unacknowledged := self._unacknowledged():
+            raise CompactionWaits(unacknowledged)
 
     def drop(self, keys: KeyMap) -> asyncio.Future[str]:
         """Starts to remove all messages of the map's keys from this sealed shard, and then empties the map.

@@ -68,6 +68,10 @@ class CompactionBlocked(LogError):
     """A round of compaction cannot continue. The error message gives the reason."""
 
 
+class CompactionWaits(CompactionBlocked):
+    """A round of compaction must wait for a transaction, a subscription or a move of a shard. This is not a failure."""
+
+
 class LogDamaged(LogError):
     """The stored entries contradict the records. This indicates a bug or corrupt data."""
 

@@ -7,6 +7,7 @@ from collections.abc import AsyncIterator
 from contextlib import nullcontext
 
 import pytest
+from structlog.testing import capture_logs
 
 from magnetar.broker.transactions import id_shard, participants, records, requests
 from magnetar.client import (
@@ -26,6 +27,7 @@ from magnetar.client import (
     transaction,
 )
 from magnetar.client._transport.broker_error import unavailable
+from magnetar.managed_log import compactor
 from magnetar.managed_log.cursors import transactions as parts
 from magnetar.metadata.model.codec import encode_counter
 from magnetar.metadata.store import Put
@@ -227,7 +229,8 @@ async def test_compaction_neither_keeps_nor_obeys_aborted_messages(client, broke
 
 
 @pytest.mark.parametrize("commits", [True, False])
-async def test_a_child_removes_keys_from_its_parent_only_after_the_outcome(client, broker, commits):
+async def test_a_child_removes_keys_from_its_parent_only_after_the_outcome(client, broker, commits, monkeypatch):
+    monkeypatch.setattr(compactor, "REQUESTED_RETRY_S", 0)
     await client.admin.topics.create(TOPIC)
     await client.admin.topics.policy(TOPIC, cleanup="compact")
     await eventually(lambda: broker.topics.known_retention(TOPIC).compaction is not None)
@@ -236,7 +239,15 @@ async def test_a_child_removes_keys_from_its_parent_only_after_the_outcome(clien
         parent = log_of(broker)
         await client.admin.topics.split(TOPIC, parent.shard_id)
         await producer.send(b"new", key="a")
-        assert "open transaction" in broker.served.get(parent.shard_id).log.compactor.why_no_drop()
+        children = [broker.served.get(one.shard_id) for one in (await broker.topics.get(TOPIC)).shards[1:]]
+        [child] = [one.log for one in children if one is not None and one.log.end_offset > parent.end_offset]
+        with capture_logs() as logged:
+            for _ in range(compactor.FAILURES_REPORTED):
+                child.compactor.request(child.end_offset)
+                await child.compactor._task
+        assert "the shard has messages of an open transaction" in child.compactor.problem
+        assert not child.compactor.is_failing
+        assert "compaction failed" not in [line["event"] for line in logged]
         await (waiting.commit() if commits else waiting.abort())
     assert (await client.admin.topics.compact(TOPIC, wait=True)).done
     assert await read(client) == ([b"b", b"new"] if commits else [b"new"])

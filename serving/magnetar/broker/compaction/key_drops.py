@@ -27,7 +27,7 @@ from magnetar.broker.stats.shard_owners import ShardOwners
 from magnetar.catalog.errors import topic_name
 from magnetar.catalog.layout import shard_of
 from magnetar.catalog.topics import TopicCatalog
-from magnetar.managed_log.errors import CompactionBlocked
+from magnetar.managed_log.errors import CompactionBlocked, CompactionWaits
 from magnetar.managed_log.segments.key_map import DIGEST_BYTES, KeyMap
 from magnetar.metadata.model.records import ShardRecord
 from magnetar.node.rpc import Context, RpcError, invalid_argument, parse
@@ -66,7 +66,7 @@ class DropSender:
     async def drop_in_ancestors(self, record: ShardRecord, keys: KeyMap) -> int:
         """Removes the map's keys from the shard's ancestors, and returns the bytes that the ancestors then hold.
 
-        Raises CompactionBlocked or MetadataError.
+        Raises CompactionBlocked, CompactionWaits or MetadataError.
         """
         stored = await self._topics.find(record.topic)
         if stored is None or shard_of(stored.record, record.shard_id) is None:
@@ -94,6 +94,8 @@ class DropSender:
             else:
                 if not (problem := outcome.problem):
                     return outcome.size_bytes
+                if outcome.waits:
+                    raise CompactionWaits(f"waiting for shard {shard_id}, which was split or merged: {problem}")
                 break
         raise CompactionBlocked(f"shard {shard_id}, which was split or merged, cannot be compacted: {problem}")
 
@@ -103,7 +105,7 @@ class DropSender:
         due_s = loop.time() + ADMISSION_S
         while not response.done:
             if not response.admitted and loop.time() > due_s:
-                return pb.DropKeysResponse(done=True, problem="its broker is busy with other shards")
+                return pb.DropKeysResponse(done=True, problem="its broker is busy with other shards", waits=True)
             first = response.received
             page = keys[first : first + PAGE_KEYS] if response.admitted else ()
             request = pb.DropKeysRequest(topic=topic, salt=salt, count=len(keys), first=first, keys=page)
@@ -145,8 +147,8 @@ class DropReceiver:
         await shard.follow_policy()
         name = shard.shard_id, request.salt
         if self._current is None and name not in self._outcomes:
-            if problem := _why_not(shard):
-                return pb.DropKeysResponse(done=True, problem=problem)
+            if (refusal := _refusal(shard)) is not None:
+                return refusal
             self._current = _Request(name, KeyMap(0, request.salt), asyncio.get_running_loop().create_future())
             self._expect_page(self._current)
         current = self._current
@@ -173,17 +175,17 @@ class DropReceiver:
         if request.first == current.received:
             current.keys.add_newer(request.keys)
             current.received += len(request.keys)
-        compactor = shard.log.compactor
         if current.received < request.count:
             self._expect_page(current)
-        elif (problem := _why_not(shard)) or compactor is None:
-            self._finish(shard, current, problem)
+        elif (refusal := _refusal(shard)) is not None:
+            self._finish(current, refusal)
         else:
-            compactor.drop(current.keys).add_done_callback(lambda done: self._finish(shard, current, done.result()))
+            assert shard.log.compactor is not None
+            dropping = shard.log.compactor.drop(current.keys)
+            dropping.add_done_callback(lambda done: self._finish(current, _outcome(shard, done.result())))
 
-    def _finish(self, shard: ServedShard, current: _Request, problem: str) -> None:
-        size_bytes = shard.log.backlog_bytes(shard.log.start_offset)
-        self._outcomes[current.name] = pb.DropKeysResponse(done=True, problem=problem, size_bytes=size_bytes)
+    def _finish(self, current: _Request, outcome: pb.DropKeysResponse) -> None:
+        self._outcomes[current.name] = outcome
         if len(self._outcomes) > OUTCOMES_MAX:
             self._outcomes.popitem(last=False)
         self._end(current)
@@ -193,7 +195,17 @@ class DropReceiver:
         current.ended.set_result(None)
 
 
-def _why_not(shard: ServedShard) -> str:
-    """Returns why keys cannot be removed from the shard now, or ""."""
-    compactor = shard.log.compactor
-    return "its broker has not learned of the topic's policy yet" if compactor is None else compactor.why_no_drop()
+def _refusal(shard: ServedShard) -> pb.DropKeysResponse | None:
+    """Returns the response to the sender if keys cannot be removed from the shard now."""
+    if shard.log.compactor is None:
+        problem = "its broker has not learned of the topic's policy yet"
+        return pb.DropKeysResponse(done=True, problem=problem, waits=True)
+    try:
+        shard.log.compactor.check_drop()
+    except CompactionBlocked as blocked:
+        return pb.DropKeysResponse(done=True, problem=str(blocked), waits=isinstance(blocked, CompactionWaits))
+    return None
+
+
+def _outcome(shard: ServedShard, problem: str) -> pb.DropKeysResponse:
+    return pb.DropKeysResponse(done=True, problem=problem, size_bytes=shard.log.backlog_bytes(shard.log.start_offset))
