@@ -31,10 +31,10 @@ from magnetar.metadata.model.geo_records import GeoNamespace
 from magnetar.metadata.model.records import TopicRecord
 from magnetar.node.rpc import RpcError, unavailable
 from magnetar.runtime.backoff import ExponentialBackoff
+from magnetar.shard.geo.link import ROUND_BYTES_MAX, Round, Target, one_request, targets_of
 from magnetar.shard.geo.outbound import Outbound
 from magnetar.shard.geo.peer import PeerConnections
 from magnetar.shard.geo.pieces import CannotSend, Ends, needs_decoding, pieces_for
-from magnetar.shard.geo.rounds import ROUND_BYTES_MAX, Round, Target, one_request, targets_of
 from magnetar.shard.producers.frontier import Frontiers, steps_within
 from magnetar.shard.producers.snapshot import step_from_message
 from magnetar.shard.subscriptions.hidden import HiddenCursor
@@ -375,7 +375,8 @@ class LinkTask:
             topic=self._topic, sender=sender, origin=ends.origin, target_origin=ends.peer_origin
         )
         layout = await connection.call("ResolveCopy", request, pb.ResolveCopyResponse)
-        return targets_of(self._log.record, topic, layout)
+        shards = [Target(one.shard_id, one.first_slot, one.last_slot) for one in layout.shards]
+        return targets_of(self._log.record, topic, shards, layout.partitions)
 
     @property
     def _topic(self) -> str:

@@ -1,4 +1,4 @@
-"""Decides what one round of a link sends, and to which shards of the peer.
+"""Decides what one round of a link sends, and to which shards of the peer. `link_task.py` explains the rounds.
 
 Pure: this module does no I/O.
 """
@@ -16,7 +16,6 @@ from magnetar.managed_log.segments.cache import StoredEntry
 from magnetar.metadata.model.records import ShardRecord, TopicRecord
 from magnetar.node.rpc import unavailable
 from magnetar.shard.geo.pieces import PIECE_BYTES_MAX, CannotSend, Ends, Outgoing, outgoing
-from magnetar.v1 import geo_pb2 as pb
 
 ROUND_BYTES_MAX = 4 << 20
 ROUND_BATCHES_MAX = 4_000
@@ -85,14 +84,18 @@ class Round:
         return bool(self.batches)
 
 
-def targets_of(shard: ShardRecord, topic: TopicRecord, peer: pb.ResolveCopyResponse) -> list[Target]:
-    """Returns the shards of the peer that together take all messages of this shard. Raises RpcError."""
-    if bool(topic.partitions) != bool(peer.partitions):
+def targets_of(shard: ShardRecord, topic: TopicRecord, shards: Sequence[Target], partitions: int) -> list[Target]:
+    """Returns the shards of the peer that together take all messages of this shard. Raises RpcError.
+
+    Args:
+        shards: The open shards of the peer's topic, in the order of its partitions if it has any.
+        partitions: The number of partitions of the peer's topic.
+    """
+    if bool(topic.partitions) != bool(partitions):
         raise geo_conflict(
             "the topic has partitions in only one of the clusters: recreate the standby's copy with "
             f"`magnetar geo reseed {topic.topic}`"
         )
-    shards = [Target(one.shard_id, one.first_slot, one.last_slot) for one in peer.shards]
     if topic.partitions:
         return [_same_partition(shard, topic, shards)]
     found = [one for one in shards if one.first_slot <= shard.last_slot and shard.first_slot <= one.last_slot]
