@@ -12,3 +12,13 @@ from testing.geo_world import Regions, two_regions
 async def regions(tmp_path: Path) -> AsyncIterator[Regions]:
     async with two_regions(tmp_path) as started:
         yield started
+
+
+@pytest.fixture
+def prompt_reports(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Makes brokers report acknowledgements, and repeat failed reports and exchanges, within milliseconds."""
+    for name, seconds in {"REPORT_S": 0.01, "RETRY_S_MAX": 0.05, "BOUNDS_AGAIN_S": 0.1}.items():
+        monkeypatch.setattr(f"magnetar.shard.geo.ack_reporter.{name}", seconds)
+    monkeypatch.setattr("magnetar.broker.geo.topic_subscriptions.RETRY_S_MAX", 0.1)
+    monkeypatch.setattr("magnetar.shard.geo.outbound.PROBE_S_MAX", 0.1)
+    monkeypatch.setattr("magnetar.shard.geo.link_task.RETRY_S_MAX", 0.1)

@@ -439,7 +439,14 @@ class Subscriptions(AdminCalls):
 
         Raises:
             AlreadyExists: The subscription exists.
+            NotPrimary: The subscription would be replicated, and this cluster is the standby.
         """
+        await self._create(topic, subscription, type, start, is_local=False)
+
+    async def _create(
+        self, topic: str, subscription: str, type: SubscriptionType | None, start: Position, *, is_local: bool
+    ) -> None:
+        """Like `create`. Geo-replication leaves out a local subscription, whatever the topic's policy says."""
         if type not in SUBSCRIPTION_TYPES:
             raise InvalidArgument(f"the type of a subscription must be stream or queue (type=`{type}`)")
         request = admin_pb2.CreateSubscriptionRequest(
@@ -448,6 +455,7 @@ class Subscriptions(AdminCalls):
             type=SUBSCRIPTION_TYPES[type],
             start=_checked_start(start),
             mark=os.urandom(MARK_BYTES),
+            local=is_local,
         )
         await self._call("CreateSubscription", request, admin_pb2.CreateSubscriptionResponse)
 

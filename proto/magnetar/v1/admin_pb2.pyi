@@ -268,18 +268,20 @@ class ConfigurePolicyResponse(_message.Message):
     def __init__(self, scaling: _Optional[_Union[_metadata_pb2.ScalingPolicy, _Mapping]] = ..., sources: _Optional[_Mapping[str, str]] = ..., keeping: _Optional[_Union[_metadata_pb2.KeepingPolicy, _Mapping]] = ..., tiering: _Optional[_Union[_metadata_pb2.TieringPolicy, _Mapping]] = ..., placement: _Optional[_Union[_metadata_pb2.PlacementPolicy, _Mapping]] = ..., geo: _Optional[_Union[_metadata_pb2.GeoPolicy, _Mapping]] = ...) -> None: ...
 
 class CreateSubscriptionRequest(_message.Message):
-    __slots__ = ("topic", "subscription", "type", "start", "mark")
+    __slots__ = ("topic", "subscription", "type", "start", "mark", "local")
     TOPIC_FIELD_NUMBER: _ClassVar[int]
     SUBSCRIPTION_FIELD_NUMBER: _ClassVar[int]
     TYPE_FIELD_NUMBER: _ClassVar[int]
     START_FIELD_NUMBER: _ClassVar[int]
     MARK_FIELD_NUMBER: _ClassVar[int]
+    LOCAL_FIELD_NUMBER: _ClassVar[int]
     topic: str
     subscription: str
     type: _metadata_pb2.SubscriptionType
     start: _metadata_pb2.StartPosition
     mark: bytes
-    def __init__(self, topic: _Optional[str] = ..., subscription: _Optional[str] = ..., type: _Optional[_Union[_metadata_pb2.SubscriptionType, str]] = ..., start: _Optional[_Union[_metadata_pb2.StartPosition, _Mapping]] = ..., mark: _Optional[bytes] = ...) -> None: ...
+    local: bool
+    def __init__(self, topic: _Optional[str] = ..., subscription: _Optional[str] = ..., type: _Optional[_Union[_metadata_pb2.SubscriptionType, str]] = ..., start: _Optional[_Union[_metadata_pb2.StartPosition, _Mapping]] = ..., mark: _Optional[bytes] = ..., local: bool = ...) -> None: ...
 
 class CreateSubscriptionResponse(_message.Message):
     __slots__ = ()

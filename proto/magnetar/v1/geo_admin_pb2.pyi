@@ -158,3 +158,37 @@ class ReseedTopicResponse(_message.Message):
     discarded_messages: int
     discarded_bytes: int
     def __init__(self, discarded_messages: _Optional[int] = ..., discarded_bytes: _Optional[int] = ...) -> None: ...
+
+class ActOnShardRequest(_message.Message):
+    __slots__ = ("topic", "shard_id", "apply", "flush", "await_link", "examine", "adopt", "check")
+    TOPIC_FIELD_NUMBER: _ClassVar[int]
+    SHARD_ID_FIELD_NUMBER: _ClassVar[int]
+    APPLY_FIELD_NUMBER: _ClassVar[int]
+    FLUSH_FIELD_NUMBER: _ClassVar[int]
+    AWAIT_LINK_FIELD_NUMBER: _ClassVar[int]
+    EXAMINE_FIELD_NUMBER: _ClassVar[int]
+    ADOPT_FIELD_NUMBER: _ClassVar[int]
+    CHECK_FIELD_NUMBER: _ClassVar[int]
+    topic: str
+    shard_id: int
+    apply: _geo_pb2.AckReport
+    flush: _geo_pb2.AckReport
+    await_link: bool
+    examine: bool
+    adopt: bool
+    check: _geo_pb2.AckReport
+    def __init__(self, topic: _Optional[str] = ..., shard_id: _Optional[int] = ..., apply: _Optional[_Union[_geo_pb2.AckReport, _Mapping]] = ..., flush: _Optional[_Union[_geo_pb2.AckReport, _Mapping]] = ..., await_link: bool = ..., examine: bool = ..., adopt: bool = ..., check: _Optional[_Union[_geo_pb2.AckReport, _Mapping]] = ...) -> None: ...
+
+class ActOnShardResponse(_message.Message):
+    __slots__ = ("is_sealed", "start_offset", "end_offset", "is_confirmed", "is_finished")
+    IS_SEALED_FIELD_NUMBER: _ClassVar[int]
+    START_OFFSET_FIELD_NUMBER: _ClassVar[int]
+    END_OFFSET_FIELD_NUMBER: _ClassVar[int]
+    IS_CONFIRMED_FIELD_NUMBER: _ClassVar[int]
+    IS_FINISHED_FIELD_NUMBER: _ClassVar[int]
+    is_sealed: bool
+    start_offset: int
+    end_offset: int
+    is_confirmed: bool
+    is_finished: bool
+    def __init__(self, is_sealed: bool = ..., start_offset: _Optional[int] = ..., end_offset: _Optional[int] = ..., is_confirmed: bool = ..., is_finished: bool = ...) -> None: ...

@@ -23,43 +23,58 @@ _sym_db = _symbol_database.Default()
 
 
 from magnetar.v1 import cursor_pb2 as magnetar_dot_v1_dot_cursor__pb2
+from magnetar.v1 import metadata_pb2 as magnetar_dot_v1_dot_metadata__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x15magnetar/v1/geo.proto\x12\x0bmagnetar.v1\x1a\x18magnetar/v1/cursor.proto\"n\n\rGeoPeerRecord\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x10\n\x08instance\x18\x02 \x01(\t\x12\x0f\n\x07\x63ontext\x18\x03 \x01(\t\x12\x17\n\x0fwithout_schemas\x18\x04 \x01(\x08\x12\x13\n\x0bis_restored\x18\x05 \x01(\x08\"*\n\tGeoMarker\x12\x0e\n\x06number\x18\x01 \x01(\x04\x12\r\n\x05value\x18\x02 \x01(\x0c\"\x8f\x01\n\x10GeoMarkersRecord\x12)\n\tconfirmed\x18\x01 \x01(\x0b\x32\x16.magnetar.v1.GeoMarker\x12\'\n\x07offered\x18\x02 \x01(\x0b\x32\x16.magnetar.v1.GeoMarker\x12\'\n\x07of_peer\x18\x03 \x01(\x0b\x32\x16.magnetar.v1.GeoMarker\"\xed\x02\n\x12GeoNamespaceRecord\x12\x11\n\tnamespace\x18\x01 \x01(\t\x12\x0c\n\x04peer\x18\x02 \x01(\t\x12\"\n\x04mode\x18\x03 \x01(\x0e\x32\x14.magnetar.v1.GeoMode\x12\x0c\n\x04term\x18\x04 \x01(\x04\x12\x12\n\nis_primary\x18\x05 \x01(\x08\x12$\n\x05phase\x18\x06 \x01(\x0e\x32\x15.magnetar.v1.GeoPhase\x12\x11\n\tis_paused\x18\x07 \x01(\x08\x12\x13\n\x0b\x62ytes_per_s\x18\x08 \x01(\x04\x12\x12\n\ngeneration\x18\t \x01(\x04\x12\x13\n\x0bis_failover\x18\n \x01(\x08\x12\x0e\n\x06merges\x18\x0b \x01(\x08\x12\x13\n\x0bis_restored\x18\x0c \x01(\x08\x12\x15\n\rsubjects_term\x18\r \x01(\x04\x12\x10\n\x08\x63onflict\x18\x0e \x01(\t\x12\x13\n\x0b\x64\x65\x61\x64line_us\x18\x0f \x01(\x03\x12\x16\n\x0eswitch_problem\x18\x10 \x01(\t\"D\n\tGeoSender\x12\x10\n\x08instance\x18\x01 \x01(\t\x12\x17\n\x0ftarget_instance\x18\x02 \x01(\t\x12\x0c\n\x04term\x18\x03 \x01(\x04\"r\n\x12ResolveCopyRequest\x12\r\n\x05topic\x18\x01 \x01(\t\x12&\n\x06sender\x18\x02 \x01(\x0b\x32\x16.magnetar.v1.GeoSender\x12\x0e\n\x06origin\x18\x03 \x01(\x0c\x12\x15\n\rtarget_origin\x18\x04 \x01(\x0c\"Q\n\x13ResolveCopyResponse\x12&\n\x06shards\x18\x01 \x03(\x0b\x32\x16.magnetar.v1.CopyShard\x12\x12\n\npartitions\x18\x02 \x01(\r\"D\n\tCopyShard\x12\x10\n\x08shard_id\x18\x01 \x01(\x04\x12\x12\n\nfirst_slot\x18\x02 \x01(\r\x12\x11\n\tlast_slot\x18\x03 \x01(\r\"\x93\x01\n\x10ReplicateRequest\x12\r\n\x05topic\x18\x01 \x01(\t\x12&\n\x06sender\x18\x02 \x01(\x0b\x32\x16.magnetar.v1.GeoSender\x12\x0e\n\x06origin\x18\x03 \x01(\x0c\x12\x15\n\rtarget_origin\x18\x04 \x01(\x0c\x12\x10\n\x08shard_id\x18\x05 \x01(\x04\x12\x0f\n\x07\x62\x61tches\x18\x06 \x03(\x0c\"d\n\x11ReplicateResponse\x12\x13\n\x0bis_complete\x18\x01 \x01(\x08\x12,\n\tfrontiers\x18\x02 \x03(\x0b\x32\x19.magnetar.v1.FrontierStep\x12\x0c\n\x04term\x18\x03 \x01(\x04\"\x12\n\x10GreetPeerRequest\"R\n\x11GreetPeerResponse\x12\x10\n\x08instance\x18\x01 \x01(\t\x12\x10\n\x08obstacle\x18\x02 \x01(\t\x12\x19\n\x11max_message_bytes\x18\x03 \x01(\r*U\n\x07GeoMode\x12\x18\n\x14GEO_MODE_UNSPECIFIED\x10\x00\x12\x14\n\x10GEO_MODE_ONE_WAY\x10\x01\x12\x1a\n\x16GEO_MODE_ACTIVE_ACTIVE\x10\x02*k\n\x08GeoPhase\x12\x19\n\x15GEO_PHASE_UNSPECIFIED\x10\x00\x12\x14\n\x10GEO_PHASE_ACTIVE\x10\x01\x12\x16\n\x12GEO_PHASE_DRAINING\x10\x02\x12\x16\n\x12GEO_PHASE_DISABLED\x10\x03\x32\xf6\x01\n\nGeoService\x12J\n\tGreetPeer\x12\x1d.magnetar.v1.GreetPeerRequest\x1a\x1e.magnetar.v1.GreetPeerResponse\x12P\n\x0bResolveCopy\x12\x1f.magnetar.v1.ResolveCopyRequest\x1a .magnetar.v1.ResolveCopyResponse\x12J\n\tReplicate\x12\x1d.magnetar.v1.ReplicateRequest\x1a\x1e.magnetar.v1.ReplicateResponseb\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x15magnetar/v1/geo.proto\x12\x0bmagnetar.v1\x1a\x18magnetar/v1/cursor.proto\x1a\x1amagnetar/v1/metadata.proto\"n\n\rGeoPeerRecord\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x10\n\x08instance\x18\x02 \x01(\t\x12\x0f\n\x07\x63ontext\x18\x03 \x01(\t\x12\x17\n\x0fwithout_schemas\x18\x04 \x01(\x08\x12\x13\n\x0bis_restored\x18\x05 \x01(\x08\"*\n\tGeoMarker\x12\x0e\n\x06number\x18\x01 \x01(\x04\x12\r\n\x05value\x18\x02 \x01(\x0c\"\x8f\x01\n\x10GeoMarkersRecord\x12)\n\tconfirmed\x18\x01 \x01(\x0b\x32\x16.magnetar.v1.GeoMarker\x12\'\n\x07offered\x18\x02 \x01(\x0b\x32\x16.magnetar.v1.GeoMarker\x12\'\n\x07of_peer\x18\x03 \x01(\x0b\x32\x16.magnetar.v1.GeoMarker\"\xed\x02\n\x12GeoNamespaceRecord\x12\x11\n\tnamespace\x18\x01 \x01(\t\x12\x0c\n\x04peer\x18\x02 \x01(\t\x12\"\n\x04mode\x18\x03 \x01(\x0e\x32\x14.magnetar.v1.GeoMode\x12\x0c\n\x04term\x18\x04 \x01(\x04\x12\x12\n\nis_primary\x18\x05 \x01(\x08\x12$\n\x05phase\x18\x06 \x01(\x0e\x32\x15.magnetar.v1.GeoPhase\x12\x11\n\tis_paused\x18\x07 \x01(\x08\x12\x13\n\x0b\x62ytes_per_s\x18\x08 \x01(\x04\x12\x12\n\ngeneration\x18\t \x01(\x04\x12\x13\n\x0bis_failover\x18\n \x01(\x08\x12\x0e\n\x06merges\x18\x0b \x01(\x08\x12\x13\n\x0bis_restored\x18\x0c \x01(\x08\x12\x15\n\rsubjects_term\x18\r \x01(\x04\x12\x10\n\x08\x63onflict\x18\x0e \x01(\t\x12\x13\n\x0b\x64\x65\x61\x64line_us\x18\x0f \x01(\x03\x12\x16\n\x0eswitch_problem\x18\x10 \x01(\t\"D\n\tGeoSender\x12\x10\n\x08instance\x18\x01 \x01(\t\x12\x17\n\x0ftarget_instance\x18\x02 \x01(\t\x12\x0c\n\x04term\x18\x03 \x01(\x04\"r\n\x12ResolveCopyRequest\x12\r\n\x05topic\x18\x01 \x01(\t\x12&\n\x06sender\x18\x02 \x01(\x0b\x32\x16.magnetar.v1.GeoSender\x12\x0e\n\x06origin\x18\x03 \x01(\x0c\x12\x15\n\rtarget_origin\x18\x04 \x01(\x0c\"Q\n\x13ResolveCopyResponse\x12&\n\x06shards\x18\x01 \x03(\x0b\x32\x16.magnetar.v1.CopyShard\x12\x12\n\npartitions\x18\x02 \x01(\r\"D\n\tCopyShard\x12\x10\n\x08shard_id\x18\x01 \x01(\x04\x12\x12\n\nfirst_slot\x18\x02 \x01(\r\x12\x11\n\tlast_slot\x18\x03 \x01(\r\"\x93\x01\n\x10ReplicateRequest\x12\r\n\x05topic\x18\x01 \x01(\t\x12&\n\x06sender\x18\x02 \x01(\x0b\x32\x16.magnetar.v1.GeoSender\x12\x0e\n\x06origin\x18\x03 \x01(\x0c\x12\x15\n\rtarget_origin\x18\x04 \x01(\x0c\x12\x10\n\x08shard_id\x18\x05 \x01(\x04\x12\x0f\n\x07\x62\x61tches\x18\x06 \x03(\x0c\"d\n\x11ReplicateResponse\x12\x13\n\x0bis_complete\x18\x01 \x01(\x08\x12,\n\tfrontiers\x18\x02 \x03(\x0b\x32\x19.magnetar.v1.FrontierStep\x12\x0c\n\x04term\x18\x03 \x01(\x04\"\x12\n\x10GreetPeerRequest\"R\n\x11GreetPeerResponse\x12\x10\n\x08instance\x18\x01 \x01(\t\x12\x10\n\x08obstacle\x18\x02 \x01(\t\x12\x19\n\x11max_message_bytes\x18\x03 \x01(\r\"\xf2\x01\n\x18SyncSubscriptionsRequest\x12\r\n\x05topic\x18\x01 \x01(\t\x12&\n\x06sender\x18\x02 \x01(\x0b\x32\x16.magnetar.v1.GeoSender\x12\x0e\n\x06origin\x18\x03 \x01(\x0c\x12\x15\n\rtarget_origin\x18\x04 \x01(\x0c\x12\x14\n\x0clisted_after\x18\x05 \x01(\x03\x12\x15\n\rlisted_before\x18\x06 \x01(\x03\x12:\n\rsubscriptions\x18\x07 \x03(\x0b\x32#.magnetar.v1.ReplicatedSubscription\x12\x0f\n\x07removed\x18\x08 \x03(\x06\"\x91\x01\n\x16ReplicatedSubscription\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x16\n\x0ereplication_id\x18\x02 \x01(\x06\x12+\n\x04type\x18\x03 \x01(\x0e\x32\x1d.magnetar.v1.SubscriptionType\x12\x0e\n\x06is_new\x18\x04 \x01(\x08\x12\x14\n\x0cis_protected\x18\x05 \x01(\x08\"\x7f\n\x19SyncSubscriptionsResponse\x12\x13\n\x0bis_complete\x18\x01 \x01(\x08\x12:\n\rsubscriptions\x18\x02 \x03(\x0b\x32#.magnetar.v1.ReplicatedSubscription\x12\x11\n\tconflicts\x18\x03 \x03(\t\"l\n\x15\x41\x63knowledgedPositions\x12\x0e\n\x06origin\x18\x01 \x01(\x0c\x12\x12\n\nfirst_slot\x18\x02 \x01(\r\x12\x11\n\tlast_slot\x18\x03 \x01(\r\x12\r\n\x05\x62\x65low\x18\x04 \x01(\x04\x12\r\n\x05\x65\x64ges\x18\x05 \x03(\x04\"\x8c\x01\n\tAckReport\x12\x14\n\x0csubscription\x18\x01 \x01(\t\x12\x16\n\x0ereplication_id\x18\x02 \x01(\x06\x12\x17\n\x0f\x61\x64\x64\x65\x64_partition\x18\x03 \x01(\r\x12\x38\n\x0c\x61\x63knowledged\x18\x04 \x03(\x0b\x32\".magnetar.v1.AcknowledgedPositions\"\x99\x01\n\x11ReportAcksRequest\x12\r\n\x05topic\x18\x01 \x01(\t\x12&\n\x06sender\x18\x02 \x01(\x0b\x32\x16.magnetar.v1.GeoSender\x12\x0e\n\x06origin\x18\x03 \x01(\x0c\x12\x15\n\rtarget_origin\x18\x04 \x01(\x0c\x12&\n\x06report\x18\x05 \x01(\x0b\x32\x16.magnetar.v1.AckReport\"*\n\x12ReportAcksResponse\x12\x14\n\x0cis_confirmed\x18\x01 \x01(\x08*U\n\x07GeoMode\x12\x18\n\x14GEO_MODE_UNSPECIFIED\x10\x00\x12\x14\n\x10GEO_MODE_ONE_WAY\x10\x01\x12\x1a\n\x16GEO_MODE_ACTIVE_ACTIVE\x10\x02*k\n\x08GeoPhase\x12\x19\n\x15GEO_PHASE_UNSPECIFIED\x10\x00\x12\x14\n\x10GEO_PHASE_ACTIVE\x10\x01\x12\x16\n\x12GEO_PHASE_DRAINING\x10\x02\x12\x16\n\x12GEO_PHASE_DISABLED\x10\x03\x32\xa9\x03\n\nGeoService\x12J\n\tGreetPeer\x12\x1d.magnetar.v1.GreetPeerRequest\x1a\x1e.magnetar.v1.GreetPeerResponse\x12P\n\x0bResolveCopy\x12\x1f.magnetar.v1.ResolveCopyRequest\x1a .magnetar.v1.ResolveCopyResponse\x12J\n\tReplicate\x12\x1d.magnetar.v1.ReplicateRequest\x1a\x1e.magnetar.v1.ReplicateResponse\x12\x62\n\x11SyncSubscriptions\x12%.magnetar.v1.SyncSubscriptionsRequest\x1a&.magnetar.v1.SyncSubscriptionsResponse\x12M\n\nReportAcks\x12\x1e.magnetar.v1.ReportAcksRequest\x1a\x1f.magnetar.v1.ReportAcksResponseb\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
 _builder.BuildTopDescriptorsAndMessages(DESCRIPTOR, 'magnetar.v1.geo_pb2', _globals)
 if not _descriptor._USE_C_DESCRIPTORS:
   DESCRIPTOR._loaded_options = None
-  _globals['_GEOMODE']._serialized_start=1429
-  _globals['_GEOMODE']._serialized_end=1514
-  _globals['_GEOPHASE']._serialized_start=1516
-  _globals['_GEOPHASE']._serialized_end=1623
-  _globals['_GEOPEERRECORD']._serialized_start=64
-  _globals['_GEOPEERRECORD']._serialized_end=174
-  _globals['_GEOMARKER']._serialized_start=176
-  _globals['_GEOMARKER']._serialized_end=218
-  _globals['_GEOMARKERSRECORD']._serialized_start=221
-  _globals['_GEOMARKERSRECORD']._serialized_end=364
-  _globals['_GEONAMESPACERECORD']._serialized_start=367
-  _globals['_GEONAMESPACERECORD']._serialized_end=732
-  _globals['_GEOSENDER']._serialized_start=734
-  _globals['_GEOSENDER']._serialized_end=802
-  _globals['_RESOLVECOPYREQUEST']._serialized_start=804
-  _globals['_RESOLVECOPYREQUEST']._serialized_end=918
-  _globals['_RESOLVECOPYRESPONSE']._serialized_start=920
-  _globals['_RESOLVECOPYRESPONSE']._serialized_end=1001
-  _globals['_COPYSHARD']._serialized_start=1003
-  _globals['_COPYSHARD']._serialized_end=1071
-  _globals['_REPLICATEREQUEST']._serialized_start=1074
-  _globals['_REPLICATEREQUEST']._serialized_end=1221
-  _globals['_REPLICATERESPONSE']._serialized_start=1223
-  _globals['_REPLICATERESPONSE']._serialized_end=1323
-  _globals['_GREETPEERREQUEST']._serialized_start=1325
-  _globals['_GREETPEERREQUEST']._serialized_end=1343
-  _globals['_GREETPEERRESPONSE']._serialized_start=1345
-  _globals['_GREETPEERRESPONSE']._serialized_end=1427
-  _globals['_GEOSERVICE']._serialized_start=1626
-  _globals['_GEOSERVICE']._serialized_end=1872
+  _globals['_GEOMODE']._serialized_start=2432
+  _globals['_GEOMODE']._serialized_end=2517
+  _globals['_GEOPHASE']._serialized_start=2519
+  _globals['_GEOPHASE']._serialized_end=2626
+  _globals['_GEOPEERRECORD']._serialized_start=92
+  _globals['_GEOPEERRECORD']._serialized_end=202
+  _globals['_GEOMARKER']._serialized_start=204
+  _globals['_GEOMARKER']._serialized_end=246
+  _globals['_GEOMARKERSRECORD']._serialized_start=249
+  _globals['_GEOMARKERSRECORD']._serialized_end=392
+  _globals['_GEONAMESPACERECORD']._serialized_start=395
+  _globals['_GEONAMESPACERECORD']._serialized_end=760
+  _globals['_GEOSENDER']._serialized_start=762
+  _globals['_GEOSENDER']._serialized_end=830
+  _globals['_RESOLVECOPYREQUEST']._serialized_start=832
+  _globals['_RESOLVECOPYREQUEST']._serialized_end=946
+  _globals['_RESOLVECOPYRESPONSE']._serialized_start=948
+  _globals['_RESOLVECOPYRESPONSE']._serialized_end=1029
+  _globals['_COPYSHARD']._serialized_start=1031
+  _globals['_COPYSHARD']._serialized_end=1099
+  _globals['_REPLICATEREQUEST']._serialized_start=1102
+  _globals['_REPLICATEREQUEST']._serialized_end=1249
+  _globals['_REPLICATERESPONSE']._serialized_start=1251
+  _globals['_REPLICATERESPONSE']._serialized_end=1351
+  _globals['_GREETPEERREQUEST']._serialized_start=1353
+  _globals['_GREETPEERREQUEST']._serialized_end=1371
+  _globals['_GREETPEERRESPONSE']._serialized_start=1373
+  _globals['_GREETPEERRESPONSE']._serialized_end=1455
+  _globals['_SYNCSUBSCRIPTIONSREQUEST']._serialized_start=1458
+  _globals['_SYNCSUBSCRIPTIONSREQUEST']._serialized_end=1700
+  _globals['_REPLICATEDSUBSCRIPTION']._serialized_start=1703
+  _globals['_REPLICATEDSUBSCRIPTION']._serialized_end=1848
+  _globals['_SYNCSUBSCRIPTIONSRESPONSE']._serialized_start=1850
+  _globals['_SYNCSUBSCRIPTIONSRESPONSE']._serialized_end=1977
+  _globals['_ACKNOWLEDGEDPOSITIONS']._serialized_start=1979
+  _globals['_ACKNOWLEDGEDPOSITIONS']._serialized_end=2087
+  _globals['_ACKREPORT']._serialized_start=2090
+  _globals['_ACKREPORT']._serialized_end=2230
+  _globals['_REPORTACKSREQUEST']._serialized_start=2233
+  _globals['_REPORTACKSREQUEST']._serialized_end=2386
+  _globals['_REPORTACKSRESPONSE']._serialized_start=2388
+  _globals['_REPORTACKSRESPONSE']._serialized_end=2430
+  _globals['_GEOSERVICE']._serialized_start=2629
+  _globals['_GEOSERVICE']._serialized_end=3054
 # @@protoc_insertion_point(module_scope)

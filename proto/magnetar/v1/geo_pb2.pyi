@@ -1,4 +1,5 @@
 from magnetar.v1 import cursor_pb2 as _cursor_pb2
+from magnetar.v1 import metadata_pb2 as _metadata_pb2
 from google.protobuf.internal import containers as _containers
 from google.protobuf.internal import enum_type_wrapper as _enum_type_wrapper
 from google.protobuf import descriptor as _descriptor
@@ -175,3 +176,93 @@ class GreetPeerResponse(_message.Message):
     obstacle: str
     max_message_bytes: int
     def __init__(self, instance: _Optional[str] = ..., obstacle: _Optional[str] = ..., max_message_bytes: _Optional[int] = ...) -> None: ...
+
+class SyncSubscriptionsRequest(_message.Message):
+    __slots__ = ("topic", "sender", "origin", "target_origin", "listed_after", "listed_before", "subscriptions", "removed")
+    TOPIC_FIELD_NUMBER: _ClassVar[int]
+    SENDER_FIELD_NUMBER: _ClassVar[int]
+    ORIGIN_FIELD_NUMBER: _ClassVar[int]
+    TARGET_ORIGIN_FIELD_NUMBER: _ClassVar[int]
+    LISTED_AFTER_FIELD_NUMBER: _ClassVar[int]
+    LISTED_BEFORE_FIELD_NUMBER: _ClassVar[int]
+    SUBSCRIPTIONS_FIELD_NUMBER: _ClassVar[int]
+    REMOVED_FIELD_NUMBER: _ClassVar[int]
+    topic: str
+    sender: GeoSender
+    origin: bytes
+    target_origin: bytes
+    listed_after: int
+    listed_before: int
+    subscriptions: _containers.RepeatedCompositeFieldContainer[ReplicatedSubscription]
+    removed: _containers.RepeatedScalarFieldContainer[int]
+    def __init__(self, topic: _Optional[str] = ..., sender: _Optional[_Union[GeoSender, _Mapping]] = ..., origin: _Optional[bytes] = ..., target_origin: _Optional[bytes] = ..., listed_after: _Optional[int] = ..., listed_before: _Optional[int] = ..., subscriptions: _Optional[_Iterable[_Union[ReplicatedSubscription, _Mapping]]] = ..., removed: _Optional[_Iterable[int]] = ...) -> None: ...
+
+class ReplicatedSubscription(_message.Message):
+    __slots__ = ("name", "replication_id", "type", "is_new", "is_protected")
+    NAME_FIELD_NUMBER: _ClassVar[int]
+    REPLICATION_ID_FIELD_NUMBER: _ClassVar[int]
+    TYPE_FIELD_NUMBER: _ClassVar[int]
+    IS_NEW_FIELD_NUMBER: _ClassVar[int]
+    IS_PROTECTED_FIELD_NUMBER: _ClassVar[int]
+    name: str
+    replication_id: int
+    type: _metadata_pb2.SubscriptionType
+    is_new: bool
+    is_protected: bool
+    def __init__(self, name: _Optional[str] = ..., replication_id: _Optional[int] = ..., type: _Optional[_Union[_metadata_pb2.SubscriptionType, str]] = ..., is_new: bool = ..., is_protected: bool = ...) -> None: ...
+
+class SyncSubscriptionsResponse(_message.Message):
+    __slots__ = ("is_complete", "subscriptions", "conflicts")
+    IS_COMPLETE_FIELD_NUMBER: _ClassVar[int]
+    SUBSCRIPTIONS_FIELD_NUMBER: _ClassVar[int]
+    CONFLICTS_FIELD_NUMBER: _ClassVar[int]
+    is_complete: bool
+    subscriptions: _containers.RepeatedCompositeFieldContainer[ReplicatedSubscription]
+    conflicts: _containers.RepeatedScalarFieldContainer[str]
+    def __init__(self, is_complete: bool = ..., subscriptions: _Optional[_Iterable[_Union[ReplicatedSubscription, _Mapping]]] = ..., conflicts: _Optional[_Iterable[str]] = ...) -> None: ...
+
+class AcknowledgedPositions(_message.Message):
+    __slots__ = ("origin", "first_slot", "last_slot", "below", "edges")
+    ORIGIN_FIELD_NUMBER: _ClassVar[int]
+    FIRST_SLOT_FIELD_NUMBER: _ClassVar[int]
+    LAST_SLOT_FIELD_NUMBER: _ClassVar[int]
+    BELOW_FIELD_NUMBER: _ClassVar[int]
+    EDGES_FIELD_NUMBER: _ClassVar[int]
+    origin: bytes
+    first_slot: int
+    last_slot: int
+    below: int
+    edges: _containers.RepeatedScalarFieldContainer[int]
+    def __init__(self, origin: _Optional[bytes] = ..., first_slot: _Optional[int] = ..., last_slot: _Optional[int] = ..., below: _Optional[int] = ..., edges: _Optional[_Iterable[int]] = ...) -> None: ...
+
+class AckReport(_message.Message):
+    __slots__ = ("subscription", "replication_id", "added_partition", "acknowledged")
+    SUBSCRIPTION_FIELD_NUMBER: _ClassVar[int]
+    REPLICATION_ID_FIELD_NUMBER: _ClassVar[int]
+    ADDED_PARTITION_FIELD_NUMBER: _ClassVar[int]
+    ACKNOWLEDGED_FIELD_NUMBER: _ClassVar[int]
+    subscription: str
+    replication_id: int
+    added_partition: int
+    acknowledged: _containers.RepeatedCompositeFieldContainer[AcknowledgedPositions]
+    def __init__(self, subscription: _Optional[str] = ..., replication_id: _Optional[int] = ..., added_partition: _Optional[int] = ..., acknowledged: _Optional[_Iterable[_Union[AcknowledgedPositions, _Mapping]]] = ...) -> None: ...
+
+class ReportAcksRequest(_message.Message):
+    __slots__ = ("topic", "sender", "origin", "target_origin", "report")
+    TOPIC_FIELD_NUMBER: _ClassVar[int]
+    SENDER_FIELD_NUMBER: _ClassVar[int]
+    ORIGIN_FIELD_NUMBER: _ClassVar[int]
+    TARGET_ORIGIN_FIELD_NUMBER: _ClassVar[int]
+    REPORT_FIELD_NUMBER: _ClassVar[int]
+    topic: str
+    sender: GeoSender
+    origin: bytes
+    target_origin: bytes
+    report: AckReport
+    def __init__(self, topic: _Optional[str] = ..., sender: _Optional[_Union[GeoSender, _Mapping]] = ..., origin: _Optional[bytes] = ..., target_origin: _Optional[bytes] = ..., report: _Optional[_Union[AckReport, _Mapping]] = ...) -> None: ...
+
+class ReportAcksResponse(_message.Message):
+    __slots__ = ("is_confirmed",)
+    IS_CONFIRMED_FIELD_NUMBER: _ClassVar[int]
+    is_confirmed: bool
+    def __init__(self, is_confirmed: bool = ...) -> None: ...

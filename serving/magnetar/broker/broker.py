@@ -376,7 +376,7 @@ class Broker:
         self.idle_shards = IdleShards(self.served, self.ownership, parts, self.metrics, on_closing=self._closing_idle)
         self.delay_limit = DelayLimit(self.served)
         self.deletions = TopicDeletions(self.topics, self.served, rng)
-        self.schedules = Schedules(self.served, self.ownership, self.view, now_us)
+        self.schedules = Schedules(self.served, self.ownership, self.view, self.topics.geo, now_us)
         self.transactions = Transactions(self, store, keyspace, registry, self.clock.now_us, rng)
         self.served.on_served = self._shard_served
         self._resolver = Resolver(self.topics, self.ownership, self._owner_address, self._broker_addresses)
@@ -552,11 +552,13 @@ class Broker:
         self.schedules.shard_served(shard, topic)
         self.transactions.shard_served(shard)
         self.geo.senders.shard_served(shard)
+        self.geo.subscriptions.shard_served(shard)
 
     def _closing_idle(self, shard: ServedShard) -> None:
         self.lag_task.closing_idle(shard)
         self.policy_notices.closing_idle(shard)
         self.schedules.closing_idle(shard)
+        self.geo.subscriptions.closing_idle(shard)
         self.geo.senders.closing_idle(shard)
 
     def _watch_sizes(self) -> None:

@@ -19,6 +19,7 @@ from magnetar.broker.topics.lookup import Resolver
 from magnetar.broker.topics.schedules import Schedules
 from magnetar.catalog.topics import TopicCatalog
 from magnetar.managed_log.errors import LogReleased
+from magnetar.metadata.cluster.shards import ShardNotFound
 from magnetar.metadata.model.records import Owner, SubscriptionRecord, TopicRecord
 from magnetar.node.rpc import RpcError
 from magnetar.placement.cluster_view import ClusterView
@@ -75,6 +76,7 @@ class ChangeFanOut:
         self._topics.on_topic.append(self._topic_changed)
         self._topics.on_subscription.append(self._subscription_changed)
         self._topics.on_gap.append(self._changes_missed)
+        self._topics.geo.on_namespace.append(self._role_changed)
 
     # --- the session ---
 
@@ -149,6 +151,14 @@ class ChangeFanOut:
         elif record.layout_epoch > 1:
             for served in self._served.of_topic(topic):
                 served.layout_changed(record)
+
+    def _role_changed(self, namespace: str) -> None:
+        async def reopen(shard_id: int) -> None:
+            with suppress(ShardNotFound):
+                await self._served.open(shard_id)
+
+        for shard_id in self._schedules.role_changed(namespace):
+            self._background.spawn_with_retries(partial(reopen, shard_id), "open a schedule")
 
     def _subscription_changed(self, topic: str, name: str, record: SubscriptionRecord | None) -> None:
         for shard in self._served.of_topic(topic):

@@ -6,6 +6,9 @@ from collections.abc import Callable
 from dataclasses import replace
 
 from magnetar.catalog.errors import already_exists, operation_refused, subscription_not_found, too_many_changes
+from magnetar.catalog.geo_records import GeoRecords
+from magnetar.catalog.policy_records import PolicyRecords
+from magnetar.catalog.shadow_records import ShadowRecords, seek_refusal
 from magnetar.catalog.topic_cache import CAS_ATTEMPTS, TopicCache
 from magnetar.metadata import listing
 from magnetar.metadata.cluster.ids import IdBlocks
@@ -13,7 +16,7 @@ from magnetar.metadata.cluster.linearizable import compare_with_present
 from magnetar.metadata.model.codec import decode_subscription, encode_subscription
 from magnetar.metadata.model.keyspace import COUNTER_SUBSCRIPTION, Keyspace
 from magnetar.metadata.model.records import StartPosition, SubscriptionRecord, SubscriptionType, TopicPurpose
-from magnetar.metadata.store import Compare, Delete, MetadataStore, MetadataUnavailable, Put, absent, exists, unchanged
+from magnetar.metadata.store import Compare, MetadataStore, MetadataUnavailable, Put, absent, exists, unchanged
 from magnetar.metadata.txns.subscriptions import seek_txn, sought
 from magnetar.node.rpc import RpcError
 from magnetar.v1 import common_pb2
@@ -27,9 +30,19 @@ Subscription records omit this value, as the records of older releases do.
 
 
 class SubscriptionRecords:
+    """Reads and changes the records. `shadows` has the part that concerns replicated subscriptions."""
+
     def __init__(
-        self, store: MetadataStore, keyspace: Keyspace, ids: IdBlocks, topics: TopicCache, now_us: Callable[[], int]
+        self,
+        store: MetadataStore,
+        keyspace: Keyspace,
+        ids: IdBlocks,
+        topics: TopicCache,
+        now_us: Callable[[], int],
+        geo: GeoRecords,
+        policies: PolicyRecords,
     ) -> None:
+        self.shadows = ShadowRecords(store, keyspace, ids, topics, geo, policies, now_us)
         self._store = store
         self._keyspace = keyspace
         self._ids = ids
@@ -116,28 +129,39 @@ class SubscriptionRecords:
             )
 
     async def create(
-        self, topic: str, name: str, kind: SubscriptionType, start: StartPosition, mark: bytes = b""
+        self,
+        topic: str,
+        name: str,
+        kind: SubscriptionType,
+        start: StartPosition,
+        mark: bytes = b"",
+        *,
+        is_local: bool = False,
     ) -> SubscriptionRecord:
         """Creates a subscription. The record is durable on return.
 
         `mark` is a unique request ID that makes retries safe. If the subscription was already created with the same
-        `mark`, returns the existing record. An empty mark matches nothing.
+        `mark`, returns the existing record. An empty mark matches nothing. With `is_local`, the subscription is never
+        replicated to another cluster.
 
-        Raises RpcError(ALREADY_EXISTS or TOPIC_NOT_FOUND) and the errors of `check_free`.
+        Raises RpcError(ALREADY_EXISTS, TOPIC_NOT_FOUND or NOT_PRIMARY) and the errors of `check_free`.
         """
         await self.check_free(topic)
         key = self._keyspace.subscription(topic, name)
         number = await self._ids.next_id(COUNTER_SUBSCRIPTION)
         marks = (mark,) if mark else ()
-        record = SubscriptionRecord(topic, name, number, kind, start, self._now_us(), seek_marks=marks)
+        record = SubscriptionRecord(
+            topic, name, number, kind, start, self._now_us(), seek_marks=marks, is_local=is_local
+        )
         for _ in range(CAS_ATTEMPTS):
             stored = await self._topics.read_usable(topic)
             if stored.record.layout_epoch > FIRST_EPOCH:
                 record = replace(record, layout_epoch=stored.record.layout_epoch)
+            created, (compares, operations) = await self.shadows.creation(stored, record)
             try:
-                compares = [self._topics.is_unchanged(stored), absent(key)]
-                if (await self._store.txn(compares, [Put(key, encode_subscription(record))])).succeeded:
-                    return record
+                compares += [self._topics.is_unchanged(stored), absent(key)]
+                if (await self._store.txn(compares, operations)).succeeded:
+                    return created
             except MetadataUnavailable:
                 pass  # IDs are never reused, so a record with this ID was written by this call.
             found = await self.get(topic, name)
@@ -148,12 +172,12 @@ class SubscriptionRecords:
         raise too_many_changes("subscription", name)
 
     async def open(
-        self, topic: str, name: str, kind: SubscriptionType, start: StartPosition | None
+        self, topic: str, name: str, kind: SubscriptionType, start: StartPosition | None, *, is_local: bool = False
     ) -> SubscriptionRecord:
         """Returns the record for a consumer that opens the subscription with the given type.
 
         A missing subscription is created if `start` is given. A subscription without a type gets this type, and a
-        `kind` of UNDECIDED accepts any type.
+        `kind` of UNDECIDED accepts any type. `is_local` is as in `create`, and also marks an existing subscription.
 
         Raises RpcError(CONSUMER_BUSY) if the subscription has a different type, and the errors of `check_free`.
         """
@@ -165,17 +189,18 @@ class SubscriptionRecords:
                 if start is None:
                     raise subscription_not_found(topic, name)
                 try:
-                    return await self.create(topic, name, kind, start)
+                    return await self.create(topic, name, kind, start, is_local=is_local)
                 except RpcError as refused:
                     if refused.reason != common_pb2.ERROR_REASON_ALREADY_EXISTS:
                         raise
                     continue
             record = decode_subscription(found.value)
-            if kind in (record.type, SubscriptionType.UNDECIDED):
-                return record
-            if record.type is not SubscriptionType.UNDECIDED:
+            has_type = kind in (record.type, SubscriptionType.UNDECIDED)
+            if not has_type and record.type is not SubscriptionType.UNDECIDED:
                 raise _other_type(record)
-            record = replace(record, type=kind)
+            if has_type and (record.is_local or not is_local):
+                return record
+            record = replace(record, type=record.type if has_type else kind, is_local=record.is_local or is_local)
             is_unchanged = unchanged(key, found.mod_revision)
             if (await self._store.txn([is_unchanged], [Put(key, encode_subscription(record))])).succeeded:
                 return record
@@ -187,7 +212,8 @@ class SubscriptionRecords:
         The record is durable on return. A seek that was already made with the same `mark` (a unique request ID) is not
         repeated, so newer seeks stay in effect.
 
-        Raises RpcError(SUBSCRIPTION_NOT_FOUND or TOPIC_NOT_FOUND), MetadataUnavailable and the errors of `check_free`.
+        Raises RpcError(SUBSCRIPTION_NOT_FOUND or TOPIC_NOT_FOUND), MetadataUnavailable, and the errors of `check_free`
+        and `check_seekable`.
         """
         await self.check_free(topic)
         key = self._keyspace.subscription(topic, name)
@@ -199,11 +225,23 @@ class SubscriptionRecords:
             record = decode_subscription(found.value)
             if mark in record.seek_marks:
                 return record
+            if record.geo is not None:
+                await self.check_seekable(topic, name)
+                continue
             record = sought(record, stored.record, start, mark, self._now_us())
             txn = seek_txn(self._keyspace, found.mod_revision, stored.mod_revision, record)
             if (await self._store.txn(*txn)).succeeded:
                 return record
         raise too_many_changes("subscription", name)
+
+    async def check_seekable(self, topic: str, name: str) -> None:
+        """Raises RpcError(REFUSED) if the subscription is replicated, because its copy could not follow a seek."""
+        record = await self.current(topic, name)
+        if record is not None and record.geo is not None and self.shadows.catch_up is not None:
+            await self.shadows.catch_up(topic)  # The policy may have changed just before the seek.
+            record = await self.current(topic, name)
+        if record is not None and record.geo is not None:
+            raise seek_refusal(record)
 
     async def replace(self, record: SubscriptionRecord, after: SubscriptionRecord | None) -> bool:
         """Replaces `record` with `after`, or deletes the subscription if `after` is None.
@@ -214,13 +252,16 @@ class SubscriptionRecords:
         found = await self._store.get(key)
         if found is None or decode_subscription(found.value) != record:
             return False
-        change = Delete(key) if after is None else Put(key, encode_subscription(after))
-        return (await self._store.txn([unchanged(key, found.mod_revision)], [change])).succeeded
+        if after is None:
+            compares, operations = await self.shadows.deletion(record)
+        else:
+            compares, operations = [], [Put(key, encode_subscription(after))]
+        return (await self._store.txn([unchanged(key, found.mod_revision), *compares], operations)).succeeded
 
     async def delete(self, topic: str, name: str) -> SubscriptionRecord:
         """Deletes and returns the record. The owners of the topic's shards then drop the subscription's cursors.
 
-        Raises RpcError(SUBSCRIPTION_NOT_FOUND) and the errors of `check_free`.
+        Raises RpcError(SUBSCRIPTION_NOT_FOUND or NOT_PRIMARY) and the errors of `check_free`.
         """
         await self.check_free(topic)
         key = self._keyspace.subscription(topic, name)
@@ -229,8 +270,9 @@ class SubscriptionRecords:
             if found is None:
                 raise subscription_not_found(topic, name)
             record = decode_subscription(found.value)
+            compares, operations = await self.shadows.deletion(record)
             try:
-                if (await self._store.txn([unchanged(key, found.mod_revision)], [Delete(key)])).succeeded:
+                if (await self._store.txn([unchanged(key, found.mod_revision), *compares], operations)).succeeded:
                     return record
             except MetadataUnavailable:
                 left = await self.get(topic, name)

@@ -88,6 +88,7 @@ class TopicCatalog:
         on_stored: Called like `on_topic`, and also given the revision at which the record was created.
         on_policy: Called with a topic's shards and retention rules when the topic changes, and with None when a
             namespace or cluster policy changes.
+        on_shared_policy: Called when the policy of a namespace or of the cluster changes.
         on_gap: Called when changes may have been missed.
         ask_owner: Asks the owner of a sealed shard for a subscription's progress in that shard.
     """
@@ -106,17 +107,18 @@ class TopicCatalog:
         self._ids = ids
         self._now_us = now_us
         self._cache = TopicCache(store, keyspace)
-        self.subscriptions = SubscriptionRecords(store, keyspace, ids, self._cache, now_us)
         self.producers = ProducerNames(store, keyspace, self._cache)
         self.exclusivity = ExclusivityRecords(store, keyspace, self._cache, now_us)
         self.drained = DrainedRecords(store, keyspace)
         self.policies = PolicyRecords(store, keyspace)
-        self.limits = LimitRecords(store, keyspace)
         self.geo = GeoRecords(store, keyspace)
+        self.subscriptions = SubscriptionRecords(store, keyspace, ids, self._cache, now_us, self.geo, self.policies)
+        self.limits = LimitRecords(store, keyspace)
         self._topic_limits = TopicLimits(store, keyspace, self.limits)
         self.ask_owner: AskOwner = ask_owner or _no_owner
         self.on_topic: list[Callable[[str, TopicRecord | None], None]] = []
         self.on_stored: list[Callable[[str, TopicRecord | None, int], None]] = []
+        self.on_shared_policy: list[Callable[[], None]] = []
         self.on_gap: list[Callable[[], None]] = []
         self._seen_revision = 0
         """The revision of the last topic change that the watch has reported."""
@@ -658,11 +660,16 @@ class TopicCatalog:
         before = self.policies.known
         self.policies.listed(found)
         if self.policies.known != before:
-            self.on_policy(None, None)
+            self._shared_policy_changed()
 
     def _policies_changed(self, changes: Sequence[Change]) -> None:
         self.policies.changed(changes)
+        self._shared_policy_changed()
+
+    def _shared_policy_changed(self) -> None:
         self.on_policy(None, None)
+        for callback in self.on_shared_policy:
+            callback()
 
     def _subscriptions_changed(self, changes: Sequence[Change]) -> None:
         for change in changes:

@@ -29,9 +29,10 @@ from typing import Any, Protocol
 import structlog
 
 from magnetar.catalog.errors import checked_name, not_owner, rpc_error_of, subscription_not_found, topic_name
+from magnetar.catalog.geo_roles import for_client
 from magnetar.managed_log.errors import LogReleased
 from magnetar.metadata.model.codec import start_position_from_message
-from magnetar.metadata.model.levels import DELIVERY, KAFKA, LIMITS
+from magnetar.metadata.model.levels import DELIVERY, GEO, KAFKA, LIMITS
 from magnetar.metadata.model.records import SubscriptionType
 from magnetar.node.authorization import Resource, Rule
 from magnetar.node.rpc import GONE, RpcError, ServerStream, invalid_argument, parse, unavailable
@@ -46,6 +47,7 @@ from magnetar.shard.shard import ServedShard, check_tag
 from magnetar.shard.subscriptions.subscription import Attached, Subscription
 from magnetar.v1 import broker_pb2, common_pb2
 from magnetar.wire.batch import kafka_records_of
+from magnetar.wire.names import is_name
 
 HANDLES_MAX = 10_000
 """Maximum number of handles per stream, including closed handles for which the client may still send requests."""
@@ -216,7 +218,7 @@ class OpenConsumer:
         if self.state is not OpenConsumerState.CLOSED:
             waiting = self.take_requests()
             self.close()
-            self._session.report_failed(self, refused)
+            self._session.report_failed(self, for_client(refused, knows_geo=self._session.knows_geo))
             for request in waiting:
                 request()
 
@@ -295,6 +297,7 @@ class ConsumeSession:
         self._stream = stream
         self._broker = broker
         self.can_release = False
+        self.knows_geo = False
         self._knows_limits = False
         self.reads_kafka_records = False
         self._client = ""
@@ -326,6 +329,7 @@ class ConsumeSession:
             raise _violation("the first frame of a stream must contain only the hello message")
         self._knows_limits = LIMITS in frame.hello.features
         self.can_release = DELIVERY in frame.hello.features
+        self.knows_geo = GEO in frame.hello.features
         self.reads_kafka_records = KAFKA in frame.hello.features
         self._client = f"{frame.hello.name[:NAME_CHARACTERS_MAX]} {self._stream.peer}".strip()
         reply = broker_pb2.ConsumeResponse(hello=self._broker.handshake(frame.hello))
@@ -521,7 +525,11 @@ class ConsumeSession:
         # Check the limits first, because a rejected consumer must not create a subscription.
         pacer = self._apply_limits(consumer, topic)
         start = start_position_from_message(request.start)
-        subscription = await shard.subscription(name, kind, start, create=True, former=request.subscription_id)
+        if (wrong_role := shard.consumer_refusal(name)) is not None:
+            raise wrong_role
+        is_local = request.local and GEO in self._broker.features
+        former = request.subscription_id
+        subscription = await shard.subscription(name, kind, start, create=True, former=former, is_local=is_local)
         if request.positions > subscription.positions:
             # The consumer has seen a seek that this broker has not. Another broker may have taken over the shard, and
             # this broker would then deliver from the old position. The ownership has to be checked, because the
@@ -531,9 +539,9 @@ class ConsumeSession:
         await subscription.wait_to_attach(request.consumer, stands_by=request.stands_by)
         # During the wait, the shard may have moved or the subscription may have been deleted. Those events close only
         # consumers that are already attached, so they did not close this one.
-        shard.check_served()
-        if shard.subscriptions.get(name) is not subscription:
-            raise subscription_not_found(topic, name)
+        _check_open(shard, subscription)
+        if kind is SubscriptionType.QUEUE and (output := _dead_letter_topic(request)):
+            shard.note_output(name, output)
         if consumer.state is OpenConsumerState.OPENING:
             attached = subscription.attach(
                 consumer,
@@ -794,6 +802,27 @@ def _ranges(ranges: Sequence[common_pb2.Range]) -> list[Range]:
 
 def _nacked(given: broker_pb2.Nack | broker_pb2.ReturnedMessages) -> NackedMessages:
     return NackedMessages(_ranges(given.ranges), 1000 * given.delay_ms, not given.uncounted, _ranges(given.keyless))
+
+
+def _check_open(shard: ServedShard, subscription: Subscription) -> None:
+    """Raises RpcError if no consumer may attach to the subscription any more."""
+    shard.check_served()
+    if (wrong_role := shard.consumer_refusal(subscription.name)) is not None:
+        shard.stop_refused_consumers()
+        raise wrong_role
+    if shard.subscriptions.get(subscription.name) is not subscription:
+        cursor = shard.log.cursors.get(subscription.name)
+        if cursor is not None and cursor.subscription_id == subscription.subscription_id:
+            raise unavailable("a switch to another primary was undone: open the consumer again")
+        raise subscription_not_found(shard.topic, subscription.name)
+
+
+def _dead_letter_topic(request: broker_pb2.OpenSubscription) -> str:
+    """Returns a queue consumer's dead letter topic, or "". An older client is assumed to use the default name."""
+    if request.HasField("dead_letter_topic"):
+        return request.dead_letter_topic and topic_name(request.dead_letter_topic)
+    default = f"{topic_name(request.topic)}.{request.subscription}.dead"
+    return default if is_name(default.rpartition("/")[2]) else ""
 
 
 def _subscription_type(value: int) -> SubscriptionType:

@@ -51,6 +51,7 @@ WHO_MAY: dict[frozenset[str], str] = {
     frozenset({REPLICATE, OPERATOR}): """
         GreetPeer
         ResolveCopy Replicate
+        SyncSubscriptions ReportAcks
         """,
     frozenset({ADMIN, OPERATE, OPERATOR}): "ChangeGrant ListGrants CheckAccess",
     frozenset({VIEW, OPERATE, OPERATOR}): """
@@ -69,7 +70,7 @@ WHO_MAY: dict[frozenset[str], str] = {
     frozenset({BROKER}): """
         DescribeShard SettleSubscription ReceiveShard TakeShard AskHandOff ReportLoads ReportUnattended
         ReportOpenLedgers ReportStorage ReportGroups ReportSettings ReportDemand AddEntries ReadLac
-        OffloadShard ReportTier CompactShard DropKeys JoinTransaction SettleTransaction ReportAborted
+        OffloadShard ReportTier CompactShard DropKeys JoinTransaction SettleTransaction ReportAborted ActOnShard
         """,
     frozenset({BROKER, BOOKIE}): "ReadEntries",
     frozenset({BROKER, BOOKIE, OPERATOR}): """

@@ -66,6 +66,8 @@ class ConsumerCore(ConsumerStatus, ABC):
         self.topic = topic
         self.subscription = subscription
         self.key_ordered = key_ordered
+        self.is_local = False
+        """Whether geo-replication must leave the subscription out, because its user stores offsets of this cluster."""
         self.redelivery = redelivery
         self.has_deadlines = has_deadlines
         self.on_overdue: list[Callable[[int, int], None]] = []

@@ -224,6 +224,7 @@ class QueueFetcher(SubscriptionFetcher):
     def _request_open(self, request: broker_pb2.ConsumeRequest, number: int) -> int:
         super()._request_open(request, number)
         opening = request.open[-1]
+        opening.dead_letter_topic = "" if self.letters is None else self.letters.topic
         capacity = add_ranges(opening.held, self._progress.held(), HELD_MESSAGES_MAX)
         now_s = self._loop.time()
         for group in self._nacks.name_all():

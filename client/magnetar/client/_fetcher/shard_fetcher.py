@@ -38,6 +38,7 @@ class FetcherCore(Protocol):
 
     subscription: str
     key_ordered: bool
+    is_local: bool
     redelivery: Backoff
     stop_at_end: bool
     slot_messages_max: int

@@ -293,6 +293,7 @@ class SubscriptionFetcher(ShardFetcher):
             stands_by=self.opened_once and not self._is_active,
             subscription_id=self._subscription_id,
             positions=self._positions,
+            local=self._core.is_local,
         )
         return 0
 

@@ -30,7 +30,7 @@ async def find_missing_topics(client: Client, pipeline: Pipeline, state: Pipelin
         try:
             with suppress(AlreadyExists, SubscriptionNotFound):
                 if topic in awaited:
-                    await client.admin.subscriptions.create(topic, subscription, type="stream", start=EARLIEST)
+                    await client.admin.subscriptions._create(topic, subscription, "stream", EARLIEST, is_local=True)
                 elif topic in unknown:
                     await client.admin.subscriptions.describe(topic, subscription)
         except TopicNotFound:

@@ -62,9 +62,7 @@ class PipelineSources:
 
     async def open(self, topics: Sequence[str], start: Position) -> None:
         if topics:
-            source = self._client.stream_consumer(
-                topics, subscription=self._subscription, start=start, schema=Schema.any()
-            )
+            source = self._consumer(topics, start, Schema.any())
             with self._waiting.on(f"{', '.join(topics)} can be read"):
                 self._sources |= dict.fromkeys(topics, await self._stack.enter_async_context(source))
 
@@ -72,8 +70,13 @@ class PipelineSources:
         """Creates the subscriptions, so that the topics retain their rows until `open` is called."""
         if topics:
             with self._waiting.on(f"{', '.join(topics)} can be read"):
-                async with self._client.stream_consumer(topics, subscription=self._subscription, start=start):
+                async with self._consumer(topics, start, None):
                     pass
+
+    def _consumer(self, topics: Sequence[str], start: Position, schema: Schema | None) -> StreamConsumer:
+        consumer = self._client.stream_consumer(topics, subscription=self._subscription, start=start, schema=schema)
+        core_of(consumer).is_local = True  # The pipeline's state has offsets, which mean nothing in another cluster.
+        return consumer
 
     async def receive(self, *topic: str, timeout_s: float) -> list[Message]:
         """Receives messages from all topics that share a consumer with the given topic."""

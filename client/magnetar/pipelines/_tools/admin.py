@@ -227,7 +227,7 @@ async def _lag(client: Client, name: str, state: PipelineState) -> tuple[int, tu
 async def _place(client: Client, topic: str, subscription: str, start: Position) -> None:
     """Creates a subscription at this position, or seeks it there if an interrupted reset already created it."""
     try:
-        await client.admin.subscriptions.create(topic, subscription, type="stream", start=start)
+        await client.admin.subscriptions._create(topic, subscription, "stream", start, is_local=True)
     except AlreadyExists:
         await client.admin.subscriptions.seek(topic, subscription, start)
 

@@ -50,7 +50,7 @@ from magnetar.ledger.transport.bookie_rpc import Bookies
 from magnetar.metadata.cluster.cluster_records import ClusterRecords
 from magnetar.metadata.model.access_records import AccessMode
 from magnetar.metadata.model.keyspace import Keyspace
-from magnetar.metadata.model.levels import ELASTIC
+from magnetar.metadata.model.levels import ELASTIC, GEO
 from magnetar.metadata.model.records import Replicas
 from magnetar.metadata.store import MetadataStore
 from magnetar.node.settings import BrokerSettings
@@ -120,7 +120,7 @@ def admin_parts(
         PolicyAdmin(topics, store, keyspace, bookies, replicas, broker.tier),
         CompactionAdmin(topics, owners, store, keyspace),
         LimitAdmin(topics.limits, store, keyspace),
-        SubscriptionAdmin(topics, owners, groups, lambda: ELASTIC in broker.features),
+        SubscriptionAdmin(topics, owners, groups, lambda: ELASTIC in broker.features, lambda: GEO in broker.features),
         ExplainAdmin(topics, owners, groups),
         MessageAdmin(topics, owners, groups),
         LocatingAdmin(topics, records, owners),

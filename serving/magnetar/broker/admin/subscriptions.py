@@ -36,11 +36,18 @@ class SubscriptionAdmin:
 
     Args:
         follows_records: Returns whether every broker applies a seek that is stored in the subscription's record.
+        stores_local: Returns whether a subscription's record may say that the subscription is never replicated.
     """
 
     def __init__(
-        self, topics: TopicCatalog, owners: ShardOwners, groups: GroupReports, follows_records: Callable[[], bool]
+        self,
+        topics: TopicCatalog,
+        owners: ShardOwners,
+        groups: GroupReports,
+        follows_records: Callable[[], bool],
+        stores_local: Callable[[], bool],
     ) -> None:
+        self._stores_local = stores_local
         self._topics = topics
         self._owners = owners
         self._groups = groups
@@ -65,7 +72,10 @@ class SubscriptionAdmin:
                 "those positions, then seek"
             )
         start = start_position_from_message(request.start)
-        await self._topics.subscriptions.create(topic, name, kind, start, _checked_mark(request.mark))
+        is_local = request.local and self._stores_local()
+        await self._topics.subscriptions.create(
+            topic, name, kind, start, _checked_mark(request.mark), is_local=is_local
+        )
         # Wait until every shard has a cursor for the subscription, and so retains its messages. The shards' owners
         # would also learn of the subscription from their watches, but possibly only after this response.
         await self._update_cursors(topic, name)
@@ -134,6 +144,8 @@ class SubscriptionAdmin:
                     raise unavailable(f"the topic's record was outdated: try again (topic=`{topic}`)") from None
                 raise
         record = await self._record(topic, name)
+        if record.geo is not None:
+            await self._topics.subscriptions.check_seekable(topic, name)
         layout = await self._topics.get(topic)
         if request.shard_id and shard_of(layout, request.shard_id) is None:
             raise invalid_argument(

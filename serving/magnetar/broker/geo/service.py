@@ -11,6 +11,7 @@ from prometheus_client import CollectorRegistry
 from magnetar.broker.geo.callers import PeerCallers
 from magnetar.broker.geo.links.receiver import Receiver
 from magnetar.broker.geo.links.senders import Senders
+from magnetar.broker.geo.subscriptions import ReplicatedSubscriptions
 from magnetar.broker.server.background import BackgroundTasks
 from magnetar.broker.stats.shard_owners import OwningBroker, ShardOwners
 from magnetar.catalog.topics import TopicCatalog
@@ -51,6 +52,7 @@ class GeoReplication:
         connections: Makes calls to the peers.
         callers: Checks the calls from the peers.
         senders: Runs the links that send the messages of this broker's shards.
+        subscriptions: Replicates subscriptions and their acknowledgements.
     """
 
     def __init__(self, parts: GeoParts, open_transport: OpenTransport | None) -> None:
@@ -60,23 +62,42 @@ class GeoReplication:
         links = LinkParts(parts.topics, self.connections, self._before_round, self._saw_term, parts.now_us, parts.rng)
         self.senders = Senders(parts.broker, links, ClusterRecords(parts.store, parts.keyspace), parts.registry)
         self._receiver = Receiver(parts.topics, parts.owners, self.callers)
+        self.subscriptions = ReplicatedSubscriptions(
+            parts.broker,
+            parts.topics,
+            parts.owners,
+            self.connections,
+            self.callers,
+            self.senders.outbound,
+            self._before_call,
+        )
+        self.senders.ack_lags = self.subscriptions.lags
         parts.topics.geo.on_namespace.append(self._stop_excluded_producers)
 
     def peer_methods(self) -> Mapping[str, UnaryHandler]:
         return {
             "GreetPeer": self._greet,
             **self._receiver.methods(),
+            "SyncSubscriptions": self.subscriptions.sync_subscriptions,
+            "ReportAcks": self.subscriptions.report_acks,
         }
 
     def admin_methods(self) -> Mapping[str, UnaryHandler]:
-        return {}
+        return {
+            "ActOnShard": self.subscriptions.act_on_shard,
+        }
 
     async def stop(self) -> None:
         self.senders.stop()
+        self.subscriptions.stop()
         await self.connections.close()
 
     async def _before_round(self, shard: SubscribedShard) -> None:
         """Sends what the peer must have before the messages that a link has just read. Raises RpcError."""
+        await self.subscriptions.before_round(shard)
+
+    async def _before_call(self, namespace: str) -> None:
+        """Raises RpcError if this cluster may not send subscriptions and acknowledgements to the peer."""
 
     async def _saw_term(self, record: GeoNamespace, term: int) -> None:
         await self.callers.adopt_term(record, await self.connections.peer_of(record), term)

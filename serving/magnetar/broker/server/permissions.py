@@ -119,6 +119,8 @@ GEO_SERVICE: Mapping[str, Rule] = {
     "GreetPeer": Rule.REPLICATE,
     "ResolveCopy": Rule.REPLICATE,
     "Replicate": Rule.REPLICATE,
+    "SyncSubscriptions": Rule.REPLICATE,
+    "ReportAcks": Rule.REPLICATE,
 }
 
 GEO_ADMIN_SERVICE: Mapping[str, Rule] = {
@@ -131,6 +133,7 @@ GEO_ADMIN_SERVICE: Mapping[str, Rule] = {
     "SwitchPrimary": Rule.ADMIN,
     "FailOver": Rule.ADMIN,
     "ReseedTopic": Rule.ADMIN,
+    "ActOnShard": Rule.BROKERS,
 }
 
 ACCESS_SERVICE: Mapping[str, Rule] = {

@@ -7,6 +7,7 @@ no client is involved when a message becomes due. Brokers therefore open these s
    (`changes.py`).
 2. A shard that this broker has claimed is opened once, to find out when its next message is due.
 3. An idle shard is reopened a minute before its next message is due (`idle_shards.py`).
+4. The idle shards of a replicated namespace are reopened when this cluster becomes its primary.
 """
 
 from __future__ import annotations
@@ -14,8 +15,11 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable, Iterator
 from contextlib import suppress
+from functools import partial
 
+from magnetar.catalog.geo_records import GeoRecords, namespace_of
 from magnetar.metadata.cluster.shards import ShardNotFound
+from magnetar.metadata.model.geo_records import GeoPhase
 from magnetar.metadata.model.records import TopicPurpose, TopicRecord
 from magnetar.metadata.store import MetadataUnavailable
 from magnetar.node.rpc import RpcError
@@ -23,9 +27,10 @@ from magnetar.placement.cluster_view import ClusterView
 from magnetar.placement.ownership import Ownership
 from magnetar.placement.served_shards import ServedShards
 from magnetar.placement.shard_table import ServingState
-from magnetar.shard.scheduling.scheduler_task import SchedulerTask, ScheduleTarget
+from magnetar.shard.scheduling.scheduler_task import Permit, SchedulerTask, ScheduleTarget
 from magnetar.shard.shard import ServedShard
 from magnetar.v1 import admin_pb2 as pb
+from magnetar.wire.names import LINK
 
 CLOSED = (ServingState.CLOSING, ServingState.IDLE)
 
@@ -38,8 +43,9 @@ class Schedules:
     """
 
     def __init__(
-        self, served: ServedShards, ownership: Ownership, view: ClusterView, now_us: Callable[[], int]
+        self, served: ServedShards, ownership: Ownership, view: ClusterView, geo: GeoRecords, now_us: Callable[[], int]
     ) -> None:
+        self._geo = geo
         self.target: ScheduleTarget | None = None
         self._served = served
         self._ownership = ownership
@@ -51,8 +57,29 @@ class Schedules:
 
     def shard_served(self, shard: ServedShard, topic: TopicRecord) -> None:
         if topic.purpose is TopicPurpose.SCHEDULE and self.target is not None:
-            shard.schedule = SchedulerTask(shard.log, topic.source, self.target, self._now_us)
-            shard.schedule.start()
+            task = SchedulerTask(shard.log, topic.source, self.target, self._now_us, partial(self._permit, shard))
+            shard.schedule = task
+            shard.on_cursor.append(lambda _name: task.follow_permit())
+            task.start()
+
+    def _permit(self, shard: ServedShard) -> Permit:
+        role = self._geo.of_topic(shard.topic)
+        if role is None or LINK not in shard.log.cursors:
+            return Permit.ALL
+        if not role.is_primary:
+            return Permit.NOTHING
+        return Permit.FINISH if role.phase is GeoPhase.DRAINING else Permit.ALL
+
+    def role_changed(self, namespace: str) -> list[int]:
+        """Applies a namespace's new record to its schedulers. Returns the closed shards that have to be reopened."""
+        for shard in self._served:
+            if shard.schedule is not None and namespace_of(shard.topic) == namespace:
+                shard.schedule.follow_permit()
+        role = self._geo.namespaces[namespace].record
+        if role.is_enabled and not role.is_primary:
+            return []
+        shards = [one for topic, ids in self._shards.items() if namespace_of(topic) == namespace for one in ids]
+        return [shard_id for shard_id in shards if self._served.state(shard_id) in CLOSED]
 
     def saw(self, topic: str, record: TopicRecord | None) -> None:
         """Notes a topic's current record, which is None if the topic was deleted."""

@@ -4,6 +4,8 @@ A message is acknowledged once its target topic has stored it. While the shard m
 may still publish its outgoing list (the stored list of messages that it is about to publish) at the same time as the
 new owner. Both use the same sequence numbers, so the target topic stores each message only once. The old owner is
 fenced, so it cannot store, and therefore cannot publish, any further list.
+
+If the topic is replicated, both clusters have the scheduled messages, but only the primary publishes them.
 """
 
 from __future__ import annotations
@@ -11,6 +13,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
+from enum import Enum
 from typing import Protocol
 
 import structlog
@@ -74,6 +77,14 @@ class PublisherReplaced(Exception):
     """A newer producer has taken the producer name, probably because another broker now owns the shard."""
 
 
+class Permit(Enum):
+    """What the cluster's role in geo-replication allows a scheduler to do."""
+
+    ALL = "the topic is not replicated, or this is the primary"
+    FINISH = "a switch is in progress, so the scheduler finishes its outgoing list and starts no other"
+    NOTHING = "this is the standby"
+
+
 class ScheduleTarget(Protocol):
     """Publishes due messages to their target topics."""
 
@@ -107,7 +118,16 @@ class SchedulerTask:
         source: The topic to which the messages are published.
     """
 
-    def __init__(self, shard_log: ManagedLog, source: str, target: ScheduleTarget, now_us: Callable[[], int]) -> None:
+    def __init__(
+        self,
+        shard_log: ManagedLog,
+        source: str,
+        target: ScheduleTarget,
+        now_us: Callable[[], int],
+        permit: Callable[[], Permit] = lambda: Permit.ALL,
+    ) -> None:
+        self._permit = permit
+        self._is_paused = asyncio.Event()
         self.source = source
         self._log = shard_log
         self._target = target
@@ -133,10 +153,39 @@ class SchedulerTask:
             self._task = None
             self._target.end(self._producer)
 
+    def follow_permit(self) -> None:
+        """Applies a change of the cluster's role."""
+        self._woken.set()
+        if self._task is not None and self._permit() is Permit.NOTHING and not self._is_paused.is_set():
+            self.stop()  # The target topic no longer accepts the outgoing list.
+            self.start()
+
+    async def finish(self) -> None:
+        """Returns when the scheduler has paused for a switch, and its acknowledgements are durable.
+
+        The caller must limit the wait. Raises LogReleased.
+        """
+        self.follow_permit()
+        await self._is_paused.wait()
+        await shield(self._log.ack(SCHEDULE_SUBSCRIPTION))
+
+    async def _pause(self) -> None:
+        self._core, self._publishing = None, ()
+        self._is_paused.set()
+        try:
+            while self._permit() is not Permit.ALL:
+                self._woken.clear()
+                await self._woken.wait()
+        finally:
+            self._is_paused.clear()
+
     async def _run(self) -> None:
         while True:
             try:
-                await self._schedule()
+                if self._permit() is not Permit.NOTHING:
+                    await self._schedule()
+                await self._pause()
+                continue
             except LogReleased:
                 return
             except Exception:
@@ -149,11 +198,15 @@ class SchedulerTask:
     @property
     def is_needed(self) -> bool:
         """Whether a message is due soon."""
+        if self._is_paused.is_set():
+            return self._permit() is Permit.ALL
         return self._core is None or self._core.is_busy(self._now_us(), AWAKE_US)
 
     @property
     def wakes_at(self) -> int:
         """The time at which the shard must be open again, or 0 if nothing is scheduled."""
+        if self._permit() is not Permit.ALL:
+            return 0
         return (self._core.wakes_at() or 0) if self._core is not None else self._now_us()
 
     @property
@@ -197,11 +250,12 @@ class SchedulerTask:
     # --- scheduling ---
 
     async def _schedule(self) -> None:
+        """Publishes messages for as long as the cluster's role allows that."""
         cursor = self._log.cursors[SCHEDULE_SUBSCRIPTION]
         if cursor.outgoing.offsets:
             await self._publish_again(cursor.outgoing)
         core = self._core = Scheduler(cursor, self._log.stable_offset)
-        while True:
+        while self._permit() is Permit.ALL:
             self._woken.clear()
             core.extend(self._log.stable_offset)
             match core.next_step(self._now_us()):

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Iterable
+from dataclasses import replace
 
 import structlog
 
@@ -71,6 +72,12 @@ class UnusedSubscriptions:
             # A consumer may have attached since the check began.
             is_used = record.name in used or record.name in self.used
             after = evaluated(record, expire_us, now_us, is_used=is_used)
+            if record.geo is not None and (role := self._topics.geo.of_topic(self._topic)) is not None:
+                if not role.is_primary:
+                    continue  # Its consumers are at the primary.
+                if expire_us and record.geo.term != role.term:
+                    # The subscription may have been in use at the peer until this term began.
+                    after = replace(record, used_us=now_us, geo=replace(record.geo, term=role.term))
             if after == record or not (decides or is_used):
                 continue
             if after is None and (await self._topics.keeping(self._topic)).expire_subscriptions_us != expire_us:

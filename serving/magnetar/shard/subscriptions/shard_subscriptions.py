@@ -18,7 +18,9 @@ from typing import TypeVar
 
 from magnetar.catalog.drained_records import AncestorState
 from magnetar.catalog.errors import RETRY_AFTER_MS, subscription_not_found
+from magnetar.catalog.geo_roles import consumer_refusal
 from magnetar.catalog.layout import OPEN_SHARDS_MAX, SEALED_SHARDS_MAX, shard_of
+from magnetar.catalog.replicated_subscriptions import OUTPUTS_MAX, shadow_of
 from magnetar.catalog.topics import TopicCatalog
 from magnetar.ledger.client import LedgerOwnership
 from magnetar.managed_log.cursors.cursor import RANGE_MESSAGES_MAX
@@ -84,6 +86,7 @@ class SubscribedShard:
     Attributes:
         grace_ends_at: The event loop time until which queues wait for the former owner's consumers to reconnect.
         on_cursor: Callbacks that are called with a subscription's name after its cursor was created or dropped.
+        outputs: The dead letter topics that the consumers of each subscription have named.
     """
 
     def __init__(
@@ -104,6 +107,9 @@ class SubscribedShard:
         self.on_cursor: list[Callable[[str], None]] = []
         self._hidden_records: dict[str, SubscriptionRecord] = {}
         self._open_hidden: list[HiddenCursor] = []
+        self.outputs: dict[str, tuple[str, ...]] = {}
+        self._replicated: set[str] = set()
+        self._local: set[str] = set()
         self.grace_ends_at = 0.0
         self.begin_grace()
         self._topics = topics
@@ -138,7 +144,14 @@ class SubscribedShard:
         self.grace_ends_at = asyncio.get_running_loop().time() + RECONNECT_GRACE_S
 
     async def subscription(
-        self, name: str, kind: SubscriptionType, start: StartPosition, create: bool, former: int = 0
+        self,
+        name: str,
+        kind: SubscriptionType,
+        start: StartPosition,
+        create: bool,
+        former: int = 0,
+        *,
+        is_local: bool = False,
     ) -> Subscription:
         """Returns the subscription in this shard, with a durable cursor.
 
@@ -146,32 +159,34 @@ class SubscribedShard:
             create: Whether to create the subscription in the topic if it does not exist.
             former: The ID of the subscription that the consumer used here before. If that subscription was deleted, it
                 is not recreated, because that would undo the deletion and redeliver everything.
+            is_local: Whether to mark the subscription as one that is never replicated to another cluster.
 
         Raises:
             RpcError: SUBSCRIPTION_NOT_FOUND, CONSUMER_BUSY if the subscription has a different type, or NOT_OWNER once
                 the shard is released.
         """
         self.check_served()
-        known = self.subscriptions.get(name)
-        if known is not None and known.type is kind:
+        known, needs_mark = self.subscriptions.get(name), is_local and name not in self._local
+        if known is not None and known.type is kind and not needs_mark:
             self._unused.used.add(name)
             return known
         if isinstance(start, AtOffsets) and len(start.offsets) > OPEN_SHARDS_MAX + SEALED_SHARDS_MAX:
             raise invalid_argument(
                 f"the start position lists more shards than a topic can have (subscription=`{name}`)"
             )
+        load = partial(self._open_record, name, kind, start if create else None, former, is_local=is_local)
         async with self._subscription_changes:
             known = self.subscriptions.get(name)
-            if known is not None and known.type is kind:
+            if known is not None and known.type is kind and not (is_local and name not in self._local):
                 # Another consumer opened the subscription during the wait. Return without awaiting, so that all
                 # consumers that waited for the lock attach before delivery starts. Otherwise one consumer could be sent
                 # messages that another consumer still holds from the shard's former owner.
                 return known
             began_us = self._now_us()
-            record = await self._open_record(name, kind, start if create else None, former)
+            record = await load()
             if self._cold_start_us(record) is None:
                 return await self._open_subscription(record, began_us)
-        async with self._changing(partial(self._open_record, name, kind, start if create else None, former)) as record:
+        async with self._changing(load) as record:
             return await self._open_subscription(record, began_us)
 
     async def _open_subscription(self, record: SubscriptionRecord, began_us: int) -> Subscription:
@@ -182,12 +197,12 @@ class SubscribedShard:
         return opened
 
     async def _open_record(
-        self, name: str, kind: SubscriptionType, start: StartPosition | None, former: int
+        self, name: str, kind: SubscriptionType, start: StartPosition | None, former: int, *, is_local: bool
     ) -> SubscriptionRecord:
         """Like `SubscriptionRecords.open`. `former` has the same meaning as in `subscription`."""
         subscriptions = self._topics.subscriptions
         try:
-            return await subscriptions.open(self.topic, name, kind, None if former else start)
+            return await subscriptions.open(self.topic, name, kind, None if former else start, is_local=is_local)
         except RpcError as refused:
             if start is None or refused.reason != common_pb2.ERROR_REASON_SUBSCRIPTION_NOT_FOUND:
                 raise
@@ -195,7 +210,7 @@ class SubscribedShard:
             is_known = not is_from_before_restore(former, await self._topics.get(self.topic))
             if is_known and await subscriptions.is_deleted(self.topic, name, former):
                 raise
-        return await subscriptions.open(self.topic, name, kind, start)
+        return await subscriptions.open(self.topic, name, kind, start, is_local=is_local)
 
     async def adopt(self, revision: int = 0) -> None:
         """Makes the shard's cursors match the topic's subscriptions: creates missing cursors and drops obsolete ones.
@@ -382,6 +397,7 @@ class SubscribedShard:
                 await shield(self.log.ack(name))  # Wait until the earlier seek is durable.
                 return
             async with self._cursor_moves:
+                await self._check_seekable(name)
                 await self._leave_all(name)
                 # Record the mark before moving the cursor. If the caller gives up during the move, a retried request
                 # must not move the cursor again.
@@ -402,15 +418,16 @@ class SubscribedShard:
             The number of newly acknowledged messages.
 
         Raises:
-            RpcError: SUBSCRIPTION_NOT_FOUND or UNAVAILABLE.
+            RpcError: SUBSCRIPTION_NOT_FOUND, NOT_PRIMARY or UNAVAILABLE.
             LogReleased: This broker has released the shard's log.
         """
         cursor, subscription = self.log.cursors.get(name), self.subscriptions.get(name)
         if cursor is None:
             raise subscription_not_found(self.topic, name)
+        if (refused := self.consumer_refusal(name)) is not None:
+            raise refused
         before = cursor.backlog(self.log.end_offset)
-        ranges = [(start, min(end, start + RANGE_MESSAGES_MAX)) for start in range(first, end, RANGE_MESSAGES_MAX)]
-        durable = self.log.ack(name, ranges=ranges) if subscription is None else subscription.ack(None, 0, ranges)
+        durable = self.acknowledge(name, [(first, end)])
         skipped = before - cursor.backlog(self.log.end_offset)
         if not skipped and subscription is not None and subscription.is_sought:
             raise unavailable(
@@ -418,9 +435,19 @@ class SubscribedShard:
                 retry_after_ms=RETRY_AFTER_MS,
             )
         await shield(durable)
-        if self.is_sealed:
-            self._drained.note(name)
         return skipped
+
+    def acknowledge(self, name: str, ranges: Iterable[tuple[int, int]]) -> asyncio.Future[None]:
+        """Acknowledges half-open ranges of offsets without a consumer. Durability and errors are as for `log.ack`."""
+        parts = [
+            (start, min(end, start + RANGE_MESSAGES_MAX))
+            for first, end in ranges
+            for start in range(first, end, RANGE_MESSAGES_MAX)
+        ]
+        subscription = self.subscriptions.get(name)
+        durable = self.log.ack(name, ranges=parts) if subscription is None else subscription.ack(None, 0, parts)
+        self.note_consumed([name])
+        return durable
 
     async def seek_by(
         self, consumer: ConsumerPort, subscription: Subscription, position: StartPosition, mark: bytes
@@ -455,6 +482,7 @@ class SubscribedShard:
             _check_attached(subscription, consumer)
         if not is_whole or not await self._was_resharded():
             async with self._cursor_moves:
+                await self._check_seekable(subscription.name)
                 await self._leave_all(subscription.name)
                 attached = await subscription.seek(position, by=consumer)
             if not is_whole or not await self._was_resharded():
@@ -501,6 +529,7 @@ class SubscribedShard:
                 )
             cursor = None
         self._unused.record_changed(record)
+        self._note_replication(record)
         subscription = self.subscriptions.get(record.name)
         if subscription is not None:
             subscription.record_changed(record)
@@ -612,6 +641,9 @@ class SubscribedShard:
             return False
         self._unused.forget(name)
         self.expiry.lost.pop(name, None)
+        self.outputs.pop(name, None)
+        self._replicated.discard(name)
+        self._local.discard(name)
         subscription = self.subscriptions.pop(name, None)
         if subscription is not None:
             subscription.close(subscription_not_found(self.topic, name))
@@ -620,6 +652,53 @@ class SubscribedShard:
             await self.log.delete_cursor(name)
             self._cursor_changed(name)
         return True
+
+    # --- replicated subscriptions ---
+
+    def _note_replication(self, record: SubscriptionRecord) -> None:
+        (self._local.add if record.is_local else self._local.discard)(record.name)
+        if record.geo is None:
+            self._replicated.discard(record.name)
+        elif record.name not in self._replicated:
+            self._replicated.add(record.name)
+            self.stop_refused_consumers()
+
+    def _is_replicated(self, name: str) -> bool:
+        return name in self._replicated or shadow_of(name) in self.log.cursors
+
+    def consumer_refusal(self, name: str) -> RpcError | None:
+        """Returns the error for the consumers of a replicated subscription at the standby or during a switch."""
+        role = self._topics.geo.of_topic(self.topic)
+        if role is None or not self._is_replicated(name):
+            return None
+        return consumer_refusal(role, self._topics.geo.peers.get(role.peer), self.topic, name)
+
+    def stop_refused_consumers(self) -> None:
+        """Closes the consumers for which `consumer_refusal` has an error."""
+        for name in list(self.subscriptions):
+            if (refused := self.consumer_refusal(name)) is not None:
+                self.subscriptions.pop(name).close(refused)
+
+    async def _check_seekable(self, name: str) -> None:
+        """Refuses to move the cursor of a replicated subscription. The caller must hold `_cursor_moves`."""
+        if self._is_replicated(name):
+            await self._topics.subscriptions.check_seekable(self.topic, name)
+
+    @property
+    def cursor_moves(self) -> asyncio.Lock:
+        """The lock that is held during each seek."""
+        return self._cursor_moves
+
+    def is_unordered(self, name: str) -> bool:
+        """Returns whether the subscription's messages are known to be consumed in any order."""
+        subscription = self.subscriptions.get(name)
+        return subscription is not None and subscription.is_unordered
+
+    def note_output(self, name: str, topic: str) -> None:
+        """Records that a consumer of the subscription may publish dead letters to this topic."""
+        known = self.outputs.get(name, ())
+        if topic not in known:
+            self.outputs[name] = (*known, topic)[-OUTPUTS_MAX:]
 
     # --- before and after a split or merge ---
 

@@ -574,6 +574,11 @@ class Subscription(ABC):
         """Whether this is a queue with attached consumers that receive the messages of each key in order."""
         return False
 
+    @property
+    def is_unordered(self) -> bool:
+        """Whether this is a queue with attached consumers that receive messages in any order."""
+        return bool(self._ports) and not self._keeps_order
+
     def slots_left(self) -> int | None:
         """Returns the slots with unacknowledged messages as a bit set, or None if some messages were not examined yet.
 

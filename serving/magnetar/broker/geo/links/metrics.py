@@ -18,6 +18,10 @@ class LinkMetrics:
             gauge("link_up", "0 if an error keeps a shard of this broker from replicating to the peer, otherwise 1"),
             gauge("backlog_bytes", "Bytes that this broker has not yet replicated; aggregate across brokers with sum"),
             gauge("lag_seconds", "Age of the oldest message that is not replicated; aggregate across brokers with max"),
+            gauge(
+                "ack_lag_messages",
+                "Acknowledgements that the peer has not confirmed; aggregate across brokers with sum",
+            ),
         )
         self.dropped_messages = Counter(
             "magnetar_geo_dropped_messages",
@@ -27,13 +31,14 @@ class LinkMetrics:
         )
         self._shown: set[str] = set()
 
-    def show(self, statuses: Mapping[str, Sequence[LinkStatus]], now_us: int) -> None:
+    def show(self, statuses: Mapping[str, Sequence[LinkStatus]], ack_lags: Mapping[str, int], now_us: int) -> None:
         """Sets the gauges from the statuses of each namespace's shards, and removes the series of other namespaces."""
         for namespace, found in statuses.items():
             values = (
                 not any(status.problem for status in found),
                 sum(status.backlog_bytes for status in found),
                 max((status.lag_s(now_us) for status in found), default=0.0),
+                ack_lags.get(namespace, 0),
             )
             for gauge, value in zip(self._gauges, values, strict=True):
                 gauge.labels(namespace).set(value)

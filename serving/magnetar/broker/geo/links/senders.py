@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import asyncio
+from collections import Counter
+from collections.abc import Callable, Iterable
 from contextlib import suppress
 from functools import partial
 
@@ -32,6 +34,7 @@ class Senders:
 
     Attributes:
         closed: Opens the closed shards that have something to send.
+        ack_lags: Returns topics with the number of their acknowledgements that the peer lacks, for the metrics.
     """
 
     def __init__(
@@ -46,6 +49,7 @@ class Senders:
         self._woken = asyncio.Event()
         self._is_stopped = False
         self.closed = ClosedShards(broker, parts.topics, records, self.may_send, self._woken.set)
+        self.ack_lags: Callable[[], Iterable[tuple[str, int]]] = tuple
         self._topics.on_topic.append(self._topic_changed)
         self._topics.on_gap.append(self._wake_all)
         self._topics.geo.on_namespace.append(self._namespace_changed)
@@ -154,4 +158,7 @@ class Senders:
         statuses: dict[str, list[LinkStatus]] = {namespace: [] for namespace in self._namespaces()}
         for topic, status in [*((shard.topic, self.status(shard)) for shard in self._linked), *self.closed.waiting()]:
             statuses.get(namespace_of(topic), []).append(status)
-        self._metrics.show(statuses, self._parts.now_us())
+        ack_lags = Counter[str]()
+        for topic, messages in self.ack_lags():
+            ack_lags[namespace_of(topic)] += messages
+        self._metrics.show(statuses, ack_lags, self._parts.now_us())
