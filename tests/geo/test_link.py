@@ -15,14 +15,21 @@ from magnetar.node.rpc import RpcError, unavailable
 from magnetar.v1 import common_pb2, geo_pb2
 from magnetar.wire.batch import overwritten
 from testing.broker_world import eventually
-from testing.geo_links import by_key, copied, link_topic, messages, numbers, open_shards, publish, statuses
+from testing.geo_links import (
+    by_key,
+    copied,
+    drained,
+    link_topic,
+    messages,
+    numbers,
+    open_shards,
+    publish,
+    restart,
+    statuses,
+)
 from testing.geo_world import TOPIC, Regions, Site, two_regions
 
 Call = Callable[[], Awaitable[bytes]]
-
-
-async def drained(site: Site) -> None:
-    await eventually(lambda: not any(status.unsent_messages for status in statuses(site)))
 
 
 async def assert_equal(regions: Regions, count: int) -> None:
@@ -41,17 +48,6 @@ async def merge_all(site: Site) -> None:
 
 async def split(site: Site) -> None:
     await (await site.client()).admin.topics.split(TOPIC)
-
-
-async def restart(site: Site, *, crash: bool, **settings: object) -> None:
-    broker = site.broker
-    if crash:
-        await site.kill(broker)
-        await site.end_session(broker)
-    else:
-        site.brokers.remove(broker)
-        await broker.stop()
-    await site.start_broker(**settings)  # type: ignore[arg-type]
 
 
 async def close_idle(site: Site) -> None:

@@ -6,6 +6,7 @@ import asyncio
 from collections import defaultdict
 from collections.abc import Iterable
 from dataclasses import replace
+from typing import Any
 
 from magnetar.catalog.geo_topics import topic_origin
 from magnetar.client import EARLIEST, LATEST, Message
@@ -15,7 +16,7 @@ from magnetar.metadata.model.records import LinkState
 from magnetar.metadata.store import Put
 from magnetar.shard.geo.link_task import LinkStatus
 from magnetar.shard.shard import ServedShard
-from testing.broker_world import PATIENCE_S
+from testing.broker_world import PATIENCE_S, eventually
 from testing.geo_world import TOPIC, Regions, Site
 
 
@@ -26,6 +27,11 @@ async def link_topic(
     for site, count in zip((regions.east, regions.west), shards, strict=True):
         topics = (await site.client()).admin.topics
         await (topics.create(TOPIC, partitions=partitions) if partitions else topics.create(TOPIC, shards=count))
+    await pair(regions, mode)
+
+
+async def pair(regions: Regions, mode: GeoMode = GeoMode.ONE_WAY) -> None:
+    """Replicates TOPIC, which exists at both sites."""
     await regions.store_records(mode)
     for site in (regions.east, regions.west):
         record, put = await site.broker.topics.with_new_link(await site.broker.topics.get(TOPIC))
@@ -72,3 +78,18 @@ async def copied(site: Site, count: int) -> None:
     async with asyncio.timeout(PATIENCE_S):
         while len(await messages(site)) < count:  # noqa: ASYNC110  # The links work in tasks of the cluster.
             await asyncio.sleep(0.02)
+
+
+async def drained(site: Site) -> None:
+    await eventually(lambda: not any(status.unsent_messages for status in statuses(site)))
+
+
+async def restart(site: Site, *, crash: bool, **settings: Any) -> None:
+    broker = site.broker
+    if crash:
+        await site.kill(broker)
+        await site.end_session(broker)
+    else:
+        site.brokers.remove(broker)
+        await broker.stop()
+    await site.start_broker(**settings)

@@ -81,6 +81,7 @@ from magnetar.client.message import readable_key, to_microseconds
 from magnetar.client.message_id import MessageId
 from magnetar.client.positions import LATEST, Position, SubscriptionType, parsed_id, shard_of, start_position
 from magnetar.v1 import admin_pb2, metadata_pb2, repair_pb2
+from magnetar.wire.names import LINK
 from magnetar.wire.slots import SLOTS, slot_of
 
 SHARDS_MAX = 64
@@ -576,7 +577,8 @@ class Subscriptions(AdminCalls):
 
         Args:
             topic: The topic name.
-            subscription: The subscription name.
+            subscription: The subscription name, or "~geo" to leave the batch with the message `id` out of
+                geo-replication.
             count: Skips this many of the oldest messages, spread over the shards in proportion to their backlog.
             until: Skips the messages that were published before this time.
             id: Skips one message.
@@ -585,9 +587,8 @@ class Subscriptions(AdminCalls):
         Returns:
             The number of skipped messages.
         """
-        request = admin_pb2.SkipMessagesRequest(
-            topic=full_topic(topic), subscription=checked_name("subscription", subscription), dry_run=dry_run
-        )
+        name = subscription if subscription == LINK else checked_name("subscription", subscription)
+        request = admin_pb2.SkipMessagesRequest(topic=full_topic(topic), subscription=name, dry_run=dry_run)
         if [count, until, id].count(None) != 2:
             raise InvalidArgument("select the messages to skip with exactly one of count, until and id")
         if until is not None:

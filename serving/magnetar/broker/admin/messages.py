@@ -22,7 +22,7 @@ from magnetar.shard.scheduling.senders import was_sent_by
 from magnetar.shard.shard import ServedShard
 from magnetar.shard.subscriptions.unacknowledged import DeliveryState, Located, divide_by_backlog, end_of, located
 from magnetar.v1 import admin_pb2 as pb
-from magnetar.wire.names import SCHEDULE_SUFFIX
+from magnetar.wire.names import LINK, SCHEDULE_SUFFIX
 from magnetar.wire.selection import to_mask
 
 PEEKED_MAX = 1_000
@@ -97,10 +97,16 @@ class MessageAdmin:
 
     async def skip(self, data: bytes, context: Context) -> bytes:
         request = parse(pb.SkipMessagesRequest, data)
-        topic, name = topic_name(request.topic), checked_name("subscription", request.subscription)
+        topic, name = topic_name(request.topic), request.subscription
+        if name != LINK:
+            checked_name("subscription", name)
         if request.passed_on:
             shard = await self._owners.find_here(topic, request.shard_id)
             return (await _skip(shard, name, request)).SerializeToString()
+        if name == LINK:
+            context.check(Rule.ADMIN, Resource(topic))
+            if not request.HasField("offset") or request.ranges:
+                raise invalid_argument("replication can skip only one batch at a time: name one of its messages by id")
         await self._record(topic, name)
         if await self._was_never_scheduled(topic, request):
             return pb.SkipMessagesResponse().SerializeToString()
@@ -350,4 +356,8 @@ async def _range(shard: ServedShard, name: str, request: pb.SkipMessagesRequest)
         return cursor.floor, await shard.log.offset_at(request.before_us)
     if request.offset >= end:
         raise invalid_argument(f"the shard has no such message yet (offset=`{request.offset}` end_offset=`{end}`)")
+    if name == LINK and shard.log.start_offset <= request.offset < shard.log.stable_offset:
+        # The link sends whole batches, so skipping one message would have no effect.
+        found, batch_end, _ = await _batch(shard, request.offset)
+        return (found.first_offset, batch_end) if found.batch else (request.offset, request.offset + 1)
     return request.offset, request.offset + 1

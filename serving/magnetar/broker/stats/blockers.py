@@ -11,6 +11,7 @@ from magnetar.shard.dispatch.dispatcher import WaitReason
 from magnetar.shard.shard import ServedShard
 from magnetar.shard.subscriptions.explain import Blocker, Explanation
 from magnetar.v1 import admin_pb2 as pb
+from magnetar.wire.names import is_hidden
 from magnetar.wire.tags import split_tag
 
 
@@ -59,7 +60,9 @@ def quota_in_shard(shard: ServedShard) -> list[pb.Cause]:
     """
     if not shard.quota.is_reached or shard.log.stalled_because():
         return []
-    return [encode_blocker(Blocker(WaitReason.QUOTA.value, shard.shard_id, detail=shard.quota.slowest))]
+    slowest = shard.quota.slowest
+    detail = "the backlog of geo-replication (see `magnetar geo status`)" if is_hidden(slowest) else slowest
+    return [encode_blocker(Blocker(WaitReason.QUOTA.value, shard.shard_id, detail=detail))]
 
 
 async def _idle(shard: ServedShard) -> Blocker:
