@@ -14,9 +14,11 @@ from magnetar.metadata.model.geo_records import GeoMode
 from magnetar.node.rpc import RpcError, unavailable
 from magnetar.v1 import common_pb2, geo_pb2
 from magnetar.wire.batch import overwritten
+from magnetar.wire.names import LINK
 from testing.broker_world import eventually
 from testing.geo_links import (
     by_key,
+    close_idle,
     copied,
     drained,
     link_topic,
@@ -48,12 +50,6 @@ async def merge_all(site: Site) -> None:
 
 async def split(site: Site) -> None:
     await (await site.client()).admin.topics.split(TOPIC)
-
-
-async def close_idle(site: Site) -> None:
-    await eventually(lambda: not any(shard.in_use for shard in open_shards(site)))
-    await site.broker.idle_shards.close_unused(0, lambda _: False)
-    assert open_shards(site) == []
 
 
 class LostResponses:
@@ -213,6 +209,20 @@ async def test_a_paused_link_sends_nothing_and_reports_its_backlog(regions: Regi
     assert 3600 <= status.lag_s(east.now_us() + 3600 * 10**6) < 3660
     await east.store_record(replace(east.record(), is_paused=False))
     await assert_equal(regions, 10)
+
+
+async def test_a_standby_that_cannot_send_does_not_count_the_messages_of_the_primary_as_unsent(
+    regions: Regions,
+) -> None:
+    west = regions.west
+    await link_topic(regions)
+    await west.store_record(replace(west.record(), is_paused=True))
+    await publish(regions.east, range(100), size_bytes=2_000)
+    await drained(regions.east)
+    await open_shards(west)[0].log.seek(LINK, 0)  # As if the broker had crashed before it stored the cursor.
+    await publish(regions.east, [100])
+    await drained(regions.east)
+    await drained(west)
 
 
 async def test_a_throttled_link_waits_until_the_limit_is_raised(regions: Regions) -> None:

@@ -2,6 +2,10 @@
 
 from __future__ import annotations
 
+import asyncio
+import os
+import subprocess
+import sys
 from dataclasses import replace
 from pathlib import Path
 
@@ -18,6 +22,7 @@ from magnetar.wire.batch import overwritten, parse_header
 from magnetar.wire.names import LINK
 from testing.broker_world import Calls, ProduceClient, batch, eventually
 from testing.geo_links import (
+    close_idle,
     copied,
     drained,
     link_topic,
@@ -33,6 +38,7 @@ from testing.geo_world import NAMESPACE, TOPIC, Regions, Site, two_regions
 from testing.kafka_reader import KafkaReader
 from testing.open_transaction import OpenTransaction, publish_aborted
 from testing.record_batches import KafkaRecord, read_records, record_batch
+from testing.released_version import RELEASES, released_environment
 from testing.tier_world import DAY_US, URL, Bucket
 
 
@@ -127,13 +133,20 @@ async def test_an_outage_of_weeks_loses_nothing_and_repeats_nothing(regions: Reg
     assert registry.get_sample_value("magnetar_geo_link_up", {"namespace": NAMESPACE}) == 1
 
 
-async def test_messages_that_expire_before_they_are_sent_are_counted(regions: Regions) -> None:
+@pytest.mark.parametrize("is_idle", [False, True])
+async def test_messages_that_expire_before_they_are_sent_are_counted(regions: Regions, is_idle: bool) -> None:
     east, registry = regions.east, CollectorRegistry()
+    await restart(east, crash=False, registry=registry if is_idle else None)
     await create_at_both(regions, ttl="1d")
     await pair(regions)
     regions.cut()
     await publish(east, range(5))
-    await days_later(east, 2, registry)
+    if is_idle:
+        await close_idle(east)
+        east.ahead_us += 2 * DAY_US
+        await east.broker.idle_shards.open_due()
+    else:
+        await days_later(east, 2, registry)
     assert registry.get_sample_value("magnetar_geo_dropped_messages_total", {"namespace": NAMESPACE}) == 5
     assert "geo-replication of topic shop/eu/orders lost 5 messages" in east.broker.policy_notices.notices()[0]
     await publish(east, [5])
@@ -332,6 +345,33 @@ async def test_kafka_records_stay_in_their_partition_whatever_their_keys(tmp_pat
         await drained(regions.east)
         fetched = [read_records(b"".join(one["records"])) for one in await west.fetch(0, 0, 0, 0)]
         assert fetched == [list(enumerate(records)) for records in sent]
+
+
+READER = """
+import asyncio, sys
+from magnetar.client import EARLIEST, connect
+
+async def main():
+    async with connect(sys.argv[1]) as client, client.reader(sys.argv[2], start=EARLIEST) as reader:
+        for _ in range(int(sys.argv[3])):
+            message = await anext(aiter(reader))
+            print(message.payload.decode(), message.key)
+
+asyncio.run(main())
+"""
+
+
+@pytest.mark.system
+@pytest.mark.parametrize("release", RELEASES)
+async def test_released_clients_read_whole_and_divided_batches(regions: Regions, tmp_path: Path, release: str) -> None:
+    await link_topic(regions, shards=(1, 2))
+    await publish(regions.east, range(30))
+    await publish(regions.east, [30])
+    await drained(regions.east)
+    environment = os.environ | released_environment(tmp_path / "release", release)
+    command = [sys.executable, "-P", "-c", READER, regions.west.broker.address, TOPIC, "31"]
+    output = await asyncio.to_thread(subprocess.check_output, command, env=environment, text=True, timeout=60)
+    assert sorted(output.splitlines()) == sorted(f"east {number}  key {number % 16}" for number in range(31))
 
 
 async def test_partitions_in_only_one_cluster_stop_the_link(regions: Regions) -> None:

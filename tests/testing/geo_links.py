@@ -93,3 +93,9 @@ async def restart(site: Site, *, crash: bool, **settings: Any) -> None:
         site.brokers.remove(broker)
         await broker.stop()
     await site.start_broker(**settings)
+
+
+async def close_idle(site: Site) -> None:
+    await eventually(lambda: not any(shard.in_use for shard in open_shards(site)))
+    await site.broker.idle_shards.close_unused(0, lambda _: False)
+    assert open_shards(site) == []

@@ -61,7 +61,7 @@ class IncomingPieces:
 
     def plan(self, pieces: Sequence[Piece], durable: Frontiers) -> AppendPlan:
         """Decides which of a request's pieces are appended. Changes nothing."""
-        after = Frontiers((self._queued or durable).steps())
+        after = (self._queued or durable).copy()
         new: list[Piece] = []
         for piece in pieces:
             novelty = after.of(piece.source.origin).novelty(piece.source)

@@ -15,8 +15,8 @@ from __future__ import annotations
 
 import asyncio
 import random
-from collections.abc import Awaitable, Callable, Sequence
-from contextlib import suppress
+from collections.abc import Awaitable, Callable, Iterator, Sequence
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from typing import NamedTuple, Protocol
 
@@ -137,6 +137,8 @@ class _Pairing:
         self.ends = ends
         self.stored = Frontiers()
         self.targets: list[Target] = []
+        self.needed_offset = -1
+        """An offset that the link cannot pass without the peer."""
 
 
 class LinkTask:
@@ -247,21 +249,25 @@ class LinkTask:
         if self.floor >= self._log.stable_offset:
             await self._has_messages.wait()
             return
-        if not self._oldest_us and not self._log.is_cold(self.floor):
-            self._oldest_us = await self._log.publish_time_of(max(self.floor, self._log.start_offset))
-        topic = await self._parts.topics.layout_with(self._shard.topic, self._shard.shard_id)
-        pairing = await self._pair(topic) if self._outbound.may_send else None
-        if pairing is None or pairing.hidden.is_blocked:
+        topic = await self._parts.topics.layout_with(self._topic, self._shard.shard_id)
+        pairing = await self._pair(topic)
+        may_send = pairing is not None and self._may_send(pairing.hidden)
+        if pairing is None or (not may_send and pairing.needed_offset == self.floor):
             with suppress(TimeoutError):
                 async with asyncio.timeout(RECHECK_S):
                     await self._changed.wait()
             return
         size_bytes = min(self._round_bytes, self._log.backlog_bytes(self.floor))
         async with self._outbound.reserving(size_bytes):
-            is_full = await self._send_round(topic, pairing)
-        self._refused, self._round_bytes = None, min(4 * self._round_bytes, ROUND_BYTES_MAX)
+            is_full = await (self._send_round(topic, pairing) if may_send else self._pass_received(pairing))
         self._was_caught_up = not self.is_waiting
         await asyncio.sleep(0 if is_full else LINGER_S)
+
+    def _may_send(self, hidden: HiddenCursor) -> bool:
+        if not self._outbound.may_send:
+            return False
+        hidden.start()  # Following the ancestors keeps them open, which is useless while nothing can be sent.
+        return not hidden.is_blocked
 
     async def _pair(self, topic: TopicRecord) -> _Pairing | None:
         """Returns the pairing that the topic's record describes, or None if the link has to wait for a change."""
@@ -273,7 +279,6 @@ class LinkTask:
         hidden = self._hidden
         if hidden is None or hidden.record.subscription_id != topic.geo.link_id or not can_send(topic):
             return None
-        hidden.start()
         origin = topic_origin(await self._parts.topics.geo.instance(), topic)
         ends = Ends(origin, topic.geo.peer_origin, self._shard.first_slot, self._shard.last_slot)
         if self._pairing is None or (self._pairing.hidden, self._pairing.ends) != (hidden, ends):
@@ -299,23 +304,39 @@ class LinkTask:
 
     async def _send_round(self, topic: TopicRecord, pairing: _Pairing) -> bool:
         """Sends a round and moves the cursor past it. Returns whether the round was full."""
-        sent = await self._read(pairing)
+        sent = await self._read(pairing, min(self._round_bytes, self._namespace().bytes_per_s or ROUND_BYTES_MAX))
         if sent.batches:
             await self._parts.before_send(self._shard)
             pairing.targets = pairing.targets or await self._resolve(topic, pairing.ends)
             await self._deliver(sent, pairing)
-        if pairing.hidden.is_current:
-            # The next round need not wait until this is durable, because the peer skips what it receives again.
-            self._log.ack(LINK, floor=sent.end_offset)
-            self._oldest_us = sent.last_time_us
-            if not self.is_waiting:
-                self._shard.note_consumed([LINK])
+        self._advance(pairing, sent.end_offset, sent.last_time_us)
+        self._refused, self._round_bytes = None, min(4 * self._round_bytes, ROUND_BYTES_MAX)
         return sent.is_full
 
-    async def _read(self, pairing: _Pairing) -> Round:
-        cursor, record = pairing.hidden.cursor, self._outbound.record
-        bytes_per_s = record.bytes_per_s if record is not None and record.bytes_per_s else ROUND_BYTES_MAX
-        sent = Round(max(cursor.floor, self._log.start_offset), min(self._round_bytes, bytes_per_s))
+    async def _pass_received(self, pairing: _Pairing) -> bool:
+        """Moves the cursor past messages that came from the peer. Returns whether more of them may follow.
+
+        A standby that cannot send would otherwise report these messages as unsent, and could never delete them.
+        """
+        found = await self._read(pairing, SMALLEST_ROUND_BYTES)
+        if not found.batches:
+            self._advance(pairing, found.end_offset, found.last_time_us)
+            return found.is_full
+        self._advance(pairing, found.batches[0].stored.first_offset, self._oldest_us)
+        pairing.needed_offset = self.floor
+        return False
+
+    def _advance(self, pairing: _Pairing, floor: int, time_us: int) -> None:
+        if pairing.hidden.is_current:
+            # The next round need not wait until this is durable, because the peer skips what it receives again.
+            self._log.ack(LINK, floor=floor)
+            self._oldest_us = time_us
+            if not self.is_waiting:
+                self._shard.note_consumed([LINK])
+
+    async def _read(self, pairing: _Pairing, bytes_max: int) -> Round:
+        cursor = pairing.hidden.cursor
+        sent = Round(max(cursor.floor, self._log.start_offset), bytes_max)
         end_offset = self._log.stable_offset
         while not sent.is_full and sent.end_offset < end_offset:
             entries = await self._log.read(sent.end_offset, max_bytes=sent.bytes_max)
@@ -331,7 +352,7 @@ class LinkTask:
             known = pairing.stored.steps()
             try:
                 if needs_decoding(sent.batches, slots):
-                    pieces = await asyncio.to_thread(pieces_for, sent.batches, slots, Frontiers(known))
+                    pieces = await asyncio.to_thread(pieces_for, sent.batches, slots, pairing.stored.copy())
                 else:
                     pieces = pieces_for(sent.batches, slots, pairing.stored)
             except CannotSend as refused:
@@ -362,7 +383,9 @@ class LinkTask:
             shard_id=target.shard_id,
             batches=some,
         )
-        response = await connection.call_owner(target.shard_id, "Replicate", request, pb.ReplicateResponse, REPLICATE_S)
+        with _naming(record.peer):
+            call = connection.call_owner(target.shard_id, "Replicate", request, pb.ReplicateResponse, REPLICATE_S)
+            response = await call
         steps = map(step_from_message, response.frontiers)
         pairing.stored.restore(steps_within(steps, target.first_slot, target.last_slot))
         if response.term > record.term:
@@ -370,11 +393,13 @@ class LinkTask:
         return response.is_complete and len(some) == len(pieces)
 
     async def _resolve(self, topic: TopicRecord, ends: Ends) -> list[Target]:
-        connection, sender = await self._parts.connections.to(self._namespace())
+        record = self._namespace()
+        connection, sender = await self._parts.connections.to(record)
         request = pb.ResolveCopyRequest(
             topic=self._topic, sender=sender, origin=ends.origin, target_origin=ends.peer_origin
         )
-        layout = await connection.call("ResolveCopy", request, pb.ResolveCopyResponse)
+        with _naming(record.peer):
+            layout = await connection.call("ResolveCopy", request, pb.ResolveCopyResponse)
         shards = [Target(one.shard_id, one.first_slot, one.last_slot) for one in layout.shards]
         return targets_of(self._log.record, topic, shards, layout.partitions)
 
@@ -392,6 +417,15 @@ class LinkTask:
 def can_send(topic: TopicRecord) -> bool:
     """Returns whether the topic is paired with a topic of the peer, and has no known conflict with it."""
     return bool(topic.geo.peer_origin) and not why_stopped(topic)
+
+
+@contextmanager
+def _naming(peer: str) -> Iterator[None]:
+    """Adds the peer's name to the errors of a call, so that nobody takes them for errors of this cluster."""
+    try:
+        yield
+    except RpcError as refused:
+        raise RpcError(refused.reason, f"cannot send to {peer}: {refused.message}") from None
 
 
 def _cannot_send(shard: SubscribedShard, refused: CannotSend) -> RpcError:

@@ -15,7 +15,7 @@ Pure: this module does no I/O.
 
 from __future__ import annotations
 
-from bisect import bisect_right
+from bisect import bisect_left, bisect_right
 from collections.abc import Iterable, Iterator
 from enum import Enum
 from typing import NamedTuple
@@ -43,11 +43,9 @@ class Frontier:
 
     __slots__ = ("_ends", "_starts")
 
-    def __init__(self, steps: Iterable[Step] = ()) -> None:
+    def __init__(self) -> None:
         self._starts = [0]
         self._ends = [0]
-        for step in steps:
-            self.advance(*step)
 
     def steps(self, first_slot: int = 0, last_slot: int = SLOTS - 1) -> list[Step]:
         """Returns the steps that cover exactly these slots, in slot order. Adjacent steps have different ends."""
@@ -67,19 +65,24 @@ class Frontier:
     def advance(self, first_slot: int, last_slot: int, end: int) -> None:
         """Raises the position of these slots to `end`. Slots with a higher position keep it."""
         starts, ends = self._starts, self._ends
-        at = bisect_right(starts, first_slot) - 1
-        following = starts[at + 1] if at + 1 < len(starts) else SLOTS
-        if starts[at] == first_slot and following == last_slot + 1 and end not in ends[max(at - 1, 0) : at + 2]:
-            ends[at] = max(ends[at], end)  # The usual case: the same shard sends its next batch.
-            return
-        before = self.steps(0, first_slot - 1) if first_slot else []
-        raised = [step._replace(end=max(step.end, end)) for step in self.steps(first_slot, last_slot)]
-        after = self.steps(last_slot + 1) if last_slot < SLOTS - 1 else []
-        self._starts, self._ends = [], []
-        for step in (*before, *raised, *after):
-            if not self._ends or self._ends[-1] != step.end:
-                self._starts.append(step.first_slot)
-                self._ends.append(step.end)
+        low, high = self._step_at(first_slot), self._step_at(last_slot + 1)
+        ends[low:high] = [max(known, end) for known in ends[low:high]]
+        for at in range(min(high, len(starts) - 1), max(low, 1) - 1, -1):
+            if ends[at] == ends[at - 1]:
+                del starts[at], ends[at]
+
+    def _step_at(self, slot: int) -> int:
+        """Returns the index of the step that begins at the slot, after dividing a step if necessary."""
+        at = bisect_left(self._starts, slot)
+        if slot < SLOTS and (at == len(self._starts) or self._starts[at] != slot):
+            self._starts.insert(at, slot)
+            self._ends.insert(at, self._ends[at - 1])
+        return at
+
+    def copy(self) -> Frontier:
+        copied = Frontier()
+        copied._starts, copied._ends = self._starts[:], self._ends[:]
+        return copied
 
 
 class OriginStep(NamedTuple):
@@ -101,6 +104,11 @@ class Frontiers:
         if frontier is None:
             frontier = self._frontiers[origin] = Frontier()
         return frontier
+
+    def copy(self) -> Frontiers:
+        copied = Frontiers()
+        copied._frontiers = {origin: frontier.copy() for origin, frontier in self._frontiers.items()}
+        return copied
 
     def restore(self, steps: Iterable[OriginStep]) -> None:
         for origin, step in steps:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from functools import partial
 
 from magnetar.broker.geo.callers import PeerCallers
@@ -18,6 +18,7 @@ from magnetar.metadata.model.records import TopicRecord
 from magnetar.node.rpc import Context, RpcError, UnaryHandler, parse, unavailable
 from magnetar.shard.exclusive_access import ProducerExcluded
 from magnetar.shard.geo.incoming import Piece, parse_piece
+from magnetar.shard.producers.frontier import Frontiers, OriginStep
 from magnetar.shard.producers.snapshot import step_to_message
 from magnetar.shard.shard import ServedShard
 from magnetar.v1 import geo_pb2 as pb
@@ -67,11 +68,10 @@ class Receiver:
             is_complete = await shard.store_pieces(pieces, partial(self._check_compaction, shard))
         except ProducerExcluded:
             raise geo_conflict(
-                "messages wait to be replicated, because the peer's topic has an exclusive producer: to append them "
-                f"after that producer's messages, run `magnetar topics share {topic}` at the peer"
+                "the topic has an exclusive producer there, so the unsent messages are held back: to append them after "
+                f"that producer's messages, run `magnetar topics share {topic}` there"
             ) from None
-        origins = {piece.source.origin for piece in pieces}
-        steps = [step_to_message(step) for step in shard.producers.frontiers.steps() if step.origin in origins]
+        steps = map(step_to_message, _steps_of(pieces, shard.producers.frontiers))
         return pb.ReplicateResponse(is_complete=is_complete, frontiers=steps, term=namespace.term).SerializeToString()
 
     async def _paired(self, record: TopicRecord, request: Request) -> TopicRecord:
@@ -100,14 +100,22 @@ class Receiver:
 
 def _refusal(record: TopicRecord, instance: str, request: Request) -> RpcError | None:
     if conflict := why_stopped(record):
-        return geo_conflict(f"the peer reports: {conflict}")
+        return geo_conflict(f"the topic is stopped there: {conflict}")
     if (request.target_origin, request.origin) != (topic_origin(instance, record), record.geo.peer_origin):
         return unavailable(
-            "the peer's topic is not paired with this topic, because it is new, was recreated or is no longer "
-            f"replicated: wait, or see `magnetar geo status` at the peer (topic=`{record.topic}`)",
+            "the topic there is not paired with this topic, because it is new, was recreated or is no longer "
+            f"replicated: wait, or see `magnetar geo status` there (topic=`{record.topic}`)",
             retry_after_ms=RETRY_AFTER_MS,
         )
     return None
+
+
+def _steps_of(pieces: Sequence[Piece], frontiers: Frontiers) -> Iterator[OriginStep]:
+    """Yields the steps of the frontiers in the slots and for the origins that the pieces have."""
+    first_slot = min((piece.source.first_slot for piece in pieces), default=0)
+    last_slot = max((piece.source.last_slot for piece in pieces), default=0)
+    for origin in dict.fromkeys(piece.source.origin for piece in pieces):
+        yield from (OriginStep(origin, step) for step in frontiers.of(origin).steps(first_slot, last_slot))
 
 
 def _parsed(request: pb.ReplicateRequest, shard: ServedShard) -> list[Piece]:
@@ -118,7 +126,7 @@ def _parsed(request: pb.ReplicateRequest, shard: ServedShard) -> list[Piece]:
             raise MalformedBatch("the batch was published to this very topic")
     except MalformedBatch as error:
         raise geo_conflict(
-            f"the peer cannot store a batch, because {error}: check that both clusters run the same version "
+            f"a batch was rejected, because {error}: check that both clusters run the same version "
             f"(topic=`{shard.topic}`)"
         ) from None
     return pieces

@@ -102,6 +102,7 @@ class Senders:
             namespace = namespace_of(shard.topic)
             shard.set_link(LinkTask(shard, self._parts, self.outbound(namespace)))
             shard.expiry.on_link_loss = self._metrics.dropped_messages.labels(namespace).inc
+            shard.expiry.on_link_loss(shard.expiry.lost.get(LINK, 0))  # Opening an idle shard applies its TTL.
             shard.on_released.append(partial(self._released, shard))
             self._linked[shard] = None
 
