@@ -11,7 +11,6 @@ import pytest
 from magnetar.client import EARLIEST, LATEST, NotPrimary
 from magnetar.metadata.model.geo_codec import encode_namespace
 from magnetar.metadata.model.geo_records import GeoMode, GeoPhase
-from magnetar.metadata.model.records import GeoPolicy
 from magnetar.metadata.store import Put
 from magnetar.rpc.channel import open_channel
 from magnetar.v1 import common_pb2
@@ -37,10 +36,10 @@ async def test_the_standby_refuses_producers_and_names_the_primary(regions: Regi
 
 
 async def test_the_standby_accepts_producers_of_what_is_not_replicated(regions: Regions) -> None:
-    await regions.store_records()
     client = await regions.west.client()
     await client.admin.topics.create(TOPIC)
-    await regions.west.broker.topics.change_policy(TOPIC, lambda policy: replace(policy, geo=GeoPolicy(geo=False)))
+    await client.admin.topics.policy(TOPIC, geo="off")
+    await regions.store_records()
     for topic in (TOPIC, "shop/us/orders"):
         async with client.producer(topic) as producer:
             assert (await producer.send(b"a")).offset == 0

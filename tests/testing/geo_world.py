@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any
 from magnetar.client import Client, connect
 from magnetar.metadata.cluster.instance import cluster_instance
 from magnetar.metadata.model.geo_codec import encode_peer
-from magnetar.metadata.model.geo_records import GeoMode, GeoNamespace, GeoPeer, is_primary_in
+from magnetar.metadata.model.geo_records import GeoMode, GeoNamespace, GeoPeer, GeoPhase, is_primary_in
 from magnetar.metadata.store import Put
 from magnetar.node.rpc import unavailable
 from testing.broker_world import Cluster, eventually
@@ -101,7 +101,12 @@ class Site(Cluster):
         return self.broker.topics.geo.namespaces[namespace].record
 
     async def store_record(self, record: GeoNamespace) -> None:
-        """Stores a namespace's record without any checks, and waits until all brokers know it."""
+        """Stores a namespace's record without any checks, and waits until all brokers know it.
+
+        If the record describes a switch, the running brokers neither complete nor undo switches from then on.
+        """
+        for broker in self.brokers if record.phase is GeoPhase.DRAINING else ():
+            broker.geo.control.leader._run_switch = lambda _namespace: asyncio.sleep(0)
         stored = await self.broker.topics.geo.change(record.namespace, lambda _: record)
 
         def is_known(broker: Broker) -> bool:

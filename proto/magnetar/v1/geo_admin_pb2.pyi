@@ -1,11 +1,25 @@
 from magnetar.v1 import geo_pb2 as _geo_pb2
 from google.protobuf.internal import containers as _containers
+from google.protobuf.internal import enum_type_wrapper as _enum_type_wrapper
 from google.protobuf import descriptor as _descriptor
 from google.protobuf import message as _message
 from collections.abc import Iterable as _Iterable, Mapping as _Mapping
 from typing import ClassVar as _ClassVar, Optional as _Optional, Union as _Union
 
 DESCRIPTOR: _descriptor.FileDescriptor
+
+class DrainStep(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
+    __slots__ = ()
+    DRAIN_STEP_UNSPECIFIED: _ClassVar[DrainStep]
+    DRAIN_STEP_CHECK_LAG: _ClassVar[DrainStep]
+    DRAIN_STEP_CHECK_SENT: _ClassVar[DrainStep]
+    DRAIN_STEP_STOP: _ClassVar[DrainStep]
+    DRAIN_STEP_CATCH_UP: _ClassVar[DrainStep]
+DRAIN_STEP_UNSPECIFIED: DrainStep
+DRAIN_STEP_CHECK_LAG: DrainStep
+DRAIN_STEP_CHECK_SENT: DrainStep
+DRAIN_STEP_STOP: DrainStep
+DRAIN_STEP_CATCH_UP: DrainStep
 
 class AddPeerRequest(_message.Message):
     __slots__ = ("name", "context", "without_schemas", "dry_run")
@@ -62,12 +76,14 @@ class EnableGeoRequest(_message.Message):
     def __init__(self, namespace: _Optional[str] = ..., peer: _Optional[str] = ..., mode: _Optional[_Union[_geo_pb2.GeoMode, str]] = ..., merge: bool = ..., dry_run: bool = ...) -> None: ...
 
 class EnableGeoResponse(_message.Message):
-    __slots__ = ("record", "topics")
+    __slots__ = ("record", "topics", "warnings")
     RECORD_FIELD_NUMBER: _ClassVar[int]
     TOPICS_FIELD_NUMBER: _ClassVar[int]
+    WARNINGS_FIELD_NUMBER: _ClassVar[int]
     record: _geo_pb2.GeoNamespaceRecord
     topics: int
-    def __init__(self, record: _Optional[_Union[_geo_pb2.GeoNamespaceRecord, _Mapping]] = ..., topics: _Optional[int] = ...) -> None: ...
+    warnings: _containers.RepeatedScalarFieldContainer[str]
+    def __init__(self, record: _Optional[_Union[_geo_pb2.GeoNamespaceRecord, _Mapping]] = ..., topics: _Optional[int] = ..., warnings: _Optional[_Iterable[str]] = ...) -> None: ...
 
 class DisableGeoRequest(_message.Message):
     __slots__ = ("namespace", "dry_run")
@@ -78,10 +94,12 @@ class DisableGeoRequest(_message.Message):
     def __init__(self, namespace: _Optional[str] = ..., dry_run: bool = ...) -> None: ...
 
 class DisableGeoResponse(_message.Message):
-    __slots__ = ("record",)
+    __slots__ = ("record", "warnings")
     RECORD_FIELD_NUMBER: _ClassVar[int]
+    WARNINGS_FIELD_NUMBER: _ClassVar[int]
     record: _geo_pb2.GeoNamespaceRecord
-    def __init__(self, record: _Optional[_Union[_geo_pb2.GeoNamespaceRecord, _Mapping]] = ...) -> None: ...
+    warnings: _containers.RepeatedScalarFieldContainer[str]
+    def __init__(self, record: _Optional[_Union[_geo_pb2.GeoNamespaceRecord, _Mapping]] = ..., warnings: _Optional[_Iterable[str]] = ...) -> None: ...
 
 class ConfigureGeoRequest(_message.Message):
     __slots__ = ("namespace", "is_paused", "bytes_per_s", "merge", "dry_run")
@@ -123,6 +141,22 @@ class SwitchPrimaryResponse(_message.Message):
     warnings: _containers.RepeatedScalarFieldContainer[str]
     def __init__(self, record: _Optional[_Union[_geo_pb2.GeoNamespaceRecord, _Mapping]] = ..., warnings: _Optional[_Iterable[str]] = ...) -> None: ...
 
+class DrainShardRequest(_message.Message):
+    __slots__ = ("topic", "shard_id", "step")
+    TOPIC_FIELD_NUMBER: _ClassVar[int]
+    SHARD_ID_FIELD_NUMBER: _ClassVar[int]
+    STEP_FIELD_NUMBER: _ClassVar[int]
+    topic: str
+    shard_id: int
+    step: DrainStep
+    def __init__(self, topic: _Optional[str] = ..., shard_id: _Optional[int] = ..., step: _Optional[_Union[DrainStep, str]] = ...) -> None: ...
+
+class DrainShardResponse(_message.Message):
+    __slots__ = ("waits_for",)
+    WAITS_FOR_FIELD_NUMBER: _ClassVar[int]
+    waits_for: str
+    def __init__(self, waits_for: _Optional[str] = ...) -> None: ...
+
 class FailOverRequest(_message.Message):
     __slots__ = ("namespace", "accept_loss", "dry_run")
     NAMESPACE_FIELD_NUMBER: _ClassVar[int]
@@ -152,12 +186,16 @@ class ReseedTopicRequest(_message.Message):
     def __init__(self, topic: _Optional[str] = ..., accept_loss: bool = ..., dry_run: bool = ...) -> None: ...
 
 class ReseedTopicResponse(_message.Message):
-    __slots__ = ("discarded_messages", "discarded_bytes")
+    __slots__ = ("discarded_messages", "discarded_bytes", "local_subscriptions", "warnings")
     DISCARDED_MESSAGES_FIELD_NUMBER: _ClassVar[int]
     DISCARDED_BYTES_FIELD_NUMBER: _ClassVar[int]
+    LOCAL_SUBSCRIPTIONS_FIELD_NUMBER: _ClassVar[int]
+    WARNINGS_FIELD_NUMBER: _ClassVar[int]
     discarded_messages: int
     discarded_bytes: int
-    def __init__(self, discarded_messages: _Optional[int] = ..., discarded_bytes: _Optional[int] = ...) -> None: ...
+    local_subscriptions: _containers.RepeatedScalarFieldContainer[str]
+    warnings: _containers.RepeatedScalarFieldContainer[str]
+    def __init__(self, discarded_messages: _Optional[int] = ..., discarded_bytes: _Optional[int] = ..., local_subscriptions: _Optional[_Iterable[str]] = ..., warnings: _Optional[_Iterable[str]] = ...) -> None: ...
 
 class ActOnShardRequest(_message.Message):
     __slots__ = ("topic", "shard_id", "apply", "flush", "await_link", "examine", "adopt", "check")

@@ -1,3 +1,4 @@
+from magnetar.v1 import schemas_pb2 as _schemas_pb2
 from magnetar.v1 import cursor_pb2 as _cursor_pb2
 from magnetar.v1 import metadata_pb2 as _metadata_pb2
 from google.protobuf.internal import containers as _containers
@@ -30,18 +31,20 @@ GEO_PHASE_DRAINING: GeoPhase
 GEO_PHASE_DISABLED: GeoPhase
 
 class GeoPeerRecord(_message.Message):
-    __slots__ = ("name", "instance", "context", "without_schemas", "is_restored")
+    __slots__ = ("name", "instance", "context", "without_schemas", "is_restored", "address")
     NAME_FIELD_NUMBER: _ClassVar[int]
     INSTANCE_FIELD_NUMBER: _ClassVar[int]
     CONTEXT_FIELD_NUMBER: _ClassVar[int]
     WITHOUT_SCHEMAS_FIELD_NUMBER: _ClassVar[int]
     IS_RESTORED_FIELD_NUMBER: _ClassVar[int]
+    ADDRESS_FIELD_NUMBER: _ClassVar[int]
     name: str
     instance: str
     context: str
     without_schemas: bool
     is_restored: bool
-    def __init__(self, name: _Optional[str] = ..., instance: _Optional[str] = ..., context: _Optional[str] = ..., without_schemas: bool = ..., is_restored: bool = ...) -> None: ...
+    address: str
+    def __init__(self, name: _Optional[str] = ..., instance: _Optional[str] = ..., context: _Optional[str] = ..., without_schemas: bool = ..., is_restored: bool = ..., address: _Optional[str] = ...) -> None: ...
 
 class GeoMarker(_message.Message):
     __slots__ = ("number", "value")
@@ -164,18 +167,232 @@ class ReplicateResponse(_message.Message):
     def __init__(self, is_complete: bool = ..., frontiers: _Optional[_Iterable[_Union[_cursor_pb2.FrontierStep, _Mapping]]] = ..., term: _Optional[int] = ...) -> None: ...
 
 class GreetPeerRequest(_message.Message):
-    __slots__ = ()
-    def __init__(self) -> None: ...
+    __slots__ = ("instance",)
+    INSTANCE_FIELD_NUMBER: _ClassVar[int]
+    instance: str
+    def __init__(self, instance: _Optional[str] = ...) -> None: ...
 
 class GreetPeerResponse(_message.Message):
-    __slots__ = ("instance", "obstacle", "max_message_bytes")
+    __slots__ = ("instance", "obstacle", "max_message_bytes", "knows_caller", "without_schemas", "schema_residue", "next_schema_id", "kafka_namespace")
     INSTANCE_FIELD_NUMBER: _ClassVar[int]
     OBSTACLE_FIELD_NUMBER: _ClassVar[int]
     MAX_MESSAGE_BYTES_FIELD_NUMBER: _ClassVar[int]
+    KNOWS_CALLER_FIELD_NUMBER: _ClassVar[int]
+    WITHOUT_SCHEMAS_FIELD_NUMBER: _ClassVar[int]
+    SCHEMA_RESIDUE_FIELD_NUMBER: _ClassVar[int]
+    NEXT_SCHEMA_ID_FIELD_NUMBER: _ClassVar[int]
+    KAFKA_NAMESPACE_FIELD_NUMBER: _ClassVar[int]
     instance: str
     obstacle: str
     max_message_bytes: int
-    def __init__(self, instance: _Optional[str] = ..., obstacle: _Optional[str] = ..., max_message_bytes: _Optional[int] = ...) -> None: ...
+    knows_caller: bool
+    without_schemas: bool
+    schema_residue: int
+    next_schema_id: int
+    kafka_namespace: str
+    def __init__(self, instance: _Optional[str] = ..., obstacle: _Optional[str] = ..., max_message_bytes: _Optional[int] = ..., knows_caller: bool = ..., without_schemas: bool = ..., schema_residue: _Optional[int] = ..., next_schema_id: _Optional[int] = ..., kafka_namespace: _Optional[str] = ...) -> None: ...
+
+class ExchangeMarkerRequest(_message.Message):
+    __slots__ = ("sender", "confirmed", "offered")
+    SENDER_FIELD_NUMBER: _ClassVar[int]
+    CONFIRMED_FIELD_NUMBER: _ClassVar[int]
+    OFFERED_FIELD_NUMBER: _ClassVar[int]
+    sender: GeoSender
+    confirmed: GeoMarker
+    offered: GeoMarker
+    def __init__(self, sender: _Optional[_Union[GeoSender, _Mapping]] = ..., confirmed: _Optional[_Union[GeoMarker, _Mapping]] = ..., offered: _Optional[_Union[GeoMarker, _Mapping]] = ...) -> None: ...
+
+class ExchangeMarkerResponse(_message.Message):
+    __slots__ = ("is_accepted",)
+    IS_ACCEPTED_FIELD_NUMBER: _ClassVar[int]
+    is_accepted: bool
+    def __init__(self, is_accepted: bool = ...) -> None: ...
+
+class GeoState(_message.Message):
+    __slots__ = ("term", "generation", "is_enabled", "mode")
+    TERM_FIELD_NUMBER: _ClassVar[int]
+    GENERATION_FIELD_NUMBER: _ClassVar[int]
+    IS_ENABLED_FIELD_NUMBER: _ClassVar[int]
+    MODE_FIELD_NUMBER: _ClassVar[int]
+    term: int
+    generation: int
+    is_enabled: bool
+    mode: GeoMode
+    def __init__(self, term: _Optional[int] = ..., generation: _Optional[int] = ..., is_enabled: bool = ..., mode: _Optional[_Union[GeoMode, str]] = ...) -> None: ...
+
+class ExchangeStateRequest(_message.Message):
+    __slots__ = ("namespace", "sender", "state")
+    NAMESPACE_FIELD_NUMBER: _ClassVar[int]
+    SENDER_FIELD_NUMBER: _ClassVar[int]
+    STATE_FIELD_NUMBER: _ClassVar[int]
+    namespace: str
+    sender: GeoSender
+    state: GeoState
+    def __init__(self, namespace: _Optional[str] = ..., sender: _Optional[_Union[GeoSender, _Mapping]] = ..., state: _Optional[_Union[GeoState, _Mapping]] = ...) -> None: ...
+
+class ExchangeStateResponse(_message.Message):
+    __slots__ = ("state",)
+    STATE_FIELD_NUMBER: _ClassVar[int]
+    state: GeoState
+    def __init__(self, state: _Optional[_Union[GeoState, _Mapping]] = ...) -> None: ...
+
+class CompareSchemasRequest(_message.Message):
+    __slots__ = ("digests",)
+    class DigestsEntry(_message.Message):
+        __slots__ = ("key", "value")
+        KEY_FIELD_NUMBER: _ClassVar[int]
+        VALUE_FIELD_NUMBER: _ClassVar[int]
+        key: int
+        value: bytes
+        def __init__(self, key: _Optional[int] = ..., value: _Optional[bytes] = ...) -> None: ...
+    DIGESTS_FIELD_NUMBER: _ClassVar[int]
+    digests: _containers.ScalarMap[int, bytes]
+    def __init__(self, digests: _Optional[_Mapping[int, bytes]] = ...) -> None: ...
+
+class CompareSchemasResponse(_message.Message):
+    __slots__ = ("missing", "conflicting")
+    MISSING_FIELD_NUMBER: _ClassVar[int]
+    CONFLICTING_FIELD_NUMBER: _ClassVar[int]
+    missing: _containers.RepeatedScalarFieldContainer[int]
+    conflicting: _containers.RepeatedScalarFieldContainer[int]
+    def __init__(self, missing: _Optional[_Iterable[int]] = ..., conflicting: _Optional[_Iterable[int]] = ...) -> None: ...
+
+class SchemaCopy(_message.Message):
+    __slots__ = ("schema_id", "schema")
+    SCHEMA_ID_FIELD_NUMBER: _ClassVar[int]
+    SCHEMA_FIELD_NUMBER: _ClassVar[int]
+    schema_id: int
+    schema: _schemas_pb2.Schema
+    def __init__(self, schema_id: _Optional[int] = ..., schema: _Optional[_Union[_schemas_pb2.Schema, _Mapping]] = ...) -> None: ...
+
+class CopySchemasRequest(_message.Message):
+    __slots__ = ("namespace", "sender", "schemas")
+    NAMESPACE_FIELD_NUMBER: _ClassVar[int]
+    SENDER_FIELD_NUMBER: _ClassVar[int]
+    SCHEMAS_FIELD_NUMBER: _ClassVar[int]
+    namespace: str
+    sender: GeoSender
+    schemas: _containers.RepeatedCompositeFieldContainer[SchemaCopy]
+    def __init__(self, namespace: _Optional[str] = ..., sender: _Optional[_Union[GeoSender, _Mapping]] = ..., schemas: _Optional[_Iterable[_Union[SchemaCopy, _Mapping]]] = ...) -> None: ...
+
+class CopySchemasResponse(_message.Message):
+    __slots__ = ()
+    def __init__(self) -> None: ...
+
+class SubjectCopy(_message.Message):
+    __slots__ = ("subject", "versions", "settings")
+    class VersionsEntry(_message.Message):
+        __slots__ = ("key", "value")
+        KEY_FIELD_NUMBER: _ClassVar[int]
+        VALUE_FIELD_NUMBER: _ClassVar[int]
+        key: int
+        value: bytes
+        def __init__(self, key: _Optional[int] = ..., value: _Optional[bytes] = ...) -> None: ...
+    SUBJECT_FIELD_NUMBER: _ClassVar[int]
+    VERSIONS_FIELD_NUMBER: _ClassVar[int]
+    SETTINGS_FIELD_NUMBER: _ClassVar[int]
+    subject: str
+    versions: _containers.ScalarMap[int, bytes]
+    settings: bytes
+    def __init__(self, subject: _Optional[str] = ..., versions: _Optional[_Mapping[int, bytes]] = ..., settings: _Optional[bytes] = ...) -> None: ...
+
+class ListSubjectCopiesRequest(_message.Message):
+    __slots__ = ("namespace", "sender", "after")
+    NAMESPACE_FIELD_NUMBER: _ClassVar[int]
+    SENDER_FIELD_NUMBER: _ClassVar[int]
+    AFTER_FIELD_NUMBER: _ClassVar[int]
+    namespace: str
+    sender: GeoSender
+    after: str
+    def __init__(self, namespace: _Optional[str] = ..., sender: _Optional[_Union[GeoSender, _Mapping]] = ..., after: _Optional[str] = ...) -> None: ...
+
+class ListSubjectCopiesResponse(_message.Message):
+    __slots__ = ("state", "follows", "subjects", "more")
+    STATE_FIELD_NUMBER: _ClassVar[int]
+    FOLLOWS_FIELD_NUMBER: _ClassVar[int]
+    SUBJECTS_FIELD_NUMBER: _ClassVar[int]
+    MORE_FIELD_NUMBER: _ClassVar[int]
+    state: GeoState
+    follows: bool
+    subjects: _containers.RepeatedCompositeFieldContainer[SubjectCopy]
+    more: bool
+    def __init__(self, state: _Optional[_Union[GeoState, _Mapping]] = ..., follows: bool = ..., subjects: _Optional[_Iterable[_Union[SubjectCopy, _Mapping]]] = ..., more: bool = ...) -> None: ...
+
+class TopicDefinition(_message.Message):
+    __slots__ = ("record", "origin", "is_included", "applied_policy", "has_messages")
+    RECORD_FIELD_NUMBER: _ClassVar[int]
+    ORIGIN_FIELD_NUMBER: _ClassVar[int]
+    IS_INCLUDED_FIELD_NUMBER: _ClassVar[int]
+    APPLIED_POLICY_FIELD_NUMBER: _ClassVar[int]
+    HAS_MESSAGES_FIELD_NUMBER: _ClassVar[int]
+    record: bytes
+    origin: bytes
+    is_included: bool
+    applied_policy: bytes
+    has_messages: bool
+    def __init__(self, record: _Optional[bytes] = ..., origin: _Optional[bytes] = ..., is_included: bool = ..., applied_policy: _Optional[bytes] = ..., has_messages: bool = ...) -> None: ...
+
+class ListDefinitionsRequest(_message.Message):
+    __slots__ = ("namespace", "sender", "topics", "after", "with_contents")
+    NAMESPACE_FIELD_NUMBER: _ClassVar[int]
+    SENDER_FIELD_NUMBER: _ClassVar[int]
+    TOPICS_FIELD_NUMBER: _ClassVar[int]
+    AFTER_FIELD_NUMBER: _ClassVar[int]
+    WITH_CONTENTS_FIELD_NUMBER: _ClassVar[int]
+    namespace: str
+    sender: GeoSender
+    topics: _containers.RepeatedScalarFieldContainer[str]
+    after: str
+    with_contents: bool
+    def __init__(self, namespace: _Optional[str] = ..., sender: _Optional[_Union[GeoSender, _Mapping]] = ..., topics: _Optional[_Iterable[str]] = ..., after: _Optional[str] = ..., with_contents: bool = ...) -> None: ...
+
+class ListDefinitionsResponse(_message.Message):
+    __slots__ = ("state", "topics", "next_after")
+    STATE_FIELD_NUMBER: _ClassVar[int]
+    TOPICS_FIELD_NUMBER: _ClassVar[int]
+    NEXT_AFTER_FIELD_NUMBER: _ClassVar[int]
+    state: GeoState
+    topics: _containers.RepeatedCompositeFieldContainer[TopicDefinition]
+    next_after: str
+    def __init__(self, state: _Optional[_Union[GeoState, _Mapping]] = ..., topics: _Optional[_Iterable[_Union[TopicDefinition, _Mapping]]] = ..., next_after: _Optional[str] = ...) -> None: ...
+
+class RefreshDefinitionsRequest(_message.Message):
+    __slots__ = ("namespace", "sender", "topics", "subjects")
+    NAMESPACE_FIELD_NUMBER: _ClassVar[int]
+    SENDER_FIELD_NUMBER: _ClassVar[int]
+    TOPICS_FIELD_NUMBER: _ClassVar[int]
+    SUBJECTS_FIELD_NUMBER: _ClassVar[int]
+    namespace: str
+    sender: GeoSender
+    topics: _containers.RepeatedScalarFieldContainer[str]
+    subjects: bool
+    def __init__(self, namespace: _Optional[str] = ..., sender: _Optional[_Union[GeoSender, _Mapping]] = ..., topics: _Optional[_Iterable[str]] = ..., subjects: bool = ...) -> None: ...
+
+class RefreshDefinitionsResponse(_message.Message):
+    __slots__ = ("is_complete",)
+    IS_COMPLETE_FIELD_NUMBER: _ClassVar[int]
+    is_complete: bool
+    def __init__(self, is_complete: bool = ...) -> None: ...
+
+class DescribeStandbyRequest(_message.Message):
+    __slots__ = ("namespace", "sender", "needs_all_sent")
+    NAMESPACE_FIELD_NUMBER: _ClassVar[int]
+    SENDER_FIELD_NUMBER: _ClassVar[int]
+    NEEDS_ALL_SENT_FIELD_NUMBER: _ClassVar[int]
+    namespace: str
+    sender: GeoSender
+    needs_all_sent: bool
+    def __init__(self, namespace: _Optional[str] = ..., sender: _Optional[_Union[GeoSender, _Mapping]] = ..., needs_all_sent: bool = ...) -> None: ...
+
+class DescribeStandbyResponse(_message.Message):
+    __slots__ = ("problem", "enforces_access", "permissions")
+    PROBLEM_FIELD_NUMBER: _ClassVar[int]
+    ENFORCES_ACCESS_FIELD_NUMBER: _ClassVar[int]
+    PERMISSIONS_FIELD_NUMBER: _ClassVar[int]
+    problem: str
+    enforces_access: bool
+    permissions: _containers.RepeatedScalarFieldContainer[str]
+    def __init__(self, problem: _Optional[str] = ..., enforces_access: bool = ..., permissions: _Optional[_Iterable[str]] = ...) -> None: ...
 
 class SyncSubscriptionsRequest(_message.Message):
     __slots__ = ("topic", "sender", "origin", "target_origin", "listed_after", "listed_before", "subscriptions", "removed")

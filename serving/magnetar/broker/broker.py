@@ -491,6 +491,7 @@ class Broker:
             (self.geo.senders.run, "open shards with unsent messages"),
         ):
             self._background.spawn(work, name)
+        self.geo.start()
         log.info("broker is ready", broker=self.settings.id, address=self.address)
         if self.tls_address and self.access.mode is AccessMode.OFF:
             log.warning("connections are encrypted, but access control is off: see `magnetar access mode`")

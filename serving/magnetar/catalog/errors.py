@@ -31,6 +31,16 @@ def topic_of_shard(text: str) -> str:
     return text if text in (KAFKA_GROUPS, TRANSACTION_IDS) else topic_name(text)
 
 
+def namespace_name(text: str) -> str:
+    """Normalizes a namespace to `tenant/namespace`. An empty name stays empty. Raises RpcError(INVALID_ARGUMENT)."""
+    if not text:
+        return ""
+    tenant, slash, name = text.partition("/")
+    if not slash:
+        raise invalid_argument(f"invalid namespace: use the form tenant/namespace (namespace=`{text[:300]}`)")
+    return f"{checked_name('tenant', tenant)}/{checked_name('namespace', name)}"
+
+
 def checked_name(kind: str, value: str) -> str:
     """Validates and returns the name of a subscription, producer or consumer. Raises RpcError(INVALID_ARGUMENT)."""
     try:

@@ -7,6 +7,7 @@ from dataclasses import dataclass
 
 from magnetar.catalog.errors import too_many_changes
 from magnetar.catalog.topic_cache import CAS_ATTEMPTS
+from magnetar.metadata import listing
 from magnetar.metadata.cluster.instance import cluster_instance
 from magnetar.metadata.cluster.linearizable import compare_with_present
 from magnetar.metadata.model.geo_codec import decode_namespace, decode_peer, encode_namespace
@@ -59,6 +60,15 @@ class GeoRecords:
         """Raises MetadataUnavailable."""
         found = await self._store.get(self._keyspace.geo_peer(name))
         return None if found is None else decode_peer(found.value)
+
+    async def read_peers(self) -> list[GeoPeer]:
+        """Returns all peers in name order. Raises MetadataUnavailable."""
+        return [decode_peer(item.value) async for item in listing.items(self._store, self._keyspace.geo_peers_prefix())]
+
+    async def read_all(self, at_least: int = 0) -> list[StoredNamespace]:
+        """Returns the records of all namespaces as of the revision `at_least` or later. Raises MetadataUnavailable."""
+        found = listing.items(self._store, self._keyspace.geo_namespaces_prefix(), at_least=at_least)
+        return [StoredNamespace(decode_namespace(item.value), item.mod_revision) async for item in found]
 
     async def read(self, namespace: str) -> StoredNamespace | None:
         """Reads a namespace's record, and updates the known copy. Raises MetadataUnavailable."""

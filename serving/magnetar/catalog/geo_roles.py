@@ -57,7 +57,7 @@ def role_refusal(record: GeoNamespace, peer: GeoPeer | None, action: str, detail
         details: The subject of the request, as key=`value` pairs.
     """
     if not record.is_primary:
-        address = ""
+        address = "" if peer is None else peer.address
         where = f"primary=`{record.peer}`" + (f" address=`{address}`" if address else "")
         return NotPrimary(
             f"this cluster is the standby of the namespace, so it does not {action}: connect to the primary, or run "

@@ -18,9 +18,7 @@ from magnetar.catalog.policy import policy_of
 from magnetar.metadata.model.geo_records import GeoMode, GeoNamespace
 from magnetar.metadata.model.records import LinkState, Policy, TopicPurpose, TopicRecord
 from magnetar.node.rpc import unavailable
-
-LINK = "~geo"
-ORIGIN_BYTES = 12
+from magnetar.wire.replicated import ORIGIN_BYTES
 
 
 def topic_origin(instance: str, record: TopicRecord) -> bytes:
@@ -54,6 +52,15 @@ def check_compaction(record: TopicRecord, namespace: GeoNamespace) -> None:
         raise operation_refused(
             "a compacted topic cannot be replicated active-active, because the clusters would keep different values: "
             f"leave the topic out with the policy --geo off, or use another namespace (topic=`{record.topic}`)"
+        )
+
+
+def check_claim(record: TopicRecord, namespace: GeoNamespace) -> None:
+    """Raises RpcError if a producer cannot have exclusive access, because the peer accepts producers, too."""
+    if record.geo.is_linked and namespace.mode is GeoMode.ACTIVE_ACTIVE:
+        raise operation_refused(
+            "a topic that is replicated active-active cannot be exclusive: leave it out with the policy --geo off, or "
+            f"use another namespace (topic=`{record.topic}`)"
         )
 
 

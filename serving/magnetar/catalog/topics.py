@@ -25,7 +25,6 @@ from magnetar.catalog.errors import (
 )
 from magnetar.catalog.exclusivity import ExclusivityRecords
 from magnetar.catalog.geo_records import GeoRecords, namespace_of
-from magnetar.catalog.geo_topics import LINK
 from magnetar.catalog.internal_topics import TABLE_SUBSCRIPTION, as_internal, is_internal
 from magnetar.catalog.layout import SHARDS_MAX, shard_of
 from magnetar.catalog.limit_records import LimitRecords
@@ -46,6 +45,7 @@ from magnetar.metadata.model.keyspace import COUNTER_SHARD, COUNTER_SUBSCRIPTION
 from magnetar.metadata.model.levels import DELIVERY, KAFKA
 from magnetar.metadata.model.records import (
     Anchor,
+    AtOffset,
     LinkState,
     Policy,
     ShardRecord,
@@ -71,7 +71,7 @@ from magnetar.metadata.store import (
 from magnetar.metadata.watch_prefix import Follower
 from magnetar.node.authorization import Caller
 from magnetar.node.rpc import invalid_argument, unavailable
-from magnetar.wire.names import check_name, schedule_of
+from magnetar.wire.names import LINK, check_name, schedule_of
 
 PAGE_KEYS = 1_000
 
@@ -416,7 +416,8 @@ class TopicCatalog:
         The subscription replaces that of an earlier link, so the link starts at the earliest message.
         """
         number = await self._ids.next_id(COUNTER_SUBSCRIPTION)
-        link = SubscriptionRecord(record.topic, LINK, number, SubscriptionType.STREAM, Anchor.EARLIEST, self._now_us())
+        # EARLIEST would skip the messages whose deletion was requested, but which a subscription still needs.
+        link = SubscriptionRecord(record.topic, LINK, number, SubscriptionType.STREAM, AtOffset(0), self._now_us())
         if record.layout_epoch > FIRST_EPOCH:
             link = replace(link, layout_epoch=record.layout_epoch)
         state = record.geo.state if record.geo.state is LinkState.PAIRED else LinkState.WAITING
@@ -477,9 +478,17 @@ class TopicCatalog:
 
         return (await self.change(topic, choose)).record
 
+    async def mark_diverged(self, topic: str) -> None:
+        """Stops the replication of a topic that may lose messages or reuse offsets. Raises the errors of `change`."""
+        self.written(await self.change(topic, lambda one: replace(one, geo=replace(one.geo, is_diverged=True))))
+
     async def change_policy(self, topic: str, change: Callable[[Policy], Policy]) -> None:
         """Updates the topic's policy, with the same guarantees and errors as the `change` method."""
         await self.change(topic, lambda record: replace(record, policy=change(record.policy)))
+
+    def check_change(self, before: TopicRecord, after: TopicRecord) -> None:
+        """Raises RpcError if the topic's replication does not allow the change."""
+        geo_topics.check_change(before, after, self.geo.of_topic(before.topic), self.policies.known)
 
     async def change(self, topic: str, change: Callable[[TopicRecord], TopicRecord]) -> StoredTopic:
         """Updates the topic's record by applying `change` to it. The update is durable on return.
@@ -491,7 +500,7 @@ class TopicCatalog:
             after = change(stored.record)
             if after == stored.record:
                 return stored
-            geo_topics.check_change(stored.record, after, self.geo.of_topic(topic), self.policies.known)
+            self.check_change(stored.record, after)
             put = Put(self._keyspace.topic(topic), encode_topic(after))
             result = await self._store.txn([self._cache.is_unchanged(stored)], [put])
             if result.succeeded:

@@ -10,6 +10,7 @@ from magnetar.node.authorization import Resource, Rule
 from magnetar.node.rpc import Context
 from magnetar.schema_registry.errors import RegistryCode, SchemaProblem
 from magnetar.schema_registry.permissions import SubjectPermissions
+from magnetar.schema_registry.replicated import ReplicatedSubjects
 from magnetar.schema_registry.store import EffectiveSettings, SchemaStore
 
 CONFIG = ("compatibility", "normalize")
@@ -26,7 +27,8 @@ def check_writable(subject: str, settings: EffectiveSettings) -> None:
 class Configuration:
     """The settings of subjects. Methods raise SchemaProblem, RpcError or MetadataUnavailable."""
 
-    def __init__(self, store: SchemaStore, permissions: SubjectPermissions) -> None:
+    def __init__(self, store: SchemaStore, permissions: SubjectPermissions, replicated: ReplicatedSubjects) -> None:
+        self._replicated = replicated
         self._store = store
         self._permissions = permissions
 
@@ -53,6 +55,8 @@ class Configuration:
             return
         self._writable(context, subject)
         check_writable(subject, current)
+        if subject and not is_unchanged:
+            await self._replicated.check_changeable(subject)
         await self._store.require(SCHEMA_MODES if values.normalize else SCHEMAS, "this setting cannot be changed")
         if not dry_run:
             await self._store.update_settings(subject, values, names)
@@ -76,6 +80,8 @@ class Configuration:
             subject = self._readable(context, subject)
         else:
             subject = self._writable(context, subject)
+        if subject and mode is not current:
+            await self._replicated.check_changeable(subject)
         if mode not in (None, RegistryMode.READWRITE):
             await self._store.require(SCHEMA_MODES, "the mode cannot be changed")
         await self._store.require(SCHEMAS, "the mode cannot be changed")

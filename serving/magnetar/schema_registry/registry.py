@@ -36,6 +36,7 @@ from magnetar.schema_registry.configuration import CONFIG, Configuration, check_
 from magnetar.schema_registry.errors import RegistryCode, SchemaProblem, no_schema
 from magnetar.schema_registry.identity import CheckedSchema, Match, guid_digest, guid_of, id_in_guid
 from magnetar.schema_registry.permissions import SubjectPermissions, TenantsOf, isolated_tenants
+from magnetar.schema_registry.replicated import ReplicatedSubjects
 from magnetar.schema_registry.store import SchemaStore
 from magnetar.schema_registry.subjects import is_topic_name
 from magnetar.schema_registry.versions import (
@@ -75,7 +76,8 @@ class SchemaRegistry:
         self._namespace = namespace
         self._checker = SchemaChecker(self._store)
         self._permissions = SubjectPermissions(self._store, namespace, tenants_of)
-        self.configuration = Configuration(self._store, self._permissions)
+        self._replicated = ReplicatedSubjects(store, keyspace, namespace)
+        self.configuration = Configuration(self._store, self._permissions, self._replicated)
 
     def isolate_tenants(self, access: AccessView) -> None:
         """Lets callers read by id only the schemas of their own tenants while access is enforced."""
@@ -109,6 +111,7 @@ class SchemaRegistry:
             if number := await self._checker.find_version(checked, current, match):
                 return await self.with_schema(subject, number, current[number])
             check_writable(subject, settings)
+            change.compares.append(await self._replicated.check_changeable(subject))
             if settings.mode is RegistryMode.IMPORT:
                 raise SchemaProblem(
                     RegistryCode.NOT_PERMITTED,
@@ -125,7 +128,7 @@ class SchemaRegistry:
             if dry_run:
                 return Registered(subject, number, schema_id, checked.record)
             if not schema_id:
-                schema_id = change.next_id
+                schema_id = await self._store.new_id(change)
                 await self._store.add_schema(change, schema_id, checked.record, checked.digests(Match.NORMALIZED))
             change.is_fenced |= bool(schema.references)
             self._store.add_version(change, subject, number, SubjectVersion(schema_id))
@@ -161,6 +164,7 @@ class SchemaRegistry:
             result = replace(wanted, subject=subject, version=number)
             if number not in versions:
                 check_capacity(subject, versions)
+                change.compares.append(await self._replicated.check_changeable(subject))
             if checked is None or dry_run or number in versions:
                 return result, number not in versions
             if await self._store.find(schema_id) is None:
@@ -338,6 +342,7 @@ class SchemaRegistry:
         pending, conflicts = list(selected.items()), 0
         while pending:
             change = await self._store.begin()
+            change.compares.append(await self._replicated.check_changeable(subject, deletes=True))
             async for name, _ in self._store.referrers(subject, dict(pending), with_deleted=permanent):
                 if name != subject or version is not None:
                     raise _referenced(subject, name if self._permissions.allows(context, Rule.DESCRIBE, name) else "")

@@ -47,6 +47,9 @@ from magnetar.schema_registry.compatibility import DEFAULT
 from magnetar.schema_registry.errors import RegistryCode, SchemaProblem, no_schema
 from magnetar.schema_registry.subjects import from_key, to_key
 
+RESIDUES = 16
+"""Clusters that replicate to each other take new schema ids from different residue classes modulo this number."""
+
 CACHE_BYTES_MAX = 16 << 20
 RECORD_BYTES_MAX = 1_000_000
 """A schema record that would exceed this size is stored without its descriptor."""
@@ -156,6 +159,22 @@ class SchemaStore:
         """Starts a transaction. Call this before reading anything that the transaction depends on."""
         found = await self._store.get(self._keyspace.schema_next())
         return Change(1, 0) if found is None else Change(decode_counter(found.value), found.mod_revision)
+
+    async def residue(self) -> int | None:
+        """Returns the residue class from which new ids are taken, or None if this cluster has never had a peer."""
+        found = await self._store.get(self._keyspace.schema_residue())
+        return None if found is None else decode_counter(found.value) % RESIDUES
+
+    def set_residue(self, change: Change, residue: int, next_id_min: int) -> None:
+        change.next_id, change.is_fenced = max(change.next_id, min(next_id_min, SCHEMA_ID_MAX)), True
+        change.writes.append(Put(self._keyspace.schema_residue(), encode_counter(residue or RESIDUES)))  # Never 0.
+
+    async def new_id(self, change: Change) -> int:
+        """Returns the id for a new schema."""
+        key = self._keyspace.schema_residue()
+        found = await self._store.get(key)
+        change.compares.append(unchanged(key, 0 if found is None else found.mod_revision))
+        return change.next_id + (0 if found is None else (decode_counter(found.value) - change.next_id) % RESIDUES)
 
     async def add_schema(self, change: Change, schema_id: int, record: SchemaRecord, digests: Iterable[str]) -> None:
         """Adds a schema under an unused id. A digest that is already indexed keeps its first id."""

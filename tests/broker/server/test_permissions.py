@@ -49,6 +49,8 @@ WHO_MAY: dict[frozenset[str], str] = {
         EnableGeo DisableGeo ConfigureGeo SwitchPrimary FailOver ReseedTopic
         """,
     frozenset({REPLICATE, OPERATOR}): """
+        ExchangeMarker ExchangeState CompareSchemas CopySchemas ListSubjectCopies ListDefinitions
+        RefreshDefinitions DescribeStandby
         GreetPeer
         ResolveCopy Replicate
         SyncSubscriptions ReportAcks
@@ -71,6 +73,7 @@ WHO_MAY: dict[frozenset[str], str] = {
         DescribeShard SettleSubscription ReceiveShard TakeShard AskHandOff ReportLoads ReportUnattended
         ReportOpenLedgers ReportStorage ReportGroups ReportSettings ReportDemand AddEntries ReadLac
         OffloadShard ReportTier CompactShard DropKeys JoinTransaction SettleTransaction ReportAborted ActOnShard
+        DrainShard
         """,
     frozenset({BROKER, BOOKIE}): "ReadEntries",
     frozenset({BROKER, BOOKIE, OPERATOR}): """

@@ -15,6 +15,7 @@ allocated after the backup must not be allocated again. A restore therefore make
 | records of open ledgers | all bookies are listed as possible members | if the writer replaced bookies, entries stored only on the new bookies would be dropped |
 | the cluster's feature level | raised to this version's level, if that is higher | older servers would misread newer formats that may be stored |
 | the last use of each subscription | reset to unknown | subscriptions used since the backup would be deleted as unused |
+| topics, peers and replicated namespaces | marked as diverged or restored | a peer would skip new messages that have the offsets of lost ones, and both clusters could be the primary |
 | sessions of owners | raised to SESSIONS_FROM | a new store counts revisions from 1, and could give a broker the session of an old owner |
 
 Subscription seeks are also numbered. `txns/subscriptions.py` derives the next seek number from the layout epoch.
@@ -48,6 +49,8 @@ from magnetar.metadata.model.codec import (
     encode_subscription,
     encode_topic,
 )
+from magnetar.metadata.model.geo_codec import decode_namespace, decode_peer, encode_namespace, encode_peer
+from magnetar.metadata.model.geo_records import as_restored
 from magnetar.metadata.model.keyspace import (
     COUNTER_KAFKA_NODE,
     COUNTER_KAFKA_PRODUCER,
@@ -214,7 +217,12 @@ def restored(keyspace: Keyspace, record: Record, bookies: Iterable[str] = (), sk
                 value = encode_ledger(replace(decode_ledger(value), possible_bookies=tuple(bookies)))
             case KeyKind.TOPIC:
                 topic = decode_topic(value)
-                value = encode_topic(replace(topic, layout_epoch=topic.layout_epoch + epochs))
+                link = replace(topic.geo, is_diverged=True)
+                value = encode_topic(replace(topic, layout_epoch=topic.layout_epoch + epochs, geo=link))
+            case KeyKind.GEO_PEER:
+                value = encode_peer(replace(decode_peer(value), is_restored=True))
+            case KeyKind.GEO_NAMESPACE:
+                value = encode_namespace(as_restored(decode_namespace(value)))
             case KeyKind.SUBSCRIPTION:
                 value = encode_subscription(replace(decode_subscription(value), used_us=0))
             case KeyKind.PRODUCER:

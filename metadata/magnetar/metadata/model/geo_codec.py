@@ -16,6 +16,7 @@ def peer_to_message(peer: GeoPeer) -> pb.GeoPeerRecord:
         context=peer.context,
         without_schemas=peer.without_schemas,
         is_restored=peer.is_restored,
+        address=peer.address,
     )
 
 
@@ -25,7 +26,9 @@ def encode_peer(peer: GeoPeer) -> bytes:
 
 def decode_peer(data: bytes) -> GeoPeer:
     message = parse_record(pb.GeoPeerRecord, data)
-    return GeoPeer(message.name, message.instance, message.context, message.without_schemas, message.is_restored)
+    return GeoPeer(
+        message.name, message.instance, message.context, message.without_schemas, message.is_restored, message.address
+    )
 
 
 def marker_to_message(marker: Marker) -> pb.GeoMarker:

@@ -5,7 +5,7 @@ Pure: this module does no I/O.
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from enum import Enum
 
 
@@ -32,6 +32,7 @@ class GeoPeer:
         without_schemas: Whether schemas are not copied to or from that cluster.
         is_restored: Whether this cluster was restored or copied since the peer was added. Nothing is exchanged with the
             peer until an operator adds it again, because the original of this cluster may still be running.
+        address: The addresses that the context file had when the peer was added. Errors show them to clients.
     """
 
     name: str
@@ -39,6 +40,7 @@ class GeoPeer:
     context: str
     without_schemas: bool = False
     is_restored: bool = False
+    address: str = ""
 
 
 @dataclass(frozen=True, slots=True)
@@ -106,6 +108,12 @@ class GeoNamespace:
     @property
     def is_enabled(self) -> bool:
         return self.phase is not GeoPhase.DISABLED
+
+
+def as_restored(record: GeoNamespace) -> GeoNamespace:
+    """Returns the record of a cluster that has gone back to an earlier state, and may have missed a newer term."""
+    phase = GeoPhase.ACTIVE if record.is_enabled else GeoPhase.DISABLED
+    return replace(record, is_restored=True, is_primary=False, phase=phase, subjects_term=0, deadline_us=0)
 
 
 def is_primary_in(term: int, instance: str, peer_instance: str) -> bool:

@@ -6,8 +6,7 @@ import asyncio
 from collections.abc import Mapping
 
 from magnetar.auth.grants import checked_principal
-from magnetar.broker.admin.policies import namespace_name
-from magnetar.catalog.errors import operation_refused
+from magnetar.catalog.errors import namespace_name, operation_refused
 from magnetar.catalog.limit_records import LimitRecords, effective_limits
 from magnetar.metadata.cluster.feature_level import feature_blocker
 from magnetar.metadata.model.keyspace import Keyspace

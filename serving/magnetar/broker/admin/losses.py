@@ -6,6 +6,7 @@ from collections.abc import Mapping
 from functools import partial
 
 from magnetar.broker.stats.shard_owners import ShardOwners
+from magnetar.catalog.topics import TopicCatalog
 from magnetar.ledger.errors import LedgerError, RecoveryUndecided
 from magnetar.ledger.loss import Holdings
 from magnetar.ledger.loss_task import accept_loss, read_entry, take_stock
@@ -19,7 +20,7 @@ from magnetar.metadata.cluster.feature_level import feature_blocker
 from magnetar.metadata.cluster.linearizable import compare_with_present
 from magnetar.metadata.model.keyspace import Keyspace
 from magnetar.metadata.model.levels import LOSSES
-from magnetar.metadata.model.records import NO_ENTRY, LedgerPurpose, LedgerRecord, LedgerState, Segment
+from magnetar.metadata.model.records import NEVER_LINKED, NO_ENTRY, LedgerPurpose, LedgerRecord, LedgerState, Segment
 from magnetar.metadata.store import MetadataStore, unchanged
 from magnetar.metadata.txns.copies import StoredLedger
 from magnetar.node.rpc import Context, RpcError, UnaryHandler, parse
@@ -42,7 +43,9 @@ class LossAdmin:
         owners: ShardOwners,
         idle_shards: IdleShards,
         tier: TierAccess,
+        topics: TopicCatalog,
     ) -> None:
+        self._topics = topics
         self._store = store
         self._keyspace = keyspace
         self._records = ClusterRecords(store, keyspace)
@@ -64,6 +67,7 @@ class LossAdmin:
                 if blocker := await feature_blocker(self._store, self._keyspace, LOSSES):
                     raise _refused(blocker)
                 await self._check_not_archived(record)
+                await self._stop_replication(record, topic)
                 await self._accept(record)
                 response.state = (await self._state(record.ledger_id)).value  # type: ignore[assignment]  # same numbers
         except (RecoveryUndecided, LogError, LedgerError, StoreError) as error:
@@ -168,6 +172,15 @@ class LossAdmin:
                 "no message is lost, because the archive has a copy of this ledger: evict the ledger with "
                 f"`magnetar topics policy {record.topic} --local-retention 0`, then set the former value again"
             )
+
+    async def _stop_replication(self, record: LedgerRecord, topic: str) -> None:
+        """Marks a topic that is or was replicated as diverged, because the peer may have the only copy of messages."""
+        found = await self._topics.find(topic) if topic else None
+        if found is None or found.record.is_hidden or found.record.geo == NEVER_LINKED:
+            return
+        # Accepting the loss of an open ledger also discards the lost entries of the shard's other open ledgers.
+        if record.purpose is LedgerPurpose.DATA or record.state is not LedgerState.CLOSED:
+            await self._topics.mark_diverged(topic)
 
     async def _accept(self, record: LedgerRecord) -> None:
         if record.state is not LedgerState.CLOSED:

@@ -7,7 +7,7 @@ from dataclasses import replace
 
 from magnetar.broker.tier.service import TierService
 from magnetar.catalog.compaction import check_compactable, check_lags
-from magnetar.catalog.errors import checked_name, operation_refused, topic_name
+from magnetar.catalog.errors import namespace_name, operation_refused, topic_name
 from magnetar.catalog.placement import bookies_needed, check_placement
 from magnetar.catalog.policy import DEFAULT, InvalidPolicy, changed, check, default_of, resolved, why_never_offloaded
 from magnetar.catalog.topics import TopicCatalog
@@ -104,6 +104,8 @@ class PolicyAdmin:
                     await self._check_tiering(values.tiering, record, request.dry_run)
                 if before.geo != scopes[scope].geo:
                     await self._check_geo()
+                if record is not None:
+                    self._topics.check_change(record, replace(record, policy=scopes[scope]))
                 if not request.dry_run:
                     await self._change(topic, namespace, values, request.unset)
         except (DamagedRecord, InvalidPolicy) as error:
@@ -196,13 +198,3 @@ class PolicyAdmin:
             await self._topics.change_policy(topic, change)
         else:
             await self._policies.change(namespace, change)
-
-
-def namespace_name(text: str) -> str:
-    """Normalizes a namespace to `tenant/namespace`. An empty name stays empty. Raises RpcError(INVALID_ARGUMENT)."""
-    if not text:
-        return ""
-    tenant, slash, name = text.partition("/")
-    if not slash:
-        raise invalid_argument(f"invalid namespace: use the form tenant/namespace (namespace=`{text[:300]}`)")
-    return f"{checked_name('tenant', tenant)}/{checked_name('namespace', name)}"

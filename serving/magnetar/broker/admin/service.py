@@ -125,7 +125,7 @@ def admin_parts(
         MessageAdmin(topics, owners, groups),
         LocatingAdmin(topics, records, owners),
         LedgerAdmin(topics, records, bookies),
-        LossAdmin(store, keyspace, bookies, owners, broker.idle_shards, broker.tier.access),
+        LossAdmin(store, keyspace, bookies, owners, broker.idle_shards, broker.tier.access, topics),
         BrokerAdmin(store, keyspace),
         BookieAdmin(store, keyspace, replicas, now_us, open_ledgers.bytes_held),
         RepairAdmin(store, keyspace, broker.tier.access),

@@ -168,6 +168,8 @@ class TopicAdmin:
             found = await bounded_map(self._from_records, [shard.shard_id for shard in stored.record.shards])
             shards = [shard for shard in found if shard is not None]
         else:
+            if stored is not None:
+                await self._topics.check_deletable(stored.record)
             shards = list((await self._description(await self._topics.get(topic))).shards)
         if not request.dry_run:
             await self._delete_topic(topic)

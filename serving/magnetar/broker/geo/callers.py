@@ -2,11 +2,10 @@
 
 from __future__ import annotations
 
-from dataclasses import replace
-
+from magnetar.broker.geo.terms import with_peer_term
 from magnetar.catalog.errors import geo_conflict
 from magnetar.catalog.geo_records import GeoRecords
-from magnetar.metadata.model.geo_records import GeoNamespace, GeoPeer, GeoPhase, is_primary_in
+from magnetar.metadata.model.geo_records import GeoNamespace, GeoPeer
 from magnetar.shard.geo.peer import PeerConnections
 from magnetar.v1 import geo_pb2
 
@@ -28,6 +27,7 @@ class PeerCallers:
             stored = await self._records.read_current(namespace)
         record = _enabled(namespace, None if stored is None else stored.record)
         peer = await self._connections.peer_of(record)
+        check_not_restored(peer)
         instance = await self._records.instance()
         if (sender.instance, sender.target_instance) != (peer.instance, instance):
             raise geo_conflict(
@@ -36,19 +36,42 @@ class PeerCallers:
             )
         return await self.adopt_term(record, peer, sender.term)
 
+    async def identify(self, sender: geo_pb2.GeoSender) -> GeoPeer:
+        """Like `admit`, for a call that the peer may make before a namespace is replicated. Returns the peer."""
+        peer = await self.peer_with(sender)
+        check_not_restored(peer)
+        return peer
+
+    async def peer_with(self, sender: geo_pb2.GeoSender) -> GeoPeer:
+        """Returns the sender's record, even if this cluster was restored. Raises the errors of `admit`."""
+        if sender.target_instance == await self._records.instance():
+            for peer in await self._records.read_peers():
+                if peer.instance == sender.instance:
+                    return peer
+        raise geo_conflict(
+            "the calling cluster is not a peer of this cluster, or the call is meant for another cluster: run "
+            "`magnetar geo peer add` at both clusters"
+        )
+
     async def adopt_term(self, record: GeoNamespace, peer: GeoPeer, term: int) -> GeoNamespace:
         """Stores the peer's term if it is higher than this cluster's term, and returns the resulting record."""
         if term <= record.term:
             return record
-        is_primary = is_primary_in(term, await self._records.instance(), peer.instance)
+        instance = await self._records.instance()
 
         def adopted(stored: GeoNamespace | None) -> GeoNamespace:
             current = _enabled(record.namespace, stored)
-            if current.term >= term or current.peer != peer.name:
-                return current
-            return replace(current, term=term, is_primary=is_primary, phase=GeoPhase.ACTIVE)
+            return with_peer_term(current, term, instance, peer) if current.peer == peer.name else current
 
         return (await self._records.change(record.namespace, adopted)).record
+
+
+def check_not_restored(peer: GeoPeer) -> None:
+    if peer.is_restored:
+        raise geo_conflict(
+            f"the cluster that has {peer.name} as its peer was restored or copied, so it exchanges nothing with that "
+            f"peer: if it replaces the original cluster, run `magnetar geo peer add {peer.name}` there again"
+        )
 
 
 def _enabled(namespace: str, record: GeoNamespace | None) -> GeoNamespace:

@@ -5,35 +5,45 @@ from __future__ import annotations
 import random
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
+from typing import Protocol
 
 from prometheus_client import CollectorRegistry
 
+from magnetar.auth.authorizer import AccessView
 from magnetar.broker.geo.callers import PeerCallers
+from magnetar.broker.geo.control.parts import ControlParts
+from magnetar.broker.geo.control.service import GeoControl
 from magnetar.broker.geo.links.receiver import Receiver
 from magnetar.broker.geo.links.senders import Senders
 from magnetar.broker.geo.subscriptions import ReplicatedSubscriptions
 from magnetar.broker.server.background import BackgroundTasks
 from magnetar.broker.stats.shard_owners import OwningBroker, ShardOwners
+from magnetar.broker.topics.deletion import TopicDeletions
+from magnetar.catalog.geo_records import namespace_of
+from magnetar.catalog.partition_records import PartitionRecords
 from magnetar.catalog.topics import TopicCatalog
 from magnetar.metadata.cluster.cluster_records import ClusterRecords
-from magnetar.metadata.cluster.feature_level import feature_blocker
 from magnetar.metadata.model.geo_records import GeoNamespace
 from magnetar.metadata.model.keyspace import Keyspace
-from magnetar.metadata.model.levels import GEO
 from magnetar.metadata.store import MetadataStore
-from magnetar.node.rpc import Context, UnaryHandler
+from magnetar.node.rpc import UnaryHandler
 from magnetar.node.settings import BrokerSettings
 from magnetar.shard.geo.link_task import LinkParts
 from magnetar.shard.geo.peer import OpenTransport, PeerConnections
 from magnetar.shard.subscriptions.shard_subscriptions import SubscribedShard
-from magnetar.v1 import geo_pb2
+
+
+class GeoBroker(OwningBroker, Protocol):
+    access: AccessView
+    partitions: PartitionRecords
+    deletions: TopicDeletions
 
 
 @dataclass(frozen=True, slots=True)
 class GeoParts:
     """The components of a broker that geo-replication uses."""
 
-    broker: OwningBroker
+    broker: GeoBroker
     settings: BrokerSettings
     store: MetadataStore
     keyspace: Keyspace
@@ -51,6 +61,7 @@ class GeoReplication:
     Attributes:
         connections: Makes calls to the peers.
         callers: Checks the calls from the peers.
+        control: Handles the admin calls, and copies terms, topics and schemas.
         senders: Runs the links that send the messages of this broker's shards.
         subscriptions: Replicates subscriptions and their acknowledgements.
     """
@@ -72,11 +83,36 @@ class GeoReplication:
             self._before_call,
         )
         self.senders.ack_lags = self.subscriptions.lags
+        self.control = GeoControl(self._control_parts())
         parts.topics.geo.on_namespace.append(self._stop_excluded_producers)
+
+    def _control_parts(self) -> ControlParts:
+        parts = self._parts
+        return ControlParts(
+            settings=parts.settings,
+            store=parts.store,
+            keyspace=parts.keyspace,
+            topics=parts.topics,
+            partitions=parts.broker.partitions,
+            owners=parts.owners,
+            access=parts.broker.access,
+            connections=self.connections,
+            callers=self.callers,
+            brokers=parts.broker.peers,
+            senders=self.senders,
+            subscriptions=self.subscriptions,
+            finish_deletion=parts.broker.deletions.finish,
+            now_us=parts.now_us,
+            rng=parts.rng,
+        )
+
+    def start(self) -> None:
+        """Starts the background work, which stays idle until a namespace is replicated."""
+        self._parts.background.spawn(self.control.leader.run, "copy definitions to the peers")
 
     def peer_methods(self) -> Mapping[str, UnaryHandler]:
         return {
-            "GreetPeer": self._greet,
+            **self.control.peer_methods(),
             **self._receiver.methods(),
             "SyncSubscriptions": self.subscriptions.sync_subscriptions,
             "ReportAcks": self.subscriptions.report_acks,
@@ -84,6 +120,7 @@ class GeoReplication:
 
     def admin_methods(self) -> Mapping[str, UnaryHandler]:
         return {
+            **self.control.admin_methods(),
             "ActOnShard": self.subscriptions.act_on_shard,
         }
 
@@ -94,10 +131,12 @@ class GeoReplication:
 
     async def _before_round(self, shard: SubscribedShard) -> None:
         """Sends what the peer must have before the messages that a link has just read. Raises RpcError."""
+        await self.control.before_send(namespace_of(shard.topic))
         await self.subscriptions.before_round(shard)
 
     async def _before_call(self, namespace: str) -> None:
         """Raises RpcError if this cluster may not send subscriptions and acknowledgements to the peer."""
+        await self.control.check_original(namespace)
 
     async def _saw_term(self, record: GeoNamespace, term: int) -> None:
         await self.callers.adopt_term(record, await self.connections.peer_of(record), term)
@@ -105,11 +144,3 @@ class GeoReplication:
     def _stop_excluded_producers(self, _namespace: str) -> None:
         for shard in self._parts.broker.served:
             shard.gate.follow()
-
-    async def _greet(self, _data: bytes, _context: Context) -> bytes:
-        parts = self._parts
-        return geo_pb2.GreetPeerResponse(
-            instance=await parts.topics.geo.instance(),
-            obstacle=await feature_blocker(parts.store, parts.keyspace, GEO),
-            max_message_bytes=parts.settings.max_message_bytes,
-        ).SerializeToString()

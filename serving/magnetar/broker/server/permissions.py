@@ -117,6 +117,14 @@ TRANSACTION_SERVICE: Mapping[str, Rule] = {
 
 GEO_SERVICE: Mapping[str, Rule] = {
     "GreetPeer": Rule.REPLICATE,
+    "ExchangeMarker": Rule.REPLICATE,
+    "ExchangeState": Rule.REPLICATE,
+    "CompareSchemas": Rule.REPLICATE,
+    "CopySchemas": Rule.REPLICATE,
+    "ListSubjectCopies": Rule.REPLICATE,
+    "ListDefinitions": Rule.REPLICATE,
+    "RefreshDefinitions": Rule.REPLICATE,
+    "DescribeStandby": Rule.REPLICATE,
     "ResolveCopy": Rule.REPLICATE,
     "Replicate": Rule.REPLICATE,
     "SyncSubscriptions": Rule.REPLICATE,
@@ -131,6 +139,7 @@ GEO_ADMIN_SERVICE: Mapping[str, Rule] = {
     "DisableGeo": Rule.ADMIN,
     "ConfigureGeo": Rule.ADMIN,
     "SwitchPrimary": Rule.ADMIN,
+    "DrainShard": Rule.BROKERS,
     "FailOver": Rule.ADMIN,
     "ReseedTopic": Rule.ADMIN,
     "ActOnShard": Rule.BROKERS,

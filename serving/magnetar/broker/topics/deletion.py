@@ -51,7 +51,14 @@ class TopicDeletions:
 
         Raises RpcError: TOPIC_NOT_FOUND, or UNAVAILABLE when it takes longer than DELETE_S.
         """
-        record = await self._topics.mark_deleting(topic)
+        await self._delete_in_time(await self._topics.mark_deleting(topic))
+
+    async def finish(self, topic: str) -> None:
+        """Like `delete`, for a topic that the caller has marked itself. Does nothing unless the topic is marked."""
+        if (record := await self._topics.marked(topic)) is not None:
+            await self._delete_in_time(record)
+
+    async def _delete_in_time(self, record: TopicRecord) -> None:
         backoff = ExponentialBackoff(self._rng.random)
         deadline = asyncio.get_running_loop().time() + DELETE_S
         while True:

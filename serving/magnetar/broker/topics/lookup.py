@@ -9,6 +9,7 @@ from functools import partial
 
 from magnetar.catalog.companion_topics import Role
 from magnetar.catalog.errors import RETRY_AFTER_MS, checked_name, topic_name
+from magnetar.catalog.geo_topics import check_claim
 from magnetar.catalog.topics import TopicCatalog
 from magnetar.metadata.model.records import Anchor, SubscriptionType, TopicPurpose, TopicRecord
 from magnetar.node.authorization import Resource, Rule
@@ -121,9 +122,9 @@ class Resolver:
     async def claim_topic(self, data: bytes, context: Context) -> bytes:
         request = parse(broker_pb2.ClaimTopicRequest, data)
         topic = topic_name(request.topic)
-        if self._topics.geo.of_topic(topic) is not None:
+        if (namespace := self._topics.geo.of_topic(topic)) is not None:
             # A claim at the standby would hold back the messages from the primary.
-            await self._topics.get(topic)
+            check_claim(await self._topics.get(topic), namespace)
             if (refused := refusal_of_topic(self._topics, topic)) is not None:
                 raise refused
         check_admin = partial(context.check, Rule.ADMIN, Resource(topic))

@@ -55,6 +55,11 @@ class PeerConnection:
         self._server = 0
         self._owners: OrderedDict[int, str] = OrderedDict()
 
+    @property
+    def addresses(self) -> str:
+        """The comma-separated addresses in the peer's context file."""
+        return ",".join(self._transport.servers)
+
     async def call(
         self, method: str, request: Message, response: type[ResponseT], timeout_s: float = CALL_S
     ) -> ResponseT:

@@ -14,7 +14,7 @@ from typing import Protocol
 from magnetar.catalog.errors import RETRY_AFTER_MS
 from magnetar.catalog.geo_records import namespace_of
 from magnetar.catalog.geo_roles import producer_refusal
-from magnetar.catalog.policy import policy_of
+from magnetar.catalog.geo_topics import wants_link
 from magnetar.catalog.topics import TopicCatalog
 from magnetar.managed_log.log import ManagedLog
 from magnetar.node.rpc import RpcError, unavailable
@@ -35,7 +35,7 @@ def refusal_of_topic(topics: TopicCatalog, topic: str, *, is_scheduler: bool = F
             f"the broker does not know yet whether the topic is replicated: try again (topic=`{topic}`)",
             retry_after_ms=RETRY_AFTER_MS,
         )
-    return refused if policy_of(layout, topics.policies.known).geo.geo else None
+    return refused if layout.geo.is_linked or wants_link(layout, topics.policies.known) else None
 
 
 class GatedProducer(Protocol):

@@ -1,0 +1,114 @@
+"""Asks the owners of shards to take the steps of a switch (`switching.py`), and takes them as an owner."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Sequence
+from typing import NamedTuple
+
+from magnetar.broker.geo.control.parts import ControlParts
+from magnetar.catalog.errors import rpc_error_of, topic_name
+from magnetar.catalog.geo_records import namespace_of
+from magnetar.metadata.model.geo_records import GeoMode, GeoPhase
+from magnetar.node.rpc import Context, parse
+from magnetar.runtime.bounded import bounded_map
+from magnetar.shard.shard import ServedShard
+from magnetar.v1 import geo_admin_pb2 as pb
+
+METHOD = f"/{pb.DESCRIPTOR.services_by_name['GeoAdminService'].full_name}/DrainShard"
+
+STEP_S = 4.0
+"""How long an owner works on a step before it responds. It is shorter than the timeout of a call between brokers."""
+
+LAG_S_MAX = 10.0
+"""A switch does not begin while a link is further behind, because clients would have to wait too long."""
+
+
+class Shard(NamedTuple):
+    """A shard of a replicated topic. A new link has to catch up again, so its id is part of the shard's identity."""
+
+    topic: str
+    shard_id: int
+    link_id: int
+    is_schedule: bool
+
+
+class Draining:
+    def __init__(self, parts: ControlParts) -> None:
+        self._parts = parts
+
+    async def ask(self, shards: Sequence[Shard], step: pb.DrainStep) -> dict[Shard, str]:
+        """Has the owners take a step. Returns what each shard that has not completed the step is waiting for."""
+
+        async def one(shard: Shard) -> str:
+            request = pb.DrainShardRequest(topic=shard.topic, shard_id=shard.shard_id, step=step)
+            try:
+                owner = await self._parts.owners.find(shard.topic, shard.shard_id)
+                if isinstance(owner, ServedShard):
+                    return await self._take(owner, step)
+                return (await self._parts.brokers.call(owner, METHOD, request, pb.DrainShardResponse)).waits_for
+            except Exception as error:
+                if (refused := rpc_error_of(error)) is None:
+                    raise
+                return refused.message
+
+        found = zip(shards, await bounded_map(one, shards), strict=True)
+        return {shard: f"{shard.topic} shard {shard.shard_id}: {problem}" for shard, problem in found if problem}
+
+    async def respond(self, data: bytes, _context: Context) -> bytes:
+        request = parse(pb.DrainShardRequest, data)
+        shard = await self._parts.owners.find_here(topic_name(request.topic), request.shard_id)
+        return pb.DrainShardResponse(waits_for=await self._take(shard, request.step)).SerializeToString()
+
+    async def _take(self, shard: ServedShard, step: pb.DrainStep) -> str:
+        try:
+            async with asyncio.timeout(STEP_S):
+                await self._parts.topics.read(shard.topic)
+                if step == pb.DRAIN_STEP_CHECK_LAG:
+                    return self._lag(shard)
+                if step == pb.DRAIN_STEP_CHECK_SENT:
+                    return self._unsent(shard)
+                problem = await (self._stop(shard) if step == pb.DRAIN_STEP_STOP else self._catch_up(shard))
+                await shard.check_owned()
+                return problem
+        except TimeoutError:
+            return "its last messages or acknowledgements are not stored yet"
+
+    def _lag(self, shard: ServedShard) -> str:
+        status = self._parts.senders.status(shard)
+        if status.is_stopped:
+            return status.problem
+        if (lag_s := status.lag_s(self._parts.now_us())) > LAG_S_MAX:
+            return f"the link is {lag_s:.0f} s behind" + (f" ({status.problem})" if status.problem else "")
+        return ""
+
+    def _unsent(self, shard: ServedShard) -> str:
+        status = self._parts.senders.status(shard)
+        if status.is_stopped or not status.unsent_messages:
+            return status.problem if status.is_stopped else ""
+        return f"{status.unsent_messages} messages are unsent" + (f" ({status.problem})" if status.problem else "")
+
+    async def _stop(self, shard: ServedShard) -> str:
+        """Stops the shard's producers, scheduler and replicated consumers, and stores what it has accepted."""
+        await shard.geo_stop_producers()
+        record = self._parts.topics.geo.namespaces[namespace_of(shard.topic)].record
+        if record.phase is not GeoPhase.DRAINING:
+            return "no switch is in progress"
+        if shard.schedule is not None:
+            await shard.schedule.finish()
+        await self._parts.subscriptions.stop_consumers(shard)
+        return ""
+
+    async def _catch_up(self, shard: ServedShard) -> str:
+        """Returns "" if the peer has all of the shard's messages and acknowledgements.
+
+        In active-active mode producers go on, so only the acknowledgements have to arrive.
+        """
+        record = self._parts.topics.geo.namespaces[namespace_of(shard.topic)].record
+        is_one_way = record.mode is GeoMode.ONE_WAY
+        if any(cursor.holds for cursor in shard.log.cursors.values()) or (is_one_way and shard.unsettled_tags()):
+            return "a transaction is open"
+        if is_one_way and (problem := self._unsent(shard)):
+            return problem
+        unreported = await self._parts.subscriptions.flush(shard)
+        return f"{unreported} acknowledgements are unsent" if unreported else ""

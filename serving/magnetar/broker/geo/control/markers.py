@@ -1,0 +1,161 @@
+"""Detects that this cluster runs on a copy of its data directories, or on a snapshot of an earlier state.
+
+Such a cluster has the instance id and the origins of the original, but it assigns offsets that the original has already
+used. The peer would skip the new messages as duplicates. Each cluster therefore leaves a random marker with its peer,
+and replaces the marker every minute and whenever a broker has started:
+
+1. It stores a new marker as `offered`, unless an earlier offer is still unconfirmed.
+2. It asks the peer to exchange the confirmed marker for the offered one.
+3. If the peer has neither marker nor an older one, another cluster with this instance id has continued without this
+   cluster. This cluster then marks itself as restored. Otherwise it stores the offered marker as confirmed.
+"""
+
+from __future__ import annotations
+
+import secrets
+from dataclasses import replace
+from functools import partial
+
+import structlog
+
+from magnetar.broker.geo.callers import check_not_restored
+from magnetar.broker.geo.control.calls import SharedRuns, call_peer
+from magnetar.broker.geo.control.parts import ControlParts
+from magnetar.catalog.errors import too_many_changes
+from magnetar.catalog.internal_topics import is_internal
+from magnetar.catalog.topic_cache import CAS_ATTEMPTS
+from magnetar.metadata.model.geo_codec import (
+    decode_markers,
+    encode_markers,
+    encode_namespace,
+    encode_peer,
+    marker_from_message,
+    marker_to_message,
+)
+from magnetar.metadata.model.geo_records import GeoMarkers, GeoNamespace, GeoPeer, Marker, as_restored
+from magnetar.metadata.store import Compare, Operation, Put, exists, unchanged
+from magnetar.node.rpc import Context, RpcError, parse
+from magnetar.v1 import common_pb2
+from magnetar.v1 import geo_pb2 as pb
+
+MARKER_BYTES = 16
+
+log = structlog.get_logger("magnetar.geo")
+
+
+def may_exchange(stored: Marker, confirmed: Marker, offered: Marker) -> bool:
+    """Returns whether the peer, which has the marker `stored`, accepts the offered marker.
+
+    If the stored marker is older than the confirmed one, it is the peer that has gone back. It notices that itself.
+    """
+    return stored in (confirmed, offered) or stored.number < confirmed.number
+
+
+class MarkerExchange:
+    """Exchanges the markers of this cluster and of its peers. Methods raise RpcError or MetadataError."""
+
+    def __init__(self, parts: ControlParts) -> None:
+        self._parts = parts
+        self._verified: set[str] = set()
+        """The instance ids of the peers that have accepted a new marker since this broker started."""
+        self._runs: dict[GeoPeer, SharedRuns] = {}
+
+    async def verify(self, peer: GeoPeer) -> None:
+        """Raises GEO_CONFLICT if this cluster is a copy. Only a broker's first call needs the peer."""
+        check_not_restored(peer)
+        if peer.instance not in self._verified:
+            await self._runs.setdefault(peer, SharedRuns(partial(self._verify_once, peer))).run()
+
+    async def _verify_once(self, peer: GeoPeer) -> None:
+        if peer.instance not in self._verified:
+            await self.renew(peer)
+
+    async def renew(self, peer: GeoPeer) -> None:
+        """Takes the steps in the module docstring until the peer has a marker that did not exist before the call."""
+        markers, revision = await self._read(peer)
+        newest = (markers.offered or markers.confirmed).number
+        for _ in range(CAS_ATTEMPTS):
+            if markers.confirmed.number > newest:
+                self._verified.add(peer.instance)
+                return
+            if markers.offered is None:
+                offered = Marker(markers.confirmed.number + 1, secrets.token_bytes(MARKER_BYTES))
+                await self._write(peer, revision, replace(markers, offered=offered))
+            elif await self._offer(peer, markers.confirmed, markers.offered):
+                await self._write(peer, revision, replace(markers, confirmed=markers.offered, offered=None))
+            elif await self._write(peer, revision, markers):
+                # The write proves that the offer was not merely outdated by another broker of this cluster.
+                await self._mark_restored(peer)
+                check_not_restored(replace(peer, is_restored=True))
+            markers, revision = await self._read(peer)
+        raise too_many_changes("peer", peer.name)
+
+    async def supersede(self, peer: GeoPeer) -> None:
+        """Makes the next marker replace whichever marker the peer has, so that this cluster replaces its original."""
+        for _ in range(CAS_ATTEMPTS):
+            markers, revision = await self._read(peer)
+            number = max(self._parts.now_us(), markers.confirmed.number + 2)
+            if await self._write(peer, revision, replace(markers, confirmed=Marker(number), offered=None)):
+                return
+        raise too_many_changes("peer", peer.name)
+
+    async def _offer(self, peer: GeoPeer, confirmed: Marker, offered: Marker) -> bool:
+        request = pb.ExchangeMarkerRequest(confirmed=marker_to_message(confirmed), offered=marker_to_message(offered))
+        return (await call_peer(self._parts, peer, request, pb.ExchangeMarkerResponse)).is_accepted
+
+    async def exchange(self, data: bytes, _context: Context) -> bytes:
+        """Handles the peer's offer."""
+        request = parse(pb.ExchangeMarkerRequest, data)
+        peer = await self._parts.callers.peer_with(request.sender)
+        confirmed, offered = marker_from_message(request.confirmed), marker_from_message(request.offered)
+        for _ in range(CAS_ATTEMPTS):
+            markers, revision = await self._read(peer)
+            is_accepted = may_exchange(markers.of_peer, confirmed, offered)
+            if is_accepted and markers.of_peer not in (confirmed, offered):
+                await self._touch_namespaces(peer)
+            if await self._write(peer, revision, replace(markers, of_peer=offered) if is_accepted else markers):
+                return pb.ExchangeMarkerResponse(is_accepted=is_accepted).SerializeToString()
+        raise too_many_changes("peer", peer.name)
+
+    async def _touch_namespaces(self, peer: GeoPeer) -> None:
+        """Rewrites the records of the peer's namespaces, so that all brokers copy all topics and schemas again."""
+        records = self._parts.topics.geo
+        for stored in await records.read_all():
+            if (record := stored.record).peer == peer.name:
+                put = Put(self._parts.keyspace.geo_namespace(record.namespace), encode_namespace(record))
+                await self._commit(records.is_unchanged(record.namespace, stored), put)
+
+    async def _mark_restored(self, peer: GeoPeer) -> None:
+        """Makes the changes of a restore from a backup. The peer's record comes last, so a failure repeats them all."""
+        log.warning("this cluster is a copy or an earlier state of the cluster that the peer knows", peer=peer.name)
+        topics = self._parts.topics
+
+        def restored(record: GeoNamespace | None) -> GeoNamespace:
+            assert record is not None, "the record of a namespace is never deleted"
+            return as_restored(record)
+
+        for stored in await topics.geo.read_all():
+            if stored.record.peer == peer.name:
+                await topics.geo.change(stored.record.namespace, restored)
+        async for record in topics.all():
+            namespace = topics.geo.of_topic(record.topic)
+            if not is_internal(record.topic) and (namespace is None or namespace.peer == peer.name):
+                try:
+                    await topics.mark_diverged(record.topic)
+                except RpcError as refused:
+                    if refused.reason != common_pb2.ERROR_REASON_TOPIC_NOT_FOUND:
+                        raise
+        key = self._parts.keyspace.geo_peer(peer.name)
+        await self._commit(exists(key), Put(key, encode_peer(replace(peer, is_restored=True))))
+        self._verified.discard(peer.instance)
+
+    async def _read(self, peer: GeoPeer) -> tuple[GeoMarkers, int]:
+        found = await self._parts.store.get(self._parts.keyspace.geo_markers(peer.instance))
+        return (GeoMarkers(), 0) if found is None else (decode_markers(found.value), found.mod_revision)
+
+    async def _write(self, peer: GeoPeer, revision: int, markers: GeoMarkers) -> bool:
+        key = self._parts.keyspace.geo_markers(peer.instance)
+        return await self._commit(unchanged(key, revision), Put(key, encode_markers(markers)))
+
+    async def _commit(self, condition: Compare, operation: Operation) -> bool:
+        return (await self._parts.store.txn([condition], [operation])).succeeded

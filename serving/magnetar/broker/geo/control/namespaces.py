@@ -1,0 +1,141 @@
+"""Admin handlers that change a replicated namespace and also work while the peer is unavailable."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from contextlib import suppress
+from dataclasses import replace
+
+from magnetar.broker.geo import terms
+from magnetar.broker.geo.control.calls import shown
+from magnetar.broker.geo.control.definitions import Definitions
+from magnetar.broker.geo.control.parts import ControlParts
+from magnetar.broker.geo.control.states import required_namespace
+from magnetar.catalog.errors import operation_refused
+from magnetar.catalog.geo_topics import why_stopped
+from magnetar.metadata.model.geo_codec import namespace_to_message
+from magnetar.metadata.model.geo_records import GeoNamespace, GeoPhase
+from magnetar.node.rpc import Context, RpcError, invalid_argument, parse
+from magnetar.v1 import geo_admin_pb2 as pb
+
+CONFIRM_S = 2.0
+"""How long `failover` waits for a peer that is probably gone."""
+
+UNPROTECTED_MAX = 1_000
+"""The maximum number of unprotected subscriptions in a response."""
+
+BYTES_PER_S_MIN = 1_000
+
+
+def enabled(namespace: str, record: GeoNamespace | None) -> GeoNamespace:
+    """Returns the record. Raises RpcError unless the namespace is replicated."""
+    if record is None or not record.is_enabled:
+        raise operation_refused(
+            f"the namespace is not replicated: see `magnetar geo status`, or run `magnetar geo enable {namespace}`"
+        )
+    return record
+
+
+class NamespaceAdmin:
+    def __init__(self, parts: ControlParts, definitions: Definitions) -> None:
+        self._parts = parts
+        self._records = parts.topics.geo
+        self._definitions = definitions
+
+    async def disable(self, data: bytes, _context: Context) -> bytes:
+        """Stops replicating in both clusters. Each keeps its topics, and unsent messages stay unsent."""
+        request = parse(pb.DisableGeoRequest, data)
+        namespace = required_namespace(request.namespace)
+
+        def change(record: GeoNamespace | None) -> GeoNamespace:
+            if record is not None and not record.is_enabled:
+                return record
+            record = enabled(namespace, record)
+            return terms.disabled(record, record.generation + 1)
+
+        record = await self._change(namespace, change, dry_run=request.dry_run)
+        warnings = []
+        if not request.dry_run and await self._records.read_peer(record.peer) is not None:
+            warnings = await self._definitions.try_sync(namespace, await self._definitions.topics.names(namespace))
+        return pb.DisableGeoResponse(record=namespace_to_message(record), warnings=warnings).SerializeToString()
+
+    async def configure(self, data: bytes, _context: Context) -> bytes:
+        request = parse(pb.ConfigureGeoRequest, data)
+        namespace = required_namespace(request.namespace)
+        if 0 < request.bytes_per_s < BYTES_PER_S_MIN:
+            raise invalid_argument(f"the rate must be at least {BYTES_PER_S_MIN} bytes a second, or 0 for no limit")
+
+        def change(current: GeoNamespace | None) -> GeoNamespace:
+            record = enabled(namespace, current)
+            if request.merge and not record.is_primary:
+                raise operation_refused(
+                    "the primary decides whether older messages may supersede its values: run the command at "
+                    f"{record.peer} (namespace=`{namespace}`)"
+                )
+            return replace(
+                record,
+                is_paused=request.is_paused if request.HasField("is_paused") else record.is_paused,
+                bytes_per_s=request.bytes_per_s if request.HasField("bytes_per_s") else record.bytes_per_s,
+                merges=record.merges or request.merge,
+            )
+
+        record = await self._change(namespace, change, dry_run=request.dry_run)
+        return pb.ConfigureGeoResponse(record=namespace_to_message(record)).SerializeToString()
+
+    async def fail_over(self, data: bytes, _context: Context) -> bytes:
+        """Makes this cluster the primary in a new term. The elected broker tells the peer as soon as it responds."""
+        request = parse(pb.FailOverRequest, data)
+        namespace = required_namespace(request.namespace)
+        stored = await self._records.read_current(namespace)
+        record = enabled(namespace, None if stored is None else stored.record)
+        if await self._is_confirmed_primary(record):
+            return pb.FailOverResponse(record=namespace_to_message(record)).SerializeToString()
+        unprotected = await self.unprotected(namespace)
+        if unprotected and not request.accept_loss and not request.dry_run:
+            raise operation_refused(
+                "this cluster lacks messages that subscriptions may not have consumed, and replication will not bring "
+                f"them: pass --accept-loss to fail over anyway (subscriptions=`{shown(unprotected)}`)"
+            )
+        peer, instance = await self._parts.connections.peer_of(record), await self._records.instance()
+
+        def change(current: GeoNamespace | None) -> GeoNamespace:
+            before = replace(enabled(namespace, current), is_restored=False)
+            term = terms.next_own_term(before.term, instance, peer.instance)
+            return terms.in_term(before, term, is_primary=True, is_failover=True)
+
+        record = await self._change(namespace, change, dry_run=request.dry_run)
+        return pb.FailOverResponse(record=namespace_to_message(record), unprotected=unprotected).SerializeToString()
+
+    async def _is_confirmed_primary(self, record: GeoNamespace) -> bool:
+        """Returns whether this cluster is the primary, and the peer has no higher term.
+
+        Otherwise even a primary needs a new term. The peer may have failed over before, and its term must not win over
+        the operator's last command.
+        """
+        if record.is_primary and record.phase is GeoPhase.ACTIVE:
+            with suppress(RpcError):
+                peer = await self._parts.connections.peer_of(record)
+                theirs = await self._definitions.states.ask(record.namespace, peer, CONFIRM_S)
+                if theirs.term <= record.term:
+                    return True
+                await self._parts.callers.adopt_term(record, peer, theirs.term)
+        return False
+
+    async def unprotected(self, namespace: str) -> list[str]:
+        """Returns the unprotected subscriptions as "topic subscription". A `*` stands for all of a stopped topic."""
+        found: list[str] = []
+        async for record, _ in self._parts.topics.beginning_with(f"{namespace}/"):
+            if record.geo.is_linked and not record.is_hidden:
+                names = ["*"] if why_stopped(record) else await self._parts.subscriptions.unprotected(record.topic)
+                found += [f"{record.topic} {name}" for name in names]
+            if len(found) >= UNPROTECTED_MAX:
+                break
+        return found[:UNPROTECTED_MAX]
+
+    async def _change(
+        self, namespace: str, change: Callable[[GeoNamespace | None], GeoNamespace], *, dry_run: bool
+    ) -> GeoNamespace:
+        if dry_run:
+            stored = await self._records.read(namespace)
+            return change(None if stored is None else stored.record)
+        return (await self._records.change(namespace, change)).record
