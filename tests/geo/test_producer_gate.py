@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from magnetar.client import EARLIEST, LATEST, NotPrimary
-from magnetar.metadata.model.geo_codec import encode_namespace
+from magnetar.metadata.model.geo_codec import encode_namespace, encode_peer
 from magnetar.metadata.model.geo_records import GeoMode, GeoPhase
 from magnetar.metadata.store import Put
 from magnetar.rpc.channel import open_channel
@@ -26,11 +26,15 @@ async def payloads(site: Site) -> list[bytes]:
 async def test_the_standby_refuses_producers_and_names_the_primary(regions: Regions) -> None:
     await regions.store_records()
     west = regions.west
+    peer = replace(west.broker.topics.geo.peers["east"], address="east.example:7650")
+    await west.store.txn([], [Put(west.keyspace.geo_peer("east"), encode_peer(peer))])
+    await eventually(lambda: west.broker.topics.geo.peers["east"] == peer)
     client = await west.client()
     for options in ({}, {"name": "importer"}, {"access": "exclusive"}):
-        with pytest.raises(NotPrimary, match="primary=`east`"):
+        with pytest.raises(NotPrimary, match="primary=`east`") as refused:
             async with client.producer(TOPIC, **options) as producer:
                 await producer.send(b"a")
+        assert refused.value.address == "east.example:7650"
     assert await payloads(west) == []
     assert not (await west.broker.topics.get(TOPIC)).exclusivity.is_exclusive
 
