@@ -15,6 +15,7 @@ from magnetar.node.rpc import RpcError, unavailable
 from magnetar.v1 import common_pb2, geo_pb2
 from magnetar.wire.batch import overwritten
 from magnetar.wire.names import LINK
+from magnetar.wire.replicated import source_of
 from testing.broker_world import eventually
 from testing.geo_links import (
     by_key,
@@ -102,14 +103,21 @@ async def test_active_active_stores_each_message_once_in_each_cluster(regions: R
     await assert_equal(regions, 400)
 
 
-async def test_children_wait_for_their_ancestors_when_the_link_returns(regions: Regions) -> None:
+async def test_children_send_nothing_until_their_ancestors_have_sent_everything(regions: Regions) -> None:
     await link_topic(regions, shards=(1, 3))
-    regions.cut()
+
+    async def refuse_the_first_shard(method: str, data: bytes, call: Call) -> bytes:
+        if method == "Replicate" and source_of(geo_pb2.ReplicateRequest.FromString(data).batches[0]).end_position <= 50:
+            raise unavailable("the request was lost")
+        return await call()
+
+    regions.east.link.intercept = refuse_the_first_shard
     for step, change in enumerate((split, merge_all, split)):
         await publish(regions.east, range(50 * step, 50 * step + 50))
         await change(regions.east)
     await publish(regions.east, range(150, 200))
-    regions.cut(False)
+    assert await messages(regions.west) == []
+    regions.east.link.intercept = lambda _method, _request, call: call()
     await assert_equal(regions, 200)
 
 
