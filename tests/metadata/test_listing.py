@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+from typing import Any
+
 import pytest
 
+from magnetar.metadata import listing
 from magnetar.metadata.listing import IncompleteListing, StaleListing, items, pages
-from magnetar.metadata.store import MetadataUnavailable, Put
+from magnetar.metadata.store import MetadataUnavailable, Put, RangeResult
 from testing.faulty_store import FaultyStore
 from testing.memory_store import MemoryStore
 
@@ -40,11 +43,11 @@ async def test_a_page_from_before_the_revision_that_is_asked_for_is_refused() ->
 
 async def test_a_store_that_stops_answering_ends_the_listing_with_an_error() -> None:
     store = FaultyStore(await stored(7))
-    listing = items(store, "/a/", page_keys=3)
-    assert [(await anext(listing)).key for _ in range(3)] == ["/a/00", "/a/01", "/a/02"]
+    found = items(store, "/a/", page_keys=3)
+    assert [(await anext(found)).key for _ in range(3)] == ["/a/00", "/a/01", "/a/02"]
     store.silent = True
     with pytest.raises(MetadataUnavailable):
-        await anext(listing)
+        await anext(found)
 
 
 async def test_a_page_that_promises_more_and_has_nothing_is_no_end() -> None:
@@ -52,3 +55,25 @@ async def test_a_page_that_promises_more_and_has_nothing_is_no_end() -> None:
     store.endless = True
     with pytest.raises(IncompleteListing, match="exceeds the page limit"):
         assert not [item async for item in items(store, "/a/")]
+
+
+@pytest.mark.parametrize(
+    ("limit", "value", "reads"),
+    [("READ_KEYS_MAX", 40, [2, 8, 32, 40, 40]), ("READ_BYTES", 30 * len("/a/00"), [2, 8, 30, 30, 30])],
+)
+async def test_a_long_listing_reads_ever_more_at_once_and_still_yields_small_pages(
+    monkeypatch: pytest.MonkeyPatch, limit: str, value: int, reads: list[int]
+) -> None:
+    store, asked = await stored(99), []
+    read = store.range
+
+    async def recorded(prefix: str, **options: Any) -> RangeResult:
+        asked.append(options["limit"])
+        return await read(prefix, **options)
+
+    monkeypatch.setattr(store, "range", recorded)
+    monkeypatch.setattr(listing, limit, value)
+    found = [page async for page in pages(store, "/a/", page_keys=2)]
+    assert asked == reads
+    assert [item.key for page in found for item in page.items] == [f"/a/{number:02}" for number in range(99)]
+    assert [(len(page.items), page.more) for page in found] == [(2, True)] * 49 + [(1, False)]

@@ -508,7 +508,7 @@ class TopicCatalog:
         raise too_many_changes("topic", topic)
 
     async def page(self, prefix: str, after: str, limit: int) -> tuple[list[str], bool]:
-        """Returns up to `limit` topic names that follow `after`, and whether there are more.
+        """Returns up to `limit` topic names that follow `after`, and whether there may be more.
 
         `prefix` has the form `tenant/namespace`. Internal topics are omitted.
         """
@@ -521,8 +521,9 @@ class TopicCatalog:
                 name = self._keyspace.parse_topic(item.key)
                 if not decode_topic(item.value).is_hidden and not is_internal(name):
                     names.append(name)
-            if len(names) > limit or not page.more:
-                return names[:limit], len(names) > limit
+            # After a full read, do not read as much again only to learn whether the remaining topics are hidden.
+            if len(names) > limit or len(names) == limit == PAGE_KEYS or not page.more:
+                return names[:limit], len(names) > limit or page.more
             last = page.items[-1].key
 
     async def all(self) -> AsyncIterator[TopicRecord]:

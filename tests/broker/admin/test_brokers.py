@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 from magnetar.broker.admin.brokers import BrokerAdmin
-from magnetar.metadata.model.codec import encode_broker, encode_shard
+from magnetar.metadata.model.codec import encode_broker
 from magnetar.metadata.model.keyspace import Keyspace
 from magnetar.metadata.model.records import BrokerRegistration, Owner, ShardRecord, ShardState
 from magnetar.metadata.store import Put
+from magnetar.metadata.txns.shards import shard_creation_operations
 from magnetar.v1 import admin_pb2 as pb
 from testing.faulty_store import FaultyStore, lose_reply
 from testing.memory_store import MemoryStore
@@ -19,13 +20,9 @@ async def test_a_broker_is_listed_with_the_shards_of_its_present_session() -> No
         registered = await store.txn([], [Put(KEYS.broker("b0"), encode_broker(BrokerRegistration("b0", "host:1")))])
         session = registered.revision
         owners = [Owner("b0", session), Owner("b0", session - 1), Owner("gone", 1), None]
-        await store.txn(
-            [],
-            [
-                Put(KEYS.shard(number), encode_shard(ShardRecord(number, "t", ShardState.OPEN, 1, owner, 0, 65535)))
-                for number, owner in enumerate(owners, 1)
-            ],
-        )
+        for number, owner in enumerate(owners, 1):
+            record = ShardRecord(number, "t", ShardState.OPEN, 1, owner, 0, 65535)
+            await store.txn([], shard_creation_operations(KEYS, record)[1])
         response = pb.ListBrokersResponse.FromString(await BrokerAdmin(store, KEYS).list_brokers(b"", None))
     [broker] = response.brokers
     assert (broker.broker_id, broker.address, broker.shards) == ("b0", "host:1", 1)

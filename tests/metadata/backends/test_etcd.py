@@ -8,6 +8,7 @@ from typing import Any
 
 import pytest
 
+from magnetar.metadata.backends import etcd_codec
 from magnetar.metadata.backends.etcd import EtcdMetadata
 from magnetar.metadata.cluster.ids import IdBlocks
 from magnetar.metadata.model.keyspace import Keyspace
@@ -36,6 +37,53 @@ async def test_a_range_of_many_bytes_is_read_in_pages_that_fit(etcd: Any) -> Non
         some = await store.range("big/", after="big/03", limit=25)
         assert [item.key for item in some.items] == [f"big/{i:02}" for i in range(4, 29)]
         assert some.more
+
+
+async def test_a_range_that_continues_another_does_not_start_with_small_pages_again(
+    etcd: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    etcd.delete_all()
+    async with await EtcdMetadata.open(etcd.url) as store:
+        for hundred in range(9):
+            await store.txn([], [Put(f"many/{hundred}{i:02}", b"") for i in range(100)])
+        ask, limits, keys = store._channel.ask, [], [""]
+
+        async def recorded(method: Any, request: Any, **options: Any) -> Any:
+            limits.append(request.limit)
+            return await ask(method, request, **options)
+
+        monkeypatch.setattr(store._channel, "ask", recorded)
+        for _ in range(3):
+            keys += [item.key for item in (await store.range("many/", after=keys[-1], limit=300)).items]
+    assert keys[1:] == [f"many/{i:03}" for i in range(900)]
+    assert limits == [64, 236, 300, 300]
+
+
+@pytest.mark.parametrize("name", ["{:016x}/record", "topic-{}", "é{}ü"])
+async def test_etcd_counts_few_keys_for_each_page_of_a_long_range(
+    etcd: Any, monkeypatch: pytest.MonkeyPatch, name: str
+) -> None:
+    monkeypatch.setattr(etcd_codec, "COUNTED_KEYS_MAX", 100)
+    wanted = sorted("long/" + name.format(number) for number in range(2_000))
+    etcd.delete_all()
+    async with await EtcdMetadata.open(etcd.url) as store:
+        for start in range(0, len(wanted), 99):
+            await store.txn([], [Put(key, b"") for key in ("long0", *wanted[start : start + 99])])
+        ask, counts, keys, more = store._channel.ask, [], [""], True
+
+        async def recorded(method: Any, request: Any, **options: Any) -> Any:
+            response = await ask(method, request, **options)
+            counts.append(response.count)
+            return response
+
+        monkeypatch.setattr(store._channel, "ask", recorded)
+        while more:
+            page = await store.range("long/", after=keys[-1], limit=20)
+            assert len(page.items) == 20
+            keys, more = keys + [item.key for item in page.items], page.more
+        assert keys[1:] == wanted
+        assert sum(counts) < 20 * len(wanted), "with the whole prefix, each key would be counted 50 times"
+        assert [item.key for item in (await store.range("long/")).items] == wanted
 
 
 async def test_the_pages_of_a_range_are_of_one_revision(etcd: Any) -> None:

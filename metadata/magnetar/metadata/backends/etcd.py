@@ -34,11 +34,10 @@ from magnetar.metadata.backends.etcd_channel import (
     Times,
 )
 from magnetar.metadata.backends.etcd_codec import (
-    PAGE_KEYS_FIRST,
     BadResponse,
+    Paging,
     get_request,
     get_result,
-    next_page_keys,
     range_request,
     range_result,
     txn_request,
@@ -65,6 +64,9 @@ OPEN_S = 10.0
 OPEN_POLL_S = 0.05
 RANGE_RESTARTS_MAX = 5
 
+UNFINISHED_MAX = 64
+"""The number of ranges for which the store remembers how to continue."""
+
 
 def clock_with_suspensions() -> float:
     """Returns a time in seconds that keeps advancing while the system is suspended, like the store's lease clock."""
@@ -76,6 +78,8 @@ class EtcdMetadata:
 
     def __init__(self, channel: EtcdChannel) -> None:
         self._channel = channel
+        self._unfinished: dict[tuple[str, str], Paging] = {}
+        """How to continue each range that has reached its limit, by its prefix and its last key."""
         self._watches: set[EtcdWatch] = set()
         self._leases: set[EtcdLease] = set()
 
@@ -165,27 +169,34 @@ class EtcdMetadata:
 
         `more` is set on the last page if the limit was reached.
         """
-        page_keys, revision, count = PAGE_KEYS_FIRST, 0, 0
+        paging, revision, count = self._unfinished.pop((prefix, after), None) or Paging(prefix), 0, 0
         while True:
-            asked = min(page_keys, limit - count) if limit else page_keys
+            asked = min(paging.page_keys, limit - count) if limit else paging.page_keys
             try:
                 response = await self._channel.ask(
-                    RANGE, range_request(prefix, after, asked, revision), repeatable=True
+                    RANGE, range_request(paging.within, after, asked, revision), repeatable=True
                 )
             except Exhausted:
                 if asked == 1:
                     raise
-                page_keys = asked // 2
+                paging.page_keys = asked // 2
+                continue
+            if not response.more and paging.widen():
                 continue
             with _checked():
-                page = range_result(response, prefix, after, asked)
+                page = range_result(response, paging.within, after, asked)
             revision = revision or page.revision
             count += len(page.items)
             yield replace(page, revision=revision)
-            if not page.more or count == limit:
+            if not page.more:
                 return
             after = page.items[-1].key
-            page_keys = next_page_keys(asked, page.items)
+            paging.advance(page.items, response.count)
+            if count == limit:
+                self._unfinished[prefix, after] = paging
+                if len(self._unfinished) > UNFINISHED_MAX:
+                    del self._unfinished[next(iter(self._unfinished))]
+                return
 
     async def txn(self, compares: Sequence[Compare], operations: Sequence[Operation]) -> TxnResult:
         check_txn(compares, operations)

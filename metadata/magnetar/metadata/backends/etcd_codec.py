@@ -7,6 +7,7 @@ or comes from a different store than earlier responses. No conclusions about the
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from os.path import commonprefix
 from typing import Protocol, TypeVar
 
 from google.protobuf.message import DecodeError
@@ -27,9 +28,11 @@ from magnetar.metadata.store import (
 
 ALL_KEYS = b"\0"
 PAGE_KEYS_FIRST = 64
-PAGE_KEYS_MAX = 1_000
+PAGE_KEYS_MAX = 4_000
 PAGE_BYTES = 1 << 20
 """Target size of a page. A single value may be larger."""
+COUNTED_KEYS_MAX = 10_000
+"""If a range has more keys than this, its further requests use a longer prefix (see `Paging`)."""
 
 
 class BadResponse(Exception):
@@ -148,6 +151,39 @@ def next_page_keys(asked: int, found: Sequence[KeyValue]) -> int:
     if not found or not size_bytes:
         return PAGE_KEYS_MAX
     return max(1, min(PAGE_KEYS_MAX, 4 * asked, PAGE_BYTES * len(found) // size_bytes))
+
+
+class Paging:
+    """Chooses the size and the prefix of each request for the pages of one range.
+
+    For each request, etcd counts all keys up to the end of the requested range, whatever the limit is. Reading a long
+    range would therefore take time that grows with the square of its length. Instead, a request covers only the keys
+    that begin like all keys of the previous page. A response that reaches the end of this longer prefix cannot tell
+    whether the range has more keys, so it is discarded, and the request is repeated with a shorter prefix.
+
+    Attributes:
+        within: The prefix of the next request. It begins with the range's prefix, and the last key read begins with it.
+    """
+
+    def __init__(self, prefix: str) -> None:
+        self.page_keys = PAGE_KEYS_FIRST
+        self.within = self._prefix = prefix
+        self._widening = 1
+
+    def advance(self, found: Sequence[KeyValue], counted: int) -> None:
+        """Prepares the request that follows a page, for which etcd has counted `counted` keys."""
+        self.page_keys = next_page_keys(self.page_keys, found)
+        if len(found) > 1 and (counted > COUNTED_KEYS_MAX or self.within != self._prefix):
+            self.within = commonprefix([found[0].key, found[-1].key])  # noqa: RUF071  # keys are not paths
+        self._widening = 1
+
+    def widen(self) -> bool:
+        """Shortens `within`, by more characters each time. Returns False if it is already the range's prefix."""
+        if self.within == self._prefix:
+            return False
+        self.within = self.within[: max(len(self._prefix), len(self.within) - self._widening)]
+        self._widening *= 2
+        return True
 
 
 # Transactions.

@@ -92,6 +92,9 @@ from magnetar.wire.slots import SLOTS
 PRODUCER_ID_BYTES = 16
 COUNTER_DIGITS_MAX = 20
 
+_NO_POLICY = Policy()
+_NEVER_SCALED = Scaling()
+
 
 class DamagedRecord(ValueError):
     """A stored value is not a valid record of its kind."""
@@ -555,16 +558,10 @@ def decode_topic(data: bytes) -> TopicRecord:
         shards=tuple(_layout_shard_from_message(shard) for shard in message.shards),
         created_us=message.created_us,
         deleting=message.deleting,
-        scaling=_scaling_from_message(message.scaling),
+        scaling=_scaling_from_message(message.scaling) if message.HasField("scaling") else _NEVER_SCALED,
         cuts=tuple(_reshard_from_message(cut) for cut in message.cuts),
         by_use=message.by_use,
-        policy=Policy(
-            scaling_policy_from_message(message.policy),
-            retention_policy_from_message(message.keeping),
-            placement_policy_from_message(message.placement),
-            tiering_policy_from_message(message.tiering),
-            geo_policy_from_message(message.geo),
-        ),
+        policy=_topic_policy(message),
         purpose=enum_of(TopicPurpose, message.purpose) if message.purpose else None,
         source=message.source,
         partitions=message.partitions,
@@ -574,6 +571,19 @@ def decode_topic(data: bytes) -> TopicRecord:
         restoring=message.restoring,
         exclusivity=Exclusivity(message.exclusive_epoch, message.exclusive),
         geo=_link_from_message(message.link) if message.HasField("link") else NEVER_LINKED,
+    )
+
+
+def _topic_policy(message: pb.TopicRecord) -> Policy:
+    """Decodes a topic's policy. Most topics have none, and building an empty one would double the time to decode."""
+    if not any(map(message.HasField, ("policy", "keeping", "placement", "tiering", "geo"))):
+        return _NO_POLICY
+    return Policy(
+        scaling_policy_from_message(message.policy),
+        retention_policy_from_message(message.keeping),
+        placement_policy_from_message(message.placement),
+        tiering_policy_from_message(message.tiering),
+        geo_policy_from_message(message.geo),
     )
 
 

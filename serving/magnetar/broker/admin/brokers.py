@@ -10,6 +10,7 @@ from collections import Counter
 from collections.abc import Container, Mapping
 
 from magnetar.catalog.errors import RETRY_AFTER_MS, operation_refused
+from magnetar.metadata import listing
 from magnetar.metadata.cluster.cluster_records import ClusterRecords
 from magnetar.metadata.deletion import deleting
 from magnetar.metadata.model.codec import decode_broker
@@ -36,20 +37,16 @@ class BrokerAdmin:
 
     async def list_brokers(self, data: bytes, _context: Context) -> bytes:
         parse(pb.ListBrokersRequest, data)
-        owned: Counter[tuple[str, int]] = Counter()
-        async for record in self._records.shards():
-            if isinstance(record, ShardRecord) and record.owner is not None:
-                owned[record.owner.broker_id, record.owner.session] += 1
         response = pb.ListBrokersResponse()
         drained = await self._drained()
-        async for item in self._records.under(self._keyspace.brokers_prefix()):
-            broker = decode_broker(item.value)
+        for owner, broker in (await self._brokers()).values():
+            owned = listing.pages(self._store, self._keyspace.owned_prefix(owner))
             response.brokers.add(
                 broker_id=broker.broker_id,
                 address=broker.address,
                 http_address=broker.http_address,
                 version=broker.version,
-                shards=owned[broker.broker_id, item.create_revision],
+                shards=sum([len(page.items) async for page in owned]),
                 state=_state(broker, drained),
             )
         return response.SerializeToString()
