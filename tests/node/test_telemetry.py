@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import json
 import socket
+import threading
 import urllib.error
 import urllib.request
 from collections.abc import AsyncIterator
@@ -12,7 +13,7 @@ from contextlib import closing
 from pathlib import Path
 
 import pytest
-from prometheus_client import CollectorRegistry, Counter
+from prometheus_client import CollectorRegistry, Counter, Gauge
 
 from magnetar.node.rpc import ListenError
 from magnetar.node.scrapes import Scrapes
@@ -46,6 +47,29 @@ async def test_metrics_are_served_in_the_text_format(port: int) -> None:
     status, body = await asyncio.to_thread(fetch, port, "/metrics")
     assert status == 200
     assert b"magnetar_flights_total 3.0" in body
+
+
+async def test_a_scrape_succeeds_while_the_event_loop_changes_what_a_gauge_reads() -> None:
+    loop, loop_thread, shards = asyncio.get_running_loop(), threading.current_thread(), {0: 1}
+
+    async def open_shard() -> None:
+        shards[len(shards)] = 1
+
+    def count() -> int:
+        total = 0
+        for messages in shards.values():
+            if threading.current_thread() is not loop_thread:
+                asyncio.run_coroutine_threadsafe(open_shard(), loop).result()
+            total += messages
+        return total
+
+    registry = CollectorRegistry()
+    gauge = Gauge("magnetar_messages", "Messages.", registry=registry)
+    gauge.set_function(count)
+    server = HttpServer(registry, list)
+    status, body = await asyncio.to_thread(fetch, server.start("127.0.0.1:0"), "/metrics")
+    await server.stop()
+    assert (status, body.splitlines()[-1]) == (200, b"magnetar_messages 2.0")
 
 
 async def test_a_process_with_problems_lives_but_is_not_ready(port: int, problems: list[str]) -> None:

@@ -163,13 +163,26 @@ class HttpServer:
             refused = self._scrapes.rejection(is_encrypted=is_encrypted, authorization=authorization)
             if refused is not None:
                 return refused[0], "text/plain", f"{refused[1]}\n".encode()
-            return 200, CONTENT_TYPE_LATEST, self._scrapes.exposition(self._registry)
+            return 200, CONTENT_TYPE_LATEST, self._metrics()
         if path == "/livez":
             silent_s = time.monotonic() - self._beat
             return _verdict([f"the event loop has been stuck for {silent_s:.0f} s"] if silent_s > STUCK_AFTER_S else [])
         if path == "/readyz" and purpose in ("", ROLLOUT):
             return _verdict(self._rollout_problems() if purpose else self._problems())
         return 404, "text/plain", b"only /metrics, /livez and /readyz are here\n"
+
+    def _metrics(self) -> bytes:
+        """Collects the metrics in this thread, or on the event loop if the loop changes what a gauge is reading."""
+
+        async def on_the_loop() -> bytes:
+            return self._scrapes.exposition(self._registry)
+
+        try:
+            return self._scrapes.exposition(self._registry)
+        except (RuntimeError, KeyError):  # For example "dictionary changed size during iteration".
+            if self._heart is None:
+                raise
+            return asyncio.run_coroutine_threadsafe(on_the_loop(), self._heart.get_loop()).result(REQUEST_TIMEOUT_S)
 
     async def _keep_beating(self) -> None:
         while True:
