@@ -6,7 +6,10 @@ import asyncio
 
 from aiokafka.admin import AIOKafkaAdminClient
 from kafka.admin import KafkaAdminClient
+from structlog.testing import capture_logs
 
+from magnetar.kafka.handlers import metadata
+from magnetar.kafka.network import connection
 from magnetar.kafka.protocol.apis import ApiKey, KafkaConnection
 from magnetar.kafka.protocol.errors import ErrorCode
 from magnetar.node.authorization import Rule
@@ -93,6 +96,22 @@ async def test_clients_keep_their_topics_while_the_metadata_store_does_not_answe
     cluster.store.silent = True
     assert await described(bootstrap) == before
     assert (await described(bootstrap, "unknown"))["topics"][0]["error_code"] == ErrorCode.LEADER_NOT_AVAILABLE
+
+
+async def test_clients_take_turns_to_list_a_namespace_with_many_topics(broker, bootstrap, monkeypatch):
+    monkeypatch.setattr(metadata, "FEW_TOPICS", 2)
+    monkeypatch.setattr(connection, "ENCODED_TOPICS_MAX", 2)
+    names = ["a", "b", "c", "d", "e"]
+    await described(bootstrap, *names)
+
+    async def listed():
+        return [topic["name"] for topic in (await described(bootstrap))["topics"]]
+
+    assert await asyncio.gather(listed(), listed()) == [names, names]
+    monkeypatch.setattr(metadata, "TOPICS_MAX", 4)
+    with capture_logs() as logs:
+        assert [await listed(), await listed()] == [names[:4], names[:4]]
+    assert "a Kafka client gets only some of the topics" in [line["event"] for line in logs]
 
 
 async def test_every_broker_names_the_same_leaders(cluster, broker, bootstrap):

@@ -38,7 +38,7 @@ class LogDirs:
         wanted = None if asked is None else {topic["topic"]: frozenset(topic["partitions"]) for topic in asked}
         nodes = self._cluster.nodes(request.connection.local)
         topics = []
-        async for record in self._cluster.visible(request):
+        for record in [record async for record in self._cluster.visible(request)]:
             name = record.topic.rpartition("/")[2]
             here = {
                 number: shard_id

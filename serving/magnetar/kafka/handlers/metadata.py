@@ -6,9 +6,13 @@ partition is reported as having no leader, and clients retry.
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Mapping
+import asyncio
+from collections.abc import AsyncGenerator, Mapping
+from contextlib import aclosing, nullcontext
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
+
+import structlog
 
 from magnetar.catalog.errors import rpc_error_of
 from magnetar.catalog.partitions import Partitions, missing_shards, partition_shards
@@ -31,8 +35,10 @@ from magnetar.wire.names import InvalidName, TopicName, check_name
 if TYPE_CHECKING:
     from magnetar.broker.broker import Broker
 
-TOPICS_MAX = 10_000
+TOPICS_MAX = 200_000
 """The maximum number of topics in one response when a client asks for all topics."""
+FEW_TOPICS = 10_000
+"""A namespace with more topics is not cached, and is listed for one client at a time to limit the memory in use."""
 BY_ID_FROM = 12
 """The first Metadata version in which a response can omit the name of a topic."""
 NO_LEADER = -1
@@ -51,6 +57,8 @@ _NOT_FOUND = {
     common_pb2.ERROR_REASON_REFUSED: ErrorCode.INVALID_TOPIC_EXCEPTION,
 }
 """The error codes for topics that cannot be described. All other failures are transient, and clients retry."""
+
+log = structlog.get_logger("magnetar.kafka")
 
 
 @dataclass(frozen=True, slots=True)
@@ -73,6 +81,7 @@ class MetadataHandler:
         self._namespace = broker.settings.kafka_namespace
         self._listed: list[TopicRecord] = []
         """The most recent listing of the namespace's topics. It is empty if there are too many to cache."""
+        self._long_listing = asyncio.Lock()
 
     def handlers(self) -> Handlers:
         return {
@@ -107,7 +116,8 @@ class MetadataHandler:
         cluster_id, nodes = await self.topic_ids.cluster_id(), self.nodes(request.connection.local)
         asked = request.body["topics"]
         if asked is None or (not asked and request.version == 0):
-            topics = [await self._topic(request, record, nodes) async for record in self.visible(request)]
+            async with aclosing(self.visible(request)) as records:
+                topics = [await self._topic(request, record, nodes) async for record in records]
         else:
             topics = [
                 await (self._asked(request, key, nodes) if isinstance(key, str) else self._by_id(request, key, nodes))
@@ -149,32 +159,44 @@ class MetadataHandler:
 
     # --- topics ---
 
-    async def visible(self, request: KafkaRequest) -> AsyncIterator[TopicRecord]:
-        """Yields the topics that the client may see."""
+    async def visible(self, request: KafkaRequest) -> AsyncGenerator[TopicRecord, None]:
+        """Yields the topics that the client may see. Close the generator, because it may hold a lock."""
         count = 0
-        async for record in in_slices(await self._records()):
-            if record.is_hidden or record.purpose is TopicPurpose.SCHEDULE:
-                continue
-            if request.connection.shows(record.topic):
-                yield record
-                count += 1
-            if count == TOPICS_MAX:
-                return
+        async with aclosing(self._records()) as records:
+            async for record in records:
+                if record.is_hidden or record.purpose is TopicPurpose.SCHEDULE:
+                    continue
+                if request.connection.shows(record.topic):
+                    if count == TOPICS_MAX:
+                        log.warning("a Kafka client gets only some of the topics", max=TOPICS_MAX, first=record.topic)
+                        return
+                    yield record
+                    count += 1
 
-    async def _records(self) -> list[TopicRecord]:
-        """Returns the namespace's topics, or the last listing while the metadata store is unavailable.
+    async def _records(self) -> AsyncGenerator[TopicRecord, None]:
+        """Yields the namespace's topics, or the last listing while the metadata store is unavailable.
 
         The fallback lets consumers that subscribe by pattern keep the topics that they know.
         """
+        listing = self._broker.topics.beginning_with(f"{self._namespace}/")
+        first: list[TopicRecord] = []
         try:
-            prefix = f"{self._namespace}/"
-            found = [record async for record, _revision in self._broker.topics.beginning_with(prefix)]
+            async for record, _revision in listing:
+                first.append(record)
+                if len(first) > FEW_TOPICS:
+                    break
         except MetadataUnavailable:
             if not self._listed:
                 raise
-            return self._listed
-        self._listed = found if len(found) <= TOPICS_MAX else []
-        return found
+            first = self._listed
+        is_long = len(first) > FEW_TOPICS
+        self._listed = [] if is_long else first
+        async with self._long_listing if is_long else nullcontext():
+            async for record in in_slices(first):
+                yield record
+            if is_long:
+                async for record, _revision in listing:
+                    yield record
 
     async def _asked(self, request: KafkaRequest, name: str, nodes: Mapping[str, KafkaNode]) -> Message:
         """Describes the named topic. Creates it first if it does not exist and the client may create it."""

@@ -63,6 +63,8 @@ MAY_WAIT_BYTES_MAX = 3 << 20
 The limit is low because such a request blocks the event loop while it is decoded, and keeps its memory for as long as
 it waits.
 """
+ENCODED_TOPICS_MAX = 1_000
+"""A Metadata response with more topics is encoded in a thread, so that other clients are served."""
 PART_BYTES = 256 << 10
 """The size of each write on a TLS connection.
 
@@ -304,6 +306,8 @@ class ConnectionProtocol(asyncio.Protocol):
             else:
                 body = read_body(frame, header)
             response = await handler(self._request(header, body, is_large))
+            if header.key == ApiKey.METADATA and len(response["topics"]) > ENCODED_TOPICS_MAX:
+                response = await asyncio.to_thread(written_response, header, response)
         else:
             response = await self._long(frame, header, handler)
         self._admit()  # Lift the size limit before responding, because the next request may be large.
