@@ -56,7 +56,7 @@ def create_app(
     change_client: Client | None = None,
 ) -> ASGIApp:
     """Creates the application for local users. The clients must have been entered in the application's event loop."""
-    asking = ClusterAccess(client, responses)
+    asking = ClusterAccess(client, responses, change_client)
     return guarded(pages_of(asking, asking, permissions, history or TrafficHistory(), change_client or client), Site())
 
 

@@ -13,7 +13,7 @@ from magnetar.client import Client, connect
 from magnetar.console.app import create_app, guarded, pages_of
 from magnetar.console.data.collector import collect, keep
 from magnetar.console.data.history import TrafficHistory
-from magnetar.console.data.query_cache import ClusterAccess, QueryCache
+from magnetar.console.data.query_cache import SCAN_S, ClusterAccess, QueryCache
 from magnetar.console.data.saved_history import read_history
 from magnetar.console.http.permissions import Permissions
 from magnetar.console.http.site import Site
@@ -39,19 +39,20 @@ async def running(
         site: The address at which users log in, or None for a console that serves local users without a login.
         data_dir: The folder in which the history is saved.
     """
-    change_s = max(CHANGE_S, response_s)
-
-    async with connect(servers, timeout=response_s, tls=tls) as client:
+    async with (
+        connect(servers, timeout=response_s, tls=tls) as client,
+        connect(servers, timeout=max(CHANGE_S, SCAN_S, response_s), tls=tls) as slow_client,
+    ):
         responses, history = QueryCache(response_s), TrafficHistory() if data_dir is None else read_history(data_dir)
-        tasks = [asyncio.create_task(collect(client, responses, history))]
+        shared = ClusterAccess(client, responses, slow_client)
+        tasks = [asyncio.create_task(collect(shared, history))]
         if data_dir is not None:
             tasks.append(asyncio.create_task(keep(history, data_dir)))
         try:
             if site is None:
-                async with connect(servers, timeout=change_s, tls=tls) as change_client:
-                    yield create_app(client, responses, permissions, history, change_client)
+                yield create_app(client, responses, permissions, history, slow_client)
             else:
-                sessions = _sessions(servers, response_s, permissions, ClusterAccess(client, responses), history)
+                sessions = _sessions(servers, response_s, permissions, shared, history)
                 try:
                     yield guarded(LoginPages(site, sessions), site)
                 finally:
@@ -71,7 +72,7 @@ def _sessions(
         return connect(servers, timeout=timeout_s, token=lambda: token)
 
     def pages(user: User, permissions: Permissions) -> ASGIApp:
-        own = ClusterAccess(user.client, user.responses)
+        own = ClusterAccess(user.client, user.responses, user.change_client)
         return pages_of(own, shared, permissions, history, user.change_client, user.principal)
 
     return Sessions(client_of, pages, permissions, response_s)

@@ -6,9 +6,9 @@ import asyncio
 
 import pytest
 
-from magnetar.client import TopicNotFound
+from magnetar.client import Admin, Client, ClusterUnavailable, TopicNotFound
 from magnetar.console.data import query_cache as module
-from magnetar.console.data.query_cache import RESPONSES_MAX, RETRY_S, SHARE_MIN, QueryCache, Seen
+from magnetar.console.data.query_cache import RESPONSES_MAX, RETRY_S, SHARE_MIN, ClusterAccess, QueryCache, Seen
 from testing.clock import Clock
 
 
@@ -104,3 +104,26 @@ async def test_no_page_waits_again_for_what_took_long(monkeypatch: pytest.Monkey
     async with asyncio.timeout(20.0):
         assert (await responses.get("q", slow)).value == 1
     await responses.close()
+
+
+@pytest.mark.parametrize(("is_down", "seen"), [(False, Seen("all records")), (True, Seen(None, "no broker responds"))])
+async def test_a_scan_may_outlast_the_timeout_as_long_as_the_cluster_responds(
+    client: Client, monkeypatch: pytest.MonkeyPatch, is_down: bool, seen: Seen[str]
+) -> None:
+    monkeypatch.setattr(module, "PAGE_WAIT_S", 30.0)
+    checks, has_outlasted = [], asyncio.Event()
+
+    async def check() -> None:
+        checks.append(None)
+        if len(checks) > 2 * module.SCAN_CHECKS_PER_TIMEOUT:
+            if is_down:
+                raise ClusterUnavailable("no broker responds")
+            has_outlasted.set()
+
+    async def read_all(_admin: Admin) -> str:
+        await has_outlasted.wait()
+        return "all records"
+
+    monkeypatch.setattr(client.admin.cluster, "level", check)
+    access = ClusterAccess(client, QueryCache(0.01, Clock(100.0, 0.0)), client)
+    assert await access.scan("q", read_all) == seen

@@ -10,10 +10,9 @@ import logging
 from datetime import UTC, datetime
 from pathlib import Path
 
-from magnetar.client import Client
 from magnetar.console.data.history import BUSIEST, FINE, TrafficHistory
 from magnetar.console.data.history_clock import now_s
-from magnetar.console.data.query_cache import QueryCache
+from magnetar.console.data.query_cache import ClusterAccess
 from magnetar.console.data.saved_history import encoded, write_history
 
 log = logging.getLogger("magnetar.console.collector")
@@ -28,10 +27,10 @@ A response can be this old because `QueryCache` queries a busy cluster less ofte
 """
 
 
-async def collect(client: Client, responses: QueryCache, history: TrafficHistory) -> None:
+async def collect(access: ClusterAccess, history: TrafficHistory) -> None:
     """Collects until cancelled. Pages share the cached responses, so the cluster is queried only once."""
     while True:
-        await look(client, responses, history)
+        await look(access, history)
         # The history has one point per fixed time step. Wake in the middle of each step, so that no step is skipped
         # however long a poll takes.
         await asyncio.sleep(FINE.step_s - (now_s() - FINE.step_s / 2) % FINE.step_s)
@@ -55,12 +54,12 @@ def _save(folder: Path, data: bytes) -> None:
         log.warning("the console cannot save its history: %s", error)
 
 
-async def look(client: Client, responses: QueryCache, history: TrafficHistory) -> None:
-    admin = client.admin
+async def look(access: ClusterAccess, history: TrafficHistory) -> None:
+    admin, responses = access.client.admin, access.responses
     traffic, brokers, bookies = await asyncio.gather(
         responses.get("traffic", lambda: admin.cluster.traffic(count=BUSIEST, recent=True), FINE.step_s / 2),
-        responses.get("brokers", admin.brokers.list),
-        responses.get("bookies", admin.bookies.list),
+        access.brokers(),
+        access.bookies(),
     )
     if traffic.value is not None and not traffic.problem and traffic.age_s < OLD_S:
         history.add(now_s(), traffic.value)

@@ -14,11 +14,13 @@ import time
 from collections import OrderedDict
 from collections.abc import Awaitable, Callable, Hashable
 from dataclasses import dataclass, field
+from functools import partial
 from typing import Any, Generic, TypeVar, cast
 
-from magnetar.client import Client, MagnetarError, NotAuthorized
+from magnetar.client import Admin, BookieDescription, BrokerDescription, Client, MagnetarError, NotAuthorized
 from magnetar.console.data.downloads import DOWNLOADS_AT_ONCE
 
+EVERY_S = 2.0
 PAGE_WAIT_S = 1.0
 ASKED_AT_ONCE = 8
 SEARCHES_AT_ONCE = 3
@@ -28,6 +30,12 @@ LARGE_QUERY_S = 30.0
 
 The timeout of a large query is its refresh interval.
 """
+
+SCAN_S = 30.0
+"""The timeout of a query for which a broker reads the records of all topics. With 100,000 topics that takes seconds."""
+
+SCAN_CHECKS_PER_TIMEOUT = 5
+"""How often, within the usual timeout, a waiting scan checks that the cluster still responds."""
 
 RETRY_S = 5.0
 """Delay before a failed query is retried."""
@@ -74,18 +82,23 @@ class QueryCache:
     """
 
     def __init__(self, response_s: float, now: Callable[[], float] = time.monotonic) -> None:
-        self._response_s = response_s
+        self.response_s = response_s
         self._now = now
         self._queries: OrderedDict[Hashable, _Query] = OrderedDict()
         self._slots = asyncio.Semaphore(ASKED_AT_ONCE)
 
-    async def get(self, key: Hashable, ask: Callable[[], Awaitable[T]], every_s: float = 2.0) -> Seen[T]:
-        """Returns the response for `key`, refreshing it if it is due. Cluster errors are returned, not raised."""
+    async def get(
+        self, key: Hashable, ask: Callable[[], Awaitable[T]], every_s: float = EVERY_S, *, limit_s: float = 0.0
+    ) -> Seen[T]:
+        """Returns the response for `key`, refreshing it if it is due. Cluster errors are returned, not raised.
+
+        `limit_s` raises the timeout of this query.
+        """
         query = self._queries.setdefault(key, _Query())
         self._queries.move_to_end(key)
         self._drop_oldest()
         if query.task is None and self._now() >= query.due_at:
-            query.task = asyncio.create_task(self._ask(query, ask, every_s))
+            query.task = asyncio.create_task(self._ask(query, ask, every_s, limit_s))
         if query.task is not None and (query.value is None or query.took_s < PAGE_WAIT_S):
             await asyncio.wait({query.task}, timeout=PAGE_WAIT_S)
         age_s = self._now() - query.answered_at if query.answered_at else 0.0
@@ -102,8 +115,8 @@ class QueryCache:
             task.cancel()
         await asyncio.gather(*tasks, return_exceptions=True)
 
-    async def _ask(self, query: _Query, ask: Callable[[], Awaitable[Any]], every_s: float) -> None:
-        limit_s = max(self._response_s, every_s) if every_s >= LARGE_QUERY_S else self._response_s
+    async def _ask(self, query: _Query, ask: Callable[[], Awaitable[Any]], every_s: float, limit_s: float) -> None:
+        limit_s = max(limit_s, self.response_s, every_s if every_s >= LARGE_QUERY_S else 0.0)
         try:
             async with self._slots:
                 began = self._now()
@@ -140,9 +153,38 @@ class QueryCache:
 
 @dataclass(frozen=True, slots=True)
 class ClusterAccess:
-    """A client with its response cache, and the semaphores that limit concurrent searches and downloads."""
+    """A client with its response cache, and the semaphores that limit concurrent searches and downloads.
+
+    Attributes:
+        scan_client: A client with a timeout of at least SCAN_S. If None, scans use `client`.
+    """
 
     client: Client
     responses: QueryCache
+    scan_client: Client | None = None
     searches: asyncio.Semaphore = field(default_factory=lambda: asyncio.Semaphore(SEARCHES_AT_ONCE))
     downloads: asyncio.Semaphore = field(default_factory=lambda: asyncio.Semaphore(DOWNLOADS_AT_ONCE))
+
+    async def scan(self, key: Hashable, ask: Callable[[Admin], Awaitable[T]], every_s: float = EVERY_S) -> Seen[T]:
+        """Like `QueryCache.get`, for a query whose duration grows with the number of topics."""
+        if self.scan_client is None:
+            return await self.responses.get(key, partial(ask, self.client.admin), every_s)
+        patiently = partial(self._while_responding, partial(ask, self.scan_client.admin))
+        return await self.responses.get(key, patiently, every_s, limit_s=SCAN_S)
+
+    async def _while_responding(self, ask: Callable[[], Awaitable[T]]) -> T:
+        """Returns the result of `ask`, unless a cheap request fails first, which shows that the cluster is down."""
+        asking = asyncio.ensure_future(ask())
+        try:
+            while not (await asyncio.wait({asking}, timeout=self.responses.response_s / SCAN_CHECKS_PER_TIMEOUT))[0]:
+                await self.client.admin.cluster.level()
+            return asking.result()
+        finally:
+            asking.cancel()
+            await asyncio.gather(asking, return_exceptions=True)
+
+    async def brokers(self) -> Seen[list[BrokerDescription]]:
+        return await self.scan("brokers", lambda admin: admin.brokers.list())
+
+    async def bookies(self) -> Seen[list[BookieDescription]]:
+        return await self.scan("bookies", lambda admin: admin.bookies.list())

@@ -10,6 +10,7 @@ from functools import partial
 from starlette.requests import Request
 
 from magnetar.client import (
+    Admin,
     BookieDescription,
     ClusterTraffic,
     ClusterUsage,
@@ -78,6 +79,7 @@ class LivePages:
         self._history = history
         self._admin, self._responses = own.client.admin, own.responses
         self._cluster, self._shared = shared.client.admin, shared.responses
+        self._scans = shared
         self._permissions = permissions
         self._may_change_servers = permissions.changes and permissions.servers
 
@@ -101,12 +103,11 @@ class LivePages:
         }
 
     async def cluster(self, request: Request) -> Page:
-        admin, get = self._cluster, self._shared.get
         health, brokers, bookies, topics, traffic = await asyncio.gather(
-            get("health", admin.cluster.health, NAMES_S),
-            get("brokers", admin.brokers.list),
-            get("bookies", admin.bookies.list),
-            get("topics", admin.topics.list, NAMES_S),
+            self._scans.scan("health", lambda admin: admin.cluster.health(), NAMES_S),
+            self._scans.brokers(),
+            self._scans.bookies(),
+            self._shared.get("topics", self._cluster.topics.list, NAMES_S),
             self._traffic(),
         )
         page = cluster_page(health, brokers, bookies, topics)
@@ -119,13 +120,13 @@ class LivePages:
         )
 
     async def _usage(self) -> Seen[ClusterUsage]:
-        return await self._shared.get("usage", lambda: self._cluster.cluster.usage(count=LARGEST), NAMES_S)
+        return await self._scans.scan("usage", lambda admin: admin.cluster.usage(count=LARGEST), NAMES_S)
 
     async def _bookies(self) -> Sequence[BookieDescription]:
         """Returns the bookies for the chart of segment locations, or none if the user may not view the cluster."""
         if not self._permissions.cluster:
             return ()
-        return (await self._shared.get("bookies", self._cluster.bookies.list)).value or ()
+        return (await self._scans.bookies()).value or ()
 
     async def topics(self, request: Request) -> Page:
         paging, order = paging_of(request), request.query_params.get("order", "")
@@ -183,12 +184,12 @@ class LivePages:
     async def groups(self, request: Request) -> Page:
         paging = paging_of(request)
 
-        async def search() -> SubscriptionMatches:
-            ask = partial(self._cluster.subscriptions.search, paging.query, count=ROWS_PER_PAGE)
+        async def search(admin: Admin) -> SubscriptionMatches:
+            ask = partial(admin.subscriptions.search, paging.query, count=ROWS_PER_PAGE)
             found = await ask(skip=paging.skip)
             return found if found.matches or not found.total else await ask(skip=paging.within(found.total).skip)
 
-        matches = await self._shared.get(("groups", paging), search, LISTS_S)
+        matches = await self._scans.scan(("groups", paging), search, LISTS_S)
         topics = list({one.topic for one in matches.value.matches}) if matches.value else []
         details = await asyncio.gather(*map(self._subscriptions, topics))
         return groups_page(matches, dict(zip(topics, details, strict=True)), paging)
@@ -209,17 +210,17 @@ class LivePages:
         return access_page(user, grants, tokens, paging_of(request), may_change=self._permissions.changes)
 
     async def bookie(self, request: Request) -> Page:
-        id, admin, get = request.path_params["bookie"], self._cluster, self._shared.get
-        usage = get(("usage", id), lambda: admin.cluster.usage(count=DETAIL_ROWS, bookie=id), NAMES_S)
-        return bookie_page(
-            id, *await asyncio.gather(get("bookies", admin.bookies.list), usage), may_change=self._may_change_servers
+        id = request.path_params["bookie"]
+        usage = self._scans.scan(
+            ("usage", id), lambda admin: admin.cluster.usage(count=DETAIL_ROWS, bookie=id), NAMES_S
         )
+        return bookie_page(id, *await asyncio.gather(self._scans.bookies(), usage), may_change=self._may_change_servers)
 
     async def broker(self, request: Request) -> Page:
-        id, brokers, get = request.path_params["broker"], self._cluster.brokers, self._shared.get
-        details = get(("broker", id), lambda: brokers.describe(id, count=DETAIL_ROWS))
+        id = request.path_params["broker"]
+        details = self._scans.scan(("broker", id), lambda admin: admin.brokers.describe(id, count=DETAIL_ROWS))
         return broker_page(
-            id, *await asyncio.gather(get("brokers", brokers.list), details), may_change=self._may_change_servers
+            id, *await asyncio.gather(self._scans.brokers(), details), may_change=self._may_change_servers
         )
 
     async def operation(self, request: Request) -> Page:
@@ -234,7 +235,7 @@ class LivePages:
 
     async def storage(self, _request: Request) -> Page:
         admin, get = self._cluster, self._shared.get
-        bookies = get("bookies", admin.bookies.list)
+        bookies = self._scans.bookies()
         repair = get("repair", lambda: admin.cluster.repair(dry_run=True))
         moves = get("rebalancing", admin.rebalance.list)
         tier = get("tier", admin.tier.status, LISTS_S)
@@ -244,7 +245,7 @@ class LivePages:
         )
 
     async def brokers(self, _request: Request) -> Page:
-        brokers = await self._shared.get("brokers", self._cluster.brokers.list)
+        brokers = await self._scans.brokers()
         return brokers_page(brokers, may_change=self._may_change_servers)
 
 
