@@ -4,10 +4,11 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator
+from typing import Any
 
 import pytest
 
-from magnetar.placement.shard_table import BUSY, NEVER_US, TRANSITIONS, ServingState, ShardTable
+from magnetar.placement.shard_table import BUSY, NEVER_US, TRANSITIONS, ServingState, ShardRow, ShardTable
 
 OPENING, SERVING, CLOSING, IDLE, DELETING = ServingState
 
@@ -132,3 +133,24 @@ async def test_idle_shards_with_messages_are_looked_at_when_a_policy_changes(tab
     table.revisit()
     assert sorted(table.due(10)) == [1, 2, 3]
     assert table.unused_epoch(3) == 7
+
+
+async def test_idle_shards_are_not_searched_before_one_of_them_is_due(table: ShardTable) -> None:
+    class Rows(dict[int, ShardRow]):
+        searches = 0
+
+        def items(self) -> Any:
+            self.searches += 1
+            return super().items()
+
+    rows = table._rows = Rows()
+    table.become_idle(1, revisit_us=100, unused_epoch=0, wakes_at_us=50)
+    table.become_idle(2, revisit_us=200, unused_epoch=0)
+    assert (table.due(99), table.waking(49), rows.searches) == ([], [], 0)
+    assert (table.due(100), table.waking(50)) == ([1], [1])
+    table.forget_idle([1])
+    assert (table.due(150), table.waking(150)) == ([], [])
+    rows.searches = 0
+    assert (table.due(199), table.waking(199), rows.searches) == ([], [], 0)
+    table.revisit([2])
+    assert table.due(199) == [2]

@@ -50,6 +50,7 @@ from magnetar.ledger.writer import CommitOutcome, WriterLimits
 from magnetar.ledger.writer_task import CommitChange, LedgerOwnership, WriterTask
 from magnetar.metadata.model.racks import with_racks
 from magnetar.metadata.model.records import (
+    BookieState,
     Fragment,
     LedgerPurpose,
     LedgerRecord,
@@ -134,6 +135,10 @@ class LedgerClient:
         forgotten that they were fenced.
         """
         return max((bookie.ledger_floor for bookie in self._bookies.registered()), default=0)
+
+    def bookie_states(self) -> list[tuple[str, BookieState, str, int]]:
+        """Returns the facts about the bookies on which the questions below depend, so that a change can be detected."""
+        return [(one.bookie_id, one.state, one.rack, one.ledger_floor) for one in self._bookies.registered()]
 
     def has_lost_copies(self, ledger: LedgerRecord) -> bool:
         """Returns whether a member lost its data after the ledger was created.

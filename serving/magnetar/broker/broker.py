@@ -697,7 +697,7 @@ class Broker:
         while True:
             await asyncio.sleep(self.settings.trim_interval_s)
             self.delay_limit.check()
-            await self.served.trim(self._leaving.bookies())
+            await self.served.trim(self._leaving.bookies(), skip_quiet=True)
             await self.placement.retirement.retire_empty()
             await self.idle_shards.close_unused(self.settings.rest_after_s, self.placement.hand_off_task.is_handing_off)
             await self.idle_shards.open_due()

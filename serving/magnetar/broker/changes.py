@@ -236,7 +236,8 @@ class ChangeFanOut:
         """
         if self._ownership.session is None:
             return
-        self._take_over([*self._ownership.mine(), *self._ownership.ended()])
+        unknown = [shard_id for shard_id in self._ownership.mine() if self._served.state(shard_id) is None]
+        self._take_over([*unknown, *self._ownership.ended()])
         await self._schedules.open_unowned()
         await self._takeovers.idle()
         for topic in list(self._deletions.unfinished):

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Collection, Iterable, Sequence
 from dataclasses import dataclass
 from typing import Protocol
 
@@ -76,6 +76,8 @@ class ClusterView:
         self._keyspace = keyspace
         self._brokers: dict[str, LiveBroker] = {}
         self._owners: dict[int, Owner] = {}
+        self._shards: dict[Owner, dict[int, None]] = {}
+        """The inverse of `_owners`."""
         self._drained: set[str] = set()
         self._callbacks: list[Callable[[Iterable[int]], None]] = []
         self._broker_callbacks: list[Callable[[], None]] = []
@@ -111,6 +113,15 @@ class ClusterView:
     def owned(self) -> Iterable[tuple[int, Owner]]:
         """Returns every shard with the owner in its record, whether or not that owner is alive."""
         return list(self._owners.items())
+
+    def owned_by(self, owner: Owner | None) -> Collection[int]:
+        """Returns the shards whose records name this session. Do not keep the result across an `await`."""
+        return () if owner is None else self._shards.get(owner, ())
+
+    def orphaned(self) -> list[tuple[int, Owner]]:
+        """Returns the shards whose owner's session has expired, each with that owner."""
+        gone = [owner for owner in self._shards if self.living(owner) is None]
+        return [(shard_id, owner) for owner in gone for shard_id in self._shards[owner]]
 
     def recorded_owner(self, shard_id: int) -> Owner | None:
         """Returns the owner in the shard's record, whether or not that owner is alive."""
@@ -203,9 +214,12 @@ class ClusterView:
         before = self._owners
         # A shard is listed twice only if its owner changed between two pages of the listing. The watch then reports
         # that change too, which corrects the view.
-        self._owners = dict(found)
-        changed = {shard_id for shard_id, owner in self._owners.items() if before.get(shard_id) is not owner}
-        self._notify_owners(changed | (before.keys() - self._owners.keys()))
+        after = dict(found)
+        changed = {shard_id for shard_id, owner in after.items() if before.get(shard_id) is not owner}
+        changed |= before.keys() - after.keys()
+        for shard_id in sorted(changed):
+            self._set_owner(shard_id, after.get(shard_id))
+        self._notify_owners(changed)
 
     def _owned_changed(self, changes: Sequence[Change]) -> None:
         shards = set()
@@ -214,10 +228,20 @@ class ClusterView:
             owner, shard_id = self._keyspace.parse_owned(change.key)
             shards.add(shard_id)
             if change.current is not None:
-                self._owners[shard_id] = owner
+                self._set_owner(shard_id, owner)
             elif self._owners.get(shard_id) == owner:
-                del self._owners[shard_id]
+                self._set_owner(shard_id, None)
         self._notify_owners(shards)
+
+    def _set_owner(self, shard_id: int, owner: Owner | None) -> None:
+        if (former := self._owners.pop(shard_id, None)) is not None:
+            others = self._shards[former]
+            del others[shard_id]
+            if not others:
+                del self._shards[former]
+        if owner is not None:
+            self._owners[shard_id] = owner
+            self._shards.setdefault(owner, {})[shard_id] = None
 
     def _broker(self, key: KeyValue) -> LiveBroker:
         registration = decode_broker(key.value)
@@ -237,7 +261,7 @@ class ClusterView:
         owners = {broker.owner for broker in brokers}
         if owners:
             self._notify_brokers()
-            self._notify_owners({shard for shard, owner in self._owners.items() if owner in owners})
+            self._notify_owners({shard for owner in owners for shard in self.owned_by(owner)})
 
     def _notify_brokers(self) -> None:
         for callback in self._broker_callbacks:

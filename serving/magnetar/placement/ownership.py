@@ -271,11 +271,11 @@ class Ownership:
         """Returns the shards whose owner is gone according to the watches, and for which this is the preferred
         broker.
         """
-        return self._to_claim(self._view.owned())
+        return self._to_claim(self._view.orphaned())
 
     def mine(self) -> list[int]:
         """Returns the shards that the current session owns according to the records."""
-        return [shard_id for shard_id, owner in self._view.owned() if owner == self._session]
+        return list(self._view.owned_by(self._session))
 
     def to_open(self, shards: Iterable[int]) -> list[int]:
         """Returns the given shards that this session owns or should claim from an expired session."""

@@ -41,6 +41,7 @@ from magnetar.metadata.store import MetadataError
 from magnetar.node.rpc import RpcError, unavailable
 from magnetar.placement.ownership import Ownership
 from magnetar.placement.shard_table import ServingState, ShardTable
+from magnetar.placement.trim_schedule import TrimSchedule
 from magnetar.runtime.shielding import shield
 from magnetar.shard.metrics import BrokerMetrics
 from magnetar.shard.producers.budget import ByteBudget
@@ -82,6 +83,9 @@ several hours. The broker therefore runs the collector explicitly. A collection 
 the more shards are open: about a second for a few hundred shards. It is therefore run only once at least as many shards
 have been closed as are open.
 """
+
+IDLE_PER_OPEN = 100
+"""The number of idle shards that lengthen a garbage collection as much as one open shard does."""
 
 READ_TOPICS_S = 300.0
 """Interval at which topic and subscription records are read again, in case a watch dropped a change.
@@ -150,6 +154,7 @@ class ServedShards(ShardTable):
         self._opening_again_slots = asyncio.Semaphore(OPENINGS_AGAIN_MAX)
         self._failed: set[int] = set()
         self._applying: dict[ServedShard, asyncio.Task[None]] = {}
+        self._trim_schedule = TrimSchedule(topics.known_layout)
         self._reads_topics_at = asyncio.get_running_loop().time() + READ_TOPICS_S
         self.is_stopping = False
 
@@ -344,9 +349,14 @@ class ServedShards(ShardTable):
 
     # --- all shards that are served ---
 
-    async def trim(self, leaving: Collection[str] = ()) -> None:
-        """Deletes old messages in every shard, and closes the ledgers that are open on `leaving` bookies."""
+    async def trim(self, leaving: Collection[str] = (), *, skip_quiet: bool = False) -> None:
+        """Deletes old messages in every shard, and closes the ledgers that are open on `leaving` bookies.
+
+        With `skip_quiet`, shards in which nothing has changed are left out of most calls (see `trim_schedule.py`).
+        """
         await self._read_topics()
+        conditions = self._parts.ledgers.bookie_states(), self._topics.policies.known
+        due = self._trim_schedule.next_round(self, conditions) if skip_quiet else None
 
         async def one(shard: ServedShard) -> None:
             try:
@@ -365,7 +375,7 @@ class ServedShards(ShardTable):
                 self._metrics.keeping.trim_failures.inc()
                 log.warning("trimming failed", shard=shard.shard_id, problem=str(error))
 
-        await self.for_each(one)
+        await self.for_each(one, None if leaving else due)
 
     def _apply_in_background(self, shard: ServedShard) -> None:
         """Applies a shard's policy in a background task, so that a wait for the object store does not delay other
@@ -396,7 +406,7 @@ class ServedShards(ShardTable):
 
     def free_closed(self) -> None:
         """Runs the garbage collector if enough shards have been closed."""
-        if self.closed >= max(CLOSED_PER_COLLECTION, len(self)):
+        if self.closed >= max(CLOSED_PER_COLLECTION, len(self) + self.idle_count // IDLE_PER_OPEN):
             self.closed = 0
             gc.collect()
 

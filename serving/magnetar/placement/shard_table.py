@@ -107,6 +107,8 @@ class ShardTable:
         self._rows: dict[int, ShardRow] = {}
         self._by_topic: dict[str, dict[ServedShard, None]] = {}
         self._counts = Counter[ServingState]()
+        self._first_revisit_us = self._first_wake_us = NEVER_US
+        """Lower bounds for these times in all idle rows. Until then, the rows need not be searched."""
         self.closed = 0
         """The number of shards that were served and no longer are."""
 
@@ -143,17 +145,22 @@ class ShardTable:
     def idle_count(self) -> int:
         return self._counts[ServingState.IDLE]
 
-    def due(self, now_us: int) -> Iterator[int]:
+    def due(self, now_us: int) -> list[int]:
         """Returns the idle shards whose `revisit_us` has passed."""
-        return (s for s, row in self._rows.items() if row.state is ServingState.IDLE and row.revisit_us <= now_us)
+        if now_us < self._first_revisit_us:
+            return []
+        idle = ServingState.IDLE
+        times = {shard_id: row.revisit_us for shard_id, row in self._rows.items() if row.state is idle}
+        self._first_revisit_us = min(times.values(), default=NEVER_US)
+        return [shard_id for shard_id, time_us in times.items() if time_us <= now_us]
 
     def waking(self, now_us: int) -> list[int]:
         """Returns the idle shards whose `wakes_at_us` has passed."""
-        return [
-            shard_id
-            for shard_id, row in self._rows.items()
-            if row.state is ServingState.IDLE and 0 < row.wakes_at_us <= now_us
-        ]
+        if now_us < self._first_wake_us:
+            return []
+        times = {shard_id: row.wakes_at_us for shard_id, row in self._rows.items() if row.wakes_at_us > 0}
+        self._first_wake_us = min(times.values(), default=NEVER_US)
+        return [shard_id for shard_id, time_us in times.items() if time_us <= now_us]
 
     def unused_epoch(self, shard_id: int) -> int:
         row = self._rows.get(shard_id)
@@ -210,6 +217,8 @@ class ShardTable:
             wakes_at_us=wakes_at_us,
         )
         self._become(shard_id, idle)
+        self._first_revisit_us = min(self._first_revisit_us, revisit_us)
+        self._first_wake_us = min(self._first_wake_us, wakes_at_us or NEVER_US)
 
     def revisit(self, shards: Iterable[int] | None = None, keeping: RetentionRules | None = None) -> None:
         """Makes the given idle shards, or all idle shards with messages, due for trimming immediately.
@@ -223,6 +232,7 @@ class ShardTable:
                 continue
             if shards is not None or row.revisit_us < NEVER_US:
                 self._rows[shard_id] = replace(row, revisit_us=0)
+                self._first_revisit_us = 0
 
     def remove(self, shard: ServedShard) -> bool:
         """Removes the row of a served shard. Returns False if the shard was not served."""
@@ -253,6 +263,8 @@ class ShardTable:
         for row in self._rows.values():
             assert (row.task is not None) == (row.state in BUSY)
             assert (row.shard is not None) == (row.state is ServingState.SERVING)
+            assert row.state is not ServingState.IDLE or row.revisit_us >= self._first_revisit_us
+            assert (row.wakes_at_us or NEVER_US) >= self._first_wake_us
 
     def _check(self, shard_id: int, state: ServingState) -> None:
         before = self.state(shard_id)

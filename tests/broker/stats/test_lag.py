@@ -3,14 +3,16 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from dataclasses import replace
 
 import pytest
 from prometheus_client import CollectorRegistry
 
 from magnetar.broker.broker import Broker
 from magnetar.broker.health import checks as health
-from magnetar.broker.stats import lag
+from magnetar.broker.stats import lag, stored_lags
 from magnetar.broker.stats.lag import LagMeasurement, Lags, SubscriptionLag
+from magnetar.metadata.model.records import RetentionPolicy
 from magnetar.v1 import admin_pb2 as pb
 from testing.broker_world import TOPIC, Calls, Cluster, ProduceClient, batch, eventually
 from testing.consume_world import EARLIEST, QUEUE, ConsumeClient
@@ -187,3 +189,46 @@ async def test_a_backlog_is_shown_after_a_restart_without_any_client(
     await broker.delete_topic(TOPIC)
     await eventually(lambda: not broker.lag_task.stored.lags)
     assert await restarted.lags() == {}
+
+
+@pytest.mark.parametrize(("changes_max", "reads"), [(2, 2), (1, 0)])
+async def test_many_shards_that_change_their_owner_are_scanned_instead_of_read_one_by_one(
+    cluster: Cluster, scraped: Scraped, monkeypatch: pytest.MonkeyPatch, changes_max: int, reads: int
+) -> None:
+    monkeypatch.setattr(stored_lags, "CHANGES_MAX", changes_max)
+    monkeypatch.setattr(stored_lags, "REFRESH_S", 3600)
+    await scraped.subscribe("audit")
+    await scraped.publish(10)
+    cluster.brokers.remove(scraped.broker)
+    await scraped.broker.stop()
+    stored = (await cluster.start_broker()).lag_task.stored
+    await stored.refresh()
+    read, shards_read = stored._read, []
+
+    async def recorded(shard_id: int) -> bool:
+        shards_read.append(shard_id)
+        return await read(shard_id)
+
+    monkeypatch.setattr(stored, "_read", recorded)
+    stored._owners_changed(scraped.shards)
+    assert not stored.lags
+    for _ in range(2):
+        await stored.refresh()
+    assert (len(shards_read), sorted(stored.lags)) == (reads, sorted(scraped.shards))
+
+
+@pytest.mark.parametrize("quota_bytes", [0, 1_000])
+async def test_a_scan_of_many_shards_reads_only_the_topics_that_have_a_quota(
+    cluster: Cluster, scraped: Scraped, monkeypatch: pytest.MonkeyPatch, quota_bytes: int
+) -> None:
+    monkeypatch.setattr(stored_lags, "READS_PER_REFRESH", 1)
+    monkeypatch.setattr(stored_lags, "REFRESH_S", 3600)
+    await scraped.subscribe("audit")
+    await scraped.publish(10)
+    quota = RetentionPolicy(quota_bytes=quota_bytes)
+    await scraped.broker.topics.change_policy(TOPIC, lambda policy: replace(policy, keeping=quota))
+    cluster.brokers.remove(scraped.broker)
+    await scraped.broker.stop()
+    broker = await cluster.start_broker()
+    await broker.lag_task.stored.refresh()
+    assert (broker.topics.known_layout(TOPIC) is not None, len(broker.served)) == (bool(quota_bytes), bool(quota_bytes))

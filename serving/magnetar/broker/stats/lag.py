@@ -26,7 +26,7 @@ SHOWN_MAX = 50
 REPORTED_MAX = 1_000
 """Maximum number of subscriptions without a consumer that a broker reports."""
 
-RANKED_PER_STEP = 100
+RANKED_PER_STEP = 1_000
 
 SubscriptionKey = tuple[str, str]
 """The topic and the name of a subscription."""
@@ -74,8 +74,8 @@ class LagMeasurement:
     def steps(self, served: Iterable[ServedShard], idle: Mapping[int, Lags]) -> Iterator[None]:
         """Measures the lag, and yields after each short step.
 
-        `idle` has the lags of the shards that were closed because they were idle. A shard that is closed during the
-        measurement may be in both `served` and `idle`, but is counted only once.
+        `idle` has the lags of the shards that were closed because they were idle, and must not change between steps. A
+        shard that is in both `served` and `idle` is counted only once.
         """
         lags: dict[SubscriptionKey, SubscriptionLag] = {}
         measured = set()
@@ -85,8 +85,9 @@ class LagMeasurement:
                 _add(lags, key, lag)
                 yield
             yield
-        for shard_id, known in list(idle.items()):
-            if shard_id not in measured:
+        closed = (known for shard_id, known in idle.items() if shard_id not in measured)
+        while part := list(islice(closed, RANKED_PER_STEP)):
+            for known in part:
                 for key, lag in known.items():
                     _add(lags, key, lag)
             yield
@@ -133,13 +134,12 @@ def _behind_most(lags: Lags) -> dict[SubscriptionKey, SubscriptionLag]:
 
     Each metric is ranked separately, because one week-old message can matter as much as a million new ones.
     """
-    shown = {
-        *nlargest(SHOWN_MAX, lags, key=lambda key: lags[key].messages),
-        *nlargest(SHOWN_MAX, lags, key=lambda key: lags[key].size_bytes),
-        *nsmallest(SHOWN_MAX, lags, key=lambda key: lags[key].oldest_us),
-    }
-    return {key: lags[key] for key in shown}
+    return dict(
+        nlargest(SHOWN_MAX, lags.items(), key=lambda item: item[1].messages)
+        + nlargest(SHOWN_MAX, lags.items(), key=lambda item: item[1].size_bytes)
+        + nsmallest(SHOWN_MAX, lags.items(), key=lambda item: item[1].oldest_us)
+    )
 
 
 def _largest(lags: Lags) -> dict[SubscriptionKey, SubscriptionLag]:
-    return dict(nlargest(REPORTED_MAX, lags.items(), key=lambda item: item[1].size_bytes))
+    return dict(sorted(lags.items(), key=lambda item: item[1].size_bytes, reverse=True)[:REPORTED_MAX])

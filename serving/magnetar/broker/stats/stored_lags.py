@@ -15,10 +15,12 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Iterable, Sequence
 from contextlib import suppress
+from itertools import filterfalse, islice
 
 from magnetar.broker.stats.idle_description import bytes_above, inline_cursors
 from magnetar.broker.stats.lag import Lags, SubscriptionLag
 from magnetar.catalog.internal_topics import is_internal
+from magnetar.catalog.policy import rules_of
 from magnetar.catalog.topics import TopicCatalog
 from magnetar.managed_log.offloading import evicted_part
 from magnetar.metadata.cluster.cluster_records import ClusterRecords, segments
@@ -43,6 +45,8 @@ PAUSE_S = 0.05
 """Pause after each SCANNED_AT_ONCE records, which leaves most of the broker's time to its clients."""
 
 READS_PER_REFRESH = 500
+CHANGES_MAX = 4 * READS_PER_REFRESH
+"""If more of this broker's shards have changed their owner, as in a failover, a scan is cheaper than reading each."""
 OPENS_PER_REFRESH = 32
 
 
@@ -70,6 +74,8 @@ class StoredLags:
         self.lags: dict[int, Lags] = {}
         self._shards_of: dict[str, set[int]] = {}
         self._to_read: set[int] = set()
+        self._changed: set[int] = set()
+        """The shards whose owner has changed since the last refresh."""
         self._must_scan = True
         view.on_owner_change(self._owners_changed)
         view.on_broker_change(self._rescan)
@@ -87,6 +93,12 @@ class StoredLags:
         """Reads the records that may have changed. Raises MetadataError."""
         if self._ownership.session is None:
             return
+        changed, self._changed = self._changed, set()
+        reported = list(islice(filter(self._is_reported_here, changed), CHANGES_MAX + 1))
+        if len(reported) > CHANGES_MAX:
+            self._must_scan = True
+            return  # More changes are likely to follow, and each refresh would have to scan again.
+        self._to_read.update(reported)
         if self._must_scan:
             self._must_scan = False
             try:
@@ -94,12 +106,12 @@ class StoredLags:
             except MetadataError:
                 self._must_scan = True
                 raise
-        self._to_read = {shard_id for shard_id in self._to_read if self._is_reported_here(shard_id)}
         opened = 0
-        for shard_id in [one for one in self._to_read if not self._served.is_busy(one)][:READS_PER_REFRESH]:
+        for shard_id in list(islice(filterfalse(self._served.is_busy, self._to_read), READS_PER_REFRESH)):
             if opened == OPENS_PER_REFRESH:
                 break
-            opened += await self._read(shard_id)
+            if self._is_reported_here(shard_id):
+                opened += await self._read(shard_id)
             self._to_read.discard(shard_id)
 
     def forget(self, shard_id: int) -> None:
@@ -116,7 +128,7 @@ class StoredLags:
     def _owners_changed(self, shards: Iterable[int]) -> None:
         for shard_id in shards:
             self.forget(shard_id)
-            self._to_read.add(shard_id)
+            self._changed.add(shard_id)
 
     def _topic_changed(self, topic: str, record: TopicRecord | None) -> None:
         if record is None or record.deleting:
@@ -131,6 +143,7 @@ class StoredLags:
 
     async def _scan(self) -> None:
         unseen, with_open_ledger, scanned = set(self.lags), 0, 0
+        backlogs: list[tuple[int, str, int]] = []
         async for record in self._records.shards():
             if not isinstance(record, ShardRecord):
                 with_open_ledger = record.shard_id  # A shard's ledgers are listed just before its record.
@@ -138,15 +151,20 @@ class StoredLags:
                 unseen.discard(record.shard_id)
                 if record.pages or record.cursor_ledger or record.shard_id == with_open_ledger:
                     self._to_read.add(record.shard_id)
-                else:
-                    self._keep(record, record.segments)
-                    if await self._may_be_near_quota(record, record.segments):
-                        self._to_read.add(record.shard_id)
+                elif held_bytes := self._keep(record, record.segments):
+                    backlogs.append((record.shard_id, record.topic, held_bytes))
             scanned += 1
             if scanned % SCANNED_AT_ONCE == 0:
                 await asyncio.sleep(PAUSE_S)
         for shard_id in unseen:
             self.forget(shard_id)
+        if len(backlogs) > READS_PER_REFRESH:  # One listing of all topics is then cheaper than a read for each.
+            policies = self._topics.policies
+            with_quota = {one.topic async for one in self._topics.all() if rules_of(one, policies.known).quota_bytes}
+            backlogs = [backlog for backlog in backlogs if backlog[1] in with_quota]
+        for shard_id, topic, held_bytes in backlogs:
+            if await self._may_be_near_quota(topic, held_bytes):
+                self._to_read.add(shard_id)
 
     async def _read(self, shard_id: int) -> bool:
         """Reads one shard's lag. Returns whether the shard had to be opened to measure the lag."""
@@ -154,37 +172,36 @@ class StoredLags:
         if metadata is None or not _may_lag(metadata.record) or not self._is_reported_here(shard_id):
             return False
         if not metadata.ledgers and not metadata.record.cursor_ledger:
-            chain = await segments(metadata)
-            self._keep(metadata.record, chain)
-            if not await self._may_be_near_quota(metadata.record, chain):
+            held_bytes = self._keep(metadata.record, await segments(metadata))
+            if not held_bytes or not await self._may_be_near_quota(metadata.record.topic, held_bytes):
                 return False
         # A shard that cannot be opened is a health problem, and is tried again after the next scan.
         with suppress(RpcError, ShardNotFound):
             await self._served.open(shard_id)
         return True
 
-    async def _may_be_near_quota(self, record: ShardRecord, chain: Sequence[Segment]) -> bool:
-        if record.shard_id not in self.lags:
-            return False
+    async def _may_be_near_quota(self, topic: str, held_bytes: int) -> bool:
         try:
-            quota_bytes = (await self._topics.keeping(record.topic)).quota_bytes
+            quota_bytes = (await self._topics.keeping(topic)).quota_bytes
         except RpcError:
             return False  # The topic is being deleted.
-        floor = min(cursor.floor for cursor in (inline_cursors(record) or {}).values())
-        chain = (*evicted_part(record, chain), *chain)
-        return 0 < NEAR_QUOTA * quota_bytes <= sum(segment.bytes for segment in chain if segment.end_offset > floor)
+        return 0 < NEAR_QUOTA * quota_bytes <= held_bytes
 
-    def _keep(self, record: ShardRecord, chain: Sequence[Segment]) -> None:
+    def _keep(self, record: ShardRecord, chain: Sequence[Segment]) -> int:
+        """Keeps the shard's lags. Returns the size of the segments that its cursors hold, or 0 if it has no lag."""
         self.forget(record.shard_id)
-        lags, chain = {}, (*evicted_part(record, chain), *chain)
-        for name, cursor in (inline_cursors(record) or {}).items():
+        lags, chain, cursors = {}, (*evicted_part(record, chain), *chain), inline_cursors(record) or {}
+        for name, cursor in cursors.items():
             unread = [segment for segment in chain if segment.messages and segment.end_offset > cursor.floor]
             if unread and not is_hidden(name) and (messages := cursor.backlog(unread[-1].end_offset)):
                 size_bytes = sum(bytes_above(segment, cursor.floor) for segment in unread)
                 lags[record.topic, name] = SubscriptionLag(messages, size_bytes, unread[0].first_time_us)
-        if lags:
-            self.lags[record.shard_id] = lags
-            self._shards_of.setdefault(record.topic, set()).add(record.shard_id)
+        if not lags:
+            return 0
+        self.lags[record.shard_id] = lags
+        self._shards_of.setdefault(record.topic, set()).add(record.shard_id)
+        floor = min(cursor.floor for cursor in cursors.values())
+        return sum(segment.bytes for segment in chain if segment.end_offset > floor)
 
 
 def _may_lag(record: ShardRecord) -> bool:
