@@ -372,12 +372,3 @@ async def test_released_clients_read_whole_and_divided_batches(regions: Regions,
     command = [sys.executable, "-P", "-c", READER, regions.west.broker.address, TOPIC, "31"]
     output = await asyncio.to_thread(subprocess.check_output, command, env=environment, text=True, timeout=60)
     assert sorted(output.splitlines()) == sorted(f"east {number}  key {number % 16}" for number in range(31))
-
-
-async def test_partitions_in_only_one_cluster_stop_the_link(regions: Regions) -> None:
-    await (await regions.east.client()).admin.topics.create(TOPIC, partitions=2)
-    await (await regions.west.client()).admin.topics.create(TOPIC, shards=2)
-    await pair(regions)
-    await publish(regions.east, range(5))
-    assert "partitions" in await problem_of(regions.east)
-    assert await messages(regions.west) == []

@@ -5,18 +5,14 @@ from __future__ import annotations
 import asyncio
 from collections import defaultdict
 from collections.abc import Iterable
-from dataclasses import replace
 from typing import Any
 
-from magnetar.catalog.geo_topics import topic_origin
 from magnetar.client import EARLIEST, LATEST, Message
-from magnetar.metadata.model.codec import encode_topic
 from magnetar.metadata.model.geo_records import GeoMode
-from magnetar.metadata.model.records import LinkState
-from magnetar.metadata.store import Put
 from magnetar.shard.geo.link_task import LinkStatus
 from magnetar.shard.shard import ServedShard
 from testing.broker_world import PATIENCE_S, eventually
+from testing.geo_admin import paired
 from testing.geo_world import TOPIC, Regions, Site
 
 
@@ -33,11 +29,9 @@ async def link_topic(
 async def pair(regions: Regions, mode: GeoMode = GeoMode.ONE_WAY) -> None:
     """Replicates TOPIC, which exists at both sites."""
     await regions.store_records(mode)
-    for site in (regions.east, regions.west):
-        record, put = await site.broker.topics.with_new_link(await site.broker.topics.get(TOPIC))
-        origin = topic_origin(site.peer.instance, await site.peer.broker.topics.get(TOPIC))
-        record = replace(record, geo=replace(record.geo, state=LinkState.PAIRED, peer_origins=(origin,)))
-        await site.store.txn([], [Put(site.keyspace.topic(TOPIC), encode_topic(record)), put])
+    await paired(regions)
+    shards = [shard for site in (regions.east, regions.west) for shard in open_shards(site)]
+    await eventually(lambda: all(shard.link is not None or shard.released.is_set() for shard in shards))
 
 
 async def publish(site: Site, numbers: Iterable[int], keys: int = 16, size_bytes: int = 0) -> None:

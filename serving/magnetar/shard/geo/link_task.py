@@ -25,7 +25,7 @@ import structlog
 from magnetar.catalog.errors import geo_conflict, rpc_error_of
 from magnetar.catalog.geo_topics import topic_origin, why_stopped
 from magnetar.catalog.topics import TopicCatalog
-from magnetar.managed_log.errors import LogReleased, OffsetTrimmed
+from magnetar.managed_log.errors import LogReleased
 from magnetar.managed_log.log import ManagedLog
 from magnetar.metadata.model.geo_records import GeoNamespace
 from magnetar.metadata.model.records import TopicRecord
@@ -56,11 +56,11 @@ RETRY_S_MAX = 5.0
 SMALLEST_ROUND_BYTES = 64 << 10
 """The size of the round after a failure, which may have been a timeout. Each successful round is four times larger."""
 
-_PASSING = (common_pb2.ERROR_REASON_NOT_OWNER, common_pb2.ERROR_REASON_WRONG_SHARD)
-"""The reasons of errors that occur while the peer moves, splits or merges a shard."""
+_MOVED = (common_pb2.ERROR_REASON_NOT_OWNER, common_pb2.ERROR_REASON_WRONG_SHARD)
+"""The reasons of errors that occur when the peer has moved, split or merged a shard."""
 
-REPORTED_FAILURES = 5
-"""After this many failures in a row, an error with one of those reasons is reported, too."""
+REPORTED_FAILURES = 4
+"""The number of failures in a row after which the status shows the error. A conflict is shown at once."""
 
 log = structlog.get_logger("magnetar.geo")
 
@@ -292,13 +292,15 @@ class LinkTask:
             refused = RpcError(common_pb2.ERROR_REASON_INTERNAL, "internal error: the broker's log has the details")
         if self._pairing is not None:
             self._pairing.targets = []
-        if (refused.reason in _PASSING or isinstance(error, OffsetTrimmed)) and failures < REPORTED_FAILURES:
-            return
-        if self._refused is None:
-            log.warning("a shard cannot be replicated", shard=self._shard.shard_id, problem=refused.message)
-        self._refused, self._round_bytes = refused, SMALLEST_ROUND_BYTES
-        if refused.reason != common_pb2.ERROR_REASON_GEO_CONFLICT:
-            self._outbound.check_peer()
+        is_conflict = refused.reason == common_pb2.ERROR_REASON_GEO_CONFLICT
+        if is_conflict or failures >= REPORTED_FAILURES:
+            if self._refused is None:
+                log.warning("a shard cannot be replicated", shard=self._shard.shard_id, problem=refused.message)
+            self._refused = refused
+        if failures > 1 or refused.reason not in _MOVED:
+            self._round_bytes = SMALLEST_ROUND_BYTES
+            if not is_conflict:
+                self._outbound.check_peer()
 
     # --- one round ---
 
