@@ -34,7 +34,6 @@ from magnetar.catalog.errors import checked_name, operation_refused, rpc_error_o
 from magnetar.catalog.geo_topics import why_stopped
 from magnetar.metadata import listing
 from magnetar.metadata.cluster.linearizable import compare_with_present
-from magnetar.metadata.model.access_records import AccessMode
 from magnetar.metadata.model.codec import decode_topic
 from magnetar.metadata.model.geo_codec import namespace_to_message
 from magnetar.metadata.model.geo_records import GeoMode, GeoNamespace, GeoPhase
@@ -142,12 +141,12 @@ class Switching:
             raise operation_refused(
                 f"the standby is not ready for a switch: see `magnetar geo status {namespace}` (cause=`{problem}`)"
             )
-        if not standby.enforces_access:
-            return [f"{record.peer} does not enforce access control"] if self._parts.access.is_enforced else []
         warnings = grants.differences(self._permissions(namespace), standby.permissions, record.peer)
-        return (
-            warnings if self._parts.access.is_enforced else [f"only {record.peer} enforces access control", *warnings]
-        )
+        if standby.enforces_access != self._parts.access.is_enforced:
+            warnings.insert(
+                0, f"only {record.peer if standby.enforces_access else 'this cluster'} enforces access control"
+            )
+        return warnings
 
     async def _why_not_ready(self, namespace: str, step: pb.DrainStep) -> str:
         topics = await self._replicated(namespace)
@@ -168,7 +167,7 @@ class Switching:
         step = pb.DRAIN_STEP_CHECK_SENT if request.needs_all_sent else pb.DRAIN_STEP_CHECK_LAG
         return geo_pb2.DescribeStandbyResponse(
             problem=await self._why_not_ready(namespace, step),
-            enforces_access=self._parts.access.mode is AccessMode.ENFORCE,
+            enforces_access=self._parts.access.is_enforced,
             permissions=self._permissions(namespace),
         ).SerializeToString()
 
