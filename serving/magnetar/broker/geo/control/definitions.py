@@ -17,13 +17,15 @@ from magnetar.broker.geo.control.parts import ControlParts
 from magnetar.broker.geo.control.schema_ids import SchemaIds
 from magnetar.broker.geo.control.states import StateExchange, required_namespace
 from magnetar.broker.geo.control.subjects_task import SubjectSync
-from magnetar.broker.geo.control.topics_task import TOPICS_MAX, TopicSync, checked_topics, with_schedules
+from magnetar.broker.geo.control.topics_task import TOPICS_MAX, TopicSync, checked_topics
 from magnetar.catalog.errors import RETRY_AFTER_MS, geo_conflict
 from magnetar.catalog.geo_records import StoredNamespace
+from magnetar.catalog.geo_topics import why_stopped
 from magnetar.metadata.model.geo_records import GeoNamespace
 from magnetar.metadata.store import MetadataError
 from magnetar.node.rpc import Context, RpcError, parse, unavailable
 from magnetar.runtime.backoff import ExponentialBackoff
+from magnetar.runtime.bounded import bounded_map
 from magnetar.v1 import geo_pb2 as pb
 
 SYNC_S = 10.0
@@ -78,10 +80,12 @@ class Definitions:
         return await self.states.exchange(record)
 
     async def sync(self, namespace: str, topics: Sequence[str]) -> None:
-        """Takes all steps for the given topics and their schedule topics."""
-        names = with_schedules(topics)
-        await self.attach(namespace, names)
-        if (await self.agree((await self.stored(namespace)).record)).is_enabled:
+        """Takes all steps for the given topics."""
+        names = sorted(set(topics))
+        record = (await self.stored(namespace)).record
+        if not record.is_enabled:
+            await self.attach(namespace, names)
+        if (await self.agree(record)).is_enabled:
             failed = await self.sync_topics(namespace, names)
             await self.sync_subjects(namespace)
             if failed:
@@ -137,28 +141,34 @@ class Definitions:
     async def attach(self, namespace: str, names: Sequence[str]) -> None:
         """Links and unlinks topics as their policies demand. This works without the peer."""
         policies = await self.topics.policies(namespace)
-        for name in names:
+
+        async def one(name: str) -> None:
             found = await self.topics.attach(name, policies)
             if found is not None and not found.record.is_hidden and not found.record.geo.is_linked:
                 await self._parts.subscriptions.sync(name)
 
+        await bounded_map(one, names)
+
     async def sync_topics(self, namespace: str, names: Sequence[str]) -> dict[str, RpcError]:
         """Brings topics and their subscriptions into agreement, and returns the errors of single topics by name."""
-        failed = {}
         for first in range(0, len(names), TOPICS_MAX):
             some = names[first : first + TOPICS_MAX]
             await self._ask_to_refresh((await self.stored(namespace)).record, some)
             if await self.topics.pull(namespace, some):
                 # This cluster has created topics, with which the peer can now pair its own.
                 await self._ask_to_refresh((await self.stored(namespace)).record, some)
-            for name in some:
-                try:
-                    found = await self._parts.topics.find(name)
-                    if found is not None and not found.record.is_hidden and found.record.geo.is_linked:
-                        await self._parts.subscriptions.sync(name)
-                except RpcError as refused:
-                    failed[name] = refused
-        return failed
+        errors = zip(names, await bounded_map(self._sync_subscriptions, names), strict=True)
+        return {name: error for name, error in errors if error is not None}
+
+    async def _sync_subscriptions(self, topic: str) -> RpcError | None:
+        found = await self._parts.topics.find(topic)
+        if found is not None and not found.record.is_hidden and found.record.geo.is_linked:
+            try:
+                await self._parts.subscriptions.sync(topic)
+            except RpcError as refused:
+                # Repeating is useless for a stopped topic. It is compared again when its record changes.
+                return None if why_stopped(found.record) else refused
+        return None
 
     async def _ask_to_refresh(self, record: GeoNamespace, topics: Sequence[str], *, subjects: bool = False) -> bool:
         request = pb.RefreshDefinitionsRequest(namespace=record.namespace, topics=topics, subjects=subjects)

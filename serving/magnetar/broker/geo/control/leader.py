@@ -16,15 +16,16 @@ import structlog
 from magnetar.broker.geo.callers import check_not_restored
 from magnetar.broker.geo.control.definitions import Definitions
 from magnetar.broker.geo.control.parts import ControlParts
-from magnetar.broker.geo.control.topics_task import with_schedules
 from magnetar.catalog.errors import rpc_error_of
 from magnetar.catalog.geo_records import namespace_of
 from magnetar.metadata.cluster.election import Election
-from magnetar.metadata.model.geo_records import GeoPhase
+from magnetar.metadata.model.geo_records import GeoNamespace, GeoPhase
 from magnetar.metadata.store import MetadataError
 from magnetar.metadata.watch_prefix import Follower
+from magnetar.node.rpc import RpcError
 from magnetar.runtime.backoff import ExponentialBackoff
 from magnetar.runtime.tasks import TaskSet
+from magnetar.v1 import common_pb2
 
 ELECTION = "geo"
 RESIGN_S = 1.0
@@ -47,7 +48,9 @@ class NamespaceWork:
         self._definitions = definitions
         self._namespace = namespace
         self._wanted = asyncio.Event()
-        self._needs_all = self._needs_state = self._needs_subjects = True
+        self._needs_all = self._needs_subjects = True
+        self._agreed_revision = 0
+        """The revision of the namespace's record that the peer was last told about."""
         self._changed: set[str] = set()
         self._unsynced: set[str] = set()
         """The topics that are linked or unlinked as their policy demands, but not yet compared with the peer's."""
@@ -93,40 +96,54 @@ class NamespaceWork:
         self._problem = str(error)
 
     async def _catch_up(self) -> None:
-        now, definitions = asyncio.get_running_loop().time(), self._definitions
-        await self._attach_changed(now)
-        record = (await definitions.stored(self._namespace)).record
-        if not record.is_enabled and (not self._needs_state or record.peer not in self._parts.topics.geo.peers):
+        """Exchanges the term first, because clients wait for it. Then links the topics, even if the peer is gone."""
+        try:
+            record = await self._agree()
+        except RpcError:
+            await self._attach_changed()
+            raise
+        await self._attach_changed()
+        if record.is_enabled:
+            check_not_restored(await self._parts.connections.peer_of(record))
+            await self._sync()
+        else:
             self._unsynced.clear()
-            return
-        peer = await self._parts.connections.peer_of(record)
-        if now - self._renewed_at >= MARKER_INTERVAL_S and not peer.is_restored:
-            await definitions.markers.renew(peer)
-            self._renewed_at = now
-        if self._needs_state or self._problem:
-            self._needs_state = True
-            record = await definitions.agree(record)
-            self._needs_state = False
-        if not record.is_enabled:
-            return
-        check_not_restored(peer)
-        names = sorted(self._unsynced)
-        failed = await definitions.sync_topics(self._namespace, names)
+
+    async def _agree(self) -> GeoNamespace:
+        now, definitions = asyncio.get_running_loop().time(), self._definitions
+        stored = await definitions.stored(self._namespace)
+        record = stored.record
+        try:
+            peer = await self._parts.connections.peer_of(record)
+            if record.is_enabled and now - self._renewed_at >= MARKER_INTERVAL_S and not peer.is_restored:
+                await definitions.markers.renew(peer)
+                self._renewed_at, self._agreed_revision = now, 0
+            if self._problem or self._agreed_revision != stored.mod_revision:
+                record = await definitions.agree(record)
+        except RpcError as refused:
+            # A cluster that has removed the other one need not be told that the namespace is disabled.
+            if record.is_enabled or refused.reason != common_pb2.ERROR_REASON_GEO_CONFLICT:
+                raise
+        self._agreed_revision = stored.mod_revision
+        return record
+
+    async def _sync(self) -> None:
+        failed = await self._definitions.sync_topics(self._namespace, sorted(self._unsynced))
         self._unsynced = set(failed)
         if self._needs_subjects:
             self._needs_subjects = False
             try:
-                await definitions.sync_subjects(self._namespace)
+                await self._definitions.sync_subjects(self._namespace)
             except BaseException:
                 self._needs_subjects = True
                 raise
         if failed:
             raise next(iter(failed.values()))
 
-    async def _attach_changed(self, now: float) -> None:
-        """Does the part of the work that needs no peer, so that an outage does not delay it."""
+    async def _attach_changed(self) -> None:
+        """Does the part of the work that needs no peer."""
+        now = asyncio.get_running_loop().time()
         if self._needs_all or now - self._compared_at >= COMPARE_ALL_INTERVAL_S:
-            self._needs_state |= self._needs_all or (await self._definitions.stored(self._namespace)).record.is_enabled
             self._needs_all, self._needs_subjects, self._compared_at = False, True, now
             try:
                 self._changed.update(await self._definitions.topics.names(self._namespace))
@@ -134,8 +151,8 @@ class NamespaceWork:
                 self._needs_all = True
                 raise
         changed, self._changed = self._changed, set()
-        names = with_schedules(changed)
         try:
+            names = await self._definitions.topics.with_schedules(changed)
             await self._definitions.attach(self._namespace, names)
         except BaseException:
             self._changed |= changed

@@ -47,9 +47,10 @@ class Reseeding:
                     f"local_subscriptions=`{len(response.local_subscriptions)}`)"
                 )
         if not request.dry_run:
+            names = await self._definitions.topics.with_schedules([topic])
             await self._mark_deleting(stored, found)
             await self._parts.finish_deletion(topic)
-            response.warnings.extend(await self._definitions.try_sync(stored.record.namespace, [topic]))
+            response.warnings.extend(await self._definitions.try_sync(stored.record.namespace, names))
         return response.SerializeToString()
 
     async def _checked(self, topic: str) -> tuple[StoredNamespace, StoredTopic]:

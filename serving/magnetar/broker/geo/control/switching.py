@@ -17,6 +17,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable, Iterable
+from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from functools import partial
 
@@ -38,7 +39,7 @@ from magnetar.metadata.model.codec import decode_topic
 from magnetar.metadata.model.geo_codec import namespace_to_message
 from magnetar.metadata.model.geo_records import GeoMode, GeoNamespace, GeoPhase
 from magnetar.metadata.model.records import LinkState, TopicPurpose, TopicRecord
-from magnetar.node.rpc import Context, invalid_argument, parse
+from magnetar.node.rpc import Context, RpcError, invalid_argument, parse
 from magnetar.runtime.backoff import ExponentialBackoff
 from magnetar.runtime.bounded import bounded_map
 from magnetar.v1 import geo_admin_pb2 as pb
@@ -226,6 +227,10 @@ class Switching:
             return replace(record, phase=GeoPhase.ACTIVE, deadline_us=0, switch_problem=progress.waits_for)
 
         after = (await self._records.change(progress.record.namespace, ended)).record
+        if not after.is_primary:
+            # Clients wait for this notice, and the task that repeats it may be busy with other definitions.
+            with suppress(RpcError):
+                await self._definitions.agree(after)
         log.info("a switch has ended", namespace=after.namespace, term=after.term, problem=after.switch_problem or None)
         return True
 

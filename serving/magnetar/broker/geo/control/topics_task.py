@@ -6,8 +6,9 @@ compare-and-set. A late or repeated call can therefore not bring back an older d
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Iterable, Mapping, Sequence
+from collections.abc import AsyncIterator, Collection, Mapping, Sequence
 from dataclasses import replace
+from functools import partial
 
 from magnetar.broker.geo.control import topics
 from magnetar.broker.geo.control.calls import LONG_CALL_S, call_peer
@@ -17,7 +18,7 @@ from magnetar.broker.geo.control.states import required_namespace, state_for, st
 from magnetar.broker.geo.control.topics import Definition
 from magnetar.broker.geo.terms import SharedState, state_of
 from magnetar.broker.tier.restore import is_valid_layout
-from magnetar.catalog.errors import RETRY_AFTER_MS, geo_conflict, too_many_changes, topic_name
+from magnetar.catalog.errors import RETRY_AFTER_MS, geo_conflict, too_many_changes
 from magnetar.catalog.geo_records import StoredNamespace, namespace_of
 from magnetar.catalog.geo_topics import topic_origin
 from magnetar.catalog.partitions import missing_shards
@@ -29,8 +30,9 @@ from magnetar.metadata.model.geo_records import GeoNamespace, GeoPeer
 from magnetar.metadata.model.records import LinkState, Policy, Scaling, ShardState, TopicPurpose, TopicRecord
 from magnetar.metadata.store import Delete, Operation, Put, unchanged
 from magnetar.node.rpc import Context, invalid_argument, parse, unavailable
+from magnetar.runtime.bounded import bounded_map
 from magnetar.v1 import geo_pb2 as pb
-from magnetar.wire.names import LINK, is_name, schedule_of
+from magnetar.wire.names import LINK, SCHEDULE_SUFFIX, is_name, schedule_of
 
 TOPICS_MAX = 50
 """The maximum number of topics in one call."""
@@ -56,28 +58,23 @@ def definition_from_message(message: pb.TopicDefinition, namespace: str) -> Defi
         record, applied = decode_topic(message.record), decode_policy(message.applied_policy)
     except DamagedRecord as error:
         raise geo_conflict(f"a topic of the peer cannot be read: upgrade this cluster (cause=`{error}`)") from None
-    if (
-        topic_name(record.topic) != record.topic
-        or namespace_of(record.topic) != namespace
-        or not is_valid_layout(record)
-    ):
+    names = [record.topic, record.source] if record.purpose is TopicPurpose.SCHEDULE else [record.topic]
+    if not all(_is_in(name, namespace) for name in names) or not is_valid_layout(record):
         raise geo_conflict(f"the peer has described an invalid topic: check its version (topic=`{record.topic}`)")
     return Definition(record, message.origin, message.is_included, applied, message.has_messages)
 
 
 def checked_topics(names: Sequence[str], namespace: str) -> list[str]:
     """Validates the topics in a request of the peer, whose permission was checked only for the namespace."""
-    if len(names) > TOPICS_MAX or any(topic_name(name) != name or namespace_of(name) != namespace for name in names):
+    if len(names) > TOPICS_MAX or not all(_is_in(name, namespace) for name in names):
         raise invalid_argument(
             f"a call may name at most {TOPICS_MAX} topics of its namespace (namespace=`{namespace}`)"
         )
     return list(names)
 
 
-def with_schedules(names: Iterable[str]) -> list[str]:
-    """Adds the names of the topics' schedule topics, which either cluster may have. Each follows its topic."""
-    found = set(names)
-    return sorted(found | {schedule_of(name) for name in found if is_name(schedule_of(name).rpartition("/")[2])})
+def _is_in(topic: str, namespace: str) -> bool:
+    return namespace_of(topic) == namespace and is_name(topic.rpartition("/")[2])
 
 
 class TopicSync:
@@ -89,6 +86,11 @@ class TopicSync:
 
     async def names(self, namespace: str) -> list[str]:
         return [record.topic async for record, _ in self._topics.beginning_with(f"{namespace}/")]
+
+    async def with_schedules(self, names: Collection[str]) -> list[str]:
+        """Adds the schedule topics that these topics have in this cluster, because each has to follow its topic."""
+        schedules = await bounded_map(self._topics.find, sorted({*map(schedule_of, names)}.difference(names)))
+        return sorted({*names, *(found.record.topic for found in schedules if found is not None)})
 
     async def policies(self, namespace: str) -> Policies:
         return await self._topics.policies.over(f"{namespace}/")
@@ -118,7 +120,7 @@ class TopicSync:
         was_missing = False
         for _ in range(CAS_ATTEMPTS):
             stored, policies = self._topics.geo.namespaces[namespace], await self.policies(namespace)
-            own = {name: await self.attach(name, policies) for name in sorted(names)}
+            own = dict(zip(names, await bounded_map(partial(self.attach, policies=policies), names), strict=True))
             request = pb.ListDefinitionsRequest(namespace=namespace, topics=names)
             state, theirs, _more = await self._ask(await self._parts.connections.peer_of(stored.record), request)
             if state != state_of(stored.record) or not state.is_enabled:
@@ -127,10 +129,26 @@ class TopicSync:
                     retry_after_ms=RETRY_AFTER_MS,
                 )
             was_missing |= any(own[name] is None and name in theirs for name in own)
-            names = [name for name in own if not await self._apply(stored, own[name], theirs.get(name), policies)]
+            names = await self._apply_all(stored, own, theirs, policies)
             if not names:
                 return was_missing
         raise too_many_changes("topic", names[0])
+
+    async def _apply_all(
+        self,
+        stored: StoredNamespace,
+        own: Mapping[str, StoredTopic | None],
+        theirs: Mapping[str, Definition],
+        policies: Policies,
+    ) -> list[str]:
+        """Returns the topics that have to be read and compared again. Schedule topics come after their sources."""
+
+        async def one(name: str) -> str:
+            return "" if await self._apply(stored, own[name], theirs.get(name), policies) else name
+
+        sources = await bounded_map(one, [name for name in own if not name.endswith(SCHEDULE_SUFFIX)])
+        schedules = await bounded_map(one, [name for name in own if name.endswith(SCHEDULE_SUFFIX)])
+        return [name for name in (*sources, *schedules) if name]
 
     async def _apply(
         self, stored: StoredNamespace, own: StoredTopic | None, peer: Definition | None, policies: Policies
@@ -222,8 +240,8 @@ class TopicSync:
             names, more = await self._topics.page(namespace, after, TOPICS_MAX)
             response.next_after = names[-1] if more else ""
         enabled = stored.record if stored is not None and stored.record.is_enabled else None
-        for name in names:
-            if (found := await self._topics.find(name)) is not None and not found.record.is_hidden:
+        for found in await bounded_map(self._topics.find, names):
+            if found is not None and not found.record.is_hidden:
                 definition = await self.definition(found.record, enabled, policies)
                 if request.with_contents and definition.is_included:
                     has_messages = (await contents_of(self._parts, found.record)).messages > 0
