@@ -64,3 +64,15 @@ async def test_the_quota_of_a_user_is_set_shown_and_removed(bootstrap):
     assert "producer_byte_rate=1000000" in await tool("ConfigCommand", bootstrap, "--describe", *user)
     await tool("ConfigCommand", bootstrap, "--alter", *user, "--delete-config", "producer_byte_rate")
     assert "ann" not in await tool("ConfigCommand", bootstrap, "--describe", "--entity-type", "users")
+
+
+async def test_a_scram_user_is_created_logs_in_and_is_deleted(bootstrap, tmp_path):
+    user, settings = ("--entity-type", "users", "--entity-name", "ann"), tmp_path / "ann.properties"
+    passwords = "SCRAM-SHA-256=[iterations=8192,password=other],SCRAM-SHA-512=[password=secret]"
+    await tool("ConfigCommand", bootstrap, "--alter", *user, "--add-config", passwords)
+    login = 'org.apache.kafka.common.security.scram.ScramLoginModule required username="ann" password="secret";'
+    settings.write_text(f"security.protocol=SASL_PLAINTEXT\nsasl.mechanism=SCRAM-SHA-512\nsasl.jaas.config={login}\n")
+    described = await tool("ConfigCommand", bootstrap, "--describe", *user, "--command-config", str(settings))
+    assert "SCRAM-SHA-256=iterations=8192, SCRAM-SHA-512=iterations=4096" in described
+    await tool("ConfigCommand", bootstrap, "--alter", *user, "--delete-config", "SCRAM-SHA-256,SCRAM-SHA-512")
+    assert "ann" not in await tool("ConfigCommand", bootstrap, "--describe", "--entity-type", "users")

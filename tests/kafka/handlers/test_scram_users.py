@@ -8,12 +8,15 @@ from datetime import timedelta
 
 import pytest
 from confluent_kafka.admin import AdminClient, ScramCredentialInfo, ScramMechanism, UserScramCredentialUpsertion
+from structlog.testing import capture_logs
 
 from magnetar.client import NotAuthenticated, OperationRefused, connect
 from magnetar.kafka.handlers import scram_users
 from magnetar.kafka.protocol.apis import ApiKey
 from magnetar.kafka.protocol.errors import ErrorCode
-from testing.broker_world import PATIENCE_S
+from magnetar.metadata.model.codec import encode_counter
+from magnetar.metadata.store import Put
+from testing.broker_world import KEYSPACE, PATIENCE_S
 from testing.kafka_client import RawKafkaClient
 from testing.scram import scram_exchange
 from testing.secured_kafka import broker, ca, token
@@ -145,6 +148,20 @@ async def test_a_password_that_others_could_have_read_is_not_stored(client, monk
     monkeypatch.setattr(scram_users, "is_private", lambda _: False)
     assert await client.alter(password()) == [ErrorCode.POLICY_VIOLATION]
     assert await client.mechanisms() == {}
+
+
+async def test_passwords_wait_for_the_feature_level(cluster, client):
+    await cluster.store.txn([], [Put(KEYSPACE.level(), encode_counter(6))])
+    assert await client.alter(password()) == [ErrorCode.POLICY_VIOLATION]
+    assert await client.mechanisms() == {}
+
+
+async def test_the_audit_log_records_a_change_without_the_credentials(client, native):
+    await native.admin.access.mode("observe")
+    with capture_logs() as logged:
+        await client.alter(password())
+    changes = [entry["request"] for entry in logged if entry.get("decision") == "allowed"]
+    assert changes == [{"name": "ann", "mechanism": SHA_256, "deleted": False}]
 
 
 async def test_an_administrator_of_topics_cannot_take_over_another_principal(token, client):
