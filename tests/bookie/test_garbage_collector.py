@@ -278,6 +278,21 @@ async def collection(bookies: Any, metadata: MetadataStore, keyspace: Keyspace) 
     return Collection(await bookies.start(), metadata, keyspace)
 
 
+async def test_passes_over_many_ledgers_are_further_apart_unless_the_disk_is_filling_up(
+    collection: Collection, records: Records, writer: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(garbage_collector, "LEDGERS_PER_INTERVAL", 2)
+    collector, spacious, filling = collection.bookie.collector, DiskUsage(50, 100), DiskUsage(10, 100)
+    assert collector.intervals_apart(spacious) == 1
+    for ledger_id in range(1, 8):
+        await records.put(ledger_id, ME)
+        await collection.local.add(writer(ledger_id).add(0))
+    await collector.collect()
+    assert (collector.intervals_apart(spacious), collector.intervals_apart(filling)) == (3, 1)
+    monkeypatch.setattr(garbage_collector, "INTERVALS_MAX", 2)
+    assert collector.intervals_apart(spacious) == 2
+
+
 async def test_an_incomplete_listing_deletes_nothing(
     collection: Collection, records: Records, writer: Any, keyspace: Keyspace
 ) -> None:

@@ -427,7 +427,8 @@ class Bookie:
         collected_at = loop.time()
         while True:
             await asyncio.sleep(min(interval_s, FULL_GC_INTERVAL_S))
-            is_due = loop.time() - collected_at >= interval_s - FULL_GC_INTERVAL_S / 2
+            pause_s = interval_s * self.collector.intervals_apart(self._disk.usage)
+            is_due = loop.time() - collected_at >= pause_s - FULL_GC_INTERVAL_S / 2
             if is_due or self._disk.state is BookieState.READ_ONLY:
                 await self.collect()
                 collected_at = loop.time()

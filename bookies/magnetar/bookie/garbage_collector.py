@@ -79,6 +79,9 @@ from magnetar.runtime.shielding import shield
 
 TOMBSTONE_US = 7 * 24 * 3600 * 1_000_000
 DELETIONS_PER_PASS_MAX = 10_000
+LEDGERS_PER_INTERVAL = 20_000
+"""A pass lists all ledgers, so the time between passes grows by one `gc_interval_s` for this many local ledgers."""
+INTERVALS_MAX = 10
 GARBAGE_SHARE_MAX = 0.35
 GARBAGE_SHARE_MIN = 0.05
 """The garbage threshold while the disk is filling up. Below this fraction, rewriting costs more than it frees."""
@@ -128,6 +131,7 @@ class Collector:
         self.unknown = UnknownLedgers(entries)
         self.displaced: set[int] = set()
         self._found_elsewhere: set[int] = set()
+        self._local_count = 0
         self._decoded_revision = 0
         """The revision up to which earlier passes have decoded all ledger records.
 
@@ -147,6 +151,12 @@ class Collector:
         self._found_elsewhere.add(ledger_id)
         self.displaced.discard(ledger_id)
 
+    def intervals_apart(self, disk: DiskUsage) -> int:
+        """Returns after how many collection intervals the next pass is due. It is 1 while the disk is filling up."""
+        if disk.used_share >= DISK_PRESSURE_AT:
+            return 1
+        return max(1, min(self._local_count // LEDGERS_PER_INTERVAL, INTERVALS_MAX))
+
     async def collect(self) -> Pass:
         """Runs one pass. Nothing is deleted if a listing fails."""
         try:
@@ -154,6 +164,7 @@ class Collector:
             local = await self._entries.marks()
             forgotten = await self._forget(local)
             candidates = [i for i, mark in local if mark.stored or not mark.deleted_us]
+            self._local_count = len(candidates)
             keep_below = await self._restored_below()
             unnamed = await self._unnamed(candidates)
             await self.unknown.set({i for i, _ in unnamed if i < keep_below})
