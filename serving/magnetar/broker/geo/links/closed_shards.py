@@ -29,6 +29,9 @@ from magnetar.wire.names import LINK, SHADOW_PREFIX
 CHECKED_PER_PASS = 200
 """The maximum number of shards whose records one pass reads, and that it opens."""
 
+SORTED_PER_PASS = 5_000
+"""The maximum number of shards that one pass considers. Most of them belong to other brokers."""
+
 
 class IdleShard(NamedTuple):
     """A shard as it was when this broker closed it as idle."""
@@ -135,9 +138,15 @@ class ClosedShards:
                 await self._list(namespace)
         except MetadataError:
             return False
-        due = list(islice(self._to_check, CHECKED_PER_PASS))
-        for shard_id in due:
+        due: list[int] = []
+        for shard_id in list(islice(self._to_check, SORTED_PER_PASS)):
             del self._to_check[shard_id]
+            if self._broker.served.is_busy(shard_id) or self._is_examined_here(shard_id):
+                due.append(shard_id)
+                if len(due) == CHECKED_PER_PASS:
+                    break
+            else:
+                self._idle.pop(shard_id, None)
         for shard_id, is_done in zip(due, await bounded_map(self._examine, due), strict=True):
             if not is_done and shard_id in self._topic_of:
                 self._to_check[shard_id] = None
@@ -168,7 +177,6 @@ class ClosedShards:
         if served.is_busy(shard_id):
             return False
         if not self._is_examined_here(shard_id):
-            self._idle.pop(shard_id, None)
             return True
         try:
             idle = self._idle.get(shard_id)
