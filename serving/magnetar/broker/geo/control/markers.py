@@ -72,7 +72,7 @@ class MarkerExchange:
 
     async def renew(self, peer: GeoPeer) -> None:
         """Takes the steps in the module docstring until the peer has a marker that did not exist before the call."""
-        markers, revision = await self._read(peer)
+        markers, _ = await self._read(peer)
         newest = (markers.offered or markers.confirmed).number
         for _ in range(CAS_ATTEMPTS):
             if markers.confirmed.number > newest:
@@ -80,23 +80,31 @@ class MarkerExchange:
                 return
             if markers.offered is None:
                 offered = Marker(markers.confirmed.number + 1, secrets.token_bytes(MARKER_BYTES))
-                await self._write(peer, revision, replace(markers, offered=offered))
+                await self._replace_own(peer, markers, markers.confirmed, offered)
             elif await self._offer(peer, markers.confirmed, markers.offered):
-                await self._write(peer, revision, replace(markers, confirmed=markers.offered, offered=None))
-            elif await self._write(peer, revision, markers):
+                await self._replace_own(peer, markers, markers.offered, None)
+            elif await self._replace_own(peer, markers, markers.confirmed, markers.offered):
                 # The write proves that the offer was not merely outdated by another broker of this cluster.
                 await self._mark_restored(peer)
                 check_not_restored(replace(peer, is_restored=True))
-            markers, revision = await self._read(peer)
+            markers, _ = await self._read(peer)
         raise too_many_changes("peer", peer.name)
 
     async def supersede(self, peer: GeoPeer) -> None:
         """Makes the next marker replace whichever marker the peer has, so that this cluster replaces its original."""
+        markers, _ = await self._read(peer)
+        number = max(self._parts.now_us(), markers.confirmed.number + 2)
+        if not await self._replace_own(peer, markers, Marker(number), None):
+            raise too_many_changes("peer", peer.name)
+
+    async def _replace_own(self, peer: GeoPeer, seen: GeoMarkers, confirmed: Marker, offered: Marker | None) -> bool:
+        """Stores this cluster's markers, unless they differ from `seen`. The peer's marker may change meanwhile."""
         for _ in range(CAS_ATTEMPTS):
             markers, revision = await self._read(peer)
-            number = max(self._parts.now_us(), markers.confirmed.number + 2)
-            if await self._write(peer, revision, replace(markers, confirmed=Marker(number), offered=None)):
-                return
+            if (markers.confirmed, markers.offered) != (seen.confirmed, seen.offered):
+                return False
+            if await self._write(peer, revision, replace(markers, confirmed=confirmed, offered=offered)):
+                return True
         raise too_many_changes("peer", peer.name)
 
     async def _offer(self, peer: GeoPeer, confirmed: Marker, offered: Marker) -> bool:

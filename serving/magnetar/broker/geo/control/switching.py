@@ -48,6 +48,8 @@ from magnetar.v1 import geo_pb2
 TIMEOUT_MS = 60_000
 TIMEOUT_MS_MAX = 3_600_000
 RETRY_S_MAX = 0.5
+CHECKS_MAX = 4
+CHECK_PAUSE_S = 0.1
 
 log = structlog.get_logger("magnetar.geo")
 
@@ -135,10 +137,16 @@ class Switching:
         namespace = record.namespace
         if record.is_paused:
             raise operation_refused(f"sending is paused: run `magnetar geo resume {namespace}` first")
-        await self._definitions.try_sync(namespace, await self._definitions.topics.names(namespace))
-        problem = await self._why_not_ready(namespace, pb.DRAIN_STEP_CHECK_LAG)
-        standby = await self._ask_standby(record, needs_all_sent=False)
-        if problem := problem or (standby.problem and f"at {record.peer}, {standby.problem}"):
+        backoff = ExponentialBackoff(self._parts.rng.random, first_s=CHECK_PAUSE_S)
+        for attempt in range(CHECKS_MAX):
+            # A topic or subscription that was just created needs a moment to reach the standby.
+            await asyncio.sleep(backoff.next_s() if attempt else 0)
+            await self._definitions.try_sync(namespace, await self._definitions.topics.names(namespace))
+            problem = await self._why_not_ready(namespace, pb.DRAIN_STEP_CHECK_LAG)
+            standby = await self._ask_standby(record, needs_all_sent=False)
+            if not (problem := problem or (standby.problem and f"at {record.peer}, {standby.problem}")):
+                break
+        else:
             raise operation_refused(
                 f"the standby is not ready for a switch: see `magnetar geo status {namespace}` (cause=`{problem}`)"
             )
