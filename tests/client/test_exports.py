@@ -27,6 +27,7 @@ ADMIN = [
     "namespaces",
     "limits",
     "tier",
+    "geo",
     "subscriptions",
     "access",
     "ledgers",

@@ -38,6 +38,7 @@ _GROUPS = {
     "topics": "Manage topics and their shards.",
     "namespaces": "Manage namespaces, which are groups of topics that share policies.",
     "tier": "Move older messages to an object store, and manage that store.",
+    "geo": "Replicate namespaces to another cluster, and switch or fail over to it.",
     "limits": "Limit the rates, connections and topics of namespaces and principals.",
     "subscriptions": "Manage subscriptions, which store the progress of consumers.",
     "transactions": "List and abort the transactions that hold back messages.",

@@ -93,6 +93,16 @@ from magnetar.client._admin.limits import LimitsDescription
 from magnetar.client._admin.archives import ArchiveReport
 from magnetar.client._admin.compaction import CompactionProgress
 from magnetar.client.table import TableView
+from magnetar.client._admin.geo_results import (
+    GeoBacklog,
+    GeoChange,
+    GeoDirection,
+    GeoNamespace,
+    GeoPeer,
+    GeoReseed,
+    GeoStatus,
+    GeoTopic,
+)
 from magnetar.client._admin.tier import OffloadProgress, TierStatus
 from magnetar.client._admin.policies import PolicyDescription
 from magnetar.client._fetcher.nacks import Backoff
@@ -167,6 +177,14 @@ __all__ = [
     "Edge",
     "EndOfTopic",
     "FragmentDescription",
+    "GeoBacklog",
+    "GeoChange",
+    "GeoDirection",
+    "GeoNamespace",
+    "GeoPeer",
+    "GeoReseed",
+    "GeoStatus",
+    "GeoTopic",
     "HealthFinding",
     "InvalidArgument",
     "LedgerDescription",

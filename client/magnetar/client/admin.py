@@ -13,6 +13,7 @@ from typing import Unpack
 from magnetar.client._admin.access import AccessControl
 from magnetar.client._admin.causes import Cause, causes
 from magnetar.client._admin.compaction import CompactionCalls
+from magnetar.client._admin.geo import Geo
 from magnetar.client._admin.ledger_verification import LedgerVerification, LedgerVerifier
 from magnetar.client._admin.limits import Limits
 from magnetar.client._admin.locate import MessageLocation, message_location
@@ -943,6 +944,7 @@ class Admin:
         self.limits = Limits(brokers, lifetime)
         self.transactions = Transactions(brokers, lifetime)
         self.tier = Tier(brokers, lifetime)
+        self.geo = Geo(brokers, lifetime)
         self.subscriptions = Subscriptions(brokers, lifetime)
         self.access = AccessControl(brokers, lifetime)
         self.schemas = Schemas(brokers, lifetime)

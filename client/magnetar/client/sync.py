@@ -43,6 +43,7 @@ from magnetar.client import producer as aio_producer
 from magnetar.client import table as aio_table
 from magnetar.client import transaction as aio_transaction
 from magnetar.client._admin import access as aio_access
+from magnetar.client._admin import geo as aio_geo
 from magnetar.client._admin import limits as aio_limits
 from magnetar.client._admin import periodic as aio_periodic
 from magnetar.client._admin import rebalance
@@ -90,6 +91,7 @@ __all__ = [
     "Client",
     "Cluster",
     "DeadLetter",
+    "Geo",
     "Ledgers",
     "Limits",
     "Message",
@@ -188,6 +190,25 @@ class Tier(_Facade[aio_tier.Tier]):
     offload = _blocking(aio_tier.Tier.offload)
     verify = _blocking(aio_tier.Tier.verify)
     restore = _blocking(aio_tier.Tier.restore)
+
+
+class Geo(_Facade[aio_geo.Geo]):
+    __doc__ = aio_geo.Geo.__doc__
+
+    add_peer = _blocking(aio_geo.Geo.add_peer)
+    remove_peer = _blocking(aio_geo.Geo.remove_peer)
+    peers = _blocking(aio_geo.Geo.peers)
+    list = _blocking(aio_geo.Geo.list)
+    enable = _blocking(aio_geo.Geo.enable)
+    disable = _blocking(aio_geo.Geo.disable)
+    status = _blocking(aio_geo.Geo.status)
+    wait = _blocking(aio_geo.Geo.wait)
+    pause = _blocking(aio_geo.Geo.pause)
+    resume = _blocking(aio_geo.Geo.resume)
+    throttle = _blocking(aio_geo.Geo.throttle)
+    switch = _blocking(aio_geo.Geo.switch)
+    failover = _blocking(aio_geo.Geo.failover)
+    reseed = _blocking(aio_geo.Geo.reseed)
 
 
 class Limits(_Facade[aio_limits.Limits]):
@@ -321,6 +342,7 @@ class Admin:
         self.limits = Limits(portal, inner.limits)
         self.transactions = Transactions(portal, inner.transactions)
         self.tier = Tier(portal, inner.tier)
+        self.geo = Geo(portal, inner.geo)
         self.subscriptions = Subscriptions(portal, inner.subscriptions)
         self.access = AccessControl(portal, inner.access)
         self.schemas = Schemas(portal, inner.schemas)

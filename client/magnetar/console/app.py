@@ -22,6 +22,7 @@ from magnetar.console.http.permissions import Permissions
 from magnetar.console.http.site import Site
 from magnetar.console.rendering import rendered, static_files
 from magnetar.console.routes.actions import ChangePages, ChangesOf
+from magnetar.console.routes.geo import GeoPages
 from magnetar.console.routes.live import LivePages
 from magnetar.console.routes.messages import MessagePages
 from magnetar.console.routes.pipelines import PipelinePages
@@ -45,7 +46,7 @@ TOPIC_NAVIGATION = (
     ("Schemas", "/schemas"),
     ("Pipelines", "/pipelines"),
 )
-NAVIGATION = (("Cluster", "/"), *TOPIC_NAVIGATION, ("Storage", "/storage"), ("Brokers", "/brokers"))
+NAVIGATION = (("Cluster", "/"), *TOPIC_NAVIGATION, ("Storage", "/storage"), ("Brokers", "/brokers"), ("Geo", "/geo"))
 
 
 def create_app(
@@ -105,7 +106,8 @@ def pages_of(
     messages = MessagePages(own.client, shared.searches, shows_messages=permissions.messages)
     live = LivePages(own, shared if permissions.cluster else own, permissions, history)
     pipelines = PipelinePages(own, shared.searches, shows_messages=permissions.messages)
-    pages = {**messages.routes(), **live.routes(), **pipelines.routes()}
+    geo = GeoPages(shared if permissions.cluster else own)
+    pages = {**messages.routes(), **live.routes(), **pipelines.routes(), **geo.routes()}
     # A console without a login uses its own token for every local user. If it is read-only, it must not show them the
     # grants that this token may list.
     if user or permissions.changes:

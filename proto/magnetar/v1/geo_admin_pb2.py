@@ -23,61 +23,71 @@ _sym_db = _symbol_database.Default()
 
 
 from magnetar.v1 import geo_pb2 as magnetar_dot_v1_dot_geo__pb2
+from magnetar.v1 import geo_groups_pb2 as magnetar_dot_v1_dot_geo__groups__pb2
+from magnetar.v1 import geo_status_pb2 as magnetar_dot_v1_dot_geo__status__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x1bmagnetar/v1/geo_admin.proto\x12\x0bmagnetar.v1\x1a\x15magnetar/v1/geo.proto\"Y\n\x0e\x41\x64\x64PeerRequest\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x0f\n\x07\x63ontext\x18\x02 \x01(\t\x12\x17\n\x0fwithout_schemas\x18\x03 \x01(\x08\x12\x0f\n\x07\x64ry_run\x18\x04 \x01(\x08\";\n\x0f\x41\x64\x64PeerResponse\x12(\n\x04peer\x18\x01 \x01(\x0b\x32\x1a.magnetar.v1.GeoPeerRecord\"2\n\x11RemovePeerRequest\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x0f\n\x07\x64ry_run\x18\x02 \x01(\x08\"\x14\n\x12RemovePeerResponse\"\x12\n\x10ListPeersRequest\">\n\x11ListPeersResponse\x12)\n\x05peers\x18\x01 \x03(\x0b\x32\x1a.magnetar.v1.GeoPeerRecord\"w\n\x10\x45nableGeoRequest\x12\x11\n\tnamespace\x18\x01 \x01(\t\x12\x0c\n\x04peer\x18\x02 \x01(\t\x12\"\n\x04mode\x18\x03 \x01(\x0e\x32\x14.magnetar.v1.GeoMode\x12\r\n\x05merge\x18\x04 \x01(\x08\x12\x0f\n\x07\x64ry_run\x18\x05 \x01(\x08\"f\n\x11\x45nableGeoResponse\x12/\n\x06record\x18\x01 \x01(\x0b\x32\x1f.magnetar.v1.GeoNamespaceRecord\x12\x0e\n\x06topics\x18\x02 \x01(\r\x12\x10\n\x08warnings\x18\x03 \x03(\t\"7\n\x11\x44isableGeoRequest\x12\x11\n\tnamespace\x18\x01 \x01(\t\x12\x0f\n\x07\x64ry_run\x18\x02 \x01(\x08\"W\n\x12\x44isableGeoResponse\x12/\n\x06record\x18\x01 \x01(\x0b\x32\x1f.magnetar.v1.GeoNamespaceRecord\x12\x10\n\x08warnings\x18\x02 \x03(\t\"\x98\x01\n\x13\x43onfigureGeoRequest\x12\x11\n\tnamespace\x18\x01 \x01(\t\x12\x16\n\tis_paused\x18\x02 \x01(\x08H\x00\x88\x01\x01\x12\x18\n\x0b\x62ytes_per_s\x18\x03 \x01(\x04H\x01\x88\x01\x01\x12\r\n\x05merge\x18\x04 \x01(\x08\x12\x0f\n\x07\x64ry_run\x18\x05 \x01(\x08\x42\x0c\n\n_is_pausedB\x0e\n\x0c_bytes_per_s\"G\n\x14\x43onfigureGeoResponse\x12/\n\x06record\x18\x01 \x01(\x0b\x32\x1f.magnetar.v1.GeoNamespaceRecord\"Z\n\x14SwitchPrimaryRequest\x12\x11\n\tnamespace\x18\x01 \x01(\t\x12\n\n\x02to\x18\x02 \x01(\t\x12\x12\n\ntimeout_ms\x18\x03 \x01(\r\x12\x0f\n\x07\x64ry_run\x18\x04 \x01(\x08\"Z\n\x15SwitchPrimaryResponse\x12/\n\x06record\x18\x01 \x01(\x0b\x32\x1f.magnetar.v1.GeoNamespaceRecord\x12\x10\n\x08warnings\x18\x02 \x03(\t\"Z\n\x11\x44rainShardRequest\x12\r\n\x05topic\x18\x01 \x01(\t\x12\x10\n\x08shard_id\x18\x02 \x01(\x04\x12$\n\x04step\x18\x03 \x01(\x0e\x32\x16.magnetar.v1.DrainStep\"\'\n\x12\x44rainShardResponse\x12\x11\n\twaits_for\x18\x01 \x01(\t\"J\n\x0f\x46\x61ilOverRequest\x12\x11\n\tnamespace\x18\x01 \x01(\t\x12\x13\n\x0b\x61\x63\x63\x65pt_loss\x18\x02 \x01(\x08\x12\x0f\n\x07\x64ry_run\x18\x03 \x01(\x08\"X\n\x10\x46\x61ilOverResponse\x12/\n\x06record\x18\x01 \x01(\x0b\x32\x1f.magnetar.v1.GeoNamespaceRecord\x12\x13\n\x0bunprotected\x18\x02 \x03(\t\"I\n\x12ReseedTopicRequest\x12\r\n\x05topic\x18\x01 \x01(\t\x12\x13\n\x0b\x61\x63\x63\x65pt_loss\x18\x02 \x01(\x08\x12\x0f\n\x07\x64ry_run\x18\x03 \x01(\x08\"y\n\x13ReseedTopicResponse\x12\x1a\n\x12\x64iscarded_messages\x18\x01 \x01(\x04\x12\x17\n\x0f\x64iscarded_bytes\x18\x02 \x01(\x04\x12\x1b\n\x13local_subscriptions\x18\x03 \x03(\t\x12\x10\n\x08warnings\x18\x04 \x03(\t\"\xf3\x01\n\x11\x41\x63tOnShardRequest\x12\r\n\x05topic\x18\x01 \x01(\t\x12\x10\n\x08shard_id\x18\x02 \x01(\x04\x12\'\n\x05\x61pply\x18\x03 \x01(\x0b\x32\x16.magnetar.v1.AckReportH\x00\x12\'\n\x05\x66lush\x18\x04 \x01(\x0b\x32\x16.magnetar.v1.AckReportH\x00\x12\x14\n\nawait_link\x18\x05 \x01(\x08H\x00\x12\x11\n\x07\x65xamine\x18\x06 \x01(\x08H\x00\x12\x0f\n\x05\x61\x64opt\x18\x07 \x01(\x08H\x00\x12\'\n\x05\x63heck\x18\x08 \x01(\x0b\x32\x16.magnetar.v1.AckReportH\x00\x42\x08\n\x06\x61\x63tion\"|\n\x12\x41\x63tOnShardResponse\x12\x11\n\tis_sealed\x18\x01 \x01(\x08\x12\x14\n\x0cstart_offset\x18\x02 \x01(\x04\x12\x12\n\nend_offset\x18\x03 \x01(\x04\x12\x14\n\x0cis_confirmed\x18\x04 \x01(\x08\x12\x13\n\x0bis_finished\x18\x05 \x01(\x08*\x8a\x01\n\tDrainStep\x12\x1a\n\x16\x44RAIN_STEP_UNSPECIFIED\x10\x00\x12\x18\n\x14\x44RAIN_STEP_CHECK_LAG\x10\x01\x12\x19\n\x15\x44RAIN_STEP_CHECK_SENT\x10\x02\x12\x13\n\x0f\x44RAIN_STEP_STOP\x10\x03\x12\x17\n\x13\x44RAIN_STEP_CATCH_UP\x10\x04\x32\xf3\x06\n\x0fGeoAdminService\x12\x44\n\x07\x41\x64\x64Peer\x12\x1b.magnetar.v1.AddPeerRequest\x1a\x1c.magnetar.v1.AddPeerResponse\x12M\n\nRemovePeer\x12\x1e.magnetar.v1.RemovePeerRequest\x1a\x1f.magnetar.v1.RemovePeerResponse\x12J\n\tListPeers\x12\x1d.magnetar.v1.ListPeersRequest\x1a\x1e.magnetar.v1.ListPeersResponse\x12J\n\tEnableGeo\x12\x1d.magnetar.v1.EnableGeoRequest\x1a\x1e.magnetar.v1.EnableGeoResponse\x12M\n\nDisableGeo\x12\x1e.magnetar.v1.DisableGeoRequest\x1a\x1f.magnetar.v1.DisableGeoResponse\x12S\n\x0c\x43onfigureGeo\x12 .magnetar.v1.ConfigureGeoRequest\x1a!.magnetar.v1.ConfigureGeoResponse\x12V\n\rSwitchPrimary\x12!.magnetar.v1.SwitchPrimaryRequest\x1a\".magnetar.v1.SwitchPrimaryResponse\x12M\n\nDrainShard\x12\x1e.magnetar.v1.DrainShardRequest\x1a\x1f.magnetar.v1.DrainShardResponse\x12G\n\x08\x46\x61ilOver\x12\x1c.magnetar.v1.FailOverRequest\x1a\x1d.magnetar.v1.FailOverResponse\x12P\n\x0bReseedTopic\x12\x1f.magnetar.v1.ReseedTopicRequest\x1a .magnetar.v1.ReseedTopicResponse\x12M\n\nActOnShard\x12\x1e.magnetar.v1.ActOnShardRequest\x1a\x1f.magnetar.v1.ActOnShardResponseb\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x1bmagnetar/v1/geo_admin.proto\x12\x0bmagnetar.v1\x1a\x15magnetar/v1/geo.proto\x1a\x1cmagnetar/v1/geo_groups.proto\x1a\x1cmagnetar/v1/geo_status.proto\"Y\n\x0e\x41\x64\x64PeerRequest\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x0f\n\x07\x63ontext\x18\x02 \x01(\t\x12\x17\n\x0fwithout_schemas\x18\x03 \x01(\x08\x12\x0f\n\x07\x64ry_run\x18\x04 \x01(\x08\";\n\x0f\x41\x64\x64PeerResponse\x12(\n\x04peer\x18\x01 \x01(\x0b\x32\x1a.magnetar.v1.GeoPeerRecord\"2\n\x11RemovePeerRequest\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x0f\n\x07\x64ry_run\x18\x02 \x01(\x08\"\x14\n\x12RemovePeerResponse\"\x12\n\x10ListPeersRequest\">\n\x11ListPeersResponse\x12)\n\x05peers\x18\x01 \x03(\x0b\x32\x1a.magnetar.v1.GeoPeerRecord\"w\n\x10\x45nableGeoRequest\x12\x11\n\tnamespace\x18\x01 \x01(\t\x12\x0c\n\x04peer\x18\x02 \x01(\t\x12\"\n\x04mode\x18\x03 \x01(\x0e\x32\x14.magnetar.v1.GeoMode\x12\r\n\x05merge\x18\x04 \x01(\x08\x12\x0f\n\x07\x64ry_run\x18\x05 \x01(\x08\"f\n\x11\x45nableGeoResponse\x12/\n\x06record\x18\x01 \x01(\x0b\x32\x1f.magnetar.v1.GeoNamespaceRecord\x12\x0e\n\x06topics\x18\x02 \x01(\r\x12\x10\n\x08warnings\x18\x03 \x03(\t\"7\n\x11\x44isableGeoRequest\x12\x11\n\tnamespace\x18\x01 \x01(\t\x12\x0f\n\x07\x64ry_run\x18\x02 \x01(\x08\"W\n\x12\x44isableGeoResponse\x12/\n\x06record\x18\x01 \x01(\x0b\x32\x1f.magnetar.v1.GeoNamespaceRecord\x12\x10\n\x08warnings\x18\x02 \x03(\t\"\x98\x01\n\x13\x43onfigureGeoRequest\x12\x11\n\tnamespace\x18\x01 \x01(\t\x12\x16\n\tis_paused\x18\x02 \x01(\x08H\x00\x88\x01\x01\x12\x18\n\x0b\x62ytes_per_s\x18\x03 \x01(\x04H\x01\x88\x01\x01\x12\r\n\x05merge\x18\x04 \x01(\x08\x12\x0f\n\x07\x64ry_run\x18\x05 \x01(\x08\x42\x0c\n\n_is_pausedB\x0e\n\x0c_bytes_per_s\"G\n\x14\x43onfigureGeoResponse\x12/\n\x06record\x18\x01 \x01(\x0b\x32\x1f.magnetar.v1.GeoNamespaceRecord\"Z\n\x14SwitchPrimaryRequest\x12\x11\n\tnamespace\x18\x01 \x01(\t\x12\n\n\x02to\x18\x02 \x01(\t\x12\x12\n\ntimeout_ms\x18\x03 \x01(\r\x12\x0f\n\x07\x64ry_run\x18\x04 \x01(\x08\"Z\n\x15SwitchPrimaryResponse\x12/\n\x06record\x18\x01 \x01(\x0b\x32\x1f.magnetar.v1.GeoNamespaceRecord\x12\x10\n\x08warnings\x18\x02 \x03(\t\"Z\n\x11\x44rainShardRequest\x12\r\n\x05topic\x18\x01 \x01(\t\x12\x10\n\x08shard_id\x18\x02 \x01(\x04\x12$\n\x04step\x18\x03 \x01(\x0e\x32\x16.magnetar.v1.DrainStep\"\'\n\x12\x44rainShardResponse\x12\x11\n\twaits_for\x18\x01 \x01(\t\"J\n\x0f\x46\x61ilOverRequest\x12\x11\n\tnamespace\x18\x01 \x01(\t\x12\x13\n\x0b\x61\x63\x63\x65pt_loss\x18\x02 \x01(\x08\x12\x0f\n\x07\x64ry_run\x18\x03 \x01(\x08\"X\n\x10\x46\x61ilOverResponse\x12/\n\x06record\x18\x01 \x01(\x0b\x32\x1f.magnetar.v1.GeoNamespaceRecord\x12\x13\n\x0bunprotected\x18\x02 \x03(\t\"I\n\x12ReseedTopicRequest\x12\r\n\x05topic\x18\x01 \x01(\t\x12\x13\n\x0b\x61\x63\x63\x65pt_loss\x18\x02 \x01(\x08\x12\x0f\n\x07\x64ry_run\x18\x03 \x01(\x08\"y\n\x13ReseedTopicResponse\x12\x1a\n\x12\x64iscarded_messages\x18\x01 \x01(\x04\x12\x17\n\x0f\x64iscarded_bytes\x18\x02 \x01(\x04\x12\x1b\n\x13local_subscriptions\x18\x03 \x03(\t\x12\x10\n\x08warnings\x18\x04 \x03(\t\"\xf3\x01\n\x11\x41\x63tOnShardRequest\x12\r\n\x05topic\x18\x01 \x01(\t\x12\x10\n\x08shard_id\x18\x02 \x01(\x04\x12\'\n\x05\x61pply\x18\x03 \x01(\x0b\x32\x16.magnetar.v1.AckReportH\x00\x12\'\n\x05\x66lush\x18\x04 \x01(\x0b\x32\x16.magnetar.v1.AckReportH\x00\x12\x14\n\nawait_link\x18\x05 \x01(\x08H\x00\x12\x11\n\x07\x65xamine\x18\x06 \x01(\x08H\x00\x12\x0f\n\x05\x61\x64opt\x18\x07 \x01(\x08H\x00\x12\'\n\x05\x63heck\x18\x08 \x01(\x0b\x32\x16.magnetar.v1.AckReportH\x00\x42\x08\n\x06\x61\x63tion\"|\n\x12\x41\x63tOnShardResponse\x12\x11\n\tis_sealed\x18\x01 \x01(\x08\x12\x14\n\x0cstart_offset\x18\x02 \x01(\x04\x12\x12\n\nend_offset\x18\x03 \x01(\x04\x12\x14\n\x0cis_confirmed\x18\x04 \x01(\x08\x12\x13\n\x0bis_finished\x18\x05 \x01(\x08\"\x10\n\x0eListGeoRequest\"C\n\x0fListGeoResponse\x12\x30\n\x07records\x18\x01 \x03(\x0b\x32\x1f.magnetar.v1.GeoNamespaceRecord\"6\n\x12\x44\x65scribeGeoRequest\x12\x11\n\tnamespace\x18\x01 \x01(\t\x12\r\n\x05\x63ount\x18\x02 \x01(\r\"\xb6\x01\n\x13\x44\x65scribeGeoResponse\x12/\n\x06record\x18\x01 \x01(\x0b\x32\x1f.magnetar.v1.GeoNamespaceRecord\x12+\n\x08outgoing\x18\x02 \x01(\x0b\x32\x19.magnetar.v1.GeoDirection\x12+\n\x08incoming\x18\x03 \x01(\x0b\x32\x19.magnetar.v1.GeoDirection\x12\x14\n\x0cpeer_problem\x18\x04 \x01(\t*\x8a\x01\n\tDrainStep\x12\x1a\n\x16\x44RAIN_STEP_UNSPECIFIED\x10\x00\x12\x18\n\x14\x44RAIN_STEP_CHECK_LAG\x10\x01\x12\x19\n\x15\x44RAIN_STEP_CHECK_SENT\x10\x02\x12\x13\n\x0f\x44RAIN_STEP_STOP\x10\x03\x12\x17\n\x13\x44RAIN_STEP_CATCH_UP\x10\x04\x32\x87\n\n\x0fGeoAdminService\x12\x44\n\x07\x41\x64\x64Peer\x12\x1b.magnetar.v1.AddPeerRequest\x1a\x1c.magnetar.v1.AddPeerResponse\x12M\n\nRemovePeer\x12\x1e.magnetar.v1.RemovePeerRequest\x1a\x1f.magnetar.v1.RemovePeerResponse\x12J\n\tListPeers\x12\x1d.magnetar.v1.ListPeersRequest\x1a\x1e.magnetar.v1.ListPeersResponse\x12J\n\tEnableGeo\x12\x1d.magnetar.v1.EnableGeoRequest\x1a\x1e.magnetar.v1.EnableGeoResponse\x12M\n\nDisableGeo\x12\x1e.magnetar.v1.DisableGeoRequest\x1a\x1f.magnetar.v1.DisableGeoResponse\x12S\n\x0c\x43onfigureGeo\x12 .magnetar.v1.ConfigureGeoRequest\x1a!.magnetar.v1.ConfigureGeoResponse\x12V\n\rSwitchPrimary\x12!.magnetar.v1.SwitchPrimaryRequest\x1a\".magnetar.v1.SwitchPrimaryResponse\x12M\n\nDrainShard\x12\x1e.magnetar.v1.DrainShardRequest\x1a\x1f.magnetar.v1.DrainShardResponse\x12G\n\x08\x46\x61ilOver\x12\x1c.magnetar.v1.FailOverRequest\x1a\x1d.magnetar.v1.FailOverResponse\x12P\n\x0bReseedTopic\x12\x1f.magnetar.v1.ReseedTopicRequest\x1a .magnetar.v1.ReseedTopicResponse\x12M\n\nActOnShard\x12\x1e.magnetar.v1.ActOnShardRequest\x1a\x1f.magnetar.v1.ActOnShardResponse\x12\x44\n\x07ListGeo\x12\x1b.magnetar.v1.ListGeoRequest\x1a\x1c.magnetar.v1.ListGeoResponse\x12P\n\x0b\x44\x65scribeGeo\x12\x1f.magnetar.v1.DescribeGeoRequest\x1a .magnetar.v1.DescribeGeoResponse\x12J\n\tReportGeo\x12\x1d.magnetar.v1.ReportGeoRequest\x1a\x1e.magnetar.v1.ReportGeoResponse\x12\\\n\x0fMoveGroupCursor\x12#.magnetar.v1.MoveGroupCursorRequest\x1a$.magnetar.v1.MoveGroupCursorResponse\x12P\n\x0b\x44rainGroups\x12\x1f.magnetar.v1.DrainGroupsRequest\x1a .magnetar.v1.DrainGroupsResponseb\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
 _builder.BuildTopDescriptorsAndMessages(DESCRIPTOR, 'magnetar.v1.geo_admin_pb2', _globals)
 if not _descriptor._USE_C_DESCRIPTORS:
   DESCRIPTOR._loaded_options = None
-  _globals['_DRAINSTEP']._serialized_start=2030
-  _globals['_DRAINSTEP']._serialized_end=2168
-  _globals['_ADDPEERREQUEST']._serialized_start=67
-  _globals['_ADDPEERREQUEST']._serialized_end=156
-  _globals['_ADDPEERRESPONSE']._serialized_start=158
-  _globals['_ADDPEERRESPONSE']._serialized_end=217
-  _globals['_REMOVEPEERREQUEST']._serialized_start=219
-  _globals['_REMOVEPEERREQUEST']._serialized_end=269
-  _globals['_REMOVEPEERRESPONSE']._serialized_start=271
-  _globals['_REMOVEPEERRESPONSE']._serialized_end=291
-  _globals['_LISTPEERSREQUEST']._serialized_start=293
-  _globals['_LISTPEERSREQUEST']._serialized_end=311
-  _globals['_LISTPEERSRESPONSE']._serialized_start=313
-  _globals['_LISTPEERSRESPONSE']._serialized_end=375
-  _globals['_ENABLEGEOREQUEST']._serialized_start=377
-  _globals['_ENABLEGEOREQUEST']._serialized_end=496
-  _globals['_ENABLEGEORESPONSE']._serialized_start=498
-  _globals['_ENABLEGEORESPONSE']._serialized_end=600
-  _globals['_DISABLEGEOREQUEST']._serialized_start=602
-  _globals['_DISABLEGEOREQUEST']._serialized_end=657
-  _globals['_DISABLEGEORESPONSE']._serialized_start=659
-  _globals['_DISABLEGEORESPONSE']._serialized_end=746
-  _globals['_CONFIGUREGEOREQUEST']._serialized_start=749
-  _globals['_CONFIGUREGEOREQUEST']._serialized_end=901
-  _globals['_CONFIGUREGEORESPONSE']._serialized_start=903
-  _globals['_CONFIGUREGEORESPONSE']._serialized_end=974
-  _globals['_SWITCHPRIMARYREQUEST']._serialized_start=976
-  _globals['_SWITCHPRIMARYREQUEST']._serialized_end=1066
-  _globals['_SWITCHPRIMARYRESPONSE']._serialized_start=1068
-  _globals['_SWITCHPRIMARYRESPONSE']._serialized_end=1158
-  _globals['_DRAINSHARDREQUEST']._serialized_start=1160
-  _globals['_DRAINSHARDREQUEST']._serialized_end=1250
-  _globals['_DRAINSHARDRESPONSE']._serialized_start=1252
-  _globals['_DRAINSHARDRESPONSE']._serialized_end=1291
-  _globals['_FAILOVERREQUEST']._serialized_start=1293
-  _globals['_FAILOVERREQUEST']._serialized_end=1367
-  _globals['_FAILOVERRESPONSE']._serialized_start=1369
-  _globals['_FAILOVERRESPONSE']._serialized_end=1457
-  _globals['_RESEEDTOPICREQUEST']._serialized_start=1459
-  _globals['_RESEEDTOPICREQUEST']._serialized_end=1532
-  _globals['_RESEEDTOPICRESPONSE']._serialized_start=1534
-  _globals['_RESEEDTOPICRESPONSE']._serialized_end=1655
-  _globals['_ACTONSHARDREQUEST']._serialized_start=1658
-  _globals['_ACTONSHARDREQUEST']._serialized_end=1901
-  _globals['_ACTONSHARDRESPONSE']._serialized_start=1903
-  _globals['_ACTONSHARDRESPONSE']._serialized_end=2027
-  _globals['_GEOADMINSERVICE']._serialized_start=2171
-  _globals['_GEOADMINSERVICE']._serialized_end=3054
+  _globals['_DRAINSTEP']._serialized_start=2418
+  _globals['_DRAINSTEP']._serialized_end=2556
+  _globals['_ADDPEERREQUEST']._serialized_start=127
+  _globals['_ADDPEERREQUEST']._serialized_end=216
+  _globals['_ADDPEERRESPONSE']._serialized_start=218
+  _globals['_ADDPEERRESPONSE']._serialized_end=277
+  _globals['_REMOVEPEERREQUEST']._serialized_start=279
+  _globals['_REMOVEPEERREQUEST']._serialized_end=329
+  _globals['_REMOVEPEERRESPONSE']._serialized_start=331
+  _globals['_REMOVEPEERRESPONSE']._serialized_end=351
+  _globals['_LISTPEERSREQUEST']._serialized_start=353
+  _globals['_LISTPEERSREQUEST']._serialized_end=371
+  _globals['_LISTPEERSRESPONSE']._serialized_start=373
+  _globals['_LISTPEERSRESPONSE']._serialized_end=435
+  _globals['_ENABLEGEOREQUEST']._serialized_start=437
+  _globals['_ENABLEGEOREQUEST']._serialized_end=556
+  _globals['_ENABLEGEORESPONSE']._serialized_start=558
+  _globals['_ENABLEGEORESPONSE']._serialized_end=660
+  _globals['_DISABLEGEOREQUEST']._serialized_start=662
+  _globals['_DISABLEGEOREQUEST']._serialized_end=717
+  _globals['_DISABLEGEORESPONSE']._serialized_start=719
+  _globals['_DISABLEGEORESPONSE']._serialized_end=806
+  _globals['_CONFIGUREGEOREQUEST']._serialized_start=809
+  _globals['_CONFIGUREGEOREQUEST']._serialized_end=961
+  _globals['_CONFIGUREGEORESPONSE']._serialized_start=963
+  _globals['_CONFIGUREGEORESPONSE']._serialized_end=1034
+  _globals['_SWITCHPRIMARYREQUEST']._serialized_start=1036
+  _globals['_SWITCHPRIMARYREQUEST']._serialized_end=1126
+  _globals['_SWITCHPRIMARYRESPONSE']._serialized_start=1128
+  _globals['_SWITCHPRIMARYRESPONSE']._serialized_end=1218
+  _globals['_DRAINSHARDREQUEST']._serialized_start=1220
+  _globals['_DRAINSHARDREQUEST']._serialized_end=1310
+  _globals['_DRAINSHARDRESPONSE']._serialized_start=1312
+  _globals['_DRAINSHARDRESPONSE']._serialized_end=1351
+  _globals['_FAILOVERREQUEST']._serialized_start=1353
+  _globals['_FAILOVERREQUEST']._serialized_end=1427
+  _globals['_FAILOVERRESPONSE']._serialized_start=1429
+  _globals['_FAILOVERRESPONSE']._serialized_end=1517
+  _globals['_RESEEDTOPICREQUEST']._serialized_start=1519
+  _globals['_RESEEDTOPICREQUEST']._serialized_end=1592
+  _globals['_RESEEDTOPICRESPONSE']._serialized_start=1594
+  _globals['_RESEEDTOPICRESPONSE']._serialized_end=1715
+  _globals['_ACTONSHARDREQUEST']._serialized_start=1718
+  _globals['_ACTONSHARDREQUEST']._serialized_end=1961
+  _globals['_ACTONSHARDRESPONSE']._serialized_start=1963
+  _globals['_ACTONSHARDRESPONSE']._serialized_end=2087
+  _globals['_LISTGEOREQUEST']._serialized_start=2089
+  _globals['_LISTGEOREQUEST']._serialized_end=2105
+  _globals['_LISTGEORESPONSE']._serialized_start=2107
+  _globals['_LISTGEORESPONSE']._serialized_end=2174
+  _globals['_DESCRIBEGEOREQUEST']._serialized_start=2176
+  _globals['_DESCRIBEGEOREQUEST']._serialized_end=2230
+  _globals['_DESCRIBEGEORESPONSE']._serialized_start=2233
+  _globals['_DESCRIBEGEORESPONSE']._serialized_end=2415
+  _globals['_GEOADMINSERVICE']._serialized_start=2559
+  _globals['_GEOADMINSERVICE']._serialized_end=3846
 # @@protoc_insertion_point(module_scope)

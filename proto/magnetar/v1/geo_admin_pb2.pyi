@@ -1,4 +1,6 @@
 from magnetar.v1 import geo_pb2 as _geo_pb2
+from magnetar.v1 import geo_groups_pb2 as _geo_groups_pb2
+from magnetar.v1 import geo_status_pb2 as _geo_status_pb2
 from google.protobuf.internal import containers as _containers
 from google.protobuf.internal import enum_type_wrapper as _enum_type_wrapper
 from google.protobuf import descriptor as _descriptor
@@ -230,3 +232,33 @@ class ActOnShardResponse(_message.Message):
     is_confirmed: bool
     is_finished: bool
     def __init__(self, is_sealed: bool = ..., start_offset: _Optional[int] = ..., end_offset: _Optional[int] = ..., is_confirmed: bool = ..., is_finished: bool = ...) -> None: ...
+
+class ListGeoRequest(_message.Message):
+    __slots__ = ()
+    def __init__(self) -> None: ...
+
+class ListGeoResponse(_message.Message):
+    __slots__ = ("records",)
+    RECORDS_FIELD_NUMBER: _ClassVar[int]
+    records: _containers.RepeatedCompositeFieldContainer[_geo_pb2.GeoNamespaceRecord]
+    def __init__(self, records: _Optional[_Iterable[_Union[_geo_pb2.GeoNamespaceRecord, _Mapping]]] = ...) -> None: ...
+
+class DescribeGeoRequest(_message.Message):
+    __slots__ = ("namespace", "count")
+    NAMESPACE_FIELD_NUMBER: _ClassVar[int]
+    COUNT_FIELD_NUMBER: _ClassVar[int]
+    namespace: str
+    count: int
+    def __init__(self, namespace: _Optional[str] = ..., count: _Optional[int] = ...) -> None: ...
+
+class DescribeGeoResponse(_message.Message):
+    __slots__ = ("record", "outgoing", "incoming", "peer_problem")
+    RECORD_FIELD_NUMBER: _ClassVar[int]
+    OUTGOING_FIELD_NUMBER: _ClassVar[int]
+    INCOMING_FIELD_NUMBER: _ClassVar[int]
+    PEER_PROBLEM_FIELD_NUMBER: _ClassVar[int]
+    record: _geo_pb2.GeoNamespaceRecord
+    outgoing: _geo_status_pb2.GeoDirection
+    incoming: _geo_status_pb2.GeoDirection
+    peer_problem: str
+    def __init__(self, record: _Optional[_Union[_geo_pb2.GeoNamespaceRecord, _Mapping]] = ..., outgoing: _Optional[_Union[_geo_status_pb2.GeoDirection, _Mapping]] = ..., incoming: _Optional[_Union[_geo_status_pb2.GeoDirection, _Mapping]] = ..., peer_problem: _Optional[str] = ...) -> None: ...

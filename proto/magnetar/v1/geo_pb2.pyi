@@ -1,6 +1,7 @@
-from magnetar.v1 import schemas_pb2 as _schemas_pb2
 from magnetar.v1 import cursor_pb2 as _cursor_pb2
+from magnetar.v1 import geo_status_pb2 as _geo_status_pb2
 from magnetar.v1 import metadata_pb2 as _metadata_pb2
+from magnetar.v1 import schemas_pb2 as _schemas_pb2
 from google.protobuf.internal import containers as _containers
 from google.protobuf.internal import enum_type_wrapper as _enum_type_wrapper
 from google.protobuf import descriptor as _descriptor
@@ -483,3 +484,19 @@ class ReportAcksResponse(_message.Message):
     IS_CONFIRMED_FIELD_NUMBER: _ClassVar[int]
     is_confirmed: bool
     def __init__(self, is_confirmed: bool = ...) -> None: ...
+
+class DescribeLinkRequest(_message.Message):
+    __slots__ = ("namespace", "sender", "count")
+    NAMESPACE_FIELD_NUMBER: _ClassVar[int]
+    SENDER_FIELD_NUMBER: _ClassVar[int]
+    COUNT_FIELD_NUMBER: _ClassVar[int]
+    namespace: str
+    sender: GeoSender
+    count: int
+    def __init__(self, namespace: _Optional[str] = ..., sender: _Optional[_Union[GeoSender, _Mapping]] = ..., count: _Optional[int] = ...) -> None: ...
+
+class DescribeLinkResponse(_message.Message):
+    __slots__ = ("outgoing",)
+    OUTGOING_FIELD_NUMBER: _ClassVar[int]
+    outgoing: _geo_status_pb2.GeoDirection
+    def __init__(self, outgoing: _Optional[_Union[_geo_status_pb2.GeoDirection, _Mapping]] = ...) -> None: ...

@@ -47,20 +47,22 @@ class StoredGroupMember(_message.Message):
     def __init__(self, member_id: _Optional[str] = ..., instance_id: _Optional[str] = ..., client_id: _Optional[str] = ..., client_host: _Optional[str] = ..., session_ms: _Optional[int] = ..., rebalance_ms: _Optional[int] = ..., metadata: _Optional[bytes] = ..., assignment: _Optional[bytes] = ...) -> None: ...
 
 class StoredGroupOffset(_message.Message):
-    __slots__ = ("topic", "partition", "offset", "metadata", "time_us", "leader_epoch")
+    __slots__ = ("topic", "partition", "offset", "metadata", "time_us", "leader_epoch", "term")
     TOPIC_FIELD_NUMBER: _ClassVar[int]
     PARTITION_FIELD_NUMBER: _ClassVar[int]
     OFFSET_FIELD_NUMBER: _ClassVar[int]
     METADATA_FIELD_NUMBER: _ClassVar[int]
     TIME_US_FIELD_NUMBER: _ClassVar[int]
     LEADER_EPOCH_FIELD_NUMBER: _ClassVar[int]
+    TERM_FIELD_NUMBER: _ClassVar[int]
     topic: str
     partition: int
     offset: int
     metadata: str
     time_us: int
     leader_epoch: int
-    def __init__(self, topic: _Optional[str] = ..., partition: _Optional[int] = ..., offset: _Optional[int] = ..., metadata: _Optional[str] = ..., time_us: _Optional[int] = ..., leader_epoch: _Optional[int] = ...) -> None: ...
+    term: int
+    def __init__(self, topic: _Optional[str] = ..., partition: _Optional[int] = ..., offset: _Optional[int] = ..., metadata: _Optional[str] = ..., time_us: _Optional[int] = ..., leader_epoch: _Optional[int] = ..., term: _Optional[int] = ...) -> None: ...
 
 class StoredGroupTopic(_message.Message):
     __slots__ = ("topic_id", "name", "partitions")

@@ -18,6 +18,7 @@ from prometheus_client import CollectorRegistry
 from magnetar.broker.admin.limits import LimitAdmin
 from magnetar.catalog.internal_topics import KAFKA_GROUPS
 from magnetar.kafka.groups.coordinator import Coordinator
+from magnetar.kafka.groups.failover import GroupFailover
 from magnetar.kafka.groups.incremental.topic_index import TopicIndex
 from magnetar.kafka.groups.lag import GroupLag
 from magnetar.kafka.handlers.acls import AclRequests
@@ -81,6 +82,7 @@ class KafkaServer:
         self._handlers: Handlers = {}
         self._coordinator: Coordinator | None = None
         self._group_lag: GroupLag | None = None
+        self._failover: GroupFailover | None = None
         self._topic_index: TopicIndex | None = None
         self._port: KafkaPort | None = None
         self.address = ""
@@ -127,6 +129,7 @@ class KafkaServer:
         produce = ProduceRequests(broker)
         readable = ReadablePartitions(broker)
         coordinator = self._coordinator = Coordinator(broker)
+        failover = self._failover = GroupFailover(broker, coordinator)
         self._topic_index = TopicIndex(broker.topics, topic_ids, broker.settings.kafka_namespace)
         transactions = TransactionCoordinator(broker.transactions, partial(broker.ids.next_id, COUNTER_KAFKA_PRODUCER))
         broker.transactions.join_named = join
@@ -137,10 +140,10 @@ class KafkaServer:
             produce.handlers(),
             FetchRequests(broker, readable, topic_ids, ConvertedBatches(), self._memory.unread_responses).handlers(),
             OffsetRequests(readable).handlers(),
-            GroupHandler(coordinator, broker.transactions.coordinator, cluster).handlers(),
-            IncrementalGroupHandler(broker, coordinator, self._topic_index).handlers(),
-            OffsetHandler(broker, coordinator).handlers(),
-            GroupList(coordinator).handlers(),
+            GroupHandler(coordinator, failover, broker.transactions.coordinator, cluster).handlers(),
+            IncrementalGroupHandler(broker, coordinator, failover, self._topic_index).handlers(),
+            OffsetHandler(broker, coordinator, failover).handlers(),
+            GroupList(coordinator, failover).handlers(),
             TransactionHandler(broker, transactions, coordinator).handlers(),
             TransactionList(broker, transactions, readable).handlers(),
             TopicRequests(broker, cluster, node).handlers(),
@@ -161,12 +164,16 @@ class KafkaServer:
             self._port.serve()
             if self._group_lag is not None:
                 self._group_lag.start()
+            if self._failover is not None:
+                self._failover.start()
             log.info("serving Kafka clients", port=self.port)
 
     async def stop(self) -> None:
         if self._port is not None:
             await self._port.stop()
         await asyncio.gather(*(connection.stop() for connection in list(self._connections)))
+        if self._failover is not None:
+            self._failover.stop()
         if self._coordinator is not None:
             self._coordinator.stop()
         if self._group_lag is not None:

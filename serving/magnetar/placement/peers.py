@@ -15,9 +15,10 @@ from magnetar.catalog.errors import RETRY_AFTER_MS
 from magnetar.node.rpc import RpcError, as_registered, unavailable
 from magnetar.rpc.channel import Channel, error_of, open_channel
 from magnetar.runtime.tasks import is_cancelled
-from magnetar.v1 import admin_pb2, common_pb2
+from magnetar.v1 import admin_pb2, common_pb2, geo_admin_pb2
 
 ADMIN_SERVICE = f"/{admin_pb2.DESCRIPTOR.services_by_name['AdminService'].full_name}/"
+GEO_ADMIN_SERVICE = f"/{geo_admin_pb2.DESCRIPTOR.services_by_name['GeoAdminService'].full_name}/"
 
 CALL_S = 5.0
 """Timeout for a call to another broker, which may have to open a shard first."""

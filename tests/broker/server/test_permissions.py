@@ -36,7 +36,7 @@ WHO_MAY: dict[frozenset[str], str] = {
         """,
     frozenset({PRODUCE, CONSUME, ADMIN, VIEW, OPERATE, OPERATOR}): """
         DescribeTopic ListTopics ListSubscriptions SearchSubscriptions ClusterLevel
-        ReadSchemas ListSubjects DescribeSubject ConfigureSubject
+        ReadSchemas ListSubjects DescribeSubject ConfigureSubject DescribeGeo
         """,
     frozenset({PRODUCE, ADMIN, OPERATOR, BROKER}): "RegisterProducer ClaimTopic Produce RegisterSchema CheckSchema",
     frozenset({CONSUME, ADMIN, OPERATOR}): """
@@ -51,7 +51,7 @@ WHO_MAY: dict[frozenset[str], str] = {
     frozenset({REPLICATE, OPERATOR}): """
         ExchangeMarker ExchangeState CompareSchemas CopySchemas ListSubjectCopies ListDefinitions
         RefreshDefinitions DescribeStandby
-        GreetPeer
+        GreetPeer DescribeLink
         ResolveCopy Replicate
         SyncSubscriptions ReportAcks
         """,
@@ -59,7 +59,7 @@ WHO_MAY: dict[frozenset[str], str] = {
     frozenset({VIEW, OPERATE, OPERATOR}): """
         ClusterHealth DescribeTraffic DescribeUsage DescribeBroker ListBrokers ListBookies ConfigureRepair
         ListRebalances DescribeRebalance ListRebalanceMoves ConfigureLimits ListLimits ConfigureTier ListTransactions
-        ListPeers
+        ListPeers ListGeo
         """,
     frozenset({*CLIENTS, *CERTIFICATES}): "WhoAmI",
     frozenset({OPERATE, OPERATOR}): """
@@ -71,6 +71,7 @@ WHO_MAY: dict[frozenset[str], str] = {
     frozenset({OPERATE, OPERATOR, BROKER}): "MoveShard",
     frozenset({BROKER}): """
         DescribeShard SettleSubscription ReceiveShard TakeShard AskHandOff ReportLoads ReportUnattended
+        ReportGeo MoveGroupCursor DrainGroups
         ReportOpenLedgers ReportStorage ReportGroups ReportSettings ReportDemand AddEntries ReadLac
         OffloadShard ReportTier CompactShard DropKeys JoinTransaction SettleTransaction ReportAborted ActOnShard
         DrainShard

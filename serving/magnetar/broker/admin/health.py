@@ -37,6 +37,7 @@ class HealthAdmin:
         replicas: The quorums that apply if no policy sets any.
         unattended: Returns this broker's own report of subscriptions without a consumer.
         is_enforced: Returns whether access control is enforced.
+        add_geo: Adds the findings about geo-replication.
     """
 
     def __init__(
@@ -52,9 +53,11 @@ class HealthAdmin:
         held_shards: HeldShards,
         is_enforced: Callable[[], bool],
         tier: TierAdmin,
+        add_geo: Callable[[Findings], Awaitable[None]],
     ) -> None:
         self._store = store
         self._tier = tier
+        self._add_geo = add_geo
         self._keyspace = keyspace
         self._records = records
         self._bookies = bookies
@@ -75,7 +78,10 @@ class HealthAdmin:
             if findings.lost_bookies.keys().isdisjoint(bookie.bookie_id for bookie in self._bookies.registered()):
                 break  # Repeat only if a bookie that was counted as lost has started meanwhile.
         await asyncio.gather(
-            self._add_unattended(findings), self._storage.add_to(findings), self._tier.add_to(findings)
+            self._add_unattended(findings),
+            self._storage.add_to(findings),
+            self._tier.add_to(findings),
+            self._add_geo(findings),
         )
         ensemble_size = findings.replications.of_cluster.replicas.ensemble_size
         problems, notices = findings.problems(ensemble_size), findings.notices()

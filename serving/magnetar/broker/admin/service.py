@@ -31,6 +31,7 @@ from magnetar.broker.admin.tier import TierAdmin
 from magnetar.broker.admin.topics import TopicAdmin
 from magnetar.broker.admin.traffic import TrafficAdmin
 from magnetar.broker.admin.unused_topics import UnusedTopics
+from magnetar.broker.geo.service import GeoReplication
 from magnetar.broker.health.clock_task import ClockTask
 from magnetar.broker.health.held_shards import HeldShards
 from magnetar.broker.health.policy_notices import PolicyNotices
@@ -79,6 +80,7 @@ class AdministeredBroker(OwningBroker, Protocol):
     idle_shards: IdleShards
     features: EnabledFeatures
     group_reports: GroupReports
+    geo: GeoReplication
 
     async def delete_topic(self, topic: str) -> None: ...
 
@@ -145,5 +147,6 @@ def admin_parts(
             HeldShards(topics, store, keyspace, now_us),
             lambda: broker.access.mode is AccessMode.ENFORCE,
             tier,
+            lambda findings: broker.geo.status.add_to(findings),
         ),
     )

@@ -13,10 +13,13 @@ from magnetar.auth.authorizer import AccessView
 from magnetar.broker.geo.callers import PeerCallers
 from magnetar.broker.geo.control.parts import ControlParts
 from magnetar.broker.geo.control.service import GeoControl
+from magnetar.broker.geo.groups import GroupCursors
 from magnetar.broker.geo.links.receiver import Receiver
 from magnetar.broker.geo.links.senders import Senders
+from magnetar.broker.geo.status import GeoStatus, StatusParts
 from magnetar.broker.geo.subscriptions import ReplicatedSubscriptions
 from magnetar.broker.server.background import BackgroundTasks
+from magnetar.broker.stats.reports import BrokerReports
 from magnetar.broker.stats.shard_owners import OwningBroker, ShardOwners
 from magnetar.broker.topics.deletion import TopicDeletions
 from magnetar.catalog.geo_records import namespace_of
@@ -62,6 +65,8 @@ class GeoReplication:
         connections: Makes calls to the peers.
         callers: Checks the calls from the peers.
         control: Handles the admin calls, and copies terms, topics and schemas.
+        groups: Reaches the hidden subscriptions and the coordinators of Kafka groups.
+        status: Describes the namespaces for operators.
         senders: Runs the links that send the messages of this broker's shards.
         subscriptions: Replicates subscriptions and their acknowledgements.
     """
@@ -84,7 +89,24 @@ class GeoReplication:
         )
         self.senders.ack_lags = self.subscriptions.lags
         self.control = GeoControl(self._control_parts())
+        self.groups = GroupCursors(parts.topics, parts.owners, parts.settings.kafka_namespace)
+        self.control.switching.stop_first.append(self.groups.drain)
+        self.status = GeoStatus(self._status_parts())
         parts.topics.geo.on_namespace.append(self._stop_excluded_producers)
+
+    def _status_parts(self) -> StatusParts:
+        parts, broker = self._parts, self._parts.broker
+        return StatusParts(
+            topics=parts.topics,
+            served=broker.served,
+            records=ClusterRecords(parts.store, parts.keyspace),
+            reports=BrokerReports(parts.settings.id, broker.view, broker.peers),
+            connections=self.connections,
+            callers=self.callers,
+            senders=self.senders,
+            subscriptions=self.subscriptions,
+            now_us=parts.now_us,
+        )
 
     def _control_parts(self) -> ControlParts:
         parts = self._parts
@@ -114,6 +136,7 @@ class GeoReplication:
         return {
             **self.control.peer_methods(),
             **self._receiver.methods(),
+            **self.status.peer_methods(),
             "SyncSubscriptions": self.subscriptions.sync_subscriptions,
             "ReportAcks": self.subscriptions.report_acks,
         }
@@ -121,6 +144,8 @@ class GeoReplication:
     def admin_methods(self) -> Mapping[str, UnaryHandler]:
         return {
             **self.control.admin_methods(),
+            **self.groups.methods(),
+            **self.status.admin_methods(),
             "ActOnShard": self.subscriptions.act_on_shard,
         }
 

@@ -12,13 +12,13 @@ from magnetar.catalog.errors import RETRY_AFTER_MS, rpc_error_of
 from magnetar.catalog.topics import TopicCatalog
 from magnetar.metadata.model.records import LayoutShard, ShardState, TopicRecord
 from magnetar.node.rpc import unavailable
-from magnetar.placement.peers import Peers
+from magnetar.placement.peers import GEO_ADMIN_SERVICE, Peers
 from magnetar.runtime.bounded import bounded_map
 from magnetar.shard.shard import ServedShard
-from magnetar.v1 import common_pb2, geo_admin_pb2
+from magnetar.v1 import common_pb2
 from magnetar.v1.geo_admin_pb2 import ActOnShardRequest, ActOnShardResponse
 
-METHOD = f"/{geo_admin_pb2.DESCRIPTOR.services_by_name['GeoAdminService'].full_name}/ActOnShard"
+METHOD = GEO_ADMIN_SERVICE + "ActOnShard"
 
 LAYOUTS_MAX = 4
 """The maximum number of layouts that one action follows while shards are split and merged."""

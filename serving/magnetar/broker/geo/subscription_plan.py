@@ -45,6 +45,7 @@ from magnetar.wire.names import LINK, SHADOW_PREFIX
 ADDING, COPIED = ReplicationState.ADDING, ReplicationState.COPIED
 REMOVING, CONFLICT = ReplicationState.REMOVING, ReplicationState.CONFLICT
 
+NOT_RECEIVED = "the standby has not received the subscription yet"
 LACKS_MESSAGES = (
     "the standby had deleted messages before it received the subscription: wait until the primary's consumers have "
     "acknowledged the messages from that time"
@@ -105,7 +106,7 @@ def _why_unprotected(geo: GeoSubscription | None) -> str:
             "the standby has a local subscription with this name: delete that one, or leave the name out of the policy"
         )
     if geo is None or geo.state is not COPIED:
-        return "the standby has not received the subscription yet"
+        return NOT_RECEIVED
     return "" if geo.is_protected else LACKS_MESSAGES
 
 

@@ -135,6 +135,8 @@ class Findings:
     """Notices that brokers report about themselves."""
     of_tier: list[Finding] = field(default_factory=list)
     """Problems of tiered storage."""
+    geo_problems: list[Finding] = field(default_factory=list)
+    geo_notices: list[Finding] = field(default_factory=list)
     wrong_clocks: list[Finding] = field(default_factory=list)
     """Brokers whose clocks differ from the bookies' clocks."""
     uncompacted: list[str] = field(default_factory=list)
@@ -225,6 +227,7 @@ class Findings:
             *_limited(_about("cluster", self._rack_findings.problems()), "scope"),
             *_limited(sorted(self.wrong_clocks), "broker"),
             *_limited(self.of_tier, "object"),
+            *_limited(self.geo_problems, "topic"),
             *_limited([_cut_off(*names, why) for names, why in sorted(self.cut_off.items())], "bookie"),
             *([Finding(REPAIR_IS_OFF)] if self.under_replicated and not self.repairs else []),
             *self._of_shards(_unreadable(shard, ledgers) for shard, ledgers in sorted(self.unreadable.items())),
@@ -258,6 +261,7 @@ class Findings:
             )
         if self.restored is not None:
             notices.append(Finding(_restored(self.restored, self.bookies.values())))
+        notices += _limited(self.geo_notices, "topic")
         if self.lacking_racks:
             notices.append(
                 Finding(

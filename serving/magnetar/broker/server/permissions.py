@@ -117,6 +117,7 @@ TRANSACTION_SERVICE: Mapping[str, Rule] = {
 
 GEO_SERVICE: Mapping[str, Rule] = {
     "GreetPeer": Rule.REPLICATE,
+    "DescribeLink": Rule.REPLICATE,
     "ExchangeMarker": Rule.REPLICATE,
     "ExchangeState": Rule.REPLICATE,
     "CompareSchemas": Rule.REPLICATE,
@@ -135,6 +136,11 @@ GEO_ADMIN_SERVICE: Mapping[str, Rule] = {
     "AddPeer": Rule.OPERATE,
     "RemovePeer": Rule.OPERATE,
     "ListPeers": Rule.VIEW,
+    "ListGeo": Rule.VIEW,
+    "DescribeGeo": Rule.DESCRIBE,
+    "ReportGeo": Rule.BROKERS,
+    "MoveGroupCursor": Rule.BROKERS,
+    "DrainGroups": Rule.BROKERS,
     "EnableGeo": Rule.ADMIN,
     "DisableGeo": Rule.ADMIN,
     "ConfigureGeo": Rule.ADMIN,

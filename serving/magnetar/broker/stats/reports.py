@@ -31,7 +31,12 @@ class BrokerReports:
         self._peers = peers
 
     async def collect(
-        self, method: str, request: Message, own: Callable[[], Awaitable[ReportT]], report_s: float = REPORT_S
+        self,
+        method: str,
+        request: Message,
+        own: Callable[[], Awaitable[ReportT]],
+        report_s: float = REPORT_S,
+        service: str = ADMIN_SERVICE,
     ) -> dict[str, ReportT | RpcError]:
         """Returns each broker's report, or the error that prevented it. Brokers that are stopping are not asked."""
         own_report = await own()
@@ -40,9 +45,7 @@ class BrokerReports:
             if broker.owner.broker_id == self._broker_id:
                 return own_report
             try:
-                return await self._peers.call(
-                    broker.address, ADMIN_SERVICE + method, request, type(own_report), report_s
-                )
+                return await self._peers.call(broker.address, service + method, request, type(own_report), report_s)
             except RpcError as refused:
                 return refused
 

@@ -33,7 +33,7 @@ from magnetar.placement.served_shards import ServedShards
 from magnetar.runtime.backoff import ExponentialBackoff
 from magnetar.shard.shard import ServedShard
 from magnetar.v1 import admin_pb2 as pb
-from magnetar.v1 import common_pb2, compaction_pb2, tier_pb2
+from magnetar.v1 import common_pb2, compaction_pb2, geo_groups_pb2, tier_pb2
 from magnetar.wire.names import is_hidden
 
 DESCRIBE_ATTEMPTS = 3
@@ -54,6 +54,8 @@ OwnerRequest = (
     | tier_pb2.OffloadShardRequest
     | compaction_pb2.CompactShardRequest
     | compaction_pb2.DropKeysRequest
+    | geo_groups_pb2.MoveGroupCursorRequest
+    | geo_groups_pb2.DrainGroupsRequest
 )
 
 
@@ -202,8 +204,10 @@ class ShardOwners:
         """Returns the shard, opening it if necessary. Raises RpcError(NOT_OWNER) if another broker serves it."""
         return await self._broker.shard(topic, shard_id)
 
-    async def call(self, address: str, method: str, request: Message, response: type[ResponseT]) -> ResponseT:
-        return await self._broker.peers.call(address, ADMIN_SERVICE + method, request, response)
+    async def call(
+        self, address: str, method: str, request: Message, response: type[ResponseT], service: str = ADMIN_SERVICE
+    ) -> ResponseT:
+        return await self._broker.peers.call(address, service + method, request, response)
 
     async def ask_owner(
         self,
@@ -212,6 +216,7 @@ class ShardOwners:
         request: OwnerRequest,
         here: Callable[[ServedShard], Awaitable[ResponseT]],
         response: type[ResponseT],
+        service: str = ADMIN_SERVICE,
     ) -> ResponseT:
         """Executes a request on one shard: calls `here` if this broker serves it, or forwards to the owner.
 
@@ -223,7 +228,7 @@ class ShardOwners:
                 owner = await self.find(request.topic, shard_id)
                 if isinstance(owner, ServedShard):
                     return await here(owner)
-                return await self.call(owner, method, request, response)
+                return await self.call(owner, method, request, response, service)
             except Exception as error:
                 refused = rpc_error_of(error)
                 if refused is None:

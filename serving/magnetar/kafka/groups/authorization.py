@@ -30,7 +30,7 @@ MayConsume: TypeAlias = Callable[[str], bool]
 def is_foreign(group: ConsumerGroup | IncrementalGroup, namespace: str, may_consume: MayConsume) -> bool:
     """Returns whether the members subscribe to topics and the client may consume none of those topics."""
     has_topics = False
-    for topic in islice(_topics(group), CHECKED_MAX):  # The loop usually returns at the first topic.
+    for topic in islice(topics_of(group), CHECKED_MAX):  # The loop usually returns at the first topic.
         if may_consume(f"{namespace}/{topic}"):
             return False
         has_topics = True
@@ -44,7 +44,8 @@ def is_own_member(group: IncrementalGroup, member_id: str, namespace: str, may_c
     return any(may_consume(f"{namespace}/{topic}") for topic in topics)
 
 
-def _topics(group: ConsumerGroup | IncrementalGroup) -> Iterator[str]:
+def topics_of(group: ConsumerGroup | IncrementalGroup) -> Iterator[str]:
+    """Yields the topics of each member in turn, without their namespace."""
     if isinstance(group, IncrementalGroup):
         for one in group.members.values():
             yield from group.topic_names(one)

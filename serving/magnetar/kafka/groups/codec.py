@@ -43,6 +43,10 @@ def is_member_key(key: bytes) -> bool:
     return key[:1] == _MEMBER
 
 
+def is_offset_key(key: bytes) -> bool:
+    return key[:1] == _OFFSET
+
+
 def pending_key(key: PendingKey) -> bytes:
     return _PENDING + key.tag + key.shard_id.to_bytes(_SHARD_BYTES, "big") + key.group.encode()
 
@@ -123,4 +127,6 @@ def encode_offset(offset: GroupOffset) -> bytes:
 def decode_offset(data: bytes) -> GroupOffset:
     message = pb.StoredGroupOffset.FromString(data)
     epoch = message.leader_epoch if message.HasField("leader_epoch") else None
-    return GroupOffset(message.topic, message.partition, message.offset, message.metadata, message.time_us, epoch)
+    return GroupOffset(
+        message.topic, message.partition, message.offset, message.metadata, message.time_us, epoch, message.term
+    )

@@ -46,6 +46,17 @@ class GroupsLoading(RpcError):
         )
 
 
+class GroupElsewhere(RpcError):
+    """The group fails over with its namespace, and this cluster is the standby."""
+
+    def __init__(self, group: str, peer: str) -> None:
+        super().__init__(
+            common_pb2.ERROR_REASON_NOT_PRIMARY,
+            f"this cluster is the standby, and the group is served by the primary: connect to {peer}, or use a group "
+            f"that the policy --geo-subscriptions does not name (group=`{group[:100]}`)",
+        )
+
+
 class Coordinator:
     """Maps consumer groups to shards of the internal topic, and loads the shards that this broker owns."""
 
@@ -71,11 +82,11 @@ class Coordinator:
         Raises GroupsLoading, or RpcError if another broker owns the shard.
         """
         record = await self._broker.topics.get(KAFKA_GROUPS)
-        return await self._opened(_shard_of(record, group))
+        return await self.opened(_shard_of(record, group))
 
     async def participant(self, shard_id: int) -> GroupParticipant:
         """Returns the part of a shard that stores the outcomes of transactions. Raises the same errors as `groups`."""
-        return (await self._opened(shard_id)).participant
+        return (await self.opened(shard_id)).participant
 
     async def all_here(self) -> list[GroupShard]:
         """Returns every group shard that this broker owns or would open on the first request."""
@@ -86,7 +97,7 @@ class Coordinator:
         found = []
         for shard in record.shards:
             try:
-                found.append(await self._opened(shard.shard_id))
+                found.append(await self.opened(shard.shard_id))
             except GroupsLoading:
                 raise
             except RpcError:
@@ -97,7 +108,8 @@ class Coordinator:
         """Returns the group shards that clients have used on this broker."""
         return list(self._shards.values())
 
-    async def _opened(self, shard_id: int) -> GroupShard:
+    async def opened(self, shard_id: int) -> GroupShard:
+        """Returns the groups of a shard. Raises the same errors as `groups`."""
         try:
             async with asyncio.timeout(LOAD_S):
                 served = await self._broker.shard(KAFKA_GROUPS, shard_id)

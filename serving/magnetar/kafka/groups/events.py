@@ -54,7 +54,8 @@ class GroupOffset(NamedTuple):
     """A group's committed offset in one shard.
 
     `topic` is the topic's full name, and `metadata` is the string that the client committed with the offset.
-    `leader_epoch` is stored only to be returned to the client. The broker does not use leader epochs.
+    `leader_epoch` is stored only to be returned to the client. The broker does not use leader epochs. `term` is the
+    term of geo-replication in which this cluster stored the offset as the primary, or 0.
     """
 
     topic: str
@@ -63,6 +64,7 @@ class GroupOffset(NamedTuple):
     metadata: str = ""
     time_us: int = 0
     leader_epoch: int | None = None
+    term: int = 0
 
 
 class JoinRequest(NamedTuple):

@@ -36,6 +36,7 @@ from magnetar.kafka.groups.codec import (
     encode_served_time,
     group_key,
     is_member_key,
+    is_offset_key,
     is_pending_key,
     member_key,
     offset_key,
@@ -138,6 +139,8 @@ class GroupShard:
         self._state = StateLog(shard, next_opening)
         self.participant = GroupParticipant(self._state, self._now_us, self._offset_stored, self._note_use)
         self._pending = self.participant.pending
+        self.on_offset: Callable[[str, int, str], None] | None = None
+        """Called with the group, the shard id and the topic when an offset has been stored or is being deleted."""
         self._last_caller = 0
         self._late: asyncio.Future[None] | None = None
         """The last commit that was not durable after COMMIT_S."""
@@ -440,6 +443,9 @@ class GroupShard:
         error = core.commit(member_id, instance_id, generation, self._loop.time())
         if error is not ErrorCode.NONE or not offsets:
             return error
+        return await self._wait_durable(self._store_offsets(group, offsets))
+
+    def _store_offsets(self, group: str, offsets: Mapping[int, GroupOffset]) -> asyncio.Future[None]:
         offsets = {shard_id: offset._replace(time_us=self._now_us()) for shard_id, offset in offsets.items()}
         superseded = self._pending.of_partitions(group, offsets)
         changes: dict[bytes, bytes | None] = dict.fromkeys(map(pending_key, superseded))
@@ -456,7 +462,7 @@ class GroupShard:
                 self._pending.ended(superseded)
 
         stored.add_done_callback(apply)
-        return await self._wait_durable(stored)
+        return stored
 
     async def commit_in_transaction(
         self,
@@ -507,6 +513,22 @@ class GroupShard:
         known.offsets[shard_id] = offset
         known.used_us = max(known.used_us, offset.time_us)
         self._note_use()
+        self._offset_changed(group, shard_id, offset)
+
+    def _offset_changed(self, group: str, shard_id: int, offset: GroupOffset) -> None:
+        if self.on_offset is not None:
+            self.on_offset(group, shard_id, offset.topic)
+
+    def unsettled(self) -> set[tuple[str, int | None]]:
+        """Returns the group and shard id of each offset that is being written or waits for a transaction's outcome."""
+        written = {parse_key(key) for key in self._state.changing if is_offset_key(key)}
+        return written | self._pending.all_unstable()
+
+    async def adopt(self, group: str, offsets: Mapping[int, GroupOffset], *, removes_members: bool) -> None:
+        """Stores offsets that no client has committed, in one write. Durable on return. Raises RpcError."""
+        if removes_members and group in self.groups and (members := self.groups[group].core.members):
+            self.leave(group, [(member_id, None) for member_id in members])
+        await shield(self._store_offsets(group, offsets))
 
     async def check_newest(self) -> None:
         """Verifies that this broker still owns the shard. Call it before returning offsets to a client.
@@ -528,7 +550,7 @@ class GroupShard:
     def _delete_offsets(self, group: str, known: ServedGroup, shard_ids: Iterable[int]) -> asyncio.Future[None]:
         stored = self._state.put({offset_key(group, shard_id): None for shard_id in shard_ids})
         for shard_id in shard_ids:
-            del known.offsets[shard_id]
+            self._offset_changed(group, shard_id, known.offsets.pop(shard_id))
         stored.add_done_callback(lambda _: self._offsets_deleted(group))
         return stored
 
@@ -555,6 +577,8 @@ class GroupShard:
         deleted = self._state.put(dict.fromkeys(keys))
         deleted.add_done_callback(lambda _: self._offsets_deleted(group))
         del self.groups[group]
+        for shard_id, offset in known.offsets.items():
+            self._offset_changed(group, shard_id, offset)
         if known.timer is not None:
             known.timer.cancel()
         self._note_use()

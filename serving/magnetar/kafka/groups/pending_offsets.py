@@ -50,6 +50,10 @@ class PendingOffsets:
         """Returns the shard ids of the group's unstable partitions."""
         return self._unstable.get(group, ())
 
+    def all_unstable(self) -> set[tuple[str, int]]:
+        """Returns the group and the shard id of every unstable partition."""
+        return {(group, shard_id) for group, shard_ids in self._unstable.items() for shard_id in shard_ids}
+
     def of_transaction(self, tag: bytes) -> dict[PendingKey, GroupOffset]:
         return dict(self._by_tag.get(tag, ()))
 

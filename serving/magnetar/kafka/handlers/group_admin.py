@@ -7,6 +7,7 @@ from functools import partial
 from magnetar.kafka.groups.authorization import own_offsets
 from magnetar.kafka.groups.coordinator import Coordinator
 from magnetar.kafka.groups.events import GroupState
+from magnetar.kafka.groups.failover import GroupFailover
 from magnetar.kafka.groups.incremental.group import IncrementalGroup
 from magnetar.kafka.handlers.groups import code_of, is_hidden, problem_of_group
 from magnetar.kafka.protocol.apis import ApiKey, Handlers, KafkaRequest, Message, Response
@@ -21,8 +22,9 @@ UNKNOWN_STATE = "Dead"
 class GroupList:
     """The handlers for ListGroups, DescribeGroups and DeleteGroups."""
 
-    def __init__(self, coordinator: Coordinator) -> None:
+    def __init__(self, coordinator: Coordinator, failover: GroupFailover) -> None:
         self._coordinator = coordinator
+        self._failover = failover
 
     def handlers(self) -> Handlers:
         return {
@@ -119,9 +121,13 @@ class GroupList:
                 return ErrorCode.GROUP_ID_NOT_FOUND
             if len(own_offsets(known.offsets, partial(request.connection.shows_group, group))) < len(known.offsets):
                 return ErrorCode.GROUP_AUTHORIZATION_FAILED
-            if known.core.state is not GroupState.EMPTY:
-                return ErrorCode.NON_EMPTY_GROUP
-            await groups.delete(group)
+            topics = (offset.topic.rpartition("/")[2] for offset in known.offsets.values())
+            async with self._failover.deleting(groups, group, list(topics)):
+                if groups.groups.get(group) is not known:
+                    return ErrorCode.GROUP_ID_NOT_FOUND
+                if known.core.state is not GroupState.EMPTY:
+                    return ErrorCode.NON_EMPTY_GROUP
+                await groups.delete(group)
         except Exception as problem:
             return code_of(problem)
         return ErrorCode.NONE

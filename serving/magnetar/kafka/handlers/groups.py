@@ -10,9 +10,11 @@ import structlog
 
 from magnetar.broker.transactions.coordinator import Coordinator as IdCoordinator
 from magnetar.catalog.errors import rpc_error_of
-from magnetar.kafka.groups.authorization import is_foreign
-from magnetar.kafka.groups.coordinator import Coordinator, GroupsLoading
+from magnetar.kafka.groups.authorization import is_foreign, topics_of
+from magnetar.kafka.groups.consumer_protocol import CONSUMER, subscribed_topics
+from magnetar.kafka.groups.coordinator import Coordinator, GroupElsewhere, GroupsLoading
 from magnetar.kafka.groups.events import JoinRequest
+from magnetar.kafka.groups.failover import GroupFailover
 from magnetar.kafka.groups.group_shard import GroupShard
 from magnetar.kafka.protocol.apis import ApiKey, Handlers, KafkaRequest, Message, Response
 from magnetar.kafka.protocol.errors import ErrorCode
@@ -43,8 +45,11 @@ NO_NODE = {"node_id": -1, "host": "", "port": -1}
 class GroupHandler:
     """The handlers for FindCoordinator, JoinGroup, SyncGroup, Heartbeat and LeaveGroup."""
 
-    def __init__(self, coordinator: Coordinator, transactions: IdCoordinator, cluster: MetadataHandler) -> None:
+    def __init__(
+        self, coordinator: Coordinator, failover: GroupFailover, transactions: IdCoordinator, cluster: MetadataHandler
+    ) -> None:
         self._coordinator = coordinator
+        self._failover = failover
         self._transactions = transactions
         self._cluster = cluster
         self._has_warned = False
@@ -95,6 +100,9 @@ class GroupHandler:
             return response
         try:
             groups = await self._coordinator.groups(group)
+            if body["protocol_type"] == CONSUMER and body["protocols"]:
+                topics = subscribed_topics(bytes(body["protocols"][0]["metadata"]))
+                await self._failover.admit_member(groups, request, topics)
             if is_hidden(request, group, groups, self._coordinator.namespace):
                 return response | {"error_code": ErrorCode.GROUP_AUTHORIZATION_FAILED}
             joined = await groups.join(group, _join_request(request, groups.new_caller()))
@@ -153,10 +161,15 @@ class GroupHandler:
         if error is ErrorCode.NONE:
             try:
                 groups = await self._coordinator.groups(group)
+                if (known := groups.groups.get(group)) is not None:
+                    await self._failover.admit_member(groups, request, topics_of(known.core))
                 error = groups.heartbeat(group, body["member_id"], body.get("group_instance_id"), body["generation_id"])
             except GroupsLoading:
                 # Report success, because some clients stop on a heartbeat error that is not about their membership.
                 pass
+            except GroupElsewhere:
+                # librdkafka ignores GROUP_AUTHORIZATION_FAILED here. This makes it rejoin, and the join is refused.
+                error = ErrorCode.UNKNOWN_MEMBER_ID
             except Exception as problem:
                 error = code_of(problem)
         return {"error_code": error}
@@ -202,6 +215,8 @@ def code_of(error: Exception) -> ErrorCode:
     """
     if isinstance(error, GroupsLoading):
         return ErrorCode.COORDINATOR_LOAD_IN_PROGRESS
+    if isinstance(error, GroupElsewhere):
+        return ErrorCode.GROUP_AUTHORIZATION_FAILED
     refused = rpc_error_of(error)
     if refused is None:
         raise error

@@ -10,7 +10,8 @@ from uuid import uuid4
 import structlog
 
 from magnetar.kafka.groups.authorization import is_own_member
-from magnetar.kafka.groups.coordinator import Coordinator
+from magnetar.kafka.groups.coordinator import Coordinator, GroupElsewhere
+from magnetar.kafka.groups.failover import GroupFailover
 from magnetar.kafka.groups.group_shard import GroupShard
 from magnetar.kafka.groups.incremental.assignors import ASSIGNORS
 from magnetar.kafka.groups.incremental.group import IncrementalGroup
@@ -60,7 +61,8 @@ log = structlog.get_logger("magnetar.kafka")
 class IncrementalGroupHandler:
     """The handlers for ConsumerGroupHeartbeat and ConsumerGroupDescribe."""
 
-    def __init__(self, broker: Broker, coordinator: Coordinator, topics: TopicIndex) -> None:
+    def __init__(self, broker: Broker, coordinator: Coordinator, failover: GroupFailover, topics: TopicIndex) -> None:
+        self._failover = failover
         self._broker = broker
         self._coordinator = coordinator
         self._topics = topics
@@ -81,6 +83,8 @@ class IncrementalGroupHandler:
             result = await self._execute(request, heartbeat)
         except HeartbeatRejected as rejected:
             return failed | {"error_code": rejected.error, "error_message": str(rejected)}
+        except GroupElsewhere as elsewhere:
+            return failed | {"error_code": code_of(elsewhere), "error_message": elsewhere.message}
         except InvalidPattern as invalid:
             return failed | {"error_code": ErrorCode.INVALID_REGULAR_EXPRESSION, "error_message": str(invalid)}
         except Exception as problem:
@@ -106,6 +110,8 @@ class IncrementalGroupHandler:
             member = None if core is None else core.members.get(heartbeat.member_id)
             if member is not None or heartbeat.epoch == JOIN_EPOCH:
                 heartbeat = await self._with_topics(request, heartbeat, member)
+                names = (topic.name for topic in (heartbeat.topics or {}).values())
+                await self._failover.admit_member(groups, request, names)
         core, may_consume = _incremental(groups, group), partial(request.connection.shows_group, group)
         is_own = core is not None and is_own_member(core, heartbeat.member_id, self._namespace, may_consume)
         if not is_own and is_hidden(request, group, groups, self._namespace):

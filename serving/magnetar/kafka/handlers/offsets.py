@@ -6,7 +6,7 @@ shard. A topic that was deleted and recreated has new shards, so it has no offse
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Collection, Mapping
+from collections.abc import Awaitable, Callable, Collection, Iterator, Mapping
 from functools import partial
 from typing import TYPE_CHECKING
 
@@ -16,6 +16,7 @@ from magnetar.kafka.groups.authorization import own_offsets
 from magnetar.kafka.groups.consumer_protocol import consumed_topics
 from magnetar.kafka.groups.coordinator import Coordinator
 from magnetar.kafka.groups.events import GroupOffset
+from magnetar.kafka.groups.failover import GroupFailover
 from magnetar.kafka.groups.group_shard import GroupShard
 from magnetar.kafka.handlers.groups import code_of, problem_of_group
 from magnetar.kafka.handlers.transactions import producer_of
@@ -65,7 +66,8 @@ Store = Callable[[KafkaRequest, GroupShard, Mapping[int, GroupOffset]], Awaitabl
 class OffsetHandler:
     """The handlers for OffsetCommit, TxnOffsetCommit, OffsetFetch and OffsetDelete."""
 
-    def __init__(self, broker: Broker, coordinator: Coordinator) -> None:
+    def __init__(self, broker: Broker, coordinator: Coordinator, failover: GroupFailover) -> None:
+        self._failover = failover
         self._broker = broker
         self._coordinator = coordinator
         self._namespace = broker.settings.kafka_namespace
@@ -92,7 +94,12 @@ class OffsetHandler:
                 offsets: dict[int, GroupOffset] = {}
                 async for topic, errors in in_slices(topics):
                     errors[:] = await self._take(request, topic, offsets)
-                error = await store(request, await self._coordinator.groups(group), offsets)
+                groups = await self._coordinator.groups(group)
+                names = (offset.topic.rpartition("/")[2] for offset in offsets.values())
+                async with self._failover.committing(groups, group, names) as term:
+                    if term:
+                        offsets = {shard_id: offset._replace(term=term) for shard_id, offset in offsets.items()}
+                    error = await store(request, groups, offsets)
             except Rejected as rejected:
                 error = rejected.code
             except Exception as problem:
@@ -196,6 +203,7 @@ class OffsetHandler:
         if error is ErrorCode.NONE:
             try:
                 groups = await self._coordinator.groups(group)
+                await self._failover.admit(groups, group, self._consumable(request, groups, group, asked))
                 await groups.check_newest()
                 known = groups.groups.get(group)
                 offsets = {} if known is None else dict(known.offsets)
@@ -215,6 +223,17 @@ class OffsetHandler:
         if error is ErrorCode.NOT_COORDINATOR and found:
             found[-1]["partitions"].append(ASK_AGAIN)
         return {"topics": found, "error_code": error}
+
+    def _consumable(
+        self, request: KafkaRequest, groups: GroupShard, group: str, asked: list[Message] | None
+    ) -> Iterator[str]:
+        """Yields the topics whose offsets the client asks for and may see."""
+        if asked is not None:
+            names = [topic["name"] for topic in asked]
+        else:
+            known = groups.groups.get(group)
+            names = [topic["name"] for topic in _all_partitions({} if known is None else known.offsets)]
+        yield from (name for name in names if request.connection.shows_group(group, f"{self._namespace}/{name}"))
 
     async def _asked(
         self,
@@ -276,6 +295,10 @@ class OffsetHandler:
             if request.allows(f"{self._namespace}/{topic['name']}", group)
         }
         groups = await self._coordinator.groups(group)
+        async with self._failover.deleting(groups, group, sorted(own)):
+            return await self._delete_own(groups, group, topics, own)
+
+    async def _delete_own(self, groups: GroupShard, group: str, topics: list[Message], own: Collection[str]) -> Message:
         known = groups.groups.get(group)
         if known is None:
             return {"error_code": ErrorCode.GROUP_ID_NOT_FOUND, "topics": []}

@@ -11,11 +11,12 @@ from magnetar.catalog.errors import rpc_error_of, topic_name
 from magnetar.catalog.geo_records import namespace_of
 from magnetar.metadata.model.geo_records import GeoMode, GeoPhase
 from magnetar.node.rpc import Context, parse
+from magnetar.placement.peers import GEO_ADMIN_SERVICE
 from magnetar.runtime.bounded import bounded_map
 from magnetar.shard.shard import ServedShard
 from magnetar.v1 import geo_admin_pb2 as pb
 
-METHOD = f"/{pb.DESCRIPTOR.services_by_name['GeoAdminService'].full_name}/DrainShard"
+METHOD = GEO_ADMIN_SERVICE + "DrainShard"
 
 STEP_S = 4.0
 """How long an owner works on a step before it responds. It is shorter than the timeout of a call between brokers."""

@@ -1,0 +1,123 @@
+"""The hidden subscriptions through which Kafka consumer groups fail over.
+
+A group's offsets mean nothing at the peer, but a replicated subscription does. The group's coordinator therefore keeps
+one hidden subscription in each topic that the group consumes, and moves its cursors to the committed offsets
+(`kafka/groups/mirror.py`). This module has the calls that reach the owners of those cursors and of the groups.
+"""
+
+from __future__ import annotations
+
+import hashlib
+from collections.abc import Awaitable, Callable, Mapping
+from functools import partial
+
+from magnetar.broker.stats.shard_owners import ShardOwners
+from magnetar.catalog.errors import RETRY_AFTER_MS, topic_name
+from magnetar.catalog.internal_topics import KAFKA_GROUPS
+from magnetar.catalog.topics import TopicCatalog
+from magnetar.metadata.model.records import SubscriptionRecord
+from magnetar.node.rpc import Context, UnaryHandler, invalid_argument, parse, unavailable
+from magnetar.placement.peers import GEO_ADMIN_SERVICE
+from magnetar.runtime.bounded import bounded_map
+from magnetar.shard.shard import ServedShard
+from magnetar.v1 import geo_groups_pb2 as pb
+from magnetar.wire.names import GROUP_PREFIX, is_name
+
+READABLE_LENGTH_MAX = 200
+
+
+def subscription_of(group: str) -> str:
+    """Returns the name of a group's hidden subscription. A group id can be any text, so unusual ids are hashed."""
+    if is_name(group) and len(group) <= READABLE_LENGTH_MAX:
+        return GROUP_PREFIX + group
+    return f"{GROUP_PREFIX}-{hashlib.sha256(group.encode()).hexdigest()}"
+
+
+def group_of(subscription: str) -> str | None:
+    """Returns the group that a subscription follows. None means that it follows no group, or that the id is hashed."""
+    group = subscription.removeprefix(GROUP_PREFIX)
+    return group if group != subscription and is_name(group) else None
+
+
+class GroupCursors:
+    """Moves the cursors of groups' hidden subscriptions, and stops commits for a switch.
+
+    Args:
+        namespace: The namespace that Kafka clients use.
+
+    Attributes:
+        drain_here: Stops and mirrors the commits in a shard of groups that this broker owns. The Kafka server sets it.
+    """
+
+    def __init__(self, topics: TopicCatalog, owners: ShardOwners, namespace: str) -> None:
+        self._topics = topics
+        self._owners = owners
+        self._namespace = namespace
+        self.drain_here: Callable[[int], Awaitable[None]] | None = None
+
+    def methods(self) -> Mapping[str, UnaryHandler]:
+        return {"MoveGroupCursor": self._move_for_broker, "DrainGroups": self._drain_for_broker}
+
+    async def move(self, record: SubscriptionRecord, shard_id: int, offset: int = 0) -> pb.MoveGroupCursorResponse:
+        """Durably acknowledges the messages below `offset`, and returns the cursor's position. Raises RpcError."""
+        request = pb.MoveGroupCursorRequest(
+            topic=record.topic, subscription=record.name, subscription_id=record.subscription_id, offset=offset
+        )
+        here = partial(_move, request)
+        return await self._owners.ask_owner(
+            shard_id, "MoveGroupCursor", request, here, pb.MoveGroupCursorResponse, GEO_ADMIN_SERVICE
+        )
+
+    async def drain(self, namespace: str) -> None:
+        """Returns when all coordinators refuse commits, and the hidden subscriptions have all earlier commits.
+
+        The namespace's record must already say that a switch is in progress. Raises RpcError or MetadataError.
+        """
+        stored = await self._topics.find(KAFKA_GROUPS) if namespace == self._namespace else None
+        if stored is not None:
+            await bounded_map(self._drain_shard, [shard.shard_id for shard in stored.record.shards])
+
+    async def _drain_shard(self, shard_id: int) -> None:
+        request = pb.DrainGroupsRequest(topic=KAFKA_GROUPS)
+        await self._owners.ask_owner(
+            shard_id, "DrainGroups", request, self._drain, pb.DrainGroupsResponse, GEO_ADMIN_SERVICE
+        )
+
+    async def _drain(self, shard: ServedShard) -> pb.DrainGroupsResponse:
+        if self.drain_here is not None:  # A broker without a Kafka port accepts no commits.
+            await self.drain_here(shard.shard_id)
+        return pb.DrainGroupsResponse()
+
+    async def _move_for_broker(self, data: bytes, _context: Context) -> bytes:
+        request = parse(pb.MoveGroupCursorRequest, data)
+        if not request.subscription.startswith(GROUP_PREFIX):
+            raise invalid_argument("the subscription does not belong to a Kafka group")
+        shard = await self._owners.find_here(topic_name(request.topic), request.shard_id)
+        return (await _move(request, shard)).SerializeToString()
+
+    async def _drain_for_broker(self, data: bytes, _context: Context) -> bytes:
+        request = parse(pb.DrainGroupsRequest, data)
+        return (await self._drain(await self._owners.find_here(KAFKA_GROUPS, request.shard_id))).SerializeToString()
+
+
+async def _move(request: pb.MoveGroupCursorRequest, shard: ServedShard) -> pb.MoveGroupCursorResponse:
+    hidden = shard.open_hidden(request.subscription, lambda: None)
+    if hidden is None or hidden.record.subscription_id != request.subscription_id:
+        if hidden is not None:
+            hidden.close()
+        await shard.subscription_changed(request.subscription)
+        hidden = shard.open_hidden(request.subscription, lambda: None)
+    try:
+        if hidden is not None and hidden.record.subscription_id == request.subscription_id:
+            # A client may commit any offset, but only messages that exist can be acknowledged.
+            offset = max(min(request.offset, shard.log.end_offset), shard.log.start_offset)
+            is_ahead = hidden.cursor.floor > offset
+            await hidden.ack(floor=offset)
+            if hidden.is_current:
+                return pb.MoveGroupCursorResponse(offset=hidden.cursor.floor, is_ahead=is_ahead)
+    finally:
+        if hidden is not None:
+            hidden.close()
+    raise unavailable(
+        f"the group's position has been replaced: try again (topic=`{shard.topic}`)", retry_after_ms=RETRY_AFTER_MS
+    )

@@ -1,0 +1,221 @@
+"""Describes a replicated namespace for `magnetar geo status` and `magnetar cluster health`.
+
+Every broker reports its open shards. The other shards are described from their records, so that a status opens no
+shard. The peer describes the other direction in the same way, and its response also shows that the link works.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass
+from functools import partial
+
+from magnetar.broker.geo import backlog
+from magnetar.broker.geo.callers import PeerCallers
+from magnetar.broker.geo.links.senders import Senders
+from magnetar.broker.geo.subscription_plan import NOT_RECEIVED
+from magnetar.broker.geo.subscriptions import ReplicatedSubscriptions
+from magnetar.broker.health.checks import Finding, Findings
+from magnetar.broker.stats.idle_description import inline_cursors
+from magnetar.broker.stats.reports import BrokerReports
+from magnetar.catalog.errors import namespace_name, operation_refused
+from magnetar.catalog.geo_records import namespace_of
+from magnetar.catalog.geo_topics import wants_link, why_stopped
+from magnetar.catalog.topics import TopicCatalog
+from magnetar.managed_log.offloading import evicted_part
+from magnetar.metadata.cluster.cluster_records import ClusterRecords, segments
+from magnetar.metadata.model.geo_codec import namespace_to_message
+from magnetar.metadata.model.geo_records import GeoNamespace
+from magnetar.metadata.model.records import LinkState, TopicRecord
+from magnetar.node.rpc import Context, RpcError, UnaryHandler, invalid_argument, parse
+from magnetar.placement.peers import GEO_ADMIN_SERVICE
+from magnetar.placement.served_shards import ServedShards
+from magnetar.runtime.bounded import bounded_map
+from magnetar.shard.geo.peer import PeerConnections
+from magnetar.v1 import common_pb2, geo_admin_pb2, geo_pb2
+from magnetar.v1 import geo_status_pb2 as pb
+
+PEER_S = 5.0
+"""How long a status waits for the peer, which may itself wait for the report of a silent broker."""
+
+PROBE_S = 2.0
+"""How long a health check waits for a peer."""
+
+TOPICS_MAX = 1_000
+HEALTH_TOPICS_MAX = 20
+REPORTED_AT_ONCE = 200
+
+
+@dataclass(frozen=True, slots=True)
+class StatusParts:
+    topics: TopicCatalog
+    served: ServedShards
+    records: ClusterRecords
+    reports: BrokerReports
+    connections: PeerConnections
+    callers: PeerCallers
+    senders: Senders
+    subscriptions: ReplicatedSubscriptions
+    now_us: Callable[[], int]
+
+
+class GeoStatus:
+    def __init__(self, parts: StatusParts) -> None:
+        self._parts = parts
+        self._topics = parts.topics
+
+    def admin_methods(self) -> Mapping[str, UnaryHandler]:
+        return {"ListGeo": self._list, "DescribeGeo": self._describe, "ReportGeo": self._report_to_broker}
+
+    def peer_methods(self) -> Mapping[str, UnaryHandler]:
+        return {"DescribeLink": self._describe_to_peer}
+
+    async def _list(self, data: bytes, _context: Context) -> bytes:
+        parse(geo_admin_pb2.ListGeoRequest, data)
+        return geo_admin_pb2.ListGeoResponse(records=map(namespace_to_message, self._enabled())).SerializeToString()
+
+    def _enabled(self) -> list[GeoNamespace]:
+        return [stored.record for _, stored in sorted(self._topics.geo.namespaces.items()) if stored.record.is_enabled]
+
+    async def _describe(self, data: bytes, _context: Context) -> bytes:
+        request = parse(geo_admin_pb2.DescribeGeoRequest, data)
+        record, count = await self._record(_namespace(request.namespace)), max(1, request.count)
+        outgoing, incoming = await asyncio.gather(self._outgoing(record, count), self._incoming(record, count))
+        if (latest := await self._record(record.namespace)).term != record.term:
+            record, incoming = latest, await self._incoming(latest, count)  # The peer learns the new term.
+        response = geo_admin_pb2.DescribeGeoResponse(record=namespace_to_message(record), outgoing=outgoing)
+        if isinstance(incoming, str):
+            response.peer_problem = incoming
+        else:
+            response.incoming.CopyFrom(incoming)
+        return response.SerializeToString()
+
+    async def _record(self, namespace: str) -> GeoNamespace:
+        stored = await self._topics.geo.read_current(namespace)
+        if stored is None or not stored.record.is_enabled:
+            raise operation_refused(
+                f"the namespace is not replicated: see `magnetar geo list` and `magnetar geo enable --help` "
+                f"(namespace=`{namespace}`)"
+            )
+        return stored.record
+
+    # --- the peer ---
+
+    async def _incoming(self, record: GeoNamespace, count: int) -> pb.GeoDirection | str:
+        """Returns what the peer has not sent, or the reason why that is unknown."""
+        try:
+            connection, sender = await self._parts.connections.to(record)
+            request = geo_pb2.DescribeLinkRequest(namespace=record.namespace, sender=sender, count=count)
+            response = await connection.call("DescribeLink", request, geo_pb2.DescribeLinkResponse, PEER_S)
+        except RpcError as refused:
+            return refused.message[: backlog.TEXT_LENGTH_MAX]
+        return response.outgoing
+
+    async def _describe_to_peer(self, data: bytes, _context: Context) -> bytes:
+        request = parse(geo_pb2.DescribeLinkRequest, data)
+        record = await self._parts.callers.admit(_namespace(request.namespace), request.sender)
+        response = geo_pb2.DescribeLinkResponse()
+        if request.count:
+            response.outgoing.CopyFrom(await self._outgoing(record, request.count))
+        return response.SerializeToString()
+
+    # --- this cluster ---
+
+    async def _outgoing(self, record: GeoNamespace, count: int) -> pb.GeoDirection:
+        namespace, policies = record.namespace, await self._topics.policies.over(f"{record.namespace}/")
+        request = pb.ReportGeoRequest(namespace=namespace)
+        reports = await self._parts.reports.collect(
+            "ReportGeo", request, partial(self._report, namespace), service=GEO_ADMIN_SERVICE
+        )
+        open_shards = {
+            shard_id: status
+            for report in reports.values()
+            if not isinstance(report, RpcError)
+            for shard_id, status in report.shards.items()
+        }
+        topics = [
+            topic
+            async for topic, _ in self._topics.beginning_with(f"{namespace}/")
+            if not topic.deleting and (topic.geo.is_linked or (record.is_primary and wants_link(topic, policies)))
+        ]
+        found = await bounded_map(partial(self._topic, record, open_shards), topics)
+        return backlog.direction_of(record, found, min(count, TOPICS_MAX))
+
+    async def _topic(
+        self, record: GeoNamespace, open_shards: Mapping[int, pb.GeoShardStatus], topic: TopicRecord
+    ) -> pb.GeoTopicStatus:
+        shards = [
+            open_shards[one.shard_id] if one.shard_id in open_shards else await self._closed(topic, one.shard_id)
+            for one in topic.shards
+        ]
+        try:
+            states = [one for one in await self._parts.subscriptions.states(topic.topic) if not one.is_protected]
+        except RpcError as refused:
+            if refused.reason != common_pb2.ERROR_REASON_TOPIC_NOT_FOUND:
+                raise
+            states = []
+        unprotected = [f"{one.name}: {one.problem}" for one in states if one.problem != NOT_RECEIVED]
+        status = backlog.topic_status(topic.topic, shards, why_stopped(topic) or record.conflict, unprotected)
+        status.backlog.definitions = (topic.geo.state is not LinkState.PAIRED) + len(states) - len(unprotected)
+        return status
+
+    async def _closed(self, topic: TopicRecord, shard_id: int) -> pb.GeoShardStatus:
+        """Describes a shard that no broker has reported. Its records are complete only if it was closed cleanly."""
+        metadata = await self._parts.records.shard(shard_id)
+        if metadata is None:
+            return pb.GeoShardStatus()  # The shard was sealed, fully consumed and deleted.
+        cursors = None if metadata.ledgers else inline_cursors(metadata.record)
+        if cursors is None:
+            return backlog.unknown_shard()
+        chain = await segments(metadata)
+        chain[:0] = evicted_part(metadata.record, chain)
+        return backlog.closed_shard(cursors, topic.geo.link_id, chain, self._parts.now_us())
+
+    async def _report_to_broker(self, data: bytes, _context: Context) -> bytes:
+        return (await self._report(parse(pb.ReportGeoRequest, data).namespace)).SerializeToString()
+
+    async def _report(self, namespace: str) -> pb.ReportGeoResponse:
+        shards, now_us = {}, self._parts.now_us()
+        for shard in [shard for shard in self._parts.served if namespace_of(shard.topic) == namespace]:
+            if shard.released.is_set():
+                continue
+            link, acks = self._parts.senders.status(shard), self._parts.subscriptions.status(shard)
+            left = pb.GeoBacklog(
+                messages=link.unsent_messages, bytes=link.backlog_bytes, lag_s=link.lag_s(now_us), acks=acks.unreported
+            )
+            problem = (link.problem or acks.problem)[: backlog.TEXT_LENGTH_MAX]
+            shards[shard.shard_id] = pb.GeoShardStatus(backlog=left, problem=problem, is_stopped=link.is_stopped)
+            if len(shards) % REPORTED_AT_ONCE == 0:
+                await asyncio.sleep(0)
+        return pb.ReportGeoResponse(shards=shards)
+
+    # --- health ---
+
+    async def add_to(self, findings: Findings) -> None:
+        """Adds the problems and notices of all replicated namespaces to the findings of `magnetar cluster health`."""
+
+        async def examine(record: GeoNamespace) -> None:
+            problems, notices = backlog.findings_of(record, await self._outgoing(record, HEALTH_TOPICS_MAX))
+            findings.geo_problems += problems
+            findings.geo_notices += notices
+
+        async def probe(record: GeoNamespace) -> None:
+            try:
+                async with asyncio.timeout(PROBE_S):
+                    found = await self._incoming(record, 0)
+            except TimeoutError:
+                found = f"no response within {PROBE_S:g} s"
+            if isinstance(found, str):
+                text = f"the link to {record.peer} is down: see `magnetar geo status {record.namespace}`"
+                findings.geo_notices.insert(0, Finding(f"{text} (cause=`{found}`)"))
+
+        if records := self._enabled():
+            one_per_peer = {record.peer: record for record in records}.values()
+            await asyncio.gather(bounded_map(examine, records), bounded_map(probe, one_per_peer))
+
+
+def _namespace(text: str) -> str:
+    if not text:
+        raise invalid_argument("the request names no namespace")
+    return namespace_name(text)

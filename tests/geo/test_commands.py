@@ -1,0 +1,114 @@
+"""`magnetar geo` against two clusters. The tutorial's test runs the usual path with real processes."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import sys
+from collections.abc import Awaitable, Callable
+from io import StringIO
+from typing import Any
+
+import pytest
+
+from magnetar.cli.verbs import run_command_line
+from magnetar.node.rpc import unavailable
+from testing.geo_world import NAMESPACE, TOPIC, Regions, Site
+
+
+class Commands:
+    def __init__(self, capsys: pytest.CaptureFixture[str]) -> None:
+        self._capsys = capsys
+
+    async def run(self, site: Site, line: str, code: int = 0) -> str:
+        """Returns stdout followed by stderr."""
+        self._capsys.readouterr()
+        found = await asyncio.to_thread(run_command_line, ["geo", *line.split(), "--server", site.servers])
+        out, err = self._capsys.readouterr()
+        assert found == code, out + err
+        return out + err
+
+    async def json(self, site: Site, line: str) -> Any:
+        return json.JSONDecoder().raw_decode(await self.run(site, f"{line} --output json"))[0]
+
+
+@pytest.fixture
+async def geo(regions: Regions, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch) -> Commands:
+    # Only the main thread can handle signals.
+    monkeypatch.setattr("magnetar.cli.framework.command._until_terminated", lambda main: main)
+    commands = Commands(capsys)
+    for site in (regions.east, regions.west):
+        await commands.run(site, f"peer add {site.peer.name} --peer-context {site.peer.context}")
+    await (await regions.east.client()).admin.topics.create(TOPIC)
+    await commands.run(regions.east, f"enable {NAMESPACE} --peer west")
+    await commands.run(regions.east, f"status {NAMESPACE} --wait")
+    return commands
+
+
+async def test_a_dry_run_changes_nothing(regions: Regions, geo: Commands) -> None:
+    before = regions.east.record(), regions.west.record()
+    for site, line in (
+        (regions.east, f"pause {NAMESPACE}"),
+        (regions.east, f"throttle {NAMESPACE} 5MB/s"),
+        (regions.east, f"switch {NAMESPACE} --to west"),
+        (regions.east, f"disable {NAMESPACE}"),
+        (regions.east, "enable shop/us --peer west"),
+        (regions.west, f"failover {NAMESPACE}"),
+        (regions.west, f"reseed {TOPIC}"),
+    ):
+        assert "would be" in await geo.run(site, f"{line} --dry-run")
+        assert (await geo.json(site, f"{line} --dry-run"))["dry_run"] is True
+    assert (regions.east.record(), regions.west.record()) == before
+    assert [one["namespace"] for one in await geo.json(regions.east, "list")] == [NAMESPACE]
+
+
+async def test_a_failover_needs_a_confirmation(
+    regions: Regions, geo: Commands, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    assert "confirm this with --yes" in await geo.run(regions.west, f"failover {NAMESPACE}", 2)
+    assert "confirm this with --yes" in await geo.run(regions.east, f"disable {NAMESPACE}", 2)
+    monkeypatch.setattr(sys.stderr, "isatty", lambda: True)
+    for typed, code in (("y", 1), (NAMESPACE, 0)):
+        assert not regions.west.record().is_primary
+        terminal = StringIO(f"{typed}\n")
+        monkeypatch.setattr(terminal, "isatty", lambda: True)
+        monkeypatch.setattr(sys, "stdin", terminal)
+        await geo.run(regions.west, f"failover {NAMESPACE}", code)
+    assert regions.west.record().is_primary
+
+
+async def test_status_lists_the_topics_with_a_backlog_and_says_what_is_unknown(regions: Regions, geo: Commands) -> None:
+    await geo.run(regions.east, f"throttle {NAMESPACE} 5MB/s")
+    regions.cut()
+    async with (await regions.east.client()).producer(TOPIC) as producer:
+        await producer.send_many([b"x"] * 3)
+    shown = " ".join((await geo.run(regions.east, f"status {NAMESPACE}")).split())
+    assert "peer west (unreachable)" in shown
+    assert "throttle 5.0 MB/s" in shown
+    assert "unsent from west unknown" in shown
+    assert "shop/eu/orders to west 3 " in shown
+    found = await geo.json(regions.east, f"status {NAMESPACE}")
+    assert (found["incoming"], found["outgoing"]["backlog"]["messages"]) == (None, 3)
+
+
+async def test_an_undone_switch_fails_with_its_cause(regions: Regions, geo: Commands) -> None:
+    async def refuse_messages(method: str, _request: bytes, call: Callable[[], Awaitable[bytes]]) -> bytes:
+        if method == "Replicate":
+            raise unavailable("the disks are full")
+        return await call()
+
+    regions.east.link.intercept = refuse_messages
+    async with (await regions.east.client()).producer(TOPIC) as producer:
+        await producer.send(b"x")
+    shown = await geo.run(regions.east, f"switch {NAMESPACE} --to west --undo-after 0.5s", 1)
+    assert "the switch was undone, and this cluster is still the primary" in shown
+    assert regions.east.record().is_primary
+
+
+async def test_a_peer_is_removed_only_when_no_namespace_uses_it(regions: Regions, geo: Commands) -> None:
+    assert str(regions.west.context) in await geo.run(regions.east, "peer list")
+    assert NAMESPACE in await geo.run(regions.east, "peer remove west", 1)
+    await geo.run(regions.east, f"disable {NAMESPACE} --yes")
+    assert "not replicated" in await geo.run(regions.east, f"status {NAMESPACE}", 1)
+    await geo.run(regions.east, "peer remove west")
+    assert await geo.json(regions.east, "peer list") == []

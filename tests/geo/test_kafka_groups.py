@@ -1,0 +1,293 @@
+"""Kafka groups continue at the other cluster without skipping a message, although the offsets differ there."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator, Awaitable, Callable
+from contextlib import asynccontextmanager, suppress
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from magnetar.broker.geo.groups import group_of, subscription_of
+from magnetar.client import LATEST, Client
+from magnetar.kafka.protocol.apis import ApiKey
+from magnetar.kafka.protocol.errors import ErrorCode
+from magnetar.node.rpc import RpcError
+from testing.broker_world import PATIENCE_S, eventually
+from testing.geo_admin import until
+from testing.geo_world import Regions, Site, two_regions
+from testing.kafka_client import GROUP, GroupClient, IncrementalClient
+
+NAMESPACE = "public/default"
+TOPIC = "public/default/orders"
+NO_OFFSET = -1
+
+
+class Side:
+    """A cluster with a native client, and the address of its Kafka port."""
+
+    def __init__(self, site: Site, client: Client) -> None:
+        self.site, self.client, self.geo = site, client, client.admin.geo
+
+    @property
+    def kafka(self) -> str:
+        return self.site.broker._kafka.address
+
+    async def publish(self, *numbers: int) -> None:
+        async with self.client.producer(TOPIC) as producer:
+            await producer.send_many([b"%d" % number for number in numbers])
+
+    async def stored(self) -> list[int]:
+        async with self.client.reader(TOPIC, stop=LATEST) as reader:
+            return [int(message.payload) async for message in reader]
+
+    @asynccontextmanager
+    async def member(self) -> AsyncIterator[GroupClient]:
+        async with GroupClient(self.kafka) as member:
+            await member.ask(ApiKey.FIND_COORDINATOR, version=2, key=GROUP, key_type=0)
+            yield member
+
+    async def commit(self, offset: int) -> ErrorCode:
+        async with self.member() as member:
+            return ErrorCode(await member.commit(offset))
+
+    async def committed(self) -> int:
+        async with self.member() as member:
+            return await member.committed()
+
+    async def settle(self) -> None:
+        """Waits until the standby has all messages and commits."""
+
+        async def has_drained() -> bool:
+            with suppress(RpcError):  # The shards of a killed broker are still being taken over.
+                await self.site.broker.geo.groups.drain(NAMESPACE)
+                return True
+            return False
+
+        await until(has_drained)
+        await self.site.broker.geo.subscriptions.sync(TOPIC)
+        await self.geo.wait(NAMESPACE, timeout=PATIENCE_S)
+
+
+@pytest.fixture
+async def regions(tmp_path: Path) -> AsyncIterator[Regions]:
+    async with two_regions(tmp_path, kafka_listen="127.0.0.1:0") as started:
+        yield started
+
+
+@pytest.fixture
+async def sides(regions: Regions) -> tuple[Side, Side]:
+    """Each side has published before replication began, so that a message has different offsets in the two."""
+    east, west = Side(regions.east, await regions.east.client()), Side(regions.west, await regions.west.client())
+    for side in (east, west):
+        await side.geo.add_peer(side.site.peer.name, side.site.peer.context)
+        await side.client.admin.topics.create(TOPIC, partitions=1)
+    await east.publish(0, 1)
+    await west.publish(100, 101, 102)
+    await east.geo.enable(NAMESPACE, "west", merge=True)
+    await east.geo.wait(NAMESPACE, timeout=PATIENCE_S)
+    await east.publish(*range(2, 10))
+    await east.geo.wait(NAMESPACE, timeout=PATIENCE_S)
+    assert await east.stored() == [0, 1, 100, 101, 102, *range(2, 10)]
+    assert await west.stored() == [100, 101, 102, *range(10)]
+    return east, west
+
+
+async def fail_over(regions: Regions, side: Side) -> None:
+    regions.cut()
+    await side.geo.failover(NAMESPACE)
+
+
+def test_any_group_id_has_a_subscription_of_its_own() -> None:
+    groups = ["billing", "a/b", "a b", "-billing", "é" * 1000, "x" * 249]
+    names = [subscription_of(group) for group in groups]
+    assert len(set(names)) == len(groups)
+    assert [group_of(name) for name in (*names, "billing")] == ["billing", *[None] * len(groups)]
+
+
+async def test_a_group_resumes_at_its_first_unprocessed_message(regions: Regions, sides: tuple[Side, Side]) -> None:
+    east, west = sides
+    assert await east.commit(3) is ErrorCode.NONE  # After the messages 0, 1 and 100.
+    await east.settle()
+    await fail_over(regions, west)
+    assert await west.committed() == 1
+
+
+async def test_a_switch_copies_a_commit_that_was_made_just_before(sides: tuple[Side, Side]) -> None:
+    east, west = sides
+    assert await east.commit(7) is ErrorCode.NONE
+    await east.geo.switch(NAMESPACE, "west")
+    assert await west.committed() == 7
+    assert await east.commit(8) is ErrorCode.GROUP_AUTHORIZATION_FAILED
+    assert await west.commit(11) is ErrorCode.NONE
+    await west.geo.switch(NAMESPACE, "east")
+    assert await east.committed() == 11
+
+
+async def test_a_reset_is_copied_even_if_the_coordinator_fails_right_after_it(
+    regions: Regions, sides: tuple[Side, Side], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    east, west = sides
+    monkeypatch.setattr("magnetar.kafka.groups.mirror.COLLECT_S", 3600.0)
+    await east.commit(12)
+    await east.settle()
+    await east.commit(6)
+    await regions.east.kill(killed := regions.east.broker)
+    await regions.east.end_session(killed)
+    await regions.east.start_broker("broker1", kafka_listen="127.0.0.1:0")
+    east = Side(regions.east, await regions.east.client())
+    await east.settle()
+    await fail_over(regions, west)
+    assert await west.committed() == 6
+
+
+async def test_a_commit_beyond_the_end_acknowledges_no_later_message(
+    regions: Regions, sides: tuple[Side, Side]
+) -> None:
+    east, west = sides
+    await east.commit(1000)
+    await east.settle()
+    await east.publish(10, 11)
+    await east.settle()
+    await fail_over(regions, west)
+    assert await west.committed() == 13
+
+
+async def test_an_unknown_group_starts_at_the_beginning_after_a_failover(
+    regions: Regions, sides: tuple[Side, Side]
+) -> None:
+    east, west = sides
+    assert await east.committed() == NO_OFFSET
+    regions.cut()
+    await east.commit(5)
+    await west.geo.failover(NAMESPACE)
+    assert await west.committed() == 0
+
+
+async def test_a_former_primary_does_not_serve_its_old_offsets(regions: Regions, sides: tuple[Side, Side]) -> None:
+    east, west = sides
+    await east.commit(12)
+    await east.geo.switch(NAMESPACE, "west")
+    await west.commit(6)
+    await west.settle()
+    await west.geo.switch(NAMESPACE, "east")
+    assert await east.committed() == 6
+
+
+async def test_a_deleted_group_stays_deleted_at_both_clusters(sides: tuple[Side, Side]) -> None:
+    east, west = sides
+    await east.commit(7)
+    await east.settle()
+    async with east.member() as member:
+        deleted = await member.ask(ApiKey.DELETE_GROUPS, groups_names=[GROUP])
+        assert deleted["results"][0]["error_code"] == ErrorCode.NONE
+    assert await east.committed() == NO_OFFSET
+    await east.geo.switch(NAMESPACE, "west")
+    assert await west.committed() == NO_OFFSET
+
+
+async def test_the_standby_serves_only_local_groups(sides: tuple[Side, Side]) -> None:
+    east, west = sides
+    async with west.member() as classic, IncrementalClient(west.kafka, "one") as incremental:
+        assert (await classic.join())["error_code"] == ErrorCode.GROUP_AUTHORIZATION_FAILED
+        assert await incremental.beat() is ErrorCode.GROUP_AUTHORIZATION_FAILED
+        assert "standby" in incremental.response["error_message"]
+        asked = [{"name": "orders", "partition_indexes": [0]}]
+        fetched = await classic.ask(ApiKey.OFFSET_FETCH, version=7, group_id=GROUP, topics=asked)
+        assert fetched["error_code"] == ErrorCode.GROUP_AUTHORIZATION_FAILED
+
+    await east.client.admin.namespaces.policy(NAMESPACE, geo_subscriptions="other-*")
+    async with asyncio.timeout(PATIENCE_S):
+        while await west.commit(2) is not ErrorCode.NONE:  # noqa: ASYNC110
+            await asyncio.sleep(0.05)
+    assert await east.commit(9) is ErrorCode.NONE
+    await east.geo.switch(NAMESPACE, "west")
+    assert (await east.committed(), await west.committed()) == (9, 2)
+
+
+async def test_a_member_that_slept_through_two_switches_must_join_again(sides: tuple[Side, Side]) -> None:
+    east, west = sides
+    async with east.member() as member:
+        await member.enter()
+        await member.commit(6)
+        await east.geo.switch(NAMESPACE, "west")
+        await west.commit(12)
+        await west.geo.switch(NAMESPACE, "east")
+        assert await member.commit(7) == ErrorCode.UNKNOWN_MEMBER_ID
+        assert await member.committed() == 12
+
+
+async def test_commits_wait_during_a_switch(regions: Regions, sides: tuple[Side, Side]) -> None:
+    east, west = sides
+    await east.commit(6)
+    await east.settle()
+    may_send = asyncio.Event()
+
+    async def hold_messages(method: str, _request: bytes, call: Callable[[], Awaitable[bytes]]) -> bytes:
+        if method == "Replicate":
+            await may_send.wait()
+        return await call()
+
+    regions.east.link.intercept = hold_messages
+    await east.publish(10)
+    switching = asyncio.create_task(east.geo.switch(NAMESPACE, "west"))
+    await eventually(lambda: regions.east.record(NAMESPACE).phase.name == "DRAINING")
+    assert await east.commit(8) is ErrorCode.COORDINATOR_LOAD_IN_PROGRESS
+    may_send.set()
+    await switching
+    assert await west.committed() == 6
+
+
+async def test_offsets_from_before_replication_fail_over(regions: Regions) -> None:
+    east, west = Side(regions.east, await regions.east.client()), Side(regions.west, await regions.west.client())
+    for side in (east, west):
+        await side.geo.add_peer(side.site.peer.name, side.site.peer.context)
+    await east.client.admin.topics.create(TOPIC, partitions=1)
+    await east.publish(*range(10))
+    await east.commit(4)
+    await east.geo.enable(NAMESPACE, "west")
+    await east.settle()
+    assert await east.committed() == 4
+    await fail_over(regions, west)
+    assert await west.committed() == 4
+
+
+@pytest.mark.process
+@pytest.mark.parametrize("protocol", ["classic", "consumer"])
+async def test_librdkafka_is_told_to_leave_and_continues_at_the_new_primary(
+    sides: tuple[Side, Side], protocol: str
+) -> None:
+    from confluent_kafka import Consumer
+
+    east, west = sides
+
+    def consumer_at(side: Side, reset: str) -> Any:
+        settings = {"group.id": GROUP, "group.protocol": protocol, "enable.auto.commit": False, "log_level": 0}
+        consumer = Consumer({"bootstrap.servers": side.kafka, "auto.offset.reset": reset, **settings})
+        consumer.subscribe(["orders"])
+        return consumer
+
+    def take(consumer: Any, count: int) -> list[int]:
+        messages = consumer.consume(count, PATIENCE_S)
+        consumer.commit(messages[-1], asynchronous=False)
+        return [int(message.value()) for message in messages]
+
+    def next_error(consumer: Any) -> str:
+        while (message := consumer.poll(PATIENCE_S)).error() is None:
+            pass
+        return message.error().str()
+
+    old = consumer_at(east, "earliest")
+    try:
+        assert await asyncio.to_thread(take, old, 7) == [0, 1, 100, 101, 102, 2, 3]
+        await east.geo.switch(NAMESPACE, "west")
+        assert "Group authorization failed" in await asyncio.to_thread(next_error, old)
+    finally:
+        await asyncio.to_thread(old.close)
+    new = consumer_at(west, "latest")
+    try:
+        assert await asyncio.to_thread(take, new, 6) == [4, 5, 6, 7, 8, 9]
+    finally:
+        await asyncio.to_thread(new.close)
