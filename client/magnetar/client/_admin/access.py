@@ -27,6 +27,7 @@ _ACTIONS: Mapping[str, access_pb2.Action] = {
     "admin": access_pb2.ACTION_ADMIN,
     "view": access_pb2.ACTION_VIEW,
     "operate": access_pb2.ACTION_OPERATE,
+    "replicate": access_pb2.ACTION_REPLICATE,
 }
 _MODES: Mapping[str, access_pb2.AccessMode] = {
     "off": access_pb2.ACCESS_MODE_OFF,
