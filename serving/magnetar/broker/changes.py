@@ -25,6 +25,7 @@ from magnetar.node.rpc import RpcError
 from magnetar.placement.cluster_view import ClusterView
 from magnetar.placement.ownership import Ownership
 from magnetar.placement.served_shards import ServedShards
+from magnetar.placement.shard_table import ServingState
 from magnetar.placement.transfer.drainer import Drainer
 from magnetar.placement.transfer.failover import Takeovers
 from magnetar.placement.transfer.incoming import ExpectedShards
@@ -166,6 +167,17 @@ class ChangeFanOut:
             self._background.spawn_with_retries(changed, "subscription changed")
         if record is None:
             self._background.spawn_with_retries(partial(self._drop_cursors, topic, name), "subscription deleted")
+        elif (layout := self._topics.known_layout(topic)) is not None:
+            for one in layout.shards:
+                if self._served.state(one.shard_id) is ServingState.OPENING:
+                    changed = partial(self._change_when_open, one.shard_id, name)
+                    self._background.spawn_with_retries(changed, "subscription changed")
+
+    async def _change_when_open(self, shard_id: int, subscription: str) -> None:
+        """Applies a subscription's record to a shard that is being opened, and may have listed its subscriptions."""
+        await self._served.wait_while_busy(shard_id)
+        if (shard := self._served.get(shard_id)) is not None:
+            await shard.subscription_changed(subscription)
 
     async def _drop_cursors(self, topic: str, subscription: str) -> None:
         """Drops a deleted subscription's cursor from all of the topic's shards that this broker owns.
