@@ -21,6 +21,7 @@ from magnetar.catalog.errors import RETRY_AFTER_MS, rpc_error_of, subscription_n
 from magnetar.catalog.geo_records import namespace_of
 from magnetar.catalog.geo_topics import topic_origin
 from magnetar.catalog.layout import shard_of
+from magnetar.catalog.policy import rules_of
 from magnetar.catalog.replicated_subscriptions import Listing, Replicated, holds_dead_letters
 from magnetar.catalog.shadow_records import TopicState
 from magnetar.catalog.topics import TopicCatalog
@@ -39,7 +40,10 @@ from magnetar.v1.geo_admin_pb2 import ActOnShardRequest
 from magnetar.wire.names import LINK
 
 RETRY_S_MIN = 0.1
-RETRY_S_MAX = 5.0
+RETRY_S_MAX = 30.0
+UNREACHABLE_S = 2.0
+"""How often the task checks whether the peer responds again. The check needs neither the peer nor the metadata."""
+
 CONFLICT_AGAIN_S = 10.0
 """How often the primary checks whether a local subscription of the standby still has a replicated name."""
 
@@ -165,6 +169,8 @@ class TopicSubscriptions:
                     log.exception("replicating subscriptions failed", topic=self.topic)
                 await self._wait(pause_s)
                 pause_s = min(2 * pause_s, RETRY_S_MAX)
+                while not self.is_peer_reachable and not await self._wait(UNREACHABLE_S):
+                    pause_s = RETRY_S_MIN
                 continue
             if self.has_conflicts and not await self._wait(CONFLICT_AGAIN_S):
                 self.changed(needs_exchange=True)
@@ -213,6 +219,8 @@ class TopicSubscriptions:
             elif not await self._exchange.change_own(state, self._passed, self._outputs):
                 ids = {one.geo.replication_id for one in state.listing.replicated.values() if one.geo.marks}
                 self._passed = {mark for mark in self._passed if mark[0] in ids}
+                ids = {one.geo.replication_id for one in state.listing.replicated.values()}
+                self._outputs = {number: outputs for number, outputs in self._outputs.items() if number in ids}
                 if not await self._exchange.send(state, always=always):
                     return None
         raise too_many_changes("topic", self.topic)
@@ -237,7 +245,8 @@ class TopicSubscriptions:
         if subscription.geo.is_copy:
             return False  # The peer has had the subscription for longer, and may have messages that this cluster lacks.
         # The bounds of a new shard cover its ancestors, so they would report what the TTL or quota dropped there.
-        rules, own = shard.log.keeping, None if self._layout is None else shard_of(self._layout, shard.shard_id)
+        assert self._layout is not None
+        rules, own = rules_of(self._layout, self._topics.policies.known), shard_of(self._layout, shard.shard_id)
         drops = bool(rules.ttl_us or (rules.quota_bytes and rules.drops_oldest))
         return not (drops and (own is None or is_born_later(own, subscription.shadow)))
 

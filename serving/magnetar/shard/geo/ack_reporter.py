@@ -262,6 +262,8 @@ class AckReporter:
                 return self.wake()
             await asyncio.sleep(pause_s)
             pause_s = min(2 * pause_s, RETRY_S_MAX)
+            while not self._routes.is_peer_reachable:  # noqa: ASYNC110  # One probe serves all shards of the broker.
+                await asyncio.sleep(RETRY_S_MAX)
 
     async def flush(self, subscription: Replicated, *, with_bounds: bool = False) -> bool:
         """Reports what the subscription has acknowledged below the link's floor.

@@ -110,6 +110,8 @@ class SubscribedShard:
         self.outputs: dict[str, tuple[str, ...]] = {}
         self._replicated: set[str] = set()
         self._local: set[str] = set()
+        self._stopped: dict[str, Sequence[str]] = {}
+        """The consumers that were closed because of the cluster's role, by subscription."""
         self.grace_ends_at = 0.0
         self.begin_grace()
         self._topics = topics
@@ -616,7 +618,10 @@ class SubscribedShard:
                 known.follow_ancestors(self._topics, record)
             if self.is_sealed:
                 self._seal(known)
-            if self._expected is not None:
+            if stopped := self._stopped.pop(record.name, None):
+                # The switch was undone, and these consumers return with the messages that they hold.
+                known.expect_consumers(stopped, asyncio.get_running_loop().time() + RECONNECT_GRACE_S)
+            elif self._expected is not None:
                 known.expect_consumers(self._expected.get(record.name, ()), self.grace_ends_at)
         return known
 
@@ -644,6 +649,7 @@ class SubscribedShard:
         self.outputs.pop(name, None)
         self._replicated.discard(name)
         self._local.discard(name)
+        self._stopped.pop(name, None)
         subscription = self.subscriptions.pop(name, None)
         if subscription is not None:
             subscription.close(subscription_not_found(self.topic, name))
@@ -677,7 +683,9 @@ class SubscribedShard:
         """Closes the consumers for which `consumer_refusal` has an error."""
         for name in list(self.subscriptions):
             if (refused := self.consumer_refusal(name)) is not None:
-                self.subscriptions.pop(name).close(refused)
+                subscription = self.subscriptions.pop(name)
+                self._stopped[name] = subscription.consumers or self._stopped.get(name, ())
+                subscription.close(refused)
 
     async def _check_seekable(self, name: str) -> None:
         """Refuses to move the cursor of a replicated subscription. The caller must hold `_cursor_moves`."""
