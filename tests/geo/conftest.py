@@ -20,5 +20,6 @@ def prompt_reports(monkeypatch: pytest.MonkeyPatch) -> None:
     for name, seconds in {"REPORT_S": 0.01, "RETRY_S_MAX": 0.05, "BOUNDS_AGAIN_S": 0.1}.items():
         monkeypatch.setattr(f"magnetar.shard.geo.ack_reporter.{name}", seconds)
     monkeypatch.setattr("magnetar.broker.geo.topic_subscriptions.RETRY_S_MAX", 0.1)
+    monkeypatch.setattr("magnetar.broker.geo.topic_subscriptions.UNREACHABLE_S", 0.05)
     monkeypatch.setattr("magnetar.shard.geo.outbound.PROBE_S_MAX", 0.1)
     monkeypatch.setattr("magnetar.shard.geo.link_task.RETRY_S_MAX", 0.1)

@@ -3,21 +3,27 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable
 from dataclasses import replace
 
 import pytest
 
 from magnetar.client import EARLIEST, LATEST, NotPrimary, OrderRefused, SubscriptionNotFound
-from magnetar.managed_log.appender import PendingBatch
+from magnetar.managed_log.appender import PendingBatch, TaggedBatch
 from magnetar.metadata.model.geo_records import GeoMode, GeoPhase
-from magnetar.metadata.model.records import GeoPolicy, Policy, RetentionPolicy
+from magnetar.metadata.model.records import Anchor, Policy, RetentionPolicy, SubscriptionType
 from magnetar.node.rpc import RpcError, unavailable
-from magnetar.v1 import common_pb2, geo_pb2
-from testing.broker_world import eventually
+from magnetar.rpc.channel import open_channel
+from magnetar.shard.shard import ServedShard
+from magnetar.v1 import common_pb2, geo_pb2, metadata_pb2
+from testing import geo_admin
+from testing.broker_world import Calls, eventually, sampled
+from testing.consume_world import ConsumeClient
+from testing.geo_admin import until
 from testing.geo_links import copied, link_topic, open_shards, publish
 from testing.geo_subscriptions import (
     BILLING,
+    Call,
+    Held,
     acknowledge,
     backlog,
     fail_over,
@@ -26,46 +32,17 @@ from testing.geo_subscriptions import (
     record_of,
     replicated,
     reported,
+    select,
     subscribe,
     trim,
-    until,
 )
 from testing.geo_world import NAMESPACE, TOPIC, Regions, Site
 
-Call = Callable[[], Awaitable[bytes]]
-
-pytestmark = pytest.mark.usefixtures("prompt_reports")
-
-
-class Held:
-    """Makes the calls of one method fail, and keeps them so that a test can deliver them late."""
-
-    def __init__(self, site: Site, method: str, *, after_arrival: bool = False) -> None:
-        self.calls: list[tuple[bytes, Call]] = []
-        self._site, self._method, self._after_arrival = site, method, after_arrival
-        site.link.intercept = self._intercept
-
-    async def _intercept(self, method: str, request: bytes, call: Call) -> bytes:
-        if method != self._method:
-            return await call()
-        if self._after_arrival:
-            await call()
-        self.calls.append((request, call))
-        raise unavailable("the call was lost")
-
-    async def end(self) -> None:
-        await eventually(lambda: bool(self.calls))
-        self._site.link.intercept = lambda _method, _request, call: call()
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("prompt_reports")]
 
 
 async def unprotected(site: Site) -> list[str]:
     return await site.broker.geo.subscriptions.unprotected(TOPIC)
-
-
-async def select(site: Site, patterns: str) -> None:
-    """Sets the policy `geo_subscriptions` of the namespace in one cluster."""
-    policy = GeoPolicy(geo_subscriptions=patterns)
-    await site.broker.topics.policies.change(NAMESPACE, lambda before: replace(before, geo=policy))
 
 
 async def is_gone(site: Site, name: str = BILLING) -> None:
@@ -190,7 +167,81 @@ async def test_added_partitions_with_equal_slots_and_offsets_are_told_apart(regi
     assert [shard.log.cursors[BILLING].floor for shard in open_shards(regions.west)] == [0, 1]
 
 
+async def test_messages_that_the_ttl_drops_at_the_primary_stay_at_the_standby(regions: Regions) -> None:
+    await link_topic(regions)
+    await subscribe(regions.east)
+    await publish(regions.east, range(4))
+    await copied(regions.west, 4)
+    await reported(regions.east)
+    [shard] = open_shards(regions.east)
+    shard.expiry.pass_below(2, shard.log.keeping, spares_pending=True)
+    await acknowledge(regions.east, [3])
+    await reported(regions.east)
+    regions.east.brokers.remove(broker := regions.east.broker)
+    await broker.stop()
+    await regions.east.start_broker()
+    assert await backlog(regions.east) == [2]
+    await reported(regions.east)
+    assert await backlog(regions.west) == [0, 1, 2]
+
+
+async def test_acknowledgements_from_an_outage_are_counted_and_reported_although_the_shard_became_idle(
+    regions: Regions,
+) -> None:
+    await link_topic(regions)
+    await subscribe(regions.east)
+    await publish(regions.east, range(5))
+    await copied(regions.west, 5)
+    regions.cut()
+    await acknowledge(regions.east, [0, 3])
+    broker, [shard] = regions.east.broker, open_shards(regions.east)
+
+    async def is_closed() -> bool:
+        await broker.idle_shards.close_unused(0.0, lambda _shard: False)
+        return shard.released.is_set()
+
+    await until(is_closed)
+    broker.geo.senders.measure()
+    assert sampled(broker.geo.senders._metrics._gauges[-1], "magnetar_geo_ack_lag_messages", namespace=NAMESPACE) == 2
+    regions.cut(False)
+    await has_backlog(regions.west, [1, 2, 4])
+
+
+async def test_aborted_messages_do_not_hold_back_a_former_primary(regions: Regions) -> None:
+    await link_topic(regions)
+    await subscribe(regions.east)
+    await publish(regions.east, [0])
+    [shard] = open_shards(regions.east)
+    stored, shard.log.on_appended = shard.log.on_appended, lambda _batches: None
+    [[batch]] = [entry.batches for entry in await shard.log.read(0)]
+    shard.log.append_tagged(TaggedBatch(bytes(batch.batch), 1, None, b"t" * 24))
+    await eventually(lambda: shard.log.end_offset == 2)
+    shard.log.on_appended = stored
+    await shard.settle(b"t" * 24, committed=False)
+    await copied(regions.west, 1)
+    await fail_over(regions.west)
+    await publish(regions.west, [1])
+    await acknowledge(regions.west, [0, 1])
+    await eventually(lambda: shard.log.cursors[BILLING].floor == shard.log.cursors[f"~geo.{BILLING}"].floor == 3)
+
+
 # --- subscriptions that begin later ---
+
+
+async def test_deleted_messages_from_both_origins_are_acknowledged_slot_by_slot(regions: Regions) -> None:
+    await link_topic(regions, GeoMode.ACTIVE_ACTIVE, shards=(2, 1))
+    east = regions.east
+    await (await east.client()).admin.subscriptions.create(TOPIC, BILLING, start=EARLIEST)
+    await publish(regions.west, range(32))
+    await publish(east, range(32, 40))
+    await copied(east, 40)
+    await copied(regions.west, 40)
+    low, high = sorted(open_shards(east), key=lambda shard: shard.first_slot)
+    await low.skip(BILLING, 0, low.log.end_offset)
+    await high.skip(BILLING, 0, 3)
+    await trim(low)
+    await select(east, BILLING)
+    await has_backlog(regions.west, await backlog(east))
 
 
 async def test_messages_that_the_primary_deleted_before_a_subscription_began_are_acknowledged(regions: Regions) -> None:
@@ -201,7 +252,7 @@ async def test_messages_that_the_primary_deleted_before_a_subscription_began_are
     await (await regions.east.client()).admin.subscriptions.create(TOPIC, "local", start=EARLIEST)
     await publish(regions.east, range(20))
     await acknowledge(regions.east, range(20), "local")
-    await trim(regions.east)
+    await trim(*open_shards(regions.east))
     await subscribe(regions.east, start=LATEST)
     await publish(regions.east, range(20, 23))
     await has_backlog(regions.west, range(20, 23))
@@ -215,7 +266,7 @@ async def test_a_subscription_is_unprotected_until_it_has_passed_what_the_standb
     await publish(regions.east, range(10))
     await copied(regions.west, 10)
     await acknowledge(regions.west, range(10), "local")
-    await trim(regions.west)
+    await trim(*open_shards(regions.west))
     await subscribe(regions.east)
     await acknowledge(regions.east, range(9))
     await reported(regions.east)
@@ -226,6 +277,26 @@ async def test_a_subscription_is_unprotected_until_it_has_passed_what_the_standb
         return not await unprotected(regions.east) and not await unprotected(regions.west)
 
     await until(is_protected)
+
+
+async def test_a_subscription_becomes_replicated_while_its_shard_is_being_opened(
+    regions: Regions, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    await link_topic(regions)
+    east, adopt = regions.east, ServedShard.adopt
+
+    async def adopt_early(shard: ServedShard) -> None:
+        monkeypatch.setattr(ServedShard, "adopt", adopt)
+        await adopt(shard)
+        seen: list[str] = []
+        east.broker.topics.on_subscription.append(lambda _topic, name, _record: seen.append(name))
+        await east.broker.topics.subscriptions.create(TOPIC, BILLING, SubscriptionType.QUEUE, Anchor.EARLIEST)
+        await eventually(lambda: f"~geo.{BILLING}" in seen)
+
+    monkeypatch.setattr(ServedShard, "adopt", adopt_early)
+    await publish(east, range(2))
+    await acknowledge(east, [0])
+    await has_backlog(regions.west, [1])
 
 
 async def test_a_local_subscription_of_the_standby_is_never_replaced(regions: Regions) -> None:
@@ -284,6 +355,35 @@ async def test_attached_consumers_wait_during_a_switch_and_stop_at_the_standby(r
             await consumer.receive()
 
 
+async def test_consumers_keep_their_keys_when_a_switch_is_undone(regions: Regions) -> None:
+    await link_topic(regions)
+    await subscribe(regions.east)
+    east = regions.east
+    async with (await east.client()).queue_consumer(TOPIC, subscription=BILLING, key_ordered=True):
+        [shard] = open_shards(east)
+        await east.store_record(replace(east.record(), phase=GeoPhase.DRAINING))
+        await east.store_record(replace(east.record(), phase=GeoPhase.ACTIVE))
+        subscription = await shard.subscription(BILLING, SubscriptionType.QUEUE, Anchor.LATEST, create=False)
+        assert len(subscription._grace._expected) == 1
+
+
+async def test_an_older_client_is_refused_with_a_reason_that_it_knows(regions: Regions) -> None:
+    await link_topic(regions)
+    await subscribe(regions.east)
+    [shard] = open_shards(regions.west)
+    async with open_channel(regions.west.broker.address) as channel:
+        stream = ConsumeClient(Calls(channel))
+        stream.features = ()
+        async with stream:
+            kind = metadata_pb2.SUBSCRIPTION_TYPE_STREAM
+            await stream.send(
+                open=[{"handle": 1, "topic": TOPIC, "shard_id": shard.shard_id, "subscription": BILLING, "type": kind}]
+            )
+            [failed] = (await stream.receive()).errors
+    assert failed.error.reason == common_pb2.ERROR_REASON_REFUSED
+    assert "this cluster is the standby" in failed.error.message
+
+
 async def test_active_active_subscriptions_are_local_unless_the_policy_names_them(regions: Regions) -> None:
     await link_topic(regions, GeoMode.ACTIVE_ACTIVE, shards=(2, 3))
     for site in (regions.west, regions.east):
@@ -318,7 +418,7 @@ async def test_a_former_primary_catches_up_after_its_last_report_was_not_answere
     await acknowledge(regions.west, range(12))
     await reported(regions.west)
     await reported(regions.east)
-    await trim(regions.east)
+    await trim(*open_shards(regions.east))
 
 
 async def test_a_subscription_that_only_the_former_primary_has_is_not_lost(regions: Regions) -> None:
@@ -452,8 +552,8 @@ async def test_subscriptions_become_local_when_the_namespace_is_no_longer_replic
     await subscribe(regions.east)
     await publish(regions.east, range(2))
     await copied(regions.west, 2)
+    await geo_admin.call(regions.east, "DisableGeo")
     for site in (regions.east, regions.west):
-        await site.store_record(replace(site.record(), phase=GeoPhase.DISABLED))
         await (await site.client()).admin.subscriptions.seek(TOPIC, BILLING, EARLIEST)
         assert await record_of(site, f"~geo.{BILLING}") is None
         await acknowledge(site, [0])

@@ -2,28 +2,52 @@
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import Awaitable, Callable, Container
 from dataclasses import replace
 from typing import Any
 
 from magnetar.client import EARLIEST, Message, connect
-from magnetar.metadata.model.records import ReplicationState, SubscriptionRecord
-from magnetar.node.rpc import RpcError
-from testing.broker_world import PATIENCE_S
-from testing.geo_world import TOPIC, Site
+from magnetar.metadata.model.records import GeoPolicy, ReplicationState, SubscriptionRecord
+from magnetar.node.rpc import RpcError, unavailable
+from magnetar.shard.shard import ServedShard
+from testing.broker_world import PATIENCE_S, eventually
+from testing.geo_admin import call, until
+from testing.geo_world import NAMESPACE, TOPIC, Site
 
 BILLING = "billing"
+
+Call = Callable[[], Awaitable[bytes]]
+
+
+class Held:
+    """Makes the calls of one method fail, and keeps them so that a test can deliver them late."""
+
+    def __init__(self, site: Site, method: str, *, after_arrival: bool = False) -> None:
+        self.calls: list[tuple[bytes, Call]] = []
+        self._site, self._method, self._after_arrival = site, method, after_arrival
+        site.link.intercept = self._intercept
+
+    async def _intercept(self, method: str, request: bytes, make: Call) -> bytes:
+        if method != self._method:
+            return await make()
+        if self._after_arrival:
+            await make()
+        self.calls.append((request, make))
+        raise unavailable("the call was lost")
+
+    async def end(self) -> None:
+        await eventually(lambda: bool(self.calls))
+        self._site.link.intercept = lambda _method, _request, make: make()
+
+
+async def select(site: Site, patterns: str) -> None:
+    """Sets the policy `geo_subscriptions` of the namespace in one cluster."""
+    policy = GeoPolicy(geo_subscriptions=patterns)
+    await site.broker.topics.policies.change(NAMESPACE, lambda before: replace(before, geo=policy))
 
 
 def number_of(message: Message) -> int:
     return int(message.payload.split(b" ")[1])
-
-
-async def until(holds: Callable[[], Awaitable[object]]) -> None:
-    async with asyncio.timeout(PATIENCE_S):
-        while not await holds():  # noqa: ASYNC110  # What is waited for happens in tasks of the cluster.
-            await asyncio.sleep(0.02)
 
 
 async def record_of(site: Site, name: str = BILLING, topic: str = TOPIC) -> SubscriptionRecord | None:
@@ -60,7 +84,12 @@ async def has_backlog(site: Site, numbers: list[int] | range, name: str = BILLIN
     try:
         await until(is_equal)
     except TimeoutError:
-        assert await backlog(site, name, topic) == list(numbers)
+        found = [await backlog(one, name, topic) for one in (site, site.peer)]
+        served = [(broker.geo, shard) for broker in site.peer.brokers for shard in broker.served.of_topic(topic)]
+        reports = [geo.subscriptions.status(shard) for geo, shard in served]
+        raise AssertionError(
+            f"expected {list(numbers)}, found {found[0]}; the peer has {found[1]}, {reports}"
+        ) from None
 
 
 async def acknowledge(site: Site, numbers: Container[int], name: str = BILLING) -> None:
@@ -92,18 +121,17 @@ async def reported(site: Site, topic: str = TOPIC) -> None:
 
 async def fail_over(site: Site) -> None:
     """Makes the standby the primary in the next term. The former primary learns of that from the next call."""
-    record = site.record()
-    await site.store_record(replace(record, term=record.term + 1, is_primary=True, is_failover=True))
+    await call(site, "FailOver")
+    await eventually(lambda: all(broker.topics.geo.namespaces[NAMESPACE].record.is_primary for broker in site.brokers))
 
 
-async def trim(site: Site) -> None:
-    """Deletes the messages that no subscription needs."""
-    for shard in [shard for broker in site.brokers for shard in broker.served.of_topic(TOPIC)]:
-        log = shard.log
+async def trim(*shards: ServedShard) -> None:
+    """Waits until no subscription needs a message of these shards, and deletes their messages."""
 
-        async def is_trimmed(log: Any = log) -> bool:
-            log.end_acknowledged()
-            await log.trim()
-            return bool(log.start_offset == log.end_offset)
+    async def are_empty() -> bool:
+        for shard in shards:
+            shard.log.end_acknowledged()
+            await shard.log.trim()
+        return all(shard.log.start_offset == shard.log.end_offset for shard in shards)
 
-        await until(is_trimmed)
+    await until(are_empty)
