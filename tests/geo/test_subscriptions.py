@@ -19,7 +19,7 @@ from testing import geo_admin
 from testing.broker_world import Calls, eventually, sampled
 from testing.consume_world import ConsumeClient
 from testing.geo_admin import until
-from testing.geo_links import copied, link_topic, open_shards, publish
+from testing.geo_links import copied, link_topic, open_shards, pair, publish
 from testing.geo_subscriptions import (
     BILLING,
     Call,
@@ -315,6 +315,42 @@ async def test_a_local_subscription_of_the_standby_is_never_replaced(regions: Re
     await (await regions.west.client()).admin.subscriptions.delete(TOPIC, BILLING)
     await reported(regions.east)
     assert await backlog(regions.west) == []
+
+
+async def create_compacted(regions: Regions) -> None:
+    for site in (regions.east, regions.west):
+        topics = (await site.client()).admin.topics
+        await topics.create(TOPIC)
+        await topics.policy(TOPIC, cleanup="compact")
+
+
+async def test_messages_that_compaction_removed_before_they_were_sent_do_not_hold_back_a_standby(
+    regions: Regions,
+) -> None:
+    await create_compacted(regions)
+    await publish(regions.east, [0, 1, 2, 6, 3], keys=5)
+    await (await regions.east.client()).admin.topics.compact(TOPIC, wait=True)
+    await pair(regions)
+    await subscribe(regions.east)
+    await copied(regions.west, 4)
+    await fail_over(regions.west)
+    await acknowledge(regions.west, range(7))
+    [shard] = open_shards(regions.east)
+    await eventually(lambda: shard.log.cursors[BILLING].floor == 5)
+
+
+async def test_the_peers_messages_that_compaction_removed_are_acknowledged_with_later_ones(regions: Regions) -> None:
+    await create_compacted(regions)
+    await pair(regions)
+    await publish(regions.east, [0, 1, 2, 6, 3], keys=5)
+    await copied(regions.west, 5)
+    await fail_over(regions.west)
+    await (await regions.west.client()).admin.topics.compact(TOPIC, wait=True)
+    await subscribe(regions.west)
+    await reported(regions.west)
+    assert await backlog(regions.east) == [0, 1, 2, 3, 6]
+    await acknowledge(regions.west, [0, 2, 6])
+    await has_backlog(regions.east, [3])
 
 
 # --- roles ---

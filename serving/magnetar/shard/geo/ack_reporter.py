@@ -214,6 +214,8 @@ class AckReporter:
             self._release_messages(listing)
         except LogReleased:
             return
+        floors = [min(cursors.own.floor, cursors.shadow.floor) for _, cursors in self._subscriptions()]
+        self.reads.forget_below(min(floors, default=self._shard.log.end_offset))
         for subscription, cursors in self._subscriptions():
             progress = self._progress_of(subscription, cursors)
             if cursors.shadow.floor >= subscription.marks.get(self._shard.shard_id, math.inf):

@@ -3,14 +3,14 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Callable, Mapping, Sequence
+from collections.abc import AsyncIterator, Callable, Iterable, Mapping, Sequence
 
 from pyroaring import BitMap64
 
 from magnetar.managed_log.errors import OffsetTrimmed
 from magnetar.managed_log.log import ManagedLog
 from magnetar.managed_log.segments.cache import StoredEntry
-from magnetar.shard.geo.ack_report import Lane, Report, covers, span
+from magnetar.shard.geo.ack_report import Lane, Report, covers, ranges_of, span
 from magnetar.shard.geo.origin_index import Block, OriginIndex, Search
 from magnetar.wire import selection
 from magnetar.wire.batch import parse_header, slots
@@ -104,10 +104,13 @@ class OriginReads:
             left.remove_range(0, entries[-1].end_offset)
         return found
 
+    def forget_below(self, offset: int) -> None:
+        """Frees the memory for the messages that no report will concern any more."""
+        self._index.forget_below(offset)
+
     def _block_at(self, offset: int) -> Block:
         if self._rewrites != self._log.record.compaction.rewrites:
             self._index, self._rewrites = OriginIndex(), self._log.record.compaction.rewrites
-        self._index.forget_below(self._log.start_offset)
         return self._index.block_at(offset)
 
     async def _read(self, block: Block, is_enough: Callable[[Block], bool]) -> None:
@@ -117,7 +120,9 @@ class OriginReads:
             entries = await self._entries(block.end)
             for entry in entries:
                 for batch in entry.batches:
-                    block.add(batch.first_offset, *self._origin_of(batch))
+                    lane, positions = self._origin_of(batch)
+                    for first, end in _present(batch):
+                        block.add(batch.first_offset + first, lane, positions[first:end])
             block.skip_to(entries[-1].end_offset)
         if block.end > end_before:
             self._index.grown(block)
@@ -138,6 +143,13 @@ class OriginReads:
         source = source_of(batch.batch, header)
         lane = Lane(source.origin, source.first_slot, source.last_slot)
         return lane, _selected(positions_of(batch.batch, header), batch)
+
+
+def _present(batch: EntryBatch) -> Iterable[tuple[int, int]]:
+    """Returns the index ranges of the batch's messages, without the placeholders that compaction has left."""
+    if not batch.present:
+        return ((0, batch.count),)
+    return ranges_of(BitMap64(selection.indices(batch.present, batch.count)))
 
 
 def _selected(values: Sequence[int], batch: EntryBatch) -> Sequence[int]:
