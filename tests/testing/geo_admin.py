@@ -115,9 +115,13 @@ async def restore_backup(site: Site, past: MemoryStore) -> None:
 
 
 async def roll_back(site: Site, past: MemoryStore) -> None:
-    """Restarts the site with the unchanged records of the snapshot `past`, as a copy of its disks would have them."""
+    """Restarts the site with the unchanged records of the snapshot `past`, as a copy of its disks would have them.
+
+    The bookies keep the ledgers that were created since, so the counter of ledger ids is not rolled back.
+    """
+    counter = (await site.store.range(site.keyspace.counter("ledger"))).items
     await _stop_servers(site)
-    for item in (await past.range("/")).items:
+    for item in (*(await past.range("/")).items, *counter):
         if not item.lease_id:
             await site.store.txn([], [Put(item.key, item.value)])
     await _start_servers(site)

@@ -170,12 +170,14 @@ class FailOverRequest(_message.Message):
     def __init__(self, namespace: _Optional[str] = ..., accept_loss: bool = ..., dry_run: bool = ...) -> None: ...
 
 class FailOverResponse(_message.Message):
-    __slots__ = ("record", "unprotected")
+    __slots__ = ("record", "unprotected", "warnings")
     RECORD_FIELD_NUMBER: _ClassVar[int]
     UNPROTECTED_FIELD_NUMBER: _ClassVar[int]
+    WARNINGS_FIELD_NUMBER: _ClassVar[int]
     record: _geo_pb2.GeoNamespaceRecord
     unprotected: _containers.RepeatedScalarFieldContainer[str]
-    def __init__(self, record: _Optional[_Union[_geo_pb2.GeoNamespaceRecord, _Mapping]] = ..., unprotected: _Optional[_Iterable[str]] = ...) -> None: ...
+    warnings: _containers.RepeatedScalarFieldContainer[str]
+    def __init__(self, record: _Optional[_Union[_geo_pb2.GeoNamespaceRecord, _Mapping]] = ..., unprotected: _Optional[_Iterable[str]] = ..., warnings: _Optional[_Iterable[str]] = ...) -> None: ...
 
 class ReseedTopicRequest(_message.Message):
     __slots__ = ("topic", "accept_loss", "dry_run")

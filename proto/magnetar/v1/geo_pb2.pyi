@@ -56,14 +56,16 @@ class GeoMarker(_message.Message):
     def __init__(self, number: _Optional[int] = ..., value: _Optional[bytes] = ...) -> None: ...
 
 class GeoMarkersRecord(_message.Message):
-    __slots__ = ("confirmed", "offered", "of_peer")
+    __slots__ = ("confirmed", "offered", "of_peer", "peer_residue")
     CONFIRMED_FIELD_NUMBER: _ClassVar[int]
     OFFERED_FIELD_NUMBER: _ClassVar[int]
     OF_PEER_FIELD_NUMBER: _ClassVar[int]
+    PEER_RESIDUE_FIELD_NUMBER: _ClassVar[int]
     confirmed: GeoMarker
     offered: GeoMarker
     of_peer: GeoMarker
-    def __init__(self, confirmed: _Optional[_Union[GeoMarker, _Mapping]] = ..., offered: _Optional[_Union[GeoMarker, _Mapping]] = ..., of_peer: _Optional[_Union[GeoMarker, _Mapping]] = ...) -> None: ...
+    peer_residue: int
+    def __init__(self, confirmed: _Optional[_Union[GeoMarker, _Mapping]] = ..., offered: _Optional[_Union[GeoMarker, _Mapping]] = ..., of_peer: _Optional[_Union[GeoMarker, _Mapping]] = ..., peer_residue: _Optional[int] = ...) -> None: ...
 
 class GeoNamespaceRecord(_message.Message):
     __slots__ = ("namespace", "peer", "mode", "term", "is_primary", "phase", "is_paused", "bytes_per_s", "generation", "is_failover", "merges", "is_restored", "subjects_term", "conflict", "deadline_us", "switch_problem")
@@ -158,14 +160,16 @@ class ReplicateRequest(_message.Message):
     def __init__(self, topic: _Optional[str] = ..., sender: _Optional[_Union[GeoSender, _Mapping]] = ..., origin: _Optional[bytes] = ..., target_origin: _Optional[bytes] = ..., shard_id: _Optional[int] = ..., batches: _Optional[_Iterable[bytes]] = ...) -> None: ...
 
 class ReplicateResponse(_message.Message):
-    __slots__ = ("is_complete", "frontiers", "term")
+    __slots__ = ("is_complete", "frontiers", "term", "known_end")
     IS_COMPLETE_FIELD_NUMBER: _ClassVar[int]
     FRONTIERS_FIELD_NUMBER: _ClassVar[int]
     TERM_FIELD_NUMBER: _ClassVar[int]
+    KNOWN_END_FIELD_NUMBER: _ClassVar[int]
     is_complete: bool
     frontiers: _containers.RepeatedCompositeFieldContainer[_cursor_pb2.FrontierStep]
     term: int
-    def __init__(self, is_complete: bool = ..., frontiers: _Optional[_Iterable[_Union[_cursor_pb2.FrontierStep, _Mapping]]] = ..., term: _Optional[int] = ...) -> None: ...
+    known_end: int
+    def __init__(self, is_complete: bool = ..., frontiers: _Optional[_Iterable[_Union[_cursor_pb2.FrontierStep, _Mapping]]] = ..., term: _Optional[int] = ..., known_end: _Optional[int] = ...) -> None: ...
 
 class GreetPeerRequest(_message.Message):
     __slots__ = ("instance",)
@@ -174,7 +178,7 @@ class GreetPeerRequest(_message.Message):
     def __init__(self, instance: _Optional[str] = ...) -> None: ...
 
 class GreetPeerResponse(_message.Message):
-    __slots__ = ("instance", "obstacle", "max_message_bytes", "knows_caller", "without_schemas", "schema_residue", "next_schema_id", "kafka_namespace")
+    __slots__ = ("instance", "obstacle", "max_message_bytes", "knows_caller", "without_schemas", "schema_residue", "next_schema_id", "kafka_namespace", "other_residues")
     INSTANCE_FIELD_NUMBER: _ClassVar[int]
     OBSTACLE_FIELD_NUMBER: _ClassVar[int]
     MAX_MESSAGE_BYTES_FIELD_NUMBER: _ClassVar[int]
@@ -183,6 +187,7 @@ class GreetPeerResponse(_message.Message):
     SCHEMA_RESIDUE_FIELD_NUMBER: _ClassVar[int]
     NEXT_SCHEMA_ID_FIELD_NUMBER: _ClassVar[int]
     KAFKA_NAMESPACE_FIELD_NUMBER: _ClassVar[int]
+    OTHER_RESIDUES_FIELD_NUMBER: _ClassVar[int]
     instance: str
     obstacle: str
     max_message_bytes: int
@@ -191,17 +196,20 @@ class GreetPeerResponse(_message.Message):
     schema_residue: int
     next_schema_id: int
     kafka_namespace: str
-    def __init__(self, instance: _Optional[str] = ..., obstacle: _Optional[str] = ..., max_message_bytes: _Optional[int] = ..., knows_caller: bool = ..., without_schemas: bool = ..., schema_residue: _Optional[int] = ..., next_schema_id: _Optional[int] = ..., kafka_namespace: _Optional[str] = ...) -> None: ...
+    other_residues: _containers.RepeatedScalarFieldContainer[int]
+    def __init__(self, instance: _Optional[str] = ..., obstacle: _Optional[str] = ..., max_message_bytes: _Optional[int] = ..., knows_caller: bool = ..., without_schemas: bool = ..., schema_residue: _Optional[int] = ..., next_schema_id: _Optional[int] = ..., kafka_namespace: _Optional[str] = ..., other_residues: _Optional[_Iterable[int]] = ...) -> None: ...
 
 class ExchangeMarkerRequest(_message.Message):
-    __slots__ = ("sender", "confirmed", "offered")
+    __slots__ = ("sender", "confirmed", "offered", "schema_residue")
     SENDER_FIELD_NUMBER: _ClassVar[int]
     CONFIRMED_FIELD_NUMBER: _ClassVar[int]
     OFFERED_FIELD_NUMBER: _ClassVar[int]
+    SCHEMA_RESIDUE_FIELD_NUMBER: _ClassVar[int]
     sender: GeoSender
     confirmed: GeoMarker
     offered: GeoMarker
-    def __init__(self, sender: _Optional[_Union[GeoSender, _Mapping]] = ..., confirmed: _Optional[_Union[GeoMarker, _Mapping]] = ..., offered: _Optional[_Union[GeoMarker, _Mapping]] = ...) -> None: ...
+    schema_residue: int
+    def __init__(self, sender: _Optional[_Union[GeoSender, _Mapping]] = ..., confirmed: _Optional[_Union[GeoMarker, _Mapping]] = ..., offered: _Optional[_Union[GeoMarker, _Mapping]] = ..., schema_residue: _Optional[int] = ...) -> None: ...
 
 class ExchangeMarkerResponse(_message.Message):
     __slots__ = ("is_accepted",)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from dataclasses import replace
 
 import pytest
 from hypothesis import given
@@ -186,6 +187,48 @@ async def test_a_cluster_that_runs_on_an_earlier_copy_of_its_disks_sends_nothing
     await call(east, "FailOver", accept_loss=True)
     await east.broker.geo.control.definitions.agree(east.record())
     assert (west.record().term, (await west.broker.topics.read(TOPIC)).record.geo.conflict) == (term, "")
+
+
+async def test_a_copy_that_is_too_recent_for_the_marker_is_noticed_when_it_reuses_an_offset(regions: Regions) -> None:
+    east, west = regions.east, regions.west
+    await enable(regions)
+    await (await east.client()).admin.topics.create(TOPIC)
+    await paired(regions)
+    past = east.store.inner.snapshot()
+    await publish(east, [0])
+    await copied(west, 1)
+    await roll_back(east, past)
+    await publish(east, [1])
+    await topic_when(east, lambda one: one.geo.is_diverged)
+    assert (await numbers(east), await numbers(west)) == ([1], [0])
+
+
+async def test_failing_back_stops_a_compacted_topic_whose_older_messages_were_held_back(regions: Regions) -> None:
+    east, west = regions.east, regions.west
+    topics = (await east.client()).admin.topics
+    for name in (TOPIC, "shop/eu/quiet"):
+        await topics.create(name)
+        await topics.policy(name, cleanup="compact")
+    await replicate(regions, 1)
+    regions.cut()
+    await publish(east, [16])
+    await call(west, "FailOver")
+    await publish(west, [32])
+    regions.cut(False)
+    await copied(east, 3)
+    regions.cut()
+    [warning] = (await call(east, "FailOver")).warnings
+    assert warning.endswith(f"there: {TOPIC}")
+    regions.cut(False)
+    await topic_when(west, lambda one: one.geo.conflict)
+    assert await numbers(west) == [0, 32]
+
+
+async def test_a_term_that_could_not_be_increased_is_refused(regions: Regions) -> None:
+    await enable(regions)
+    _, sender = await regions.east.broker.geo.connections.to(replace(regions.east.record(), term=(1 << 64) - 1))
+    with pytest.raises(RpcError, match="too high"):
+        await regions.west.broker.geo.callers.admit(NAMESPACE, sender)
 
 
 async def test_markers_survive_lost_responses_and_concurrent_brokers(regions: Regions) -> None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+from pathlib import Path
 
 import pytest
 from hypothesis import given
@@ -19,7 +20,7 @@ from magnetar.schema_registry.subjects import to_key
 from testing.broker_world import eventually
 from testing.geo_admin import add_peer, add_peers, call, enable, lose_first_responses, paired, refused, until
 from testing.geo_links import copied, messages, publish
-from testing.geo_world import NAMESPACE, TOPIC, Regions, Site
+from testing.geo_world import NAMESPACE, TOPIC, Regions, Site, two_regions
 
 SUBJECT = f"{TOPIC}-value"
 
@@ -48,10 +49,32 @@ async def has_ids(site: Site, wanted: list[int], subject: str = SUBJECT) -> None
     await until(holds)
 
 
-@given(st.text(min_size=1), st.text(min_size=1), st.none() | st.integers(0, 15), st.booleans())
-def test_two_clusters_choose_different_residues(one: str, other: str, own: int | None, is_at_once: bool) -> None:
-    first = chosen_residue(one, None if is_at_once else own, other + "x" + one, None)
-    assert chosen_residue(other + "x" + one, None, one, None if is_at_once else first) != first
+@given(st.text(), st.text(), st.none() | st.integers(0, 15), st.booleans(), st.sets(st.integers(0, 15), max_size=12))
+def test_two_clusters_choose_residues_that_no_connected_cluster_has(one, suffix, own, is_at_once, others) -> None:
+    other = f"{suffix}x{one}"
+    first = chosen_residue(one, None if is_at_once else own, other, None, others)
+    second = chosen_residue(other, None, one, None if is_at_once else first, others)
+    assert len({first, second} - others) == 2
+
+
+async def test_a_second_peer_must_not_use_the_residue_of_the_first(regions: Regions, tmp_path: Path) -> None:
+    east, west = regions.east, regions.west
+    await enable(regions)
+    taken = await store_of(west).residue()
+    await until(lambda: east.broker.geo.control.definitions.markers.other_residues(""))
+    (tmp_path / "new").mkdir()
+    async with two_regions(tmp_path / "new") as others:
+        north = others.west
+        north.name, north.peer, east.peer = "north", east, north
+        await add_peers(Regions(east, north))
+        change = await store_of(north).begin()
+        store_of(north).set_residue(change, taken, 1)
+        assert await store_of(north).commit(change)
+        assert "at north again" in await refused(east, "EnableGeo", namespace="shop/us", peer="north")
+        await add_peer(north)
+        await call(east, "EnableGeo", namespace="shop/us", peer="north")
+        assert len({await store_of(site).residue() for site in (east, west, north)}) == 3
+        assert "only one peer" in await refused(east, "EnableGeo", peer="north")
 
 
 async def test_subjects_and_their_settings_follow_the_primary(regions: Regions) -> None:

@@ -216,6 +216,11 @@ CODECS: dict[str, st.SearchStrategy[Any]] = {
         *(U32, st.dictionaries(TEXT, TEXT, max_size=3).map(lambda found: tuple(sorted(found.items())))),
         st.booleans(),
         exclusivity=EXCLUSIVITIES,
+        geo=st.just(records.NEVER_LINKED)
+        | st.builds(
+            records.TopicLink,
+            *(st.sampled_from(records.LinkState), U64, st.tuples(st.binary(max_size=12)), st.booleans(), TEXT),
+        ),
     ),
     "policy": POLICIES,
     "subscription": st.builds(

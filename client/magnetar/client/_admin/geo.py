@@ -266,7 +266,9 @@ class Geo(AdminCalls):
         """
         request = pb.FailOverRequest(namespace=checked_namespace(namespace), accept_loss=accept_loss, dry_run=dry_run)
         found = await self._call("FailOver", request, pb.FailOverResponse)
-        return _change(found.record, *(f"consumers may skip messages: {one}" for one in found.unprotected))
+        return _change(
+            found.record, *(f"consumers may skip messages: {one}" for one in found.unprotected), *found.warnings
+        )
 
     async def reseed(self, topic: str, *, accept_loss: bool = False, dry_run: bool = False) -> GeoReseed:
         """Replaces the standby's copy of a topic with a new copy of the primary's. Call this at the standby.

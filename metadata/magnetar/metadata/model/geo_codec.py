@@ -44,13 +44,15 @@ def encode_markers(markers: GeoMarkers) -> bytes:
         confirmed=marker_to_message(markers.confirmed),
         offered=None if markers.offered is None else marker_to_message(markers.offered),
         of_peer=marker_to_message(markers.of_peer),
+        peer_residue=markers.peer_residue,
     ).SerializeToString(deterministic=True)
 
 
 def decode_markers(data: bytes) -> GeoMarkers:
     message = parse_record(pb.GeoMarkersRecord, data)
     offered = marker_from_message(message.offered) if message.HasField("offered") else None
-    return GeoMarkers(marker_from_message(message.confirmed), offered, marker_from_message(message.of_peer))
+    residue = message.peer_residue if message.HasField("peer_residue") else None
+    return GeoMarkers(marker_from_message(message.confirmed), offered, marker_from_message(message.of_peer), residue)
 
 
 def namespace_to_message(record: GeoNamespace) -> pb.GeoNamespaceRecord:

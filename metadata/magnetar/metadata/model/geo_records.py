@@ -59,11 +59,13 @@ class GeoMarkers:
         confirmed: The newest marker of this cluster that the peer is known to have stored.
         offered: A newer marker that the peer may have stored, if there is one.
         of_peer: The newest marker of the peer.
+        peer_residue: The residue of the peer's new schema ids, as of its last marker.
     """
 
     confirmed: Marker = Marker()
     offered: Marker | None = None
     of_peer: Marker = Marker()
+    peer_residue: int | None = None
 
 
 @dataclass(frozen=True, slots=True)

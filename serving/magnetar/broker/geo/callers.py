@@ -6,8 +6,11 @@ from magnetar.broker.geo.terms import with_peer_term
 from magnetar.catalog.errors import geo_conflict
 from magnetar.catalog.geo_records import GeoRecords
 from magnetar.metadata.model.geo_records import GeoNamespace, GeoPeer
+from magnetar.node.rpc import invalid_argument
 from magnetar.shard.geo.peer import PeerConnections
 from magnetar.v1 import geo_pb2
+
+COUNTER_MAX = 1 << 62
 
 
 class PeerCallers:
@@ -57,6 +60,7 @@ class PeerCallers:
         """Stores the peer's term if it is higher than this cluster's term, and returns the resulting record."""
         if term <= record.term:
             return record
+        check_counter(term)
         instance = await self._records.instance()
 
         def adopted(stored: GeoNamespace | None) -> GeoNamespace:
@@ -64,6 +68,12 @@ class PeerCallers:
             return with_peer_term(current, term, instance, peer) if current.peer == peer.name else current
 
         return (await self._records.change(record.namespace, adopted)).record
+
+
+def check_counter(value: int) -> None:
+    """Refuses a term or generation that is too high to be increased, which would make a failover impossible."""
+    if value > COUNTER_MAX:
+        raise invalid_argument(f"a term or generation of the peer is too high: check its version (value=`{value}`)")
 
 
 def check_not_restored(peer: GeoPeer) -> None:

@@ -154,6 +154,8 @@ class LinkTask:
         self._round_bytes = ROUND_BYTES_MAX
         self._oldest_us = 0
         """The publish time of the first unsent message, a somewhat earlier time, or 0 if it is not known."""
+        self._sendable_end = shard.log.end_offset
+        """The offset below which this link, or a link of an earlier owner, may have sent messages."""
         self._was_caught_up = False
         self._refused: RpcError | None = None
         self._has_messages = asyncio.Event()
@@ -362,7 +364,8 @@ class LinkTask:
                     raise
                 continue
             requests = [(target, some) for target, some in zip(pairing.targets, pieces, strict=True) if some]
-            calls = [self._replicate(pairing, target, some) for target, some in requests]
+            sent_end, self._sendable_end = self._sendable_end, max(self._sendable_end, sent.end_offset)
+            calls = [self._replicate(pairing, target, some, sent_end) for target, some in requests]
             results = await asyncio.gather(*calls, return_exceptions=True)
             if failures := [result for result in results if isinstance(result, BaseException)]:
                 raise failures[0]
@@ -371,7 +374,7 @@ class LinkTask:
             if pairing.stored.steps() == known:
                 raise unavailable(f"the peer does not store the messages: check its version (topic=`{self._topic}`)")
 
-    async def _replicate(self, pairing: _Pairing, target: Target, pieces: Sequence[bytes]) -> bool:
+    async def _replicate(self, pairing: _Pairing, target: Target, pieces: Sequence[bytes], sent_end: int) -> bool:
         """Sends pieces to one shard of the peer, and returns whether that shard now has all of them."""
         some, ends = one_request(pieces), pairing.ends
         await self._outbound.spend(sum(map(len, some)))
@@ -388,11 +391,24 @@ class LinkTask:
         with _naming(record.peer):
             call = connection.call_owner(target.shard_id, "Replicate", request, pb.ReplicateResponse, REPLICATE_S)
             response = await call
+        if response.known_end > sent_end:
+            await self._stop_if_rolled_back()
         steps = map(step_from_message, response.frontiers)
         pairing.stored.restore(steps_within(steps, target.first_slot, target.last_slot))
         if response.term > record.term:
             await self._parts.saw_term(record, response.term)
         return response.is_complete and len(some) == len(pieces)
+
+    async def _stop_if_rolled_back(self) -> None:
+        """Handles a peer that has positions which this shard cannot have sent. It skips new messages at those offsets.
+
+        A child of this shard, or a newer owner, may have sent them. Otherwise this cluster runs on an earlier copy of
+        its disks that is too recent for the broker's own check to notice.
+        """
+        await self._log.check_owned()
+        if not self._shard.is_sealed:
+            await self._parts.topics.mark_diverged(self._topic)
+            raise geo_conflict(why_stopped(await self._parts.topics.get(self._topic)))
 
     async def _resolve(self, topic: TopicRecord, ends: Ends) -> list[Target]:
         record = self._namespace()

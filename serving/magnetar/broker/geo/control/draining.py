@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from typing import NamedTuple
 
 from magnetar.broker.geo.control.parts import ControlParts
 from magnetar.catalog.errors import rpc_error_of, topic_name
 from magnetar.catalog.geo_records import namespace_of
 from magnetar.metadata.model.geo_records import GeoMode, GeoPhase
+from magnetar.metadata.model.records import TopicPurpose, TopicRecord
 from magnetar.node.rpc import Context, parse
 from magnetar.placement.peers import GEO_ADMIN_SERVICE
 from magnetar.runtime.bounded import bounded_map
@@ -32,6 +33,15 @@ class Shard(NamedTuple):
     shard_id: int
     link_id: int
     is_schedule: bool
+
+
+def shards_of(topics: Iterable[TopicRecord]) -> list[Shard]:
+    """Returns all shards, including the sealed ones, whose consumers still acknowledge."""
+    return [
+        Shard(topic.topic, shard.shard_id, topic.geo.link_id, topic.purpose is TopicPurpose.SCHEDULE)
+        for topic in topics
+        for shard in topic.shards
+    ]
 
 
 class Draining:

@@ -27,6 +27,7 @@ from magnetar.metadata.model.geo_records import GeoMode, GeoNamespace, GeoPeer, 
 from magnetar.metadata.store import KeyValue, Put, unchanged
 from magnetar.node.rpc import Context, parse
 from magnetar.v1 import geo_admin_pb2 as pb
+from magnetar.v1 import geo_pb2
 
 PIPELINE_STATE = "public/pipelines"
 
@@ -89,13 +90,17 @@ class Enabling:
             )
         await self._definitions.markers.verify(peer)
         if not peer.without_schemas:
-            residue = await self._definitions.schemas.store.residue()
-            if greeting.HasField("schema_residue") and greeting.schema_residue == residue:
-                raise operation_refused(
-                    "the clusters would give the same ids to new schemas: run `magnetar geo peer add "
-                    f"{peer.name}` here again"
-                )
+            await self._check_residues(peer, greeting)
             await self._peers.check_schemas(peer.name, connection)
+
+    async def _check_residues(self, peer: GeoPeer, greeting: geo_pb2.GreetPeerResponse) -> None:
+        own = await self._definitions.schemas.store.residue()
+        theirs = [greeting.schema_residue] if greeting.HasField("schema_residue") else []
+        problem = "two connected clusters would give the same ids to new schemas: run `magnetar geo peer add`"
+        if own in (*theirs, *greeting.other_residues):
+            raise operation_refused(f"{problem} for {peer.name} here again")
+        if (await self._definitions.markers.other_residues(peer.instance)).intersection(theirs):
+            raise operation_refused(f"{problem} at {peer.name} again")
 
     async def _planned(
         self, namespace: str, stored: StoredNamespace | None, theirs: SharedState, peer: GeoPeer, mode: GeoMode

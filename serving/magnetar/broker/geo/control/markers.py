@@ -35,6 +35,7 @@ from magnetar.metadata.model.geo_codec import (
 from magnetar.metadata.model.geo_records import GeoMarkers, GeoNamespace, GeoPeer, Marker, as_restored
 from magnetar.metadata.store import Compare, Operation, Put, exists, unchanged
 from magnetar.node.rpc import Context, RpcError, parse
+from magnetar.schema_registry.store import SchemaStore
 from magnetar.v1 import common_pb2
 from magnetar.v1 import geo_pb2 as pb
 
@@ -108,7 +109,11 @@ class MarkerExchange:
         raise too_many_changes("peer", peer.name)
 
     async def _offer(self, peer: GeoPeer, confirmed: Marker, offered: Marker) -> bool:
-        request = pb.ExchangeMarkerRequest(confirmed=marker_to_message(confirmed), offered=marker_to_message(offered))
+        request = pb.ExchangeMarkerRequest(
+            confirmed=marker_to_message(confirmed),
+            offered=marker_to_message(offered),
+            schema_residue=await SchemaStore(self._parts.store, self._parts.keyspace).residue(),
+        )
         return (await call_peer(self._parts, peer, request, pb.ExchangeMarkerResponse)).is_accepted
 
     async def exchange(self, data: bytes, _context: Context) -> bytes:
@@ -116,14 +121,22 @@ class MarkerExchange:
         request = parse(pb.ExchangeMarkerRequest, data)
         peer = await self._parts.callers.peer_with(request.sender)
         confirmed, offered = marker_from_message(request.confirmed), marker_from_message(request.offered)
+        residue = request.schema_residue if request.HasField("schema_residue") else None
         for _ in range(CAS_ATTEMPTS):
             markers, revision = await self._read(peer)
             is_accepted = may_exchange(markers.of_peer, confirmed, offered)
             if is_accepted and markers.of_peer not in (confirmed, offered):
                 await self._touch_namespaces(peer)
-            if await self._write(peer, revision, replace(markers, of_peer=offered) if is_accepted else markers):
+            after = replace(markers, of_peer=offered, peer_residue=residue) if is_accepted else markers
+            if await self._write(peer, revision, after):
                 return pb.ExchangeMarkerResponse(is_accepted=is_accepted).SerializeToString()
         raise too_many_changes("peer", peer.name)
+
+    async def other_residues(self, instance: str) -> set[int]:
+        """Returns the residues of the schema ids of all peers except the one with this instance id."""
+        others = [one for one in await self._parts.topics.geo.read_peers() if one.instance != instance]
+        found = [(await self._read(one))[0].peer_residue for one in others if not one.without_schemas]
+        return {residue for residue in found if residue is not None}
 
     async def _touch_namespaces(self, peer: GeoPeer) -> None:
         """Rewrites the records of the peer's namespaces, so that all brokers copy all topics and schemas again."""

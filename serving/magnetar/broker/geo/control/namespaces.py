@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import replace
@@ -9,6 +10,7 @@ from dataclasses import replace
 from magnetar.broker.geo import terms
 from magnetar.broker.geo.control.calls import shown
 from magnetar.broker.geo.control.definitions import Definitions
+from magnetar.broker.geo.control.draining import Draining, shards_of
 from magnetar.broker.geo.control.parts import ControlParts
 from magnetar.broker.geo.control.states import required_namespace
 from magnetar.catalog.errors import operation_refused
@@ -19,7 +21,7 @@ from magnetar.node.rpc import Context, RpcError, invalid_argument, parse
 from magnetar.v1 import geo_admin_pb2 as pb
 
 CONFIRM_S = 2.0
-"""How long `failover` waits for a peer that is probably gone."""
+"""How long `failover` waits for a peer that is probably gone, and for the links of compacted topics."""
 
 UNPROTECTED_MAX = 1_000
 """The maximum number of unprotected subscriptions in a response."""
@@ -37,7 +39,8 @@ def enabled(namespace: str, record: GeoNamespace | None) -> GeoNamespace:
 
 
 class NamespaceAdmin:
-    def __init__(self, parts: ControlParts, definitions: Definitions) -> None:
+    def __init__(self, parts: ControlParts, definitions: Definitions, draining: Draining) -> None:
+        self._draining = draining
         self._parts = parts
         self._records = parts.topics.geo
         self._definitions = definitions
@@ -97,6 +100,9 @@ class NamespaceAdmin:
                 f"them: pass --accept-loss to fail over anyway (subscriptions=`{shown(unprotected)}`)"
             )
         peer, instance = await self._parts.connections.peer_of(record), await self._records.instance()
+        held_back = await self._held_back(record)
+        for topic in [] if request.dry_run else held_back:
+            await self._parts.topics.mark_diverged(topic)
 
         def change(current: GeoNamespace | None) -> GeoNamespace:
             before = replace(enabled(namespace, current), is_restored=False)
@@ -104,7 +110,32 @@ class NamespaceAdmin:
             return terms.in_term(before, term, is_primary=True, is_failover=True)
 
         record = await self._change(namespace, change, dry_run=request.dry_run)
-        return pb.FailOverResponse(record=namespace_to_message(record), unprotected=unprotected).SerializeToString()
+        response = pb.FailOverResponse(record=namespace_to_message(record), unprotected=unprotected)
+        if held_back:
+            response.warnings.append(
+                f"these compacted topics have older messages that {peer.name} has not accepted, so their replication "
+                f"stops until you run `magnetar geo reseed` there: {shown(held_back)}"
+            )
+        return response.SerializeToString()
+
+    async def _held_back(self, record: GeoNamespace) -> list[str]:
+        """Returns the compacted topics that still have unsent messages from this standby's time as the primary.
+
+        The peer refuses these messages only while it is the primary. As the standby it would append them after its
+        newer messages, and so end up with other values than this cluster. If an owner does not respond, its topic is
+        counted too.
+        """
+        if record.is_primary or not record.is_failover:
+            return []
+        found = self._parts.topics.beginning_with(f"{record.namespace}/")
+        topics = [one async for one, _ in found if one.policy.keeping.compacts and one.geo.peer_origin]
+        shards = shards_of(one for one in topics if not one.is_hidden and not why_stopped(one))
+        with suppress(TimeoutError):
+            async with asyncio.timeout(CONFIRM_S):
+                # A link that has just started counts the messages from the peer as unsent until it has read them.
+                while shards := list(await self._draining.ask(shards, pb.DRAIN_STEP_CHECK_SENT)):  # noqa: ASYNC110
+                    await asyncio.sleep(CONFIRM_S / 20)
+        return sorted({shard.topic for shard in shards})
 
     async def _is_confirmed_primary(self, record: GeoNamespace) -> bool:
         """Returns whether this cluster is the primary, and the peer has no higher term.

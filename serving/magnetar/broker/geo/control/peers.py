@@ -20,8 +20,8 @@ from magnetar.shard.geo.peer import PeerConnection
 from magnetar.v1 import geo_admin_pb2 as pb
 from magnetar.v1 import geo_pb2
 
-PEERS_MAX = 15
-"""The maximum number of peers. The cluster and each of its peers need their own residue for schema ids."""
+PEERS_MAX = 7
+"""The maximum number of peers. Two clusters and all their other peers need different residues for schema ids."""
 
 
 class PeerAdmin:
@@ -43,6 +43,7 @@ class PeerAdmin:
             schema_residue=await schemas.residue(),
             next_schema_id=(await schemas.begin()).next_id,
             kafka_namespace=parts.settings.kafka_namespace,
+            other_residues=sorted(await self._definitions.markers.other_residues(request.instance)),
         ).SerializeToString()
 
     async def greeting_of(self, name: str, connection: PeerConnection) -> geo_pb2.GreetPeerResponse:
@@ -121,9 +122,10 @@ class PeerAdmin:
     async def _choose_residue(self, greeting: geo_pb2.GreetPeerResponse) -> None:
         schemas, instance = self._definitions.schemas.store, await self._records.instance()
         of_peer = greeting.schema_residue if greeting.HasField("schema_residue") else None
+        others = {*greeting.other_residues, *await self._definitions.markers.other_residues(greeting.instance)}
         for _ in range(CAS_ATTEMPTS):
             change = await schemas.begin()
-            residue = chosen_residue(instance, await schemas.residue(), greeting.instance, of_peer)
+            residue = chosen_residue(instance, await schemas.residue(), greeting.instance, of_peer, others)
             schemas.set_residue(change, residue, greeting.next_schema_id)
             if await schemas.commit(change):
                 return

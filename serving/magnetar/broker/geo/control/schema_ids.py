@@ -11,7 +11,7 @@ from __future__ import annotations
 
 import hashlib
 import json
-from collections.abc import AsyncIterator, Mapping, Sequence
+from collections.abc import AsyncIterator, Mapping, Sequence, Set
 from contextlib import suppress
 from dataclasses import dataclass, field
 from graphlib import TopologicalSorter
@@ -48,13 +48,25 @@ def digest_of(schema: SchemaRecord) -> bytes:
     return hashlib.sha256(json.dumps(meaning).encode()).digest()[:16]
 
 
-def chosen_residue(instance: str, own: int | None, peer_instance: str, of_peer: int | None) -> int:
-    """Returns a residue that differs from the peer's, even if the peer is choosing its residue at the same time."""
-    if own is not None and own != of_peer:
+def chosen_residue(
+    instance: str, own: int | None, peer: str, of_peer: int | None, others: Set[int] = frozenset()
+) -> int:
+    """Returns a residue that differs from the peer's, even if the peer is choosing its residue at the same time.
+
+    Args:
+        peer: The peer's instance id.
+        others: The residues of the other peers of both clusters. Schemas are passed on from peer to peer.
+    """
+    if own is not None and own != of_peer and own not in others:
         return own
-    wanted, wanted_by_peer = (hashlib.sha256(one.encode()).digest()[0] % RESIDUES for one in (instance, peer_instance))
-    is_taken = wanted == of_peer or (of_peer is None and wanted == wanted_by_peer and instance > peer_instance)
-    return (wanted + is_taken) % RESIDUES
+
+    def first_free(cluster: str, taken: Set[int | None]) -> int:
+        first = hashlib.sha256(cluster.encode()).digest()[0]
+        return min((one % RESIDUES for one in range(first, first + RESIDUES)), key=taken.__contains__)
+
+    if of_peer is None and instance > peer:
+        of_peer = first_free(peer, others)
+    return first_free(instance, {of_peer, *others})
 
 
 @dataclass(slots=True)

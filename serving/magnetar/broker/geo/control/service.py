@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 
 from magnetar.broker.geo.control.definitions import Definitions
+from magnetar.broker.geo.control.draining import Draining
 from magnetar.broker.geo.control.enabling import Enabling
 from magnetar.broker.geo.control.leader import Leader
 from magnetar.broker.geo.control.namespaces import NamespaceAdmin
@@ -22,9 +23,10 @@ class GeoControl:
         self.check_original = self.definitions.check_original
         self._peers = PeerAdmin(parts, self.definitions)
         self._enabling = Enabling(parts, self.definitions, self._peers)
-        self._namespaces = NamespaceAdmin(parts, self.definitions)
+        self._draining = Draining(parts)
+        self._namespaces = NamespaceAdmin(parts, self.definitions, self._draining)
         self._reseeding = Reseeding(parts, self.definitions)
-        self.switching = Switching(parts, self.definitions, self._namespaces)
+        self.switching = Switching(parts, self.definitions, self._namespaces, self._draining)
         self.leader = Leader(parts, self.definitions, self.switching.run)
 
     def peer_methods(self) -> Mapping[str, UnaryHandler]:
@@ -50,7 +52,7 @@ class GeoControl:
             "DisableGeo": self._namespaces.disable,
             "ConfigureGeo": self._namespaces.configure,
             "SwitchPrimary": self.switching.begin,
-            "DrainShard": self.switching.draining.respond,
+            "DrainShard": self._draining.respond,
             "FailOver": self._namespaces.fail_over,
             "ReseedTopic": self._reseeding.reseed,
         }

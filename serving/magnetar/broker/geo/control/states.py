@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import cast
 
 from magnetar.broker.geo import terms
+from magnetar.broker.geo.callers import check_counter
 from magnetar.broker.geo.control.calls import call_peer
 from magnetar.broker.geo.control.parts import ControlParts
 from magnetar.broker.geo.terms import SharedState
@@ -23,6 +24,7 @@ def state_to_message(record: GeoNamespace | None) -> pb.GeoState:
 
 
 def state_from_message(message: pb.GeoState) -> SharedState:
+    check_counter(max(message.term, message.generation))
     return SharedState(message.term, message.generation, message.is_enabled, mode_of(message.mode))
 
 

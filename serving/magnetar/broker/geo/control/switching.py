@@ -27,7 +27,7 @@ from magnetar.broker.geo import terms
 from magnetar.broker.geo.control import grants
 from magnetar.broker.geo.control.calls import call_peer_of, refusing_without_peer, shown
 from magnetar.broker.geo.control.definitions import Definitions
-from magnetar.broker.geo.control.draining import Draining, Shard
+from magnetar.broker.geo.control.draining import Draining, Shard, shards_of
 from magnetar.broker.geo.control.namespaces import NamespaceAdmin, enabled
 from magnetar.broker.geo.control.parts import ControlParts
 from magnetar.broker.geo.control.states import required_namespace
@@ -38,7 +38,7 @@ from magnetar.metadata.cluster.linearizable import compare_with_present
 from magnetar.metadata.model.codec import decode_topic
 from magnetar.metadata.model.geo_codec import namespace_to_message
 from magnetar.metadata.model.geo_records import GeoMode, GeoNamespace, GeoPhase
-from magnetar.metadata.model.records import LinkState, TopicPurpose, TopicRecord
+from magnetar.metadata.model.records import LinkState, TopicRecord
 from magnetar.node.rpc import Context, RpcError, invalid_argument, parse
 from magnetar.runtime.backoff import ExponentialBackoff
 from magnetar.runtime.bounded import bounded_map
@@ -69,15 +69,6 @@ class Progress:
         return record.phase is GeoPhase.DRAINING and (record.term, record.deadline_us) == (own.term, own.deadline_us)
 
 
-def shards_of(topics: Iterable[TopicRecord]) -> list[Shard]:
-    """Returns all shards, including the sealed ones, whose consumers still acknowledge."""
-    return [
-        Shard(topic.topic, shard.shard_id, topic.geo.link_id, topic.purpose is TopicPurpose.SCHEDULE)
-        for topic in topics
-        for shard in topic.shards
-    ]
-
-
 def why_unpaired(topics: Iterable[TopicRecord]) -> str:
     for topic in topics:
         if why_stopped(topic) or topic.geo.state is not LinkState.PAIRED:
@@ -92,12 +83,14 @@ class Switching:
         stop_first: Callbacks that stop other sources of acknowledgements in a namespace, as part of step 2.
     """
 
-    def __init__(self, parts: ControlParts, definitions: Definitions, namespaces: NamespaceAdmin) -> None:
+    def __init__(
+        self, parts: ControlParts, definitions: Definitions, namespaces: NamespaceAdmin, draining: Draining
+    ) -> None:
         self._parts = parts
         self._records = parts.topics.geo
         self._definitions = definitions
         self._namespaces = namespaces
-        self.draining = Draining(parts)
+        self._draining = draining
         self.stop_first: list[Callable[[str], Awaitable[None]]] = []
 
     # --- step 1 ---
@@ -163,7 +156,7 @@ class Switching:
             return problem
         if unprotected := await self._namespaces.unprotected(namespace):
             return f"subscriptions would skip messages until they have consumed more: {shown(unprotected)}"
-        return _first(await self.draining.ask(shards_of(topics), step))
+        return _first(await self._draining.ask(shards_of(topics), step))
 
     async def _ask_standby(self, record: GeoNamespace, *, needs_all_sent: bool) -> geo_pb2.DescribeStandbyResponse:
         request = geo_pb2.DescribeStandbyRequest(namespace=record.namespace, needs_all_sent=needs_all_sent)
@@ -276,7 +269,7 @@ class Switching:
         """Has the shards take a step that they have not completed yet. Returns whether all of them have now."""
         done = progress.stopped if step == pb.DRAIN_STEP_STOP else progress.caught_up
         asked = [shard for shard in shards if shard not in done]
-        waiting = await self.draining.ask(asked, step)
+        waiting = await self._draining.ask(asked, step)
         done.update(shard for shard in asked if shard not in waiting)
         progress.waits_for = _first(waiting) or progress.waits_for
         return not waiting

@@ -64,6 +64,7 @@ class Receiver:
         if shard_of(record, shard.shard_id) is None:
             raise unavailable(f"the topic has changed: try again (topic=`{topic}`)", retry_after_ms=RETRY_AFTER_MS)
         pieces = _parsed(request, shard)
+        known_end = _known_end(pieces, request.origin, shard.producers.frontiers)
         try:
             is_complete = await shard.store_pieces(pieces, partial(self._check_compaction, shard))
         except ProducerExcluded:
@@ -72,7 +73,9 @@ class Receiver:
                 f"that producer's messages, run `magnetar topics share {topic}` there"
             ) from None
         steps = map(step_to_message, _steps_of(pieces, shard.producers.frontiers))
-        return pb.ReplicateResponse(is_complete=is_complete, frontiers=steps, term=namespace.term).SerializeToString()
+        return pb.ReplicateResponse(
+            is_complete=is_complete, frontiers=steps, term=namespace.term, known_end=known_end
+        ).SerializeToString()
 
     async def _paired(self, record: TopicRecord, request: Request) -> TopicRecord:
         """Returns the topic's record if it admits the request. A cached record is read again before it refuses."""
@@ -108,6 +111,12 @@ def _refusal(record: TopicRecord, instance: str, request: Request) -> RpcError |
             retry_after_ms=RETRY_AFTER_MS,
         )
     return None
+
+
+def _known_end(pieces: Sequence[Piece], origin: bytes, frontiers: Frontiers) -> int:
+    """Returns the highest stored position of an origin in the slots that the pieces from that origin have."""
+    ranges = {(one.source.first_slot, one.source.last_slot) for one in pieces if one.source.origin == origin}
+    return max((step.end for slots in ranges for step in frontiers.of(origin).steps(*slots)), default=0)
 
 
 def _steps_of(pieces: Sequence[Piece], frontiers: Frontiers) -> Iterator[OriginStep]:
