@@ -240,10 +240,12 @@ class ExchangeStateRequest(_message.Message):
     def __init__(self, namespace: _Optional[str] = ..., sender: _Optional[_Union[GeoSender, _Mapping]] = ..., state: _Optional[_Union[GeoState, _Mapping]] = ...) -> None: ...
 
 class ExchangeStateResponse(_message.Message):
-    __slots__ = ("state",)
+    __slots__ = ("state", "policy")
     STATE_FIELD_NUMBER: _ClassVar[int]
+    POLICY_FIELD_NUMBER: _ClassVar[int]
     state: GeoState
-    def __init__(self, state: _Optional[_Union[GeoState, _Mapping]] = ...) -> None: ...
+    policy: bytes
+    def __init__(self, state: _Optional[_Union[GeoState, _Mapping]] = ..., policy: _Optional[bytes] = ...) -> None: ...
 
 class CompareSchemasRequest(_message.Message):
     __slots__ = ("digests",)

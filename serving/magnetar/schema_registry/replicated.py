@@ -11,6 +11,14 @@ from magnetar.schema_registry.errors import RegistryCode, SchemaProblem
 from magnetar.schema_registry.subjects import checked_subject
 
 
+class ChangeAtStandby(SchemaProblem):
+    """A subject cannot change in this cluster. `primary` has the addresses of the primary's brokers."""
+
+    def __init__(self, message: str, primary: str) -> None:
+        super().__init__(RegistryCode.NOT_PERMITTED, message)
+        self.primary = primary
+
+
 class ReplicatedSubjects:
     """`namespace` is the namespace that Kafka clients use."""
 
@@ -33,8 +41,9 @@ class ReplicatedSubjects:
         record = None if found is None else decode_namespace(found.value)
         if record is None or not record.is_enabled or (record.is_primary and record.phase is GeoPhase.ACTIVE):
             return condition
-        peer = await self._store.get(self._keyspace.geo_peer(record.peer))
-        if peer is not None and decode_peer(peer.value).without_schemas:
+        stored_peer = await self._store.get(self._keyspace.geo_peer(record.peer))
+        peer = None if stored_peer is None else decode_peer(stored_peer.value)
+        if peer is not None and peer.without_schemas:
             return condition
         if record.is_primary:
             raise SchemaProblem(
@@ -43,8 +52,8 @@ class ReplicatedSubjects:
             )
         if deletes and record.subjects_term != record.term:
             return condition
-        raise SchemaProblem(
-            RegistryCode.NOT_PERMITTED,
+        raise ChangeAtStandby(
             f"the subjects of a replicated namespace change only at its primary: make the change at {record.peer} "
             f"(subject=`{subject}`)",
+            "" if peer is None else peer.address,
         )

@@ -10,7 +10,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from magnetar.broker.geo.control.schema_ids import chosen_residue
-from magnetar.client import InvalidArgument, Schema
+from magnetar.client import NotPrimary, Schema
 from magnetar.metadata.model.schema_records import SchemaRecord, SchemaReference, SchemaType
 from magnetar.metadata.store import DeletePrefix
 from magnetar.node.rpc import RpcError, unavailable
@@ -87,7 +87,7 @@ async def test_subjects_and_their_settings_follow_the_primary(regions: Regions) 
     assert await register(west, "a") == first
     there, here = (await west.client()).admin.schemas, (await east.client()).admin.schemas
     for change in (register(west, "a", "c"), there.delete(SUBJECT), there.compatibility(SUBJECT, "none")):
-        with pytest.raises(InvalidArgument, match="make the change at east"):
+        with pytest.raises(NotPrimary, match="make the change at east"):
             await change
     await here.compatibility(SUBJECT, "full")
     await here.delete(SUBJECT, 1)

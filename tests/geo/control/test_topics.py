@@ -75,7 +75,8 @@ async def test_the_standby_gets_the_effective_retention_and_cannot_change_it(reg
     await there.topics.create("shop/eu/local")
     await here.topics.create("shop/eu/local")
     await here.topics.policy("shop/eu/local", geo="off")
-    await enable(regions)
+    [warning] = (await enable(regions)).warnings
+    assert "other values for retention, ttl" in warning
     await here.topics.create(TOPIC)
     await paired(regions)
     keeping = (await west.broker.topics.read(TOPIC)).record.policy.keeping
@@ -83,13 +84,30 @@ async def test_the_standby_gets_the_effective_retention_and_cannot_change_it(reg
     await here.namespaces.policy(NAMESPACE, ttl="1h", geo_subscriptions="billing")
     await here.topics.policy(TOPIC, cleanup="compact")
     copy = await topic_when(west, lambda one: one.policy.keeping.cleanup is Cleanup.COMPACT)
-    assert (copy.policy.keeping.ttl_us, copy.policy.geo.geo_subscriptions) == (None, "billing")
+    assert copy.policy.keeping.ttl_us is None
+    assert (await there.topics.policy(TOPIC)).geo_subscriptions == "billing"
     for change in ({"ttl": "1m"}, {"geo": "off"}, {"ttl": "1m", "dry_run": True}):
         with pytest.raises(OrderRefused, match="change them at east"):
             await there.topics.policy(TOPIC, **change)
     await there.topics.policy(TOPIC, max_shards=4)
     assert (await there.topics.policy("shop/eu/local")).geo == "off"
     await there.topics.policy("shop/eu/local", ttl="1m")
+
+
+async def test_a_topic_that_is_created_after_a_failover_replicates_the_same_subscriptions(regions: Regions) -> None:
+    here, there = (await regions.east.client()).admin, (await regions.west.client()).admin
+    await there.cluster.policy(geo_subscriptions="unrelated")
+    await enable(regions)
+    assert (await there.namespaces.policy(NAMESPACE)).geo_subscriptions == "*"
+    with pytest.raises(OrderRefused, match="change the policy at east"):
+        await there.namespaces.policy(NAMESPACE, geo_subscriptions="audit")
+    await here.namespaces.policy(NAMESPACE, geo_subscriptions="billing")
+    known = regions.west.broker.topics.policies
+    await eventually(lambda: known.known[NAMESPACE].geo.geo_subscriptions == "billing")
+    regions.cut()
+    await call(regions.west, "FailOver")
+    await there.topics.create(TOPIC)
+    assert (await there.topics.policy(TOPIC)).geo_subscriptions == "billing"
 
 
 async def test_a_topic_is_deleted_only_after_both_clusters_have_left_it_out(regions: Regions) -> None:

@@ -123,7 +123,7 @@ class BrokerError(Exception):
     def public(self) -> MagnetarError:
         """Returns the corresponding public error."""
         kind = _PUBLIC.get(self.reason)
-        if kind is NotPrimary:
+        if kind is NotPrimary or self.primary:
             return NotPrimary(self.message, self.primary)
         if kind is not None:
             return kind(self.message)

@@ -104,6 +104,8 @@ class PolicyAdmin:
                     await self._check_tiering(values.tiering, record, request.dry_run)
                 if before.geo != scopes[scope].geo:
                     await self._check_geo()
+                if scope == "namespace" and before.geo.geo_subscriptions != scopes[scope].geo.geo_subscriptions:
+                    self._check_primary(namespace)
                 if record is not None:
                     self._topics.check_change(record, replace(record, policy=scopes[scope]))
                 if not request.dry_run:
@@ -124,6 +126,14 @@ class PolicyAdmin:
         """Checks the feature level. Older brokers would drop the retention fields and then delete messages early."""
         if blocker := await feature_blocker(self._store, self._keyspace, DELIVERY):
             raise operation_refused(f"retention policies cannot be set yet: {blocker}")
+
+    def _check_primary(self, namespace: str) -> None:
+        record = self._topics.geo.of_topic(f"{namespace}/")
+        if record is not None and not record.is_primary:
+            raise operation_refused(
+                f"the primary decides which subscriptions are replicated: change the policy at {record.peer} "
+                f"(namespace=`{namespace}`)"
+            )
 
     async def _check_geo(self) -> None:
         if blocker := await feature_blocker(self._store, self._keyspace, GEO):

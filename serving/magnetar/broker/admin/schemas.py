@@ -6,6 +6,7 @@ from collections.abc import Awaitable, Callable, Mapping
 from dataclasses import replace
 
 from magnetar.broker.server.limits import page_size
+from magnetar.catalog.geo_roles import NotPrimary
 from magnetar.metadata.model.codec import DamagedRecord
 from magnetar.metadata.model.schema_codec import (
     compatibility_from_message,
@@ -19,6 +20,7 @@ from magnetar.node.rpc import Context, RpcError, UnaryHandler, invalid_argument,
 from magnetar.schema_registry.errors import RegistryCode, SchemaProblem
 from magnetar.schema_registry.identity import checked_guid, checked_metadata
 from magnetar.schema_registry.registry import Registered, SchemaRegistry
+from magnetar.schema_registry.replicated import ChangeAtStandby
 from magnetar.v1 import common_pb2
 from magnetar.v1 import schemas_pb2 as pb
 from magnetar.wire.protobuf.builtin_files import builtin_imports
@@ -162,6 +164,11 @@ def _translating(handler: Callable[[bytes, Context], Awaitable[bytes]]) -> Unary
             found = problem
         if found.code is RegistryCode.INCOMPATIBLE:
             raise RpcError(common_pb2.ERROR_REASON_SCHEMA_MISMATCH, found.message)
+        if isinstance(found, ChangeAtStandby):
+            # Older clients would retry NOT_PRIMARY. Newer ones recognise the error by the primary's address.
+            refused = NotPrimary(found.message, found.primary)
+            refused.reason = common_pb2.ERROR_REASON_INVALID_ARGUMENT
+            raise refused
         if found.code is RegistryCode.NOT_READY:
             raise unavailable(found.message)
         raise invalid_argument(found.message)

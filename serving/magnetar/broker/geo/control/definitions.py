@@ -13,6 +13,7 @@ from functools import partial
 
 from magnetar.broker.geo.control.calls import SharedRuns, call_peer_of
 from magnetar.broker.geo.control.markers import MarkerExchange
+from magnetar.broker.geo.control.namespace_policies import NamespacePolicies
 from magnetar.broker.geo.control.parts import ControlParts
 from magnetar.broker.geo.control.schema_ids import SchemaIds
 from magnetar.broker.geo.control.states import StateExchange, required_namespace
@@ -47,6 +48,7 @@ class Definitions:
         self.schemas = SchemaIds(parts)
         self.subjects = SubjectSync(parts, self.schemas.store)
         self.topics = TopicSync(parts)
+        self.policies = NamespacePolicies(parts)
         self._schema_runs: dict[str, SharedRuns] = {}
         self._copied: dict[str, tuple[int, int]] = {}
         """By namespace, the revisions of its record and of the schemas when the peer last had all schemas."""
@@ -87,7 +89,7 @@ class Definitions:
             await self.attach(namespace, names)
         if (await self.agree(record)).is_enabled:
             failed = await self.sync_topics(namespace, names)
-            await self.sync_subjects(namespace)
+            await self.sync_namespace(namespace)
             if failed:
                 raise next(iter(failed.values()))
 
@@ -127,14 +129,19 @@ class Definitions:
             await self._ask_to_refresh(stored.record, [], subjects=True)
         self._copied[namespace] = stored.mod_revision, revision
 
-    async def sync_subjects(self, namespace: str) -> None:
+    async def sync_namespace(self, namespace: str) -> None:
+        """Brings the definitions that belong to no single topic into agreement: schemas, subjects and the policy."""
         await self.copy_schemas(namespace)
         is_complete = await self._ask_to_refresh((await self.stored(namespace)).record, [], subjects=True)
-        if not await self.subjects.pull(await self.stored(namespace)) or not is_complete:
+        if not await self._pull_namespace(namespace) or not is_complete:
             raise unavailable(
                 f"the schema subjects are still being copied: try again (namespace=`{namespace}`)",
                 retry_after_ms=RETRY_AFTER_MS,
             )
+
+    async def _pull_namespace(self, namespace: str) -> bool:
+        await self.policies.follow((await self.stored(namespace)).record)
+        return await self.subjects.pull(await self.stored(namespace))
 
     # --- topics ---
 
@@ -181,7 +188,7 @@ class Definitions:
         names = checked_topics(request.topics, namespace)
         await self._parts.callers.admit(namespace, request.sender)
         await self._records.read(namespace)
-        is_complete = not request.subjects or await self.subjects.pull(await self.stored(namespace))
+        is_complete = not request.subjects or await self._pull_namespace(namespace)
         if names:
             await self.topics.pull(namespace, names)
         return pb.RefreshDefinitionsResponse(is_complete=is_complete).SerializeToString()

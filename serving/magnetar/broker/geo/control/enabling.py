@@ -60,7 +60,8 @@ class Enabling:
             topics = await self._check_topics(record, peer, is_new=is_new, merge=request.merge)
             if is_new and not peer.without_schemas:
                 await self._check_subjects(namespace, peer)
-        response = pb.EnableGeoResponse(topics=len(topics))
+            warnings = await self._definitions.policies.warnings(namespace, peer)
+        response = pb.EnableGeoResponse(topics=len(topics), warnings=warnings)
         record = replace(record, merges=record.merges or request.merge)
         if not request.dry_run:
             await self._store(stored, record, found)

@@ -133,7 +133,7 @@ class NamespaceWork:
         if self._needs_subjects:
             self._needs_subjects = False
             try:
-                await self._definitions.sync_subjects(self._namespace)
+                await self._definitions.sync_namespace(self._namespace)
             except BaseException:
                 self._needs_subjects = True
                 raise

@@ -11,6 +11,8 @@ from magnetar.broker.geo.control.parts import ControlParts
 from magnetar.broker.geo.terms import SharedState
 from magnetar.catalog.errors import geo_conflict, namespace_name
 from magnetar.catalog.geo_records import StoredNamespace
+from magnetar.catalog.policy import resolved
+from magnetar.metadata.model.codec import encode_policy
 from magnetar.metadata.model.geo_records import GeoMode, GeoNamespace, GeoPeer
 from magnetar.node.rpc import Context, invalid_argument, parse
 from magnetar.shard.geo.peer import CALL_S
@@ -87,7 +89,8 @@ class StateExchange:
             stored = await self._records.change(
                 namespace, lambda current: terms.merged(namespace, current, theirs, instance, peer) or first
             )
-        return pb.ExchangeStateResponse(state=state_for(stored, peer)).SerializeToString()
+        policy, _ = resolved(await self._parts.topics.policies.over(f"{namespace}/"))
+        return pb.ExchangeStateResponse(state=state_for(stored, peer), policy=encode_policy(policy)).SerializeToString()
 
 
 def state_for(stored: StoredNamespace | None, peer: GeoPeer) -> pb.GeoState:

@@ -148,7 +148,8 @@ class Switching:
             warnings.insert(
                 0, f"only {record.peer if standby.enforces_access else 'this cluster'} enforces access control"
             )
-        return warnings
+        peer = await self._parts.connections.peer_of(record)
+        return [*await self._definitions.policies.warnings(namespace, peer), *warnings]
 
     async def _why_not_ready(self, namespace: str, step: pb.DrainStep) -> str:
         topics = await self._replicated(namespace)

@@ -101,7 +101,11 @@ def template_of(peer: Definition, namespace: GeoNamespace, policies: Mapping[str
         kafka_settings=theirs.kafka_settings,
         exact_retention=theirs.exact_retention,
     )
-    return _with_policy_geo(record, True, policies) if namespace.is_primary else _following(record, peer, policies)
+    return (
+        _with_policy_geo(record, True, policies)
+        if namespace.is_primary
+        else _following(record, peer, policies, namespace.mode)
+    )
 
 
 def compared(
@@ -110,7 +114,7 @@ def compared(
     """Returns the record after steps 3 to 5. `own` has passed step 1, and `peer` is None if the peer has no topic."""
     record = own.record
     if peer is not None and not namespace.is_primary:
-        record = _at_standby(record, peer, policies)
+        record = _at_standby(record, peer, policies, namespace.mode)
     if record.geo.state is LinkState.LEAVING and (peer is None or not (peer.is_included or peer.record.geo.is_linked)):
         return _unlinked(record, LinkState.OFF)
     if record.geo.state not in _LINKED:
@@ -126,14 +130,14 @@ def compared(
     return _paired(record, own.origin, peer, conflict_between(record, peer, namespace.mode))
 
 
-def _at_standby(record: TopicRecord, primary: Definition, policies: Mapping[str, Policy]) -> TopicRecord:
+def _at_standby(record: TopicRecord, primary: Definition, policies: Mapping[str, Policy], mode: GeoMode) -> TopicRecord:
     if not primary.is_included:
         is_off = record.geo.state is LinkState.OFF
         return record if is_off else _unlinked(_with_policy_geo(record, False, policies), LinkState.OFF)
     # A topic that is left out here may be unrelated to the primary's topic, so only an operator may include it.
     if record.geo.state is LinkState.OFF and record.geo.peer_origins[-1:] != (primary.origin,):
         return record
-    return _linked(record if _why_different(record, primary.record) else _following(record, primary, policies))
+    return _linked(record if _why_different(record, primary.record) else _following(record, primary, policies, mode))
 
 
 def _paired(record: TopicRecord, origin: bytes, peer: Definition, conflict: str) -> TopicRecord:
@@ -155,7 +159,7 @@ def _paired(record: TopicRecord, origin: bytes, peer: Definition, conflict: str)
 # --- policies ---
 
 
-def _following(record: TopicRecord, primary: Definition, policies: Mapping[str, Policy]) -> TopicRecord:
+def _following(record: TopicRecord, primary: Definition, policies: Mapping[str, Policy], mode: GeoMode) -> TopicRecord:
     """Returns the record with the primary's effective retention and replication settings.
 
     A value that the topic would inherit anyway is not added to its policy. Otherwise the policies of the namespace and
@@ -166,7 +170,8 @@ def _following(record: TopicRecord, primary: Definition, policies: Mapping[str, 
     theirs = primary.record
     record = replace(record, kafka_settings=theirs.kafka_settings, exact_retention=theirs.exact_retention)
     inherited, policy = policy_of(replace(record, policy=Policy()), policies), record.policy
-    wanted = replace(primary.applied, geo=replace(primary.applied.geo, geo=True))
+    patterns = inheritable(primary.applied.geo.geo_subscriptions, inherited.geo.geo_subscriptions, mode)
+    wanted = replace(primary.applied, geo=GeoPolicy(True, patterns))
     for part, kind in (("keeping", RetentionPolicy), ("geo", GeoPolicy)):
         values = {}
         for name in (one.name for one in fields(kind)):
@@ -176,6 +181,13 @@ def _following(record: TopicRecord, primary: Definition, policies: Mapping[str, 
             values[name] = value if value != usual or (own is not None and other is not None) else None
         policy = replace(policy, **{part: kind(**values)})  # type: ignore[arg-type]  # the kind belongs to the part
     return replace(record, policy=policy)
+
+
+def inheritable(patterns: str | None, inherited: str | None, mode: GeoMode) -> str | None:
+    """Returns the value of `geo_subscriptions` that has the effect of `patterns` where `inherited` is inherited."""
+    if patterns is None and inherited is not None:
+        return "*" if mode is GeoMode.ONE_WAY else ""
+    return patterns
 
 
 def _with_policy_geo(record: TopicRecord, geo: bool, policies: Mapping[str, Policy]) -> TopicRecord:
