@@ -219,7 +219,10 @@ async def test_a_member_that_slept_through_two_switches_must_join_again(sides: t
         assert await member.committed() == 12
 
 
-async def test_commits_wait_during_a_switch(regions: Regions, sides: tuple[Side, Side]) -> None:
+async def test_commits_wait_during_a_switch(
+    regions: Regions, sides: tuple[Side, Side], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("magnetar.kafka.groups.failover.SWITCH_S", 0.01)
     east, west = sides
     await east.commit(6)
     await east.settle()
@@ -235,8 +238,11 @@ async def test_commits_wait_during_a_switch(regions: Regions, sides: tuple[Side,
     switching = asyncio.create_task(east.geo.switch(NAMESPACE, "west"))
     await eventually(lambda: regions.east.record(NAMESPACE).phase.name == "DRAINING")
     assert await east.commit(8) is ErrorCode.COORDINATOR_LOAD_IN_PROGRESS
+    monkeypatch.setattr("magnetar.kafka.groups.failover.SWITCH_S", PATIENCE_S)
+    committing = asyncio.create_task(east.commit(8))
     may_send.set()
     await switching
+    assert await committing is ErrorCode.GROUP_AUTHORIZATION_FAILED
     assert await west.committed() == 6
 
 

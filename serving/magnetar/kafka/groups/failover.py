@@ -1,15 +1,15 @@
 """Decides whether this cluster serves a consumer group, if the namespace of Kafka clients is geo-replicated.
 
 A replicated group is served only at the primary. The standby responds with GROUP_AUTHORIZATION_FAILED, which is the
-only error that makes every client report the problem instead of retrying. During a switch, commits get an error that
-clients retry. `mirror.py` describes how the offsets reach the other cluster.
+only error that makes every client report the problem instead of retrying. During a switch, commits wait, and then get
+an error that clients retry. `mirror.py` describes how the offsets reach the other cluster.
 """
 
 from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator, Iterable
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, suppress
 from itertools import islice
 from typing import TYPE_CHECKING
 from weakref import WeakKeyDictionary
@@ -38,6 +38,9 @@ REVIEW_S = 10.0
 ADOPT_S = 5.0
 """How long a request waits for a group's offsets in a new term."""
 
+SWITCH_S = 3.0
+"""How long a commit waits for the end of a switch. librdkafka retries a commit only twice, and without much delay."""
+
 DRAIN_S = 5.0
 DRAIN_PAUSE_S = 0.02
 
@@ -55,6 +58,7 @@ class GroupFailover:
         self._mirrors: WeakKeyDictionary[GroupShard, GroupMirror] = WeakKeyDictionary()
         self._commits = 0
         """The number of commits of replicated groups that have been admitted and have no response yet."""
+        self._record_changed = asyncio.Event()
         self._adopted_term = 0
         self._task: asyncio.Task[None] | None = None
         broker.geo.groups.drain_here = self._drain
@@ -79,7 +83,15 @@ class GroupFailover:
     def _record(self) -> GeoNamespace | None:
         return self._records.of_topic(f"{self._namespace}/")
 
-    def _namespace_changed(self, _namespace: str) -> None:
+    def _is_switching(self) -> bool:
+        record = self._record()
+        return record is not None and record.phase is GeoPhase.DRAINING
+
+    def _namespace_changed(self, namespace: str) -> None:
+        if namespace != self._namespace:
+            return
+        self._record_changed.set()
+        self._record_changed.clear()
         record = self._record()
         if record is None or not record.is_primary:
             self._stop_work()
@@ -153,9 +165,19 @@ class GroupFailover:
     @asynccontextmanager
     async def committing(self, groups: GroupShard, group: str, names: Iterable[str]) -> AsyncIterator[int]:
         """Admits a change of offsets, and yields the term with which they must be stored. Raises like `admit`."""
-        is_replicated, record = await self.admit(groups, group, names), self._record()
-        if is_replicated and record is not None and record.phase is GeoPhase.DRAINING:
+        if self._record() is None:
+            yield 0
+            return
+        names = list(names)
+        is_replicated = await self.admit(groups, group, names)
+        if is_replicated and self._is_switching():
+            with suppress(TimeoutError):
+                async with asyncio.timeout(SWITCH_S):
+                    await self._record_changed.wait()
+            is_replicated = await self.admit(groups, group, names)
+        if is_replicated and self._is_switching():
             raise GroupsLoading(groups.shard.shard_id)
+        record = self._record()
         self._commits += is_replicated
         try:
             yield record.term if record is not None and record.is_primary else 0
