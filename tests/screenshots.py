@@ -1,7 +1,8 @@
 """`make screenshots`: takes the pictures of the console for the README and the manual. It takes four minutes.
 
 They show a healthy cluster, a topic whose shards were split and merged while it was in use, the segments of a topic,
-and a rebalance plan. The cluster runs in this process, on free ports and in a temporary directory. Needs `chromium`.
+a rebalance plan, and a replicated namespace. The clusters run in this process, on free ports and in a temporary
+directory. Needs `chromium`.
 """
 
 from __future__ import annotations
@@ -19,6 +20,7 @@ from magnetar.client import EARLIEST, Client, connect
 from magnetar.console.server import ConsoleServer
 from testing.broker_world import Cluster
 from testing.console_world import fill
+from testing.geo_world import NAMESPACE, two_regions
 
 PICTURES = Path(__file__).resolve().parents[1] / "docs/images"
 TOPICS = {"arrivals": 2_400, "delays": 180}
@@ -93,7 +95,25 @@ async def take_picture(address: str, name: str, scheme: str, text: str, height: 
         await browser.close()
 
 
+async def picture_replication(folder: Path) -> None:
+    """Shows a primary whose standby is catching up over a throttled link."""
+    async with two_regions(folder) as regions:
+        east, west = await regions.east.client(), await regions.west.client()
+        await east.admin.geo.add_peer("west", regions.west.context)
+        await west.admin.geo.add_peer("east", regions.east.context)
+        await east.admin.geo.enable(NAMESPACE, "west")
+        await east.admin.geo.throttle(NAMESPACE, "200kB/s")
+        for topic, count in {"orders": 120, "payments": 45, "refunds": 0}.items():
+            await east.admin.topics.create(f"{NAMESPACE}/{topic}")
+            await fill(east, f"{NAMESPACE}/{topic}", count, 100_000)
+        console = ConsoleServer(regions.east.servers, 0)
+        await take_picture(f"{console.start()}/geo/{NAMESPACE}", "console-geo.png", "light", "From west", 730)
+        await asyncio.to_thread(console.stop)
+
+
 async def main() -> None:
+    with tempfile.TemporaryDirectory(prefix="magnetar-") as folder:
+        await picture_replication(Path(folder))
     with tempfile.TemporaryDirectory(prefix="magnetar-") as folder:
         async with Cluster(Path(folder)) as cluster:
             await add_bookies(cluster)

@@ -289,3 +289,34 @@ groups:
         annotations:
           summary: "the p99 request latency of the metadata store is {{ $value | humanizeDuration }}"
           description: Its disk is too slow, or shared with something else. Leases will expire if it gets slower.
+
+  - name: magnetar-geo
+    rules:
+      - alert: MagnetarGeoLinkDown
+        expr: min by (namespace) (magnetar_geo_link_up) == 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "namespace {{ $labels.namespace }} cannot be sent to the peer cluster"
+          description: Run `magnetar geo status` for the namespace, which shows the cause and the remedy.
+      - alert: MagnetarGeoLag
+        expr: max by (namespace) (magnetar_geo_lag_seconds) > 300
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "the peer is {{ $value | humanizeDuration }} behind in namespace {{ $labels.namespace }}"
+          description: A failover would delay these messages. Run `magnetar geo status` for the namespace.
+      - alert: MagnetarGeoAcksLag
+        expr: min_over_time(magnetar_geo_ack_lag_messages[15m]) > 100000
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "the peer lacks many acknowledgements in namespace {{ $labels.namespace }}"
+          description: A failover would repeat these messages. Run `magnetar geo status` for the namespace.
+      - alert: MagnetarGeoMessagesDropped
+        expr: increase(magnetar_geo_dropped_messages_total[10m]) > 0
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: "messages of namespace {{ $labels.namespace }} were dropped before the peer received them"
+          description: Repair the link, or raise the TTL or the quota of the topic that `magnetar cluster health` names.

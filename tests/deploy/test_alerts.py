@@ -67,6 +67,10 @@ WELL = {
     'magnetar_metadata_request_seconds_bucket{le="0.5"}': RISES,
     'magnetar_metadata_request_seconds_bucket{le="1"}': RISES,
     'magnetar_metadata_request_seconds_bucket{le="+Inf"}': RISES,
+    'magnetar_geo_link_up{namespace="a/b"}': IS_1,
+    'magnetar_geo_lag_seconds{namespace="a/b"}': IS_1,
+    'magnetar_geo_ack_lag_messages{namespace="a/b"}': "500x220",
+    'magnetar_geo_dropped_messages_total{namespace="a/b"}': IS_0,
 }
 WRONG = {
     "MagnetarMetadataDown": ('up{job="magnetar-metadata"}', IS_0),
@@ -109,6 +113,10 @@ WRONG = {
     "MagnetarScrubFindings": ("magnetar_repair_scrub_findings_total", RISES),
     "MagnetarHandOffsFail": ('magnetar_broker_hand_offs_total{outcome="stayed"}', RISES),
     "MagnetarMetadataSlow": ('magnetar_metadata_request_seconds_bucket{le="0.5"}', IS_0),
+    "MagnetarGeoLinkDown": ('magnetar_geo_link_up{namespace="a/b"}', IS_0),
+    "MagnetarGeoLag": ('magnetar_geo_lag_seconds{namespace="a/b"}', "400x220"),
+    "MagnetarGeoAcksLag": ('magnetar_geo_ack_lag_messages{namespace="a/b"}', "2e5x220"),
+    "MagnetarGeoMessagesDropped": ('magnetar_geo_dropped_messages_total{namespace="a/b"}', RISES),
 }
 """The series that differs from that of a cluster that is well, with its values."""
 

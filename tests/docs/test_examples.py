@@ -37,6 +37,8 @@ RUN_HERE = [
     if page not in RUN_ELSEWHERE and any(block.is_run and block.language for block in blocks_of(page))
 ]
 IN_THE_CHECKOUT = {"contributing.md"}
+AS_INSTALLED = {"README.md", "geo-tutorial.md"}
+"""The pages whose commands are not forked. The tutorial sends SIGKILL, which a stand-in could not pass on."""
 START = "magnetar standalone\n"
 KAFKA_PORT = "9092"
 KAFKA_START = f"magnetar standalone --kafka-port {KAFKA_PORT}\n"
@@ -93,7 +95,7 @@ def with_addresses(text: str, address: str, ports: dict[str, str]) -> str:
 def session(blocks: list[Block], folder: Path, server: dict[str, str]) -> str:
     """The page as a shell script. The output of each block goes to a file that has its line as name."""
     frame = next((block.text for block in blocks if block.language == "python" and "connect(" in block.text), "")
-    lines = ["set -ev"]
+    lines = ["trap 'kill $(jobs -pr) 2>/dev/null || true' EXIT", "set -ev"]  # A page that fails leaves no server.
     address = server["server"]
     ports = {HTTP_PORT: server["http"].rpartition(":")[2]}
     if "gateway" in server:
@@ -144,7 +146,7 @@ def test_a_page_runs_and_prints_what_it_shows(
     script = tmp_path / "session.sh"
     script.write_text(session(blocks, tmp_path, server))
     commands = tmp_path_factory.mktemp("bin")
-    inherited = () if page.name == "README.md" else (commands_for_shells(commands),)
+    inherited = () if page.name in AS_INSTALLED else (commands_for_shells(commands),)
     environment = {
         "PATH": f"{commands}:{BIN}:{os.environ['PATH']}",
         "HOME": str(tmp_path),

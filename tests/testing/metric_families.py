@@ -6,6 +6,7 @@ from tempfile import TemporaryDirectory
 from prometheus_client import CollectorRegistry
 
 from magnetar.bookie.metrics import BookieMetrics
+from magnetar.broker.geo.links.metrics import LinkMetrics
 from magnetar.broker.health.clock_task import ClockMetrics
 from magnetar.broker.transactions.metrics import TransactionMetrics
 from magnetar.gateway.core.metrics import GatewayMetrics
@@ -31,6 +32,7 @@ def registry_of_all_roles() -> CollectorRegistry:
     ClockMetrics(registry)
     CompactionMetrics(registry)
     GatewayMetrics(registry)
+    LinkMetrics(registry)
     TierMetrics(registry)
     TransactionMetrics(registry)
     LedgerMetrics.of(registry)

@@ -73,8 +73,8 @@ def namespace_page(namespace: str, status: Seen[GeoStatus]) -> Page:
         remarks=[*missing([status]), *_remarks(found)[:REMARKS_MAX]],
         figures=[
             figure(_link(found).text, f"link to {found.peer}"),
-            figure(messages, "messages that the standby lacks"),
-            figure(size, "their size"),
+            figure(messages, "unsent messages"),
+            figure(size, "unsent bytes"),
             figure(lag, "lag"),
         ],
         sections=[_topics(name, direction) for name, direction in directions(found)],
@@ -109,14 +109,16 @@ def _remarks(found: GeoStatus | None) -> list[Remark]:
 
 def _topics(name: str, direction: GeoDirection | None) -> Section:
     if direction is None:
-        return Section(f"Sent {name}", empty="Unknown, because the peer does not respond.")
+        return Section(name[0].upper() + name[1:], empty="Unknown, because the peer does not respond.")
     rows = [
         (Cell(one.topic.rpartition("/")[2], href=topic_path(one.topic)), _state(one, direction), *_backlog(one.backlog))
         for one in direction.topics
     ]
     left_out = direction.topic_count - len(rows)
     note = f"{left_out:,} more topics have less lag." if left_out else ""
-    return Section(f"Sent {name}", ("topic", "state", *BACKLOG_COLUMNS), rows, "No topic is replicated.", note=note)
+    return Section(
+        name[0].upper() + name[1:], ("topic", "state", *BACKLOG_COLUMNS), rows, "No topic is replicated.", note=note
+    )
 
 
 def _state(topic: GeoTopic, direction: GeoDirection) -> Cell:
