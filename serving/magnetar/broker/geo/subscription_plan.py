@@ -5,8 +5,9 @@ In an *exchange*, the primary sends all replicated subscriptions of a topic, and
 1. The standby creates a copy that starts at its first message, and replaces a copy that has another replication id.
 2. A copy is created only once. A second copy would lack the acknowledgements that are already in the primary's shadow,
    so the primary gives the subscription a new id and a new shadow instead.
-3. The standby deletes only the ids that the primary names. A deletion that was not sent in its term is forgotten,
-   because the subscription may have been in use at the peer since.
+3. The standby deletes only the subscriptions that the primary names, whatever their ids, because the primary may have
+   replaced an id that the standby still has. A deletion that was not sent in its term is forgotten, because the
+   subscription may have been in use at the peer since.
 4. In the first exchange of a term, the primary creates the subscriptions that only the standby has. The standby may
    have created them just before a failover.
 5. A subscription is *protected* if the standby has every sent message that the subscription has not acknowledged. If
@@ -67,16 +68,16 @@ class Definition(NamedTuple):
 
 
 class Definitions(NamedTuple):
-    """The primary's part of an exchange. `removed` has the replication ids whose copies have to be deleted."""
+    """The primary's part of an exchange. `removed` names the subscriptions whose copies have to be deleted."""
 
     subscriptions: Sequence[Definition]
-    removed: Collection[int]
+    removed: Collection[str]
 
 
 def definitions(listing: Listing) -> Definitions:
     kept = [one for one in listing.replicated.values() if one.geo.state is not REMOVING]
-    removed = [one.geo.replication_id for one in listing.replicated.values() if one.geo.state is REMOVING]
-    removed += [one.geo.replication_id for one in listing.orphans if one.geo is not None]
+    removed = [name for name, one in listing.replicated.items() if one.geo.state is REMOVING]
+    removed += [one.name.removeprefix(SHADOW_PREFIX) for one in listing.orphans]
     return Definitions([_definition(one) for one in kept], removed)
 
 
@@ -239,7 +240,7 @@ def standby_changes(listing: Listing, topic: TopicRecord, sent: Definitions) -> 
     for name, own in listing.replicated.items():
         if name in replaced:
             continue
-        if own.geo.replication_id in sent.removed:
+        if name in sent.removed:
             yield own.deleted()
         elif name in theirs and theirs[name].replication_id == own.geo.replication_id:
             after = replace(own.geo, state=COPIED, is_protected=own.geo.is_protected or theirs[name].is_protected)
