@@ -5,9 +5,10 @@ from __future__ import annotations
 import asyncio
 from collections import defaultdict
 from collections.abc import Iterable
+from contextlib import suppress
 from typing import Any
 
-from magnetar.client import EARLIEST, LATEST, Message
+from magnetar.client import EARLIEST, LATEST, Message, TopicNotFound
 from magnetar.metadata.model.geo_records import GeoMode
 from magnetar.shard.geo.link_task import LinkStatus
 from magnetar.shard.shard import ServedShard
@@ -70,7 +71,10 @@ def statuses(site: Site) -> list[LinkStatus]:
 async def copied(site: Site, count: int) -> None:
     """Waits until a site has at least this many messages. It does not open the shards of the other site."""
     async with asyncio.timeout(PATIENCE_S):
-        while len(await messages(site)) < count:  # noqa: ASYNC110  # The links work in tasks of the cluster.
+        while True:
+            with suppress(TopicNotFound):  # The other site may not have created the topic here yet.
+                if len(await messages(site)) >= count:
+                    return
             await asyncio.sleep(0.02)
 
 

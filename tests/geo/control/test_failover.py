@@ -185,7 +185,9 @@ async def test_a_cluster_that_runs_on_an_earlier_copy_of_its_disks_sends_nothing
     # A failover in a copy that is only being tested must not reach the cluster that is in use.
     term = west.record().term
     await call(east, "FailOver", accept_loss=True)
-    await east.broker.geo.control.definitions.agree(east.record())
+    assert "restored or copied" in await refused(east, "SwitchPrimary", to="west")
+    assert "restored or copied" in (await east.broker.geo.control.definitions.try_sync(NAMESPACE, [TOPIC]))[0]
+    await (await east.client()).admin.geo.status(NAMESPACE)
     assert (west.record().term, (await west.broker.topics.read(TOPIC)).record.geo.conflict) == (term, "")
 
 

@@ -124,7 +124,9 @@ class PeerConnections:
         """
         peer = await self.peer_of(record)
         instance = await self._records.instance()
-        sender = geo_pb2.GeoSender(instance=instance, target_instance=peer.instance, term=record.term)
+        # A failover in a restored cluster must not affect the peer, because the original cluster may still be running.
+        term = 0 if peer.is_restored else record.term
+        sender = geo_pb2.GeoSender(instance=instance, target_instance=peer.instance, term=term)
         return await self.with_context(peer.context), sender
 
     async def peer_of(self, record: GeoNamespace) -> GeoPeer:

@@ -130,11 +130,13 @@ class NamespaceAdmin:
         found = self._parts.topics.beginning_with(f"{record.namespace}/")
         topics = [one async for one, _ in found if one.policy.keeping.compacts and one.geo.peer_origin]
         shards = shards_of(one for one in topics if not one.is_hidden and not why_stopped(one))
-        with suppress(TimeoutError):
-            async with asyncio.timeout(CONFIRM_S):
-                # A link that has just started counts the messages from the peer as unsent until it has read them.
-                while shards := list(await self._draining.ask(shards, pb.DRAIN_STEP_CHECK_SENT)):  # noqa: ASYNC110
-                    await asyncio.sleep(CONFIRM_S / 20)
+        shards = list(await self._draining.ask(shards, pb.DRAIN_STEP_CHECK_SENT))
+        # A link that has just started counts the messages from the peer as unsent until it has read them.
+        time = asyncio.get_running_loop().time
+        deadline = time() + CONFIRM_S
+        while shards and time() < deadline:
+            await asyncio.sleep(CONFIRM_S / 20)
+            shards = list(await self._draining.ask(shards, pb.DRAIN_STEP_CHECK_SENT))
         return sorted({shard.topic for shard in shards})
 
     async def _is_confirmed_primary(self, record: GeoNamespace) -> bool:

@@ -144,6 +144,7 @@ class PeerAdmin:
                     await self._definitions.markers.renew(peer)
             condition = absent(key) if found is None else unchanged(key, found.mod_revision)
             if (await store.txn([condition], [Put(key, encode_peer(peer))])).succeeded:
+                self._records.peers[peer.name] = peer  # The operator's next command may be faster than the watch.
                 return
         raise too_many_changes("peer", peer.name)
 

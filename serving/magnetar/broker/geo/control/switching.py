@@ -128,6 +128,7 @@ class Switching:
     async def _check(self, record: GeoNamespace) -> list[str]:
         """Returns warnings. Raises RpcError if the switch could not finish soon, or would skip messages."""
         namespace = record.namespace
+        await self._definitions.check_original(namespace)
         if record.is_paused:
             raise operation_refused(f"sending is paused: run `magnetar geo resume {namespace}` first")
         backoff = ExponentialBackoff(self._parts.rng.random, first_s=CHECK_PAUSE_S)
