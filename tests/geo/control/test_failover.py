@@ -10,15 +10,16 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from magnetar.broker.geo import terms
-from magnetar.client import NotPrimary
+from magnetar.client import EARLIEST, NotPrimary
 from magnetar.metadata.model.geo_records import GeoMode, GeoNamespace, GeoPeer
 from magnetar.metadata.model.records import LinkState
 from magnetar.node.rpc import RpcError, unavailable
 from magnetar.v1 import common_pb2
 from testing.broker_world import eventually
-from testing.faulty_store import lose_reply
+from testing.faulty_store import hang_after, lose_reply
 from testing.geo_admin import add_peer, call, enable, paired, refused, restore_backup, roll_back, topic_when, until
-from testing.geo_links import copied, numbers, publish
+from testing.geo_links import copied, numbers, open_shards, publish
+from testing.geo_subscriptions import BILLING, acknowledge, has_backlog, select, subscribe, trim
 from testing.geo_world import NAMESPACE, TOPIC, Regions, Site
 
 PEERS = {"a": GeoPeer("b", "b", "/b"), "b": GeoPeer("a", "a", "/a")}
@@ -88,6 +89,26 @@ async def test_a_former_primary_becomes_the_standby_and_delivers_its_unsent_mess
     assert (await call(west, "FailOver")).record.term == record.term
 
 
+@pytest.mark.usefixtures("prompt_reports")
+async def test_a_subscription_that_would_skip_messages_prevents_a_switch_and_needs_accept_loss(
+    regions: Regions,
+) -> None:
+    east, west = regions.east, regions.west
+    await select(east, BILLING)
+    await replicate(regions, 3)
+    await (await west.client()).admin.subscriptions.create(TOPIC, "local", start=EARLIEST)
+    await acknowledge(west, range(3), "local")
+    await trim(*open_shards(west))
+    await subscribe(east)
+    assert f"{TOPIC} {BILLING}" in await refused(east, "SwitchPrimary", to="west")
+    regions.cut()
+    for dry_run in (True, False):
+        assert f"{TOPIC} {BILLING}" in await refused(west, "FailOver", dry_run=dry_run)
+    assert not west.record().is_primary
+    response = await call(west, "FailOver", accept_loss=True)
+    assert (response.record.is_primary, list(response.unprotected)) == (True, [f"{TOPIC} {BILLING}"])
+
+
 async def test_the_last_failover_wins_even_at_a_cluster_that_believes_it_is_the_primary(regions: Regions) -> None:
     east, west = regions.east, regions.west
     term = (await enable(regions)).record.term
@@ -113,6 +134,7 @@ async def test_a_failover_whose_write_is_not_confirmed_takes_effect_and_can_be_r
     await eventually(lambda: not regions.east.record().is_primary)
 
 
+@pytest.mark.slow
 async def test_a_restored_primary_is_not_the_primary_until_it_has_the_term_of_the_peer(regions: Regions) -> None:
     east, west = regions.east, regions.west
     await replicate(regions, 2)
@@ -143,6 +165,7 @@ async def test_a_restored_primary_is_not_the_primary_until_it_has_the_term_of_th
     await paired(regions)
 
 
+@pytest.mark.slow
 async def test_a_restored_primary_that_is_kept_replaces_the_copy_of_the_standby(regions: Regions) -> None:
     east, west = regions.east, regions.west
     await replicate(regions, 2)
@@ -165,6 +188,7 @@ async def test_a_topic_of_a_restored_cluster_that_the_peer_never_had_is_simply_c
     await copied(regions.west, 2)
 
 
+@pytest.mark.slow
 async def test_a_cluster_that_runs_on_an_earlier_copy_of_its_disks_sends_nothing(regions: Regions) -> None:
     east, west = regions.east, regions.west
     await enable(regions)
@@ -205,6 +229,7 @@ async def test_a_copy_that_is_too_recent_for_the_marker_is_noticed_when_it_reuse
     assert (await numbers(east), await numbers(west)) == ([1], [0])
 
 
+@pytest.mark.slow
 async def test_failing_back_stops_a_compacted_topic_whose_older_messages_were_held_back(regions: Regions) -> None:
     east, west = regions.east, regions.west
     topics = (await east.client()).admin.topics
@@ -259,6 +284,7 @@ async def test_markers_survive_lost_responses_and_concurrent_brokers(regions: Re
     assert not (await other.topics.geo.read_peer("west")).is_restored
 
 
+@pytest.mark.slow
 async def test_accepting_a_loss_stops_the_link_so_that_the_copy_of_the_peer_survives(regions: Regions) -> None:
     east, west = regions.east, regions.west
     await enable(regions)
@@ -304,3 +330,26 @@ async def test_reseeding_needs_a_topic_at_the_primary_and_a_peer_that_responds(r
     await topic_when(west, lambda one: one.geo.state is LinkState.OFF)
     assert "nothing would replace it" in await refused(west, "ReseedTopic", topic=TOPIC, accept_loss=True)
     assert await numbers(west) == [0]
+
+
+@pytest.mark.usefixtures("prompt_reports")
+@pytest.mark.slow
+async def test_a_reseed_that_its_broker_did_not_finish_is_completed_with_the_subscriptions(regions: Regions) -> None:
+    east, west = regions.east, regions.west
+    await replicate(regions, 4)
+    await subscribe(east)
+    await acknowledge(east, range(2))
+    await has_backlog(west, [2, 3])
+    before, usual = await west.broker.topics.get(TOPIC), west.store.fault_of
+    key = west.keyspace.topic(TOPIC)
+    west.store.fault_of = lambda writes: hang_after if getattr(writes[0], "key", "") == key else usual(writes)
+    reseeding = asyncio.create_task(refused(west, "ReseedTopic", topic=TOPIC, accept_loss=True))
+    await west.store.hanging.wait()
+    west.store.fault_of = usual
+    await west.kill(broker := west.broker)
+    await west.end_session(broker)
+    await asyncio.gather(reseeding, return_exceptions=True)
+    await west.start_broker("broker1")
+    await topic_when(west, lambda one: one.created_us != before.created_us)
+    await copied(west, 4)
+    await has_backlog(west, [2, 3])

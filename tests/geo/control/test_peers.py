@@ -2,9 +2,12 @@
 
 from __future__ import annotations
 
+import asyncio
+from contextlib import suppress
 from pathlib import Path
 
 import pytest
+from grpc.aio import AioRpcError
 
 from magnetar.client import NotPrimary
 from magnetar.metadata.model.codec import encode_counter
@@ -12,7 +15,7 @@ from magnetar.metadata.model.records import LinkState
 from magnetar.metadata.store import Put
 from magnetar.v1 import geo_pb2
 from testing.broker_world import eventually
-from testing.geo_admin import add_peer, add_peers, call, enable, paired, refused, topic_when
+from testing.geo_admin import add_peer, add_peers, call, enable, lose_first_responses, paired, refused, topic_when
 from testing.geo_links import copied, numbers, publish
 from testing.geo_world import NAMESPACE, TOPIC, Regions, Site, two_regions
 
@@ -60,6 +63,7 @@ async def test_a_cluster_that_cannot_be_a_peer_is_refused_with_the_reason(region
     assert not (await call(east, "ListPeers")).peers
 
 
+@pytest.mark.slow
 async def test_a_replaced_peer_is_refused_until_it_is_added_anew_and_then_gets_everything(
     regions: Regions, tmp_path: Path
 ) -> None:
@@ -96,6 +100,28 @@ async def test_enabling_copies_existing_topics_and_makes_the_peer_the_standby(re
     with pytest.raises(NotPrimary) as error:
         await publish(west, [9])
     assert error.value.address == east.servers
+
+
+async def test_enabling_can_be_repeated_until_it_succeeds_whichever_response_is_lost(regions: Regions) -> None:
+    east, west = regions.east, regions.west
+    await publish(east, range(3))
+    await add_peers(regions)
+    for site in (east, west):
+        lose_first_responses(site)
+    for _ in range(10):
+        with suppress(AioRpcError):
+            term = (await call(east, "EnableGeo", peer="west")).record.term
+            break
+    await copied(west, 3)
+    assert (term <= 2, west.record().term, west.record().is_primary) == (True, term, False)
+
+
+async def test_only_one_cluster_is_the_primary_if_both_enable_at_once(regions: Regions) -> None:
+    sites = regions.east, regions.west
+    await add_peers(regions)
+    await asyncio.gather(*(call(site, "EnableGeo", peer=site.peer.name) for site in sites), return_exceptions=True)
+    await eventually(lambda: sites[0].record().term == sites[1].record().term)
+    assert sum(site.record().is_primary for site in sites) == 1
 
 
 async def test_messages_at_the_peer_need_merge(regions: Regions) -> None:
@@ -139,6 +165,7 @@ async def test_the_mode_changes_at_the_primary_without_a_new_term(regions: Regio
     await copied(regions.east, 1)
 
 
+@pytest.mark.slow
 async def test_disabling_during_an_outage_frees_the_backlog_and_reaches_the_peer_later(regions: Regions) -> None:
     east, west = regions.east, regions.west
     term = (await enable(regions)).record.term

@@ -57,6 +57,7 @@ def test_two_clusters_choose_residues_that_no_connected_cluster_has(one, suffix,
     assert len({first, second} - others) == 2
 
 
+@pytest.mark.slow
 async def test_a_second_peer_must_not_use_the_residue_of_the_first(regions: Regions, tmp_path: Path) -> None:
     east, west = regions.east, regions.west
     await enable(regions)

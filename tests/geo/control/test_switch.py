@@ -75,6 +75,7 @@ async def backlog(site: Site) -> int:
     return (await (await site.client()).admin.subscriptions.describe(TOPIC, "billing")).backlog_messages
 
 
+@pytest.mark.slow
 async def test_a_switch_under_load_loses_and_repeats_nothing(regions: Regions) -> None:
     east, west = regions.east, regions.west
     await replicate(regions, 10)
@@ -103,6 +104,7 @@ async def test_a_switch_under_load_loses_and_repeats_nothing(regions: Regions) -
     assert await backlog(east) == 0
 
 
+@pytest.mark.slow
 async def test_a_switch_waits_for_acknowledgements_and_is_undone_at_its_deadline(regions: Regions) -> None:
     east, west = regions.east, regions.west
     await replicate(regions)
@@ -124,6 +126,7 @@ async def test_a_switch_waits_for_acknowledgements_and_is_undone_at_its_deadline
     assert (await backlog(west), east.record().switch_problem) == (1, "")
 
 
+@pytest.mark.slow
 async def test_a_switch_is_refused_while_it_could_not_finish(regions: Regions) -> None:
     east, west = regions.east, regions.west
     await replicate(regions)
@@ -183,6 +186,7 @@ async def test_the_notice_of_a_completed_switch_is_repeated_until_the_peer_has_i
     await eventually(lambda: west.record().is_primary)
 
 
+@pytest.mark.slow
 async def test_another_broker_completes_the_switch_of_a_killed_broker(tmp_path: Path) -> None:
     async with two_regions(tmp_path, brokers=2) as regions:
         east, west = regions.east, regions.west
@@ -220,6 +224,7 @@ async def test_a_failover_ends_a_switch_that_is_in_progress(regions: Regions) ->
     await copied(west, 5)
 
 
+@pytest.mark.slow
 async def test_a_switch_waits_for_an_open_transaction(regions: Regions, monkeypatch: pytest.MonkeyPatch) -> None:
     east, west = regions.east, regions.west
     await replicate(regions)

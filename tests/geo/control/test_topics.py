@@ -220,6 +220,7 @@ async def test_a_late_response_does_not_bring_back_an_older_retention(regions: R
     assert HOUR_US not in seen
 
 
+@pytest.mark.slow
 async def test_another_broker_copies_what_the_elected_broker_left_undone(tmp_path: Path) -> None:
     async with two_regions(tmp_path, brokers=2) as regions:
         east = regions.east

@@ -94,7 +94,7 @@ class NamespaceAdmin:
         if await self._is_confirmed_primary(record):
             return pb.FailOverResponse(record=namespace_to_message(record)).SerializeToString()
         unprotected = await self.unprotected(namespace)
-        if unprotected and not request.accept_loss and not request.dry_run:
+        if unprotected and not request.accept_loss:
             raise operation_refused(
                 "this cluster lacks messages that subscriptions may not have consumed, and replication will not bring "
                 f"them: pass --accept-loss to fail over anyway (subscriptions=`{shown(unprotected)}`)"
