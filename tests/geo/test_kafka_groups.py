@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager, suppress
+from itertools import product
 from pathlib import Path
 from typing import Any
 
@@ -16,7 +17,7 @@ from magnetar.kafka.protocol.apis import ApiKey
 from magnetar.kafka.protocol.errors import ErrorCode
 from magnetar.node.rpc import RpcError
 from testing.broker_world import PATIENCE_S, eventually
-from testing.geo_admin import until
+from testing.geo_admin import add_peers, until
 from testing.geo_world import Regions, Site, two_regions
 from testing.kafka_client import GROUP, GroupClient, IncrementalClient
 
@@ -63,12 +64,10 @@ class Side:
         async def has_drained() -> bool:
             with suppress(RpcError):  # The shards of a killed broker are still being taken over.
                 await self.site.broker.geo.groups.drain(NAMESPACE)
-                return True
+                return (await self.geo.status(NAMESPACE)).is_caught_up
             return False
 
         await until(has_drained)
-        await self.site.broker.geo.subscriptions.sync(TOPIC)
-        await self.geo.wait(NAMESPACE, timeout=PATIENCE_S)
 
 
 @pytest.fixture
@@ -77,12 +76,16 @@ async def regions(tmp_path: Path) -> AsyncIterator[Regions]:
         yield started
 
 
+async def peers(regions: Regions) -> tuple[Side, Side]:
+    await add_peers(regions)
+    return Side(regions.east, await regions.east.client()), Side(regions.west, await regions.west.client())
+
+
 @pytest.fixture
 async def sides(regions: Regions) -> tuple[Side, Side]:
     """Each side has published before replication began, so that a message has different offsets in the two."""
-    east, west = Side(regions.east, await regions.east.client()), Side(regions.west, await regions.west.client())
+    east, west = await peers(regions)
     for side in (east, west):
-        await side.geo.add_peer(side.site.peer.name, side.site.peer.context)
         await side.client.admin.topics.create(TOPIC, partitions=1)
     await east.publish(0, 1)
     await west.publish(100, 101, 102)
@@ -143,6 +146,15 @@ async def test_a_reset_is_copied_even_if_the_coordinator_fails_right_after_it(
     assert await west.committed() == 6
 
 
+async def test_the_status_counts_a_commit_that_is_not_mirrored_yet(
+    sides: tuple[Side, Side], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    east, _ = sides
+    monkeypatch.setattr("magnetar.kafka.groups.mirror.COLLECT_S", 3600.0)
+    await east.commit(5)
+    assert not (await east.geo.status(NAMESPACE)).is_caught_up
+
+
 async def test_a_commit_beyond_the_end_acknowledges_no_later_message(
     regions: Regions, sides: tuple[Side, Side]
 ) -> None:
@@ -171,7 +183,6 @@ async def test_a_former_primary_does_not_serve_its_old_offsets(regions: Regions,
     await east.commit(12)
     await east.geo.switch(NAMESPACE, "west")
     await west.commit(6)
-    await west.settle()
     await west.geo.switch(NAMESPACE, "east")
     assert await east.committed() == 6
 
@@ -247,9 +258,7 @@ async def test_commits_wait_during_a_switch(
 
 
 async def test_offsets_from_before_replication_fail_over(regions: Regions) -> None:
-    east, west = Side(regions.east, await regions.east.client()), Side(regions.west, await regions.west.client())
-    for side in (east, west):
-        await side.geo.add_peer(side.site.peer.name, side.site.peer.context)
+    east, west = await peers(regions)
     await east.client.admin.topics.create(TOPIC, partitions=1)
     await east.publish(*range(10))
     await east.commit(4)
@@ -297,3 +306,56 @@ async def test_librdkafka_is_told_to_leave_and_continues_at_the_new_primary(
         assert await asyncio.to_thread(take, new, 6) == [4, 5, 6, 7, 8, 9]
     finally:
         await asyncio.to_thread(new.close)
+
+
+async def test_a_group_fails_over_although_the_first_messages_were_deleted(regions: Regions) -> None:
+    east, west = await peers(regions)
+    await east.client.admin.topics.create(TOPIC, partitions=1)
+    await east.publish(*range(10))
+    async with east.member() as member:
+        partitions = [{"partition_index": 0, "offset": 6}]
+        await member.ask(ApiKey.DELETE_RECORDS, topics=[{"name": "orders", "partitions": partitions}], timeout_ms=9000)
+    await east.geo.enable(NAMESPACE, "west")
+    await east.commit(8)
+    await east.settle()
+    await fail_over(regions, west)
+    assert (await west.stored())[await west.committed()] == 8
+
+
+@pytest.mark.process
+async def test_transactional_commits_in_many_partitions_fail_over_between_several_brokers(tmp_path: Path) -> None:
+    from confluent_kafka import Consumer, Producer, TopicPartition
+
+    partitions = range(8)
+    settings = {"group.id": "a group/with any name", "log_level": 0}
+
+    def write(bootstrap: str) -> None:
+        """Each partition gets three aborted messages and five committed ones, of which the group processes two."""
+        consumer = Consumer({"bootstrap.servers": bootstrap, **settings})
+        producer = Producer({"bootstrap.servers": bootstrap, "transactional.id": "one", "log_level": 0})
+        producer.init_transactions(PATIENCE_S)
+        for count, offset, is_committed in ((3, 1, False), (5, 5, True), (0, 7, False)):
+            producer.begin_transaction()
+            for partition, number in product(partitions, range(count)):
+                producer.produce("orders", b"%d" % number, partition=partition)
+            producer.flush(PATIENCE_S)
+            offsets = [TopicPartition("orders", partition, offset) for partition in partitions]
+            producer.send_offsets_to_transaction(offsets, consumer.consumer_group_metadata(), PATIENCE_S)
+            (producer.commit_transaction if is_committed else producer.abort_transaction)(PATIENCE_S)
+        consumer.close()
+
+    def committed(bootstrap: str) -> list[int]:
+        consumer = Consumer({"bootstrap.servers": bootstrap, **settings})
+        try:
+            asked = [TopicPartition("orders", partition) for partition in partitions]
+            return [one.offset for one in consumer.committed(asked, PATIENCE_S)]
+        finally:
+            consumer.close()
+
+    async with two_regions(tmp_path, brokers=2, kafka_listen="127.0.0.1:0") as regions:
+        east, west = await peers(regions)
+        await east.client.admin.topics.create(TOPIC, partitions=len(partitions))
+        await east.geo.enable(NAMESPACE, "west")
+        await asyncio.to_thread(write, east.kafka)
+        await east.geo.switch(NAMESPACE, "west")
+        assert await asyncio.to_thread(committed, west.kafka) == [2] * len(partitions)

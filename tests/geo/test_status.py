@@ -118,6 +118,13 @@ async def test_an_idle_link_is_shown_as_down_while_the_peer_is_unreachable(regio
     assert health.notices[0].startswith("the link to west is down")
 
 
+async def test_a_status_does_not_wait_for_a_silent_peer(regions: Regions, monkeypatch: pytest.MonkeyPatch) -> None:
+    _, west = await replicating(regions)
+    monkeypatch.setattr("magnetar.broker.geo.status.PEER_S", 0.05)
+    regions.west.link.intercept = lambda *_: asyncio.Event().wait()
+    assert (await west.admin.geo.status(NAMESPACE)).peer_problem == "no response within 0.05 s"
+
+
 async def test_a_growing_lag_becomes_a_notice_and_then_a_problem(regions: Regions) -> None:
     east, _ = await replicating(regions)
 

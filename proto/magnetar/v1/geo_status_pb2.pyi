@@ -55,7 +55,7 @@ class ReportGeoRequest(_message.Message):
     def __init__(self, namespace: _Optional[str] = ...) -> None: ...
 
 class ReportGeoResponse(_message.Message):
-    __slots__ = ("shards",)
+    __slots__ = ("shards", "commits")
     class ShardsEntry(_message.Message):
         __slots__ = ("key", "value")
         KEY_FIELD_NUMBER: _ClassVar[int]
@@ -63,9 +63,18 @@ class ReportGeoResponse(_message.Message):
         key: int
         value: GeoShardStatus
         def __init__(self, key: _Optional[int] = ..., value: _Optional[_Union[GeoShardStatus, _Mapping]] = ...) -> None: ...
+    class CommitsEntry(_message.Message):
+        __slots__ = ("key", "value")
+        KEY_FIELD_NUMBER: _ClassVar[int]
+        VALUE_FIELD_NUMBER: _ClassVar[int]
+        key: str
+        value: int
+        def __init__(self, key: _Optional[str] = ..., value: _Optional[int] = ...) -> None: ...
     SHARDS_FIELD_NUMBER: _ClassVar[int]
+    COMMITS_FIELD_NUMBER: _ClassVar[int]
     shards: _containers.MessageMap[int, GeoShardStatus]
-    def __init__(self, shards: _Optional[_Mapping[int, GeoShardStatus]] = ...) -> None: ...
+    commits: _containers.ScalarMap[str, int]
+    def __init__(self, shards: _Optional[_Mapping[int, GeoShardStatus]] = ..., commits: _Optional[_Mapping[str, int]] = ...) -> None: ...
 
 class GeoShardStatus(_message.Message):
     __slots__ = ("backlog", "problem", "is_stopped")

@@ -8,7 +8,7 @@ one hidden subscription in each topic that the group consumes, and moves its cur
 from __future__ import annotations
 
 import hashlib
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Awaitable, Callable, Iterable, Mapping
 from functools import partial
 
 from magnetar.broker.stats.shard_owners import ShardOwners
@@ -47,6 +47,7 @@ class GroupCursors:
 
     Attributes:
         drain_here: Stops and mirrors the commits in a shard of groups that this broker owns. The Kafka server sets it.
+        unmirrored: Yields a topic for each group whose last commit in it is not mirrored yet. Likewise.
     """
 
     def __init__(self, topics: TopicCatalog, owners: ShardOwners, namespace: str) -> None:
@@ -54,6 +55,7 @@ class GroupCursors:
         self._owners = owners
         self._namespace = namespace
         self.drain_here: Callable[[int], Awaitable[None]] | None = None
+        self.unmirrored: Callable[[], Iterable[str]] = tuple
 
     def methods(self) -> Mapping[str, UnaryHandler]:
         return {"MoveGroupCursor": self._move_for_broker, "DrainGroups": self._drain_for_broker}

@@ -105,6 +105,7 @@ class GeoReplication:
             callers=self.callers,
             senders=self.senders,
             subscriptions=self.subscriptions,
+            groups=self.groups,
             now_us=parts.now_us,
         )
 

@@ -7,12 +7,14 @@ shard. The peer describes the other direction in the same way, and its response 
 from __future__ import annotations
 
 import asyncio
+from collections import Counter
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from functools import partial
 
 from magnetar.broker.geo import backlog
 from magnetar.broker.geo.callers import PeerCallers
+from magnetar.broker.geo.groups import GroupCursors
 from magnetar.broker.geo.links.senders import Senders
 from magnetar.broker.geo.subscription_plan import NOT_RECEIVED
 from magnetar.broker.geo.subscriptions import ReplicatedSubscriptions
@@ -36,11 +38,11 @@ from magnetar.shard.geo.peer import PeerConnections
 from magnetar.v1 import common_pb2, geo_admin_pb2, geo_pb2
 from magnetar.v1 import geo_status_pb2 as pb
 
-PEER_S = 5.0
-"""How long a status waits for the peer, which may itself wait for the report of a silent broker."""
+PEER_S = 3.5
+"""How long a status waits for the peer. It exceeds the peer's wait for a broker, but not the console's timeout."""
 
-PROBE_S = 2.0
-"""How long a health check waits for a peer."""
+UNREACHABLE_S = 0.5
+"""How long a status waits for a peer that is known to be unreachable."""
 
 TOPICS_MAX = 1_000
 HEALTH_TOPICS_MAX = 20
@@ -57,6 +59,7 @@ class StatusParts:
     callers: PeerCallers
     senders: Senders
     subscriptions: ReplicatedSubscriptions
+    groups: GroupCursors
     now_us: Callable[[], int]
 
 
@@ -104,10 +107,16 @@ class GeoStatus:
 
     async def _incoming(self, record: GeoNamespace, count: int) -> pb.GeoDirection | str:
         """Returns what the peer has not sent, or the reason why that is unknown."""
+        outbound = self._parts.senders.outbound(record.namespace)
+        limit_s = UNREACHABLE_S if outbound.problem else PEER_S
         try:
             connection, sender = await self._parts.connections.to(record)
             request = geo_pb2.DescribeLinkRequest(namespace=record.namespace, sender=sender, count=count)
-            response = await connection.call("DescribeLink", request, geo_pb2.DescribeLinkResponse, PEER_S)
+            async with asyncio.timeout(limit_s):
+                response = await connection.call("DescribeLink", request, geo_pb2.DescribeLinkResponse)
+        except TimeoutError:
+            outbound.check_peer()
+            return outbound.problem or f"no response within {limit_s:g} s"
         except RpcError as refused:
             return refused.message[: backlog.TEXT_LENGTH_MAX]
         return response.outgoing
@@ -128,18 +137,16 @@ class GeoStatus:
         reports = await self._parts.reports.collect(
             "ReportGeo", request, partial(self._report, namespace), service=GEO_ADMIN_SERVICE
         )
-        open_shards = {
-            shard_id: status
-            for report in reports.values()
-            if not isinstance(report, RpcError)
-            for shard_id, status in report.shards.items()
-        }
+        received = [report for report in reports.values() if not isinstance(report, RpcError)]
+        open_shards = {shard_id: status for report in received for shard_id, status in report.shards.items()}
         topics = [
             topic
             async for topic, _ in self._topics.beginning_with(f"{namespace}/")
             if not topic.deleting and (topic.geo.is_linked or (record.is_primary and wants_link(topic, policies)))
         ]
         found = await bounded_map(partial(self._topic, record, open_shards), topics)
+        for one in found:
+            one.backlog.acks += sum(report.commits.get(one.topic, 0) for report in received)
         return backlog.direction_of(record, found, min(count, TOPICS_MAX))
 
     async def _topic(
@@ -176,7 +183,7 @@ class GeoStatus:
         return (await self._report(parse(pb.ReportGeoRequest, data).namespace)).SerializeToString()
 
     async def _report(self, namespace: str) -> pb.ReportGeoResponse:
-        shards, now_us = {}, self._parts.now_us()
+        shards, now_us, commits = {}, self._parts.now_us(), Counter(self._parts.groups.unmirrored())
         for shard in [shard for shard in self._parts.served if namespace_of(shard.topic) == namespace]:
             if shard.released.is_set():
                 continue
@@ -188,7 +195,7 @@ class GeoStatus:
             shards[shard.shard_id] = pb.GeoShardStatus(backlog=left, problem=problem, is_stopped=link.is_stopped)
             if len(shards) % REPORTED_AT_ONCE == 0:
                 await asyncio.sleep(0)
-        return pb.ReportGeoResponse(shards=shards)
+        return pb.ReportGeoResponse(shards=shards, commits=commits)
 
     # --- health ---
 
@@ -201,12 +208,7 @@ class GeoStatus:
             findings.geo_notices += notices
 
         async def probe(record: GeoNamespace) -> None:
-            try:
-                async with asyncio.timeout(PROBE_S):
-                    found = await self._incoming(record, 0)
-            except TimeoutError:
-                found = f"no response within {PROBE_S:g} s"
-            if isinstance(found, str):
+            if isinstance(found := await self._incoming(record, 0), str):
                 text = f"the link to {record.peer} is down: see `magnetar geo status {record.namespace}`"
                 findings.geo_notices.insert(0, Finding(f"{text} (cause=`{found}`)"))
 

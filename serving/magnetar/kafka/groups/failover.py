@@ -62,6 +62,7 @@ class GroupFailover:
         self._adopted_term = 0
         self._task: asyncio.Task[None] | None = None
         broker.geo.groups.drain_here = self._drain
+        broker.geo.groups.unmirrored = self._unmirrored
 
     def start(self) -> None:
         self._records.on_namespace.append(self._namespace_changed)
@@ -191,6 +192,9 @@ class GroupFailover:
             yield
             if (mirror := self._mirrors.get(groups)) is not None:
                 await mirror.flush(group)
+
+    def _unmirrored(self) -> list[str]:
+        return [topic for mirror in self._mirrors.values() for _, topic in mirror.unmirrored()]
 
     # --- in the background, and for a switch ---
 

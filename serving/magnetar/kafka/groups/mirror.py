@@ -60,6 +60,7 @@ class GroupMirror:
         self._groups = groups
         self._changed: dict[Key, set[int]] = {}
         """The shards whose offsets have changed and are not mirrored yet."""
+        self._mirroring: dict[Key, set[int]] = {}
         self._mirrored: dict[Key, tuple[int, SubscriptionRecord | None]] = {}
         """The term of the last step, and the subscription that it used. None means that the group is not replicated."""
         self._locks: WeakValueDictionary[Key, asyncio.Lock] = WeakValueDictionary()
@@ -169,6 +170,10 @@ class GroupMirror:
         finally:
             self._task = None
 
+    def unmirrored(self) -> list[Key]:
+        """Returns the groups and topics whose offsets are waiting to be mirrored, or are being mirrored."""
+        return list({**self._changed, **self._mirroring})
+
     async def flush(self, group: str | None = None) -> None:
         """Mirrors the changed offsets of one group or of all groups. Raises RpcError or MetadataError."""
 
@@ -180,7 +185,7 @@ class GroupMirror:
                 return error
             return None
 
-        keys = [key for key in {**self._changed, **self._locks} if group in (None, key[0])]
+        keys = [key for key in self.unmirrored() if group in (None, key[0])]
         if error := next(filter(None, await bounded_map(step, keys)), None):
             raise error
 
@@ -188,7 +193,7 @@ class GroupMirror:
         shard_ids = self._changed.pop(key, None)
         if shard_ids is None:
             return
-        before = self._mirrored.pop(key, (0, None))
+        self._mirroring[key], before = shard_ids, self._mirrored.pop(key, (0, None))
         try:
             primary, topic = self._primary(), await self._find(key[1])
             if primary is not None and topic is not None:
@@ -197,6 +202,8 @@ class GroupMirror:
         except BaseException:
             self._changed.setdefault(key, set()).update(shard_ids)
             raise
+        finally:
+            del self._mirroring[key]
 
     async def _mirror_in(
         self, term: int, key: Key, topic: TopicRecord, shard_ids: Iterable[int], record: SubscriptionRecord | None
