@@ -10,7 +10,8 @@ Pure: this module does no I/O.
 from __future__ import annotations
 
 from array import array
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from bisect import bisect_left, bisect_right
+from collections.abc import Iterable, Iterator, Sequence
 from itertools import compress
 from typing import NamedTuple, TypeVar
 
@@ -80,27 +81,34 @@ def outgoing(entry: StoredEntry, stored: EntryBatch, ends: Ends) -> Iterator[Out
 
 def needs_decoding(sent: Iterable[Outgoing], targets: Sequence[SlotRange]) -> bool:
     """Returns whether some of the batches have to be decoded, which takes much longer than copying them."""
-    return any(not any(_fits(one, *target) for target in targets) for one in sent)
+    starts = [first for first, _ in targets]
+    return not all(_fits(one, *targets[bisect_right(starts, one.header.min_slot) - 1]) for one in sent)
 
 
 def pieces_for(sent: Iterable[Outgoing], targets: Sequence[SlotRange], stored: Frontiers) -> list[list[bytes]]:
     """Returns the pieces for each target, in the order in which they must be stored. Raises CannotSend.
 
     Args:
+        targets: The slots of the peer's shards, in ascending order. They must include the slots of all messages.
         stored: What the peer is known to have. These messages are left out.
     """
+    starts = [first for first, _ in targets]
     found: list[list[bytes]] = [[] for _ in targets]
     for one in sent:
-        divider = None
-        for pieces, target in zip(found, targets, strict=True):
-            for first, last in _missing_slots(one, target, stored):
-                source = one.source._replace(first_slot=first, last_slot=last)
-                if _fits(one, first, last):
-                    pieces.append(replicated.with_source(one.stored.batch, source))
-                elif first <= one.header.max_slot and one.header.min_slot <= last:
-                    divider = divider or _checked(one, _Divider, one)
-                    if piece := _checked(one, divider.piece, source):
-                        pieces.append(piece)
+        header, divider = one.header, None
+        try:
+            if header.min_slot < starts[0] or header.max_slot > targets[-1][1]:
+                raise ValueError(f"it has slots outside its shard (slots=`{header.min_slot}-{header.max_slot}`)")
+            for at in range(bisect_right(starts, header.min_slot) - 1, bisect_right(starts, header.max_slot)):
+                for first, last in _missing_slots(one, targets[at], stored):
+                    source = Source(one.source.origin, first, last, *one.source[3:])
+                    if _fits(one, first, last):
+                        found[at].append(replicated.with_source(one.stored.batch, source))
+                    elif first <= header.max_slot and header.min_slot <= last:
+                        divider = divider or _Divider(one)
+                        found[at] += filter(None, [divider.piece(source)])
+        except ValueError as error:  # This includes MalformedBatch.
+            raise CannotSend(one.stored, str(error)) from error
     return found
 
 
@@ -114,7 +122,7 @@ def _fits(one: Outgoing, first_slot: int, last_slot: int) -> bool:
 
 
 def _missing_slots(one: Outgoing, target: SlotRange, stored: Frontiers) -> list[SlotRange]:
-    """Returns the ranges of the target's slots in which the peer may lack the batch."""
+    """Returns the ranges of the target's slots in which the peer may lack the batch. Raises ValueError."""
     source = one.source
     first, last = max(source.first_slot, target[0]), min(source.last_slot, target[1])
     missing: list[SlotRange] = []
@@ -122,19 +130,12 @@ def _missing_slots(one: Outgoing, target: SlotRange, stored: Frontiers) -> list[
         if step.end >= source.end_position:
             continue
         if step.end > source.first_position:
-            raise CannotSend(one.stored, f"the peer has other messages at its positions (position=`{step.end}`)")
+            raise ValueError(f"the peer has other messages at its positions (position=`{step.end}`)")
         if missing and missing[-1][1] + 1 == step.first_slot:
             missing[-1] = missing[-1][0], step.last_slot
         else:
             missing.append((step.first_slot, step.last_slot))
     return missing
-
-
-def _checked(one: Outgoing, work: Callable[..., T], argument: object) -> T:
-    try:
-        return work(argument)
-    except ValueError as error:  # This includes MalformedBatch.
-        raise CannotSend(one.stored, str(error)) from error
 
 
 class _Divider:
@@ -149,6 +150,8 @@ class _Divider:
         self._header = header
         self._body = BatchBody(stored.batch, header, selection=chosen)
         self._slots = list(compress(batches.slots(stored.batch, header), mask))
+        self._by_slot = sorted(range(len(self._slots)), key=self._slots.__getitem__)
+        self._sorted_slots = sorted(self._slots)
         self._extensions = [e for e in replicated.own_extensions(stored.batch, header) if e[0] != batches.TOMBSTONES]
         positions: Sequence[int] = range(stored.first_offset, stored.end_offset)
         if replicated.is_replicated(stored.batch):
@@ -158,18 +161,18 @@ class _Divider:
 
     def piece(self, source: Source) -> bytes:
         """Returns the piece for the source's slots, or empty bytes if it has no message. Raises ValueError."""
-        first, last, body = source.first_slot, source.last_slot, self._body
-        mask = bytes([first <= slot <= last for slot in self._slots])
-        positions = list(compress(self._positions, mask))
-        if not positions:
+        body, slots = self._body, self._sorted_slots
+        chosen = sorted(self._by_slot[bisect_left(slots, source.first_slot) : bisect_right(slots, source.last_slot)])
+        if not chosen:
             return b""
+        positions = _picked(self._positions, chosen)
         columns = Columns(
-            list(compress(body.payloads, mask)),
-            body.keys and list(compress(body.keys, mask)),
-            body.properties and list(compress(body.properties, mask)),
-            body.event_times and list(compress(body.event_times, mask)),
+            _picked(body.payloads, chosen),
+            body.keys and _picked(body.keys, chosen),
+            body.properties and _picked(body.properties, chosen),
+            body.event_times and _picked(body.event_times, chosen),
         )
-        deleted = bytes(compress(body.deleted or (), mask))
+        deleted = bytes(_picked(body.deleted, chosen)) if body.deleted else b""
         tombstones = [(batches.TOMBSTONES, selection.pack(deleted))] if 1 in deleted else []
         data = batches.encode_batch(
             columns,
@@ -177,7 +180,7 @@ class _Divider:
             epoch=0,
             previous=0,
             last=source.end_position - 1,
-            slots=array("H", compress(self._slots, mask)) if self._header.keyed else None,
+            slots=array("H", _picked(self._slots, chosen)) if self._header.keyed else None,
             slot=self._header.min_slot,
             codec=self._header.codec,
             extensions=[replicated.origin_extension(source, positions), *tombstones, *self._extensions],
@@ -185,3 +188,7 @@ class _Divider:
         if len(data) > PIECE_BYTES_MAX:
             raise ValueError(f"a part of the batch is too large (bytes=`{len(data)}` max=`{PIECE_BYTES_MAX}`)")
         return replicated.with_source(data, source)
+
+
+def _picked(column: Sequence[T], indices: Sequence[int]) -> list[T]:
+    return [column[index] for index in indices]
