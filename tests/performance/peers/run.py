@@ -55,6 +55,8 @@ JAVA_LARGE = Load("`kafka-producer-perf-test`, 1 KiB", "java", "java-large", 102
 READ_SMALL = Load("Read a backlog of 100 B messages", "consume", "small", 100)
 READ_LARGE = Load("Read a backlog of 1 KiB messages", "consume", "large", 1024)
 QUEUE = Load("Read 100 B messages as a queue", "queue", "small", 100)
+WARM_UP = Load("Warm up", "publish", "warm-up", 100)
+"""Runs first and is not reported. Two rounds of the first workload are too short for a JVM to compile its hot code."""
 WRITES, READS = (PUBLISH_SMALL, PUBLISH_LARGE, ONE_AT_A_TIME), (READ_SMALL, READ_LARGE)
 
 
@@ -165,8 +167,9 @@ def compare(peer: Peer, folder: Path, rounds: Rounds, peer_fsync: bool) -> None:
         own = Side(python, peer.client, ours) if same_client else Side(sys.executable, "magnetar", ours)
         print(f"\n| Workload | Magnetar, {own.client} | {peer.name}, {peer.client} | Relative speed (range) |")
         print("|---|---|---|---|", flush=True)
-        for load, rates in measure([own, Side(python, peer.client, theirs)], peer.loads, rounds):
-            print(row(load, *rates), flush=True)
+        for load, rates in measure([own, Side(python, peer.client, theirs)], (WARM_UP, *peer.loads), rounds):
+            if load is not WARM_UP:
+                print(row(load, *rates), flush=True)
 
 
 def main() -> int:

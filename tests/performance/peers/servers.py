@@ -128,10 +128,14 @@ def pulsar(folder: Path, *, fsync: bool) -> Iterator[str]:
 
 @contextmanager
 def process(command: list[str], home: Path, **environment: str) -> Iterator[subprocess.Popen[bytes]]:
-    """A server in a process group of its own, which ends with the block; what it prints is in its folder."""
+    """Runs a server in its own process group until the block ends. Its output goes to a file in its folder.
+
+    The server stays in this session. Linux may share the CPUs equally among sessions, so a server in its own session
+    would get as much CPU time as all of Magnetar's servers and the client together.
+    """
     with (home / "output").open("wb") as output:
         running = subprocess.Popen(
-            command, cwd=home, stdin=subprocess.DEVNULL, stdout=output, stderr=output, start_new_session=True,
+            command, cwd=home, stdin=subprocess.DEVNULL, stdout=output, stderr=output, process_group=0,
             env={**os.environ, **environment},
         )  # fmt: skip
         try:
