@@ -447,6 +447,7 @@ class Broker:
         await self.features.read()
         await self.clock.start()
         await self.access.start()
+        self.lag_task.is_served_by_peer = self.geo.subscriptions.is_served_by_peer
         self._watch_sizes()
         self.changes.subscribe()
         await self.ports.open(self._services(), self.authorizer)

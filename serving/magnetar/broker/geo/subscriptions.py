@@ -181,6 +181,14 @@ class ReplicatedSubscriptions:
         found = plan.protection(state.listing, state.selection, is_primary=state.namespace.record.is_primary)
         return [SubscriptionState(name, not problem, problem) for name, problem in found.items()]
 
+    async def is_served_by_peer(self, topic: str, name: str) -> bool:
+        """Returns whether this cluster is the standby and the subscription is replicated."""
+        role = self._topics.geo.of_topic(topic)
+        if role is None or role.is_primary:
+            return False
+        record = await self._topics.subscriptions.get(topic, name)
+        return record is not None and record.geo is not None
+
     async def is_exchanged(self, topic: str) -> bool:
         """Returns whether this primary has received, in its term, the subscriptions that only the peer had."""
         state = await self._topics.subscriptions.shadows.state(topic)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Mapping
+from collections.abc import Awaitable, Callable, Mapping
 
 from magnetar.broker.stats.lag import LagMeasurement, Lags, lags_of
 from magnetar.broker.stats.stored_lags import StoredLags
@@ -63,6 +63,8 @@ class LagTask:
         self._latest = LagMeasurement(0)
         self.groups: Lags = {}
         """The lags of Kafka clients' consumer groups, which are measured elsewhere."""
+        self.is_served_by_peer: Callable[[str, str], Awaitable[bool]] | None = None
+        """Returns whether a topic's subscription is replicated, and its consumers are in the other cluster."""
 
     def methods(self) -> Mapping[str, UnaryHandler]:
         return {"ReportUnattended": self.report_unattended}
@@ -114,10 +116,14 @@ class LagTask:
         It lists the largest subscriptions without a consumer, the subscriptions that are furthest behind, and the
         scheduled messages that their topic rejects.
         """
+        unattended = dict(self._latest.unattended)
+        for topic, name in list(unattended):
+            if self.is_served_by_peer is not None and await self.is_served_by_peer(topic, name):
+                del unattended[topic, name]
         return pb.ReportUnattendedResponse(
             subscriptions=[
                 pb.UnattendedSubscription(topic=topic, subscription=name, messages=lag.messages, bytes=lag.size_bytes)
-                for (topic, name), lag in self._latest.unattended.items()
+                for (topic, name), lag in unattended.items()
             ],
             behind=[
                 pb.SubscriptionBehind(
