@@ -144,6 +144,8 @@ def test_both_clusters_come_to_the_same_subscriptions_and_no_late_request_change
         (None, GeoMode.ONE_WAY, ["audit", "audit-1", "billing"]),
         (None, GeoMode.ACTIVE_ACTIVE, []),
         ("", GeoMode.ONE_WAY, []),
+        ("!audit", GeoMode.ONE_WAY, ["audit-1", "billing"]),
+        ("a*,!audit-*", GeoMode.ONE_WAY, ["audit"]),
         ("bill, audit-*", GeoMode.ONE_WAY, ["audit-1"]),
         ("billing,*", GeoMode.ACTIVE_ACTIVE, ["audit", "audit-1", "billing"]),
     ],

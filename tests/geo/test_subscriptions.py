@@ -375,6 +375,16 @@ async def test_the_standby_refuses_to_serve_or_change_a_replicated_subscription(
     assert await backlog(regions.west) == [0, 1]
 
 
+async def test_only_the_primary_reports_that_a_replicated_subscription_has_no_consumer(regions: Regions) -> None:
+    await link_topic(regions)
+    await subscribe(regions.east)
+    await publish(regions.east, range(2))
+    await copied(regions.west, 2)
+    for site, names in ((regions.east, [BILLING]), (regions.west, [])):
+        await site.broker.lag_task.measure()
+        assert [one.subscription for one in (await site.broker.lag_task.unattended()).subscriptions] == names
+
+
 async def test_attached_consumers_wait_during_a_switch_and_stop_at_the_standby(regions: Regions) -> None:
     await link_topic(regions)
     await subscribe(regions.east)
@@ -523,13 +533,13 @@ async def test_a_subscription_seeks_only_outside_the_policy_and_old_reports_do_n
         with pytest.raises(OrderRefused, match="a replicated subscription cannot seek"):
             await consumer.seek(EARLIEST)
     regions.cut()
-    await select(regions.east, "")
+    await client.admin.topics.policy(TOPIC, geo_subscriptions=f"!{BILLING}")
     with pytest.raises(OrderRefused, match="until the peer has deleted its copy"):
         await client.admin.subscriptions.seek(TOPIC, BILLING, EARLIEST)
     regions.cut(False)
     await is_gone(regions.west)
     await client.admin.subscriptions.seek(TOPIC, BILLING, EARLIEST)
-    await select(regions.east, "*")
+    await client.admin.topics.policy(TOPIC, unset=["geo_subscriptions"])
     await replicated(regions.east)
     with pytest.raises(RpcError) as refused:
         await held.calls[0][1]()

@@ -12,7 +12,7 @@ Pure: this module does no I/O.
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, replace
 from functools import cached_property
 from typing import NamedTuple, TypeAlias
@@ -126,11 +126,20 @@ class Selection(NamedTuple):
 
 
 def is_selected(name: str, patterns: str | None, mode: GeoMode) -> bool:
-    """Returns whether the policy `geo_subscriptions` names a subscription or a Kafka group."""
+    """Returns whether the policy `geo_subscriptions` names a subscription or a Kafka group.
+
+    A pattern that begins with `!` leaves names out. If there are only such patterns, all other names are selected.
+    """
     if patterns is None:
         return mode is GeoMode.ONE_WAY
     listed = [pattern.strip() for pattern in patterns.split(",")]
-    return any(name.startswith(one[:-1]) if one.endswith("*") else name == one for one in listed)
+    excluded = [pattern[1:] for pattern in listed if pattern.startswith("!")]
+    included = [pattern for pattern in listed if not pattern.startswith("!")] or ["*"]
+    return _matches(name, included) and not _matches(name, excluded)
+
+
+def _matches(name: str, patterns: Iterable[str]) -> bool:
+    return any(name.startswith(one[:-1]) if one.endswith("*") else name == one for one in patterns)
 
 
 def holds_dead_letters(topic: TopicRecord, name: str) -> bool:

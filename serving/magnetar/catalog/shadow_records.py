@@ -195,7 +195,7 @@ def seek_refusal(record: SubscriptionRecord) -> RpcError:
             f"status {namespace_of(record.topic)}`, then try again {details}"
         )
     return operation_refused(
-        "a replicated subscription cannot seek: leave it out of `magnetar topics policy "
-        f"{record.topic} --geo-subscriptions` at the primary, seek, and add it again; to drop messages, use `magnetar "
+        f"a replicated subscription cannot seek: at the primary, add '!{record.name}' to `magnetar topics policy "
+        f"{record.topic} --geo-subscriptions`, seek, and remove it again; to drop messages, use `magnetar "
         f"subscriptions skip` {details}"
     )

@@ -146,7 +146,10 @@ VALUES = {
     "geo": Value(Geo, {"help": "off: do not copy a topic to the peer of its geo-replicated namespace."}),
     "geo_subscriptions": Value(
         str,
-        {"metavar": "NAMES", "help": "Subscriptions and Kafka groups that fail over, such as 'billing,audit-*'."},
+        {
+            "metavar": "NAMES",
+            "help": "Subscriptions and Kafka groups that fail over, such as 'billing,audit-*' or '*,!audit'.",
+        },
         lambda names: "all if one-way" if names is None else names or "none",
     ),
 }

@@ -200,7 +200,8 @@ class PolicyDescription:
         tombstone_retention: How long a tombstone is retained after it was first compacted.
         geo: Whether the topic is copied to the peer if its namespace is geo-replicated: `on` or `off`.
         geo_subscriptions: The comma-separated names of the subscriptions and Kafka groups that fail over. A name may
-            end in `*`. None means all of them in one-way mode, and none in active-active mode.
+            end in `*`, and a leading `!` leaves it out. None means all of them in one-way mode, and none in
+            active-active mode.
     """
 
     auto: str = field(metadata=_choice("scaling", "auto", AUTO_SCALING))

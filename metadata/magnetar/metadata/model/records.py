@@ -573,7 +573,8 @@ class GeoPolicy:
     Attributes:
         geo: Whether the topic is replicated.
         geo_subscriptions: Comma-separated names of the subscriptions and Kafka groups that fail over. A name may end in
-            `*`, and an empty string names none. If no policy sets this field, the namespace's mode decides.
+            `*`, a leading `!` leaves it out, and an empty string names none. If no policy sets this field, the
+            namespace's mode decides.
     """
 
     geo: bool | None = None
