@@ -17,7 +17,7 @@ from magnetar.kafka.protocol.apis import ApiKey
 from magnetar.kafka.protocol.errors import ErrorCode
 from magnetar.node.rpc import RpcError
 from testing.broker_world import PATIENCE_S, eventually
-from testing.geo_admin import add_peers, until
+from testing.geo_admin import add_peers, paired, until
 from testing.geo_world import Regions, Site, two_regions
 from testing.kafka_client import GROUP, GroupClient, IncrementalClient
 
@@ -359,3 +359,39 @@ async def test_transactional_commits_in_many_partitions_fail_over_between_severa
         await asyncio.to_thread(write, east.kafka)
         await east.geo.switch(NAMESPACE, "west")
         assert await asyncio.to_thread(committed, west.kafka) == [2] * len(partitions)
+
+
+@pytest.mark.process
+async def test_enabling_replication_keeps_the_offsets_of_an_open_transaction(regions: Regions) -> None:
+    from confluent_kafka import Consumer, Producer, TopicPartition
+
+    east, west = await peers(regions)
+    await east.client.admin.topics.create(TOPIC, partitions=1)
+    await east.publish(*range(10))
+    await east.commit(2)
+    consumer = Consumer({"bootstrap.servers": east.kafka, "group.id": GROUP, "log_level": 0})
+    producer = Producer({"bootstrap.servers": east.kafka, "transactional.id": "one", "log_level": 0})
+    try:
+        await asyncio.to_thread(producer.init_transactions, PATIENCE_S)
+        producer.begin_transaction()
+        offsets, group = [TopicPartition("orders", 0, 6)], consumer.consumer_group_metadata()
+        await asyncio.to_thread(producer.send_offsets_to_transaction, offsets, group, PATIENCE_S)
+        await east.geo.enable(NAMESPACE, "west")
+        await paired(regions, TOPIC)
+        async with east.member() as member:
+            await member.ask(ApiKey.OFFSET_FETCH, version=7, group_id=GROUP, topics=None)
+        await asyncio.to_thread(producer.commit_transaction, PATIENCE_S)
+    finally:
+        await asyncio.to_thread(consumer.close)
+    await east.settle()
+    assert await east.committed() == 6
+    await fail_over(regions, west)
+    assert await west.committed() == 6
+
+
+async def test_a_new_group_has_no_offsets_if_only_the_link_is_down(regions: Regions, sides: tuple[Side, Side]) -> None:
+    east, _ = sides
+    regions.cut()
+    await east.client.admin.topics.create("refunds", partitions=1)
+    async with east.member() as member:
+        assert await member.committed("refunds") == NO_OFFSET

@@ -8,6 +8,7 @@ an error that clients retry. `mirror.py` describes how the offsets reach the oth
 from __future__ import annotations
 
 import asyncio
+from collections import Counter
 from collections.abc import AsyncIterator, Iterable
 from contextlib import asynccontextmanager, suppress
 from itertools import islice
@@ -58,6 +59,8 @@ class GroupFailover:
         self._mirrors: WeakKeyDictionary[GroupShard, GroupMirror] = WeakKeyDictionary()
         self._commits = 0
         """The number of commits of replicated groups that have been admitted and have no response yet."""
+        self._unreplicated: Counter[str] = Counter()
+        """For each group, the commits in progress that began while the namespace was not replicated."""
         self._record_changed = asyncio.Event()
         self._adopted_term = 0
         self._task: asyncio.Task[None] | None = None
@@ -105,7 +108,7 @@ class GroupFailover:
             await self._records.read_current(self._namespace)
             groups.shard.check_served()
         if groups not in self._mirrors:
-            self._mirrors[groups] = GroupMirror(self._broker, groups)
+            self._mirrors[groups] = GroupMirror(self._broker, groups, self._unreplicated.__contains__)
             groups.shard.on_released.append(lambda: self._released(groups))
         return self._mirrors[groups]
 
@@ -167,7 +170,13 @@ class GroupFailover:
     async def committing(self, groups: GroupShard, group: str, names: Iterable[str]) -> AsyncIterator[int]:
         """Admits a change of offsets, and yields the term with which they must be stored. Raises like `admit`."""
         if self._record() is None:
-            yield 0
+            self._unreplicated[group] += 1
+            try:
+                yield 0
+            finally:
+                self._unreplicated[group] -= 1
+                if not self._unreplicated[group]:
+                    del self._unreplicated[group]
             return
         names = list(names)
         is_replicated = await self.admit(groups, group, names)

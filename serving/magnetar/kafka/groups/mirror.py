@@ -15,7 +15,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from functools import partial
 from typing import TYPE_CHECKING
 from weakref import WeakValueDictionary
@@ -43,6 +43,8 @@ COLLECT_S = 0.25
 """How long commits are collected before they are mirrored together."""
 
 RETRY_S = 2.0
+SETTLE_CHECKS = 20
+SETTLE_PAUSE_S = 0.05
 
 Key = tuple[str, str]
 """A group, and the full name of a topic."""
@@ -51,9 +53,14 @@ log = structlog.get_logger("magnetar.kafka")
 
 
 class GroupMirror:
-    """Mirrors and adopts the offsets of the groups in one shard. It exists only while the namespace is replicated."""
+    """Mirrors and adopts the offsets of the groups in one shard. It exists only while the namespace is replicated.
 
-    def __init__(self, broker: Broker, groups: GroupShard) -> None:
+    Args:
+        is_committing: Returns whether a group has a commit in progress that began before replication was enabled.
+    """
+
+    def __init__(self, broker: Broker, groups: GroupShard, is_committing: Callable[[str], bool]) -> None:
+        self._is_committing = is_committing
         self._broker = broker
         self._topics = broker.topics
         self._namespace = broker.settings.kafka_namespace
@@ -106,13 +113,14 @@ class GroupMirror:
         if self._is_adopted(key, topic, term):
             return
         group, shard_ids = key[0], partition_shards(topic)
-        is_compared = await self._broker.geo.subscriptions.is_exchanged(topic.topic)
+        is_compared = await self._is_compared(topic.topic)
         record = await self._topics.subscriptions.current(topic.topic, subscription_of(group))
         if record is None and not is_compared and not self._offsets(key, shard_ids):
             record = await self._create(key)
         positions = (
             [] if record is None else await bounded_map(partial(self._broker.geo.groups.move, record), shard_ids)
         )
+        await self._settled(group, shard_ids)
         stored = self._offsets(key, shard_ids)
         adopted = {shard_id: offset._replace(term=term) for shard_id, offset in stored.items()}
         for partition, (shard_id, position) in enumerate(zip(shard_ids, positions, strict=False)):
@@ -120,6 +128,22 @@ class GroupMirror:
                 adopted[shard_id] = GroupOffset(topic.topic, partition, position.offset, "", term=term)
         if adopted:
             await self._groups.adopt(group, adopted, removes_members=record is not None)
+
+    async def _is_compared(self, topic: str) -> bool:
+        """Returns whether this cluster knows all groups that the former primary had in the topic."""
+        primary = self._primary()
+        if primary is not None and not primary.is_failover:
+            return True
+        return await self._broker.geo.subscriptions.is_exchanged(topic)
+
+    async def _settled(self, group: str, shard_ids: Iterable[int]) -> None:
+        """Waits for the commits that began before this term, which adopting would overwrite. Raises RpcError."""
+        partitions = {(group, shard_id) for shard_id in shard_ids}
+        for _ in range(SETTLE_CHECKS):
+            if not self._is_committing(group) and partitions.isdisjoint(self._groups.unsettled()):
+                return
+            await asyncio.sleep(SETTLE_PAUSE_S)
+        raise unavailable("a consumer group has offsets in an open transaction", retry_after_ms=RETRY_AFTER_MS)
 
     # --- mirroring ---
 
