@@ -14,7 +14,7 @@ PROTO_FILES := $(wildcard proto/magnetar/v1/*.proto proto/magnetar/api/v1/*.prot
 
 .DEFAULT_GOAL := help
 .PHONY: help docs demo screenshots test test-integration test-system test-all test-fast test-delayed test-other-python cluster-test kafka-clients kubernetes packaging lake-engines full-size sim sim-pipelines sim-tiers soak takeover tls-cost hand-off cuts repair rebalance bench bench-check bench-released bench-peers bench-pipelines bench-backlog allocations
-.PHONY: geo-roles sim-transactions transactions sim-compaction compaction bench-gateway gateway-clients bench-scaling test-lowest fuzz check tiers-check helm minio tiering mirror-test proto proto-check kafka-tables deploy-check clean
+.PHONY: geo-roles sim-geo sim-transactions transactions sim-compaction compaction bench-gateway gateway-clients bench-scaling test-lowest fuzz check tiers-check helm minio tiering mirror-test proto proto-check kafka-tables deploy-check clean
 
 help: ## List the targets
 	@grep -hE '^[a-z-]+:.*##' $(MAKEFILE_LIST) | awk -F':.*## ' '{printf "  make %-17s %s\n", $$1, $$2}'
@@ -94,6 +94,9 @@ sim-compaction: $(VENV)/.dev ## Simulate clusters with a compacted topic and tab
 
 sim-transactions: $(VENV)/.dev ## Simulate clusters whose clients publish and acknowledge in transactions; SEEDS=n, or SEED=x to repeat one
 	$(BIN)/python tests/simulation/transactions.py $(if $(SEED),--seed $(SEED),--seeds $(or $(SEEDS),100) $(if $(FIRST),--first $(FIRST)))
+
+sim-geo: $(VENV)/.dev ## Simulate two clusters that replicate a namespace, switch and fail over; SEEDS=n, or SEED=x to repeat one
+	$(BIN)/python tests/simulation/geo.py $(if $(SEED),--seed $(SEED),--seeds $(or $(SEEDS),100) $(if $(FIRST),--first $(FIRST)))
 
 transactions: $(VENV)/.dev ## Check transactions with real processes; RUN=sum runs them through splits and killed brokers, RUN=ratios compares them with plain sends
 	$(BIN)/python tests/performance/transactions.py $(or $(RUN),sum) --data-dir $(or $(DATA_DIR),.)

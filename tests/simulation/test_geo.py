@@ -1,0 +1,52 @@
+"""Runs each drill of `make sim-geo` once, and some planted bugs."""
+
+from __future__ import annotations
+
+import json
+import os
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+PLANTS = {
+    "frontier expires": ("outlast", "duplicate"),
+    "diverged topic sends": ("roll_back", "diverged"),
+    "copy starts at latest": ("add_subscription", "skipped"),
+    "report under an old id": ("rewind", "skipped"),
+    "standby expires a subscription": ("outlast", "expired"),
+    "notify before storing": ("redefine", "one primary"),
+}
+"""The drill that finds each bug in most seeds, and the rule that the bug violates."""
+
+PROGRAM = f"""
+import json
+from argparse import Namespace
+from simulation import geo, run
+
+def violations(plant, seeds, calls):
+    kind, plants = geo.GeoSimulation, geo.planted_geo.PLANTS
+    chosen = Namespace(simulation=kind, plants=plants, plant=plant, calls=calls)
+    chosen.seed, chosen.cuts, chosen.jobs, chosen.twice, chosen.verbose = 0, 0, 1, False, False
+    return (outcome.violation for outcome in run.outcomes(seeds, chosen))
+
+drills = [drill.__name__ for drill in geo.geo_drills.DRILLS]
+found = {{"": [*violations("", range(1, len(drills) + 1), 50)]}}
+for plant, (drill, _) in {PLANTS!r}.items():
+    seeds = [number * len(drills) + drills.index(drill) for number in range(1, 13)]
+    found[plant] = next(filter(None, violations(plant, seeds, 1)), "")
+print(json.dumps(found))
+"""
+"""All seeds are forked from one process, because importing the servers takes longer than a seed."""
+
+
+@pytest.mark.timeout(600)
+def test_two_simulated_clusters_keep_their_guarantees_and_planted_bugs_are_found() -> None:
+    environment = {**os.environ, "PYTHONHASHSEED": "0", "PYTHONPATH": str(Path(__file__).resolve().parent.parent)}
+    result = subprocess.run([sys.executable, "-c", PROGRAM], env=environment, capture_output=True, text=True)
+    assert result.returncode == 0, result.stderr
+    found = json.loads(result.stdout)
+    assert set(found.pop("")) == {""}
+    rules = {plant: violation.partition(":")[0] for plant, violation in found.items()}
+    assert rules == {plant: rule for plant, (_, rule) in PLANTS.items()}
