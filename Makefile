@@ -14,7 +14,7 @@ PROTO_FILES := $(wildcard proto/magnetar/v1/*.proto proto/magnetar/api/v1/*.prot
 
 .DEFAULT_GOAL := help
 .PHONY: help docs demo screenshots test test-integration test-system test-all test-fast test-delayed test-other-python cluster-test kafka-clients kubernetes packaging lake-engines full-size sim sim-pipelines sim-tiers soak takeover tls-cost hand-off cuts repair rebalance bench bench-check bench-released bench-peers bench-pipelines bench-backlog allocations
-.PHONY: geo-roles sim-geo sim-transactions transactions sim-compaction compaction bench-gateway gateway-clients bench-scaling test-lowest fuzz check tiers-check helm minio tiering mirror-test proto proto-check kafka-tables deploy-check clean
+.PHONY: geo-link geo-roles sim-geo sim-transactions transactions sim-compaction compaction bench-gateway gateway-clients bench-scaling test-lowest fuzz check tiers-check helm minio tiering mirror-test proto proto-check kafka-tables deploy-check clean
 
 help: ## List the targets
 	@grep -hE '^[a-z-]+:.*##' $(MAKEFILE_LIST) | awk -F':.*## ' '{printf "  make %-17s %s\n", $$1, $$2}'
@@ -135,6 +135,11 @@ tiering: $(VENV)/.dev minio ## Check and measure tiered storage with MinIO: ONLY
 
 mirror-test: $(VENV)/.dev ## Mirror PostgreSQL under pgbench with 20 kills, and compare the copies in DuckDB and Delta with it; KILLS=n, SEED=x
 	$(BIN)/python tests/performance/mirror.py --kills $(or $(KILLS),20) --seed $(or $(SEED),1)
+
+geo-link: $(VENV)/.dev ## Check and measure the replication of messages between two clusters: ONLY=faults, ratios or unused; AGAINST=commit
+	status=0; for run in $(or $(ONLY),faults ratios unused); do \
+		$(BIN)/python tests/performance/geo_link.py $$run $(if $(AGAINST),--against $(AGAINST)) --data-dir $(or $(DATA_DIR),.) || status=1; \
+	done; exit $$status
 
 geo-roles: $(VENV)/.dev ## Switch and fail over between two clusters while applications run; SWITCHES=10 FAILOVERS=5; SEED=x repeats the order
 	$(BIN)/python tests/geo/roles/run.py --switches $(or $(SWITCHES),10) --failovers $(or $(FAILOVERS),5) $(if $(SEED),--seed $(SEED))
