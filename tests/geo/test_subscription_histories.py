@@ -148,6 +148,8 @@ async def test_a_failover_at_any_moment_skips_no_message(
     tmp_path: Path, seed: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("magnetar.shard.subscriptions.shard_subscriptions.RECONNECT_GRACE_S", 0.0)
+    monkeypatch.setattr("magnetar.shard.geo.origin_index.BLOCK_OFFSETS", 4)
+    monkeypatch.setattr("magnetar.shard.geo.ack_report.MESSAGES_PER_REPORT", 5)
     async with two_regions(tmp_path, brokers=2) as regions:
         mode = GeoMode.ACTIVE_ACTIVE if seed % 2 else GeoMode.ONE_WAY
         for site, shards in ((regions.east, 2), (regions.west, 3)):

@@ -171,6 +171,7 @@ class SchedulerTask:
 
     async def _pause(self) -> None:
         self._core, self._publishing = None, ()
+        self._target.end(self._producer)  # The producer fails once this cluster is the standby.
         self._is_paused.set()
         try:
             while self._permit() is not Permit.ALL:
