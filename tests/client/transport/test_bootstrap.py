@@ -47,6 +47,40 @@ async def test_a_slow_broker_ends_a_drain_alone(lifetime: Lifetime, monkeypatch:
     assert await BrokerServers(lambda: brokers, lifetime).undrain("broker0")
 
 
+class ScanningBrokers:
+    """The first broker has not finished a listing until it was checked three times. A frozen one fails the checks."""
+
+    def __init__(self, *, is_frozen: bool) -> None:
+        self.listing: list[str] = []
+        self._is_frozen = is_frozen
+        self._checks = 0
+        self._finished = asyncio.Event()
+
+    async def call(self, address: str, method: str, *_: Any) -> bytes:
+        if method.endswith("ClusterLevel"):
+            if self._is_frozen:
+                raise unavailable("the broker does not respond")
+            self._checks += 1
+            if self._checks == 3:
+                self._finished.set()
+        else:
+            self.listing.append(address)
+            if address == "first":
+                await self._finished.wait()
+        return b""
+
+
+@pytest.mark.parametrize(("is_frozen", "listing"), [(False, ["first"]), (True, ["first", "second"])])
+async def test_a_long_listing_is_sent_to_another_broker_only_if_the_first_stops_responding(
+    lifetime: Lifetime, monkeypatch: pytest.MonkeyPatch, is_frozen: bool, listing: list[str]
+) -> None:
+    monkeypatch.setattr(bootstrap, "SILENCE_S_MAX", 0)
+    rpc: Any = ScanningBrokers(is_frozen=is_frozen)
+    brokers = Brokers(rpc, ("first", "second"), 60)
+    assert await BookieServers(lambda: brokers, lifetime).list() == []
+    assert rpc.listing == listing
+
+
 class EndingBroker:
     """The first broker ends after it has removed a bookie, and before it answers."""
 

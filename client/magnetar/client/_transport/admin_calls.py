@@ -13,6 +13,16 @@ from magnetar.client._transport.rpc import ADMIN_SERVICE
 
 ResponseT = TypeVar("ResponseT", bound=ProtobufMessage)
 
+SCANS = frozenset(
+    {
+        "ClusterHealth", "DescribeBroker", "DescribeUsage", "ListBookies", "ListBrokers", "ListLedgers",
+        "SearchSubscriptions",
+    }
+)  # fmt: skip
+"""The methods that read the records of all topics. In a large cluster they take seconds, and sending them to a further
+broker after each second would make all brokers do the same work.
+"""
+
 
 class AdminCalls:
     """Base class of the `client.admin` APIs."""
@@ -27,7 +37,10 @@ class AdminCalls:
         self, method: str, request: ProtobufMessage, response: type[ResponseT], *, several: bool = False
     ) -> ResponseT:
         self._lifetime.check()
-        encoded = await self._brokers().call(self._service + method, request.SerializeToString(), several=several)
+        check = ADMIN_SERVICE + "ClusterLevel" if method in SCANS else ""
+        encoded = await self._brokers().call(
+            self._service + method, request.SerializeToString(), several=several, check=check
+        )
         parsed = response()
         parsed.ParseFromString(encoded)
         return parsed

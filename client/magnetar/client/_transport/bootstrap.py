@@ -83,11 +83,15 @@ class Brokers:
                 return response
         raise failure or unavailable("no broker is known: name one in connect()")
 
-    async def ask_several(self, method: str, request: bytes, deadline: float, attempt_s: float = math.inf) -> bytes:
+    async def ask_several(
+        self, method: str, request: bytes, deadline: float, attempt_s: float = math.inf, check: str = ""
+    ) -> bytes:
         """Like `ask`, but tries the next broker in parallel if a broker is silent. For requests without side effects.
 
         Args:
             attempt_s: The timeout for each broker.
+            check: A method that takes an empty request. While a broker responds to it, the broker counts as busy with
+                the request and not as silent.
         """
         loop = asyncio.get_running_loop()
         addresses = iter(self.known())
@@ -104,6 +108,8 @@ class Brokers:
                     raise failure or unavailable("no broker is known: name one in connect()")
                 wait_s = None if address is None else SILENCE_S_MAX
                 done, _ = await asyncio.wait(asked, timeout=wait_s, return_when=asyncio.FIRST_COMPLETED)
+                while check and address and not done and await self.is_responding(address, check, b""):
+                    done, _ = await asyncio.wait(asked, timeout=wait_s, return_when=asyncio.FIRST_COMPLETED)
                 for task in done:
                     address = asked.pop(task)
                     error = task.exception()
@@ -139,6 +145,7 @@ class Brokers:
         *,
         attempt_s: float = math.inf,
         several: bool = False,
+        check: str = "",
         timeout_s: float | None = None,
     ) -> bytes:
         """Retries `ask`, or `ask_several` if `several` is true, until there is a response. Raises only public errors.
@@ -154,7 +161,7 @@ class Brokers:
         while True:
             try:
                 if several:
-                    return await self.ask_several(method, request, deadline, attempt_s)
+                    return await self.ask_several(method, request, deadline, attempt_s, check)
                 return await self.ask(method, request, deadline)
             except BrokerError as refused:
                 if refused.no_broker and (failure is None or failure.no_broker):
