@@ -211,7 +211,7 @@ async def test_a_cluster_that_runs_on_an_earlier_copy_of_its_disks_sends_nothing
     await call(east, "FailOver", accept_loss=True)
     assert "restored or copied" in await refused(east, "SwitchPrimary", to="west")
     assert "restored or copied" in (await east.broker.geo.control.definitions.try_sync(NAMESPACE, [TOPIC]))[0]
-    await (await east.client()).admin.geo.status(NAMESPACE)
+    assert "this cluster was restored" in (await call(east, "DescribeGeo")).peer_problem
     assert (west.record().term, (await west.broker.topics.read(TOPIC)).record.geo.conflict) == (term, "")
 
 

@@ -30,7 +30,7 @@ class PeerCallers:
             stored = await self._records.read_current(namespace)
         record = _enabled(namespace, None if stored is None else stored.record)
         peer = await self._connections.peer_of(record)
-        check_not_restored(peer)
+        check_not_restored(peer, is_for_peer=True)
         instance = await self._records.instance()
         if (sender.instance, sender.target_instance) != (peer.instance, instance):
             raise geo_conflict(
@@ -42,7 +42,7 @@ class PeerCallers:
     async def identify(self, sender: geo_pb2.GeoSender) -> GeoPeer:
         """Like `admit`, for a call that the peer may make before a namespace is replicated. Returns the peer."""
         peer = await self.peer_with(sender)
-        check_not_restored(peer)
+        check_not_restored(peer, is_for_peer=True)
         return peer
 
     async def peer_with(self, sender: geo_pb2.GeoSender) -> GeoPeer:
@@ -76,11 +76,13 @@ def check_counter(value: int) -> None:
         raise invalid_argument(f"a term or generation of the peer is too high: check its version (value=`{value}`)")
 
 
-def check_not_restored(peer: GeoPeer) -> None:
+def check_not_restored(peer: GeoPeer, *, is_for_peer: bool = False) -> None:
+    """Raises RpcError if this cluster was restored. With `is_for_peer`, the message is for an operator of the peer."""
     if peer.is_restored:
+        cluster, where = ("that cluster", "there") if is_for_peer else ("this cluster", "here")
         raise geo_conflict(
-            f"the cluster that has {peer.name} as its peer was restored or copied, so it exchanges nothing with that "
-            f"peer: if it replaces the original cluster, run `magnetar geo peer add {peer.name}` there again"
+            f"{cluster} was restored or copied, so it replicates nothing: if it replaces the original cluster, run "
+            f"`magnetar geo peer add {peer.name}` {where} again"
         )
 
 

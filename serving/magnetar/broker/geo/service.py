@@ -106,6 +106,7 @@ class GeoReplication:
             senders=self.senders,
             subscriptions=self.subscriptions,
             groups=self.groups,
+            check_original=self.control.check_original,
             now_us=parts.now_us,
         )
 

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 from collections import Counter
-from collections.abc import Callable, Mapping
+from collections.abc import Awaitable, Callable, Mapping
 from dataclasses import dataclass
 from functools import partial
 
@@ -60,6 +60,7 @@ class StatusParts:
     senders: Senders
     subscriptions: ReplicatedSubscriptions
     groups: GroupCursors
+    check_original: Callable[[str], Awaitable[None]]
     now_us: Callable[[], int]
 
 
@@ -113,6 +114,8 @@ class GeoStatus:
             connection, sender = await self._parts.connections.to(record)
             request = geo_pb2.DescribeLinkRequest(namespace=record.namespace, sender=sender, count=count)
             async with asyncio.timeout(limit_s):
+                # The peer would respond to a restored cluster, although nothing is replicated.
+                await self._parts.check_original(record.namespace)
                 response = await connection.call("DescribeLink", request, geo_pb2.DescribeLinkResponse)
         except TimeoutError:
             outbound.check_peer()
