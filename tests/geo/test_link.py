@@ -10,8 +10,11 @@ from pathlib import Path
 
 import pytest
 
+from magnetar.client import NotAuthorized
 from magnetar.metadata.model.geo_records import GeoMode
+from magnetar.node.authorization import Authorizer, Caller, Resource, Rule
 from magnetar.node.rpc import RpcError, unavailable
+from magnetar.shard.geo.incoming import ORIGINS_MAX
 from magnetar.v1 import common_pb2, geo_pb2
 from magnetar.wire.batch import overwritten
 from magnetar.wire.names import LINK
@@ -188,6 +191,7 @@ async def test_a_request_for_another_topic_or_with_a_damaged_batch_stores_nothin
     await drained(regions.east)
     sent = lost.requests[0]
     newer = overwritten(sent.batches[0], 56, (99).to_bytes(8, "big"))
+    of_many_origins = [overwritten(newer, 24, number.to_bytes(12, "big")) for number in range(1, ORIGINS_MAX + 1)]
     [other] = {shard.shard_id for shard in (await regions.west.broker.topics.get(TOPIC)).shards} - {sent.shard_id}
     for changes, reason in (
         ({"origin": bytes(12)}, common_pb2.ERROR_REASON_UNAVAILABLE),
@@ -196,6 +200,7 @@ async def test_a_request_for_another_topic_or_with_a_damaged_batch_stores_nothin
         ({"batches": [newer[:-1]]}, common_pb2.ERROR_REASON_GEO_CONFLICT),
         ({"batches": [overwritten(newer, 15, b"\0")]}, common_pb2.ERROR_REASON_GEO_CONFLICT),
         ({"batches": [overwritten(newer, 24, sent.target_origin)]}, common_pb2.ERROR_REASON_GEO_CONFLICT),
+        ({"batches": of_many_origins}, common_pb2.ERROR_REASON_GEO_CONFLICT),
     ):
         request = geo_pb2.ReplicateRequest.FromString(sent.SerializeToString())
         request.batches[:] = [newer]
@@ -204,6 +209,24 @@ async def test_a_request_for_another_topic_or_with_a_damaged_batch_stores_nothin
             await resend(regions.east, request)
         assert refused.value.reason == reason, changes
     assert await numbers(regions.west) == [0]
+
+
+async def test_only_an_administrator_may_make_the_link_skip_a_message(tmp_path: Path) -> None:
+    async def authenticate(_token: str, caller: Caller) -> Caller:
+        return caller
+
+    def authorize(caller: Caller, rule: Rule, _resource: Resource | None) -> str | None:
+        return "no admin permission" if (caller.method, rule) == ("SkipMessages", Rule.ADMIN) else None
+
+    async with two_regions(tmp_path, authorizer=Authorizer("test", authenticate, authorize)) as regions:
+        await link_topic(regions)
+        regions.cut()
+        await publish(regions.east, [0])
+        [shard] = open_shards(regions.east)
+        with pytest.raises(NotAuthorized, match="no admin permission"):
+            await (await regions.east.client()).admin.subscriptions.skip(TOPIC, LINK, id=f"{shard.shard_id}:0")
+        regions.cut(False)
+        await assert_equal(regions, 1)
 
 
 async def test_a_paused_link_sends_nothing_and_reports_its_backlog(regions: Regions) -> None:

@@ -16,7 +16,7 @@ from typing import NamedTuple, Protocol
 
 import structlog
 
-from magnetar.catalog.errors import not_owner, shard_sealed
+from magnetar.catalog.errors import geo_conflict, not_owner, shard_sealed
 from magnetar.catalog.policy import policy_of
 from magnetar.catalog.topics import TopicCatalog
 from magnetar.managed_log.appender import PendingBatch, TaggedBatch
@@ -29,7 +29,7 @@ from magnetar.metadata.model.records import LedgerRecord, Owner, ShardState
 from magnetar.node.rpc import RpcError, malformed, unavailable
 from magnetar.runtime.shielding import shield
 from magnetar.shard.exclusive_access import ExclusiveAccess
-from magnetar.shard.geo.incoming import IncomingPieces, Piece
+from magnetar.shard.geo.incoming import ORIGINS_MAX, IncomingPieces, Piece
 from magnetar.shard.geo.link_task import LinkTask, PeerWork
 from magnetar.shard.geo.producer_gate import ProducerGate
 from magnetar.shard.metrics import BrokerMetrics
@@ -379,6 +379,11 @@ class ServedShard(SubscribedShard):
         plan = self._incoming.plan(pieces, self.producers.frontiers)
         if plan.new:
             check_new()
+            if plan.has_too_many_origins:
+                raise geo_conflict(
+                    f"the topic has received messages from more than {ORIGINS_MAX} recreated topics or replaced "
+                    f"clusters: make that cluster the standby, and run `magnetar geo reseed {self.topic}` there"
+                )
             self._access.check(0)
             self._follow_layout()
             if (over_quota := self.quota.admit_replicated()) is not None:

@@ -15,6 +15,9 @@ from magnetar.shard.producers.frontier import Frontiers, Novelty
 from magnetar.wire.batch import MalformedBatch, parse_header
 from magnetar.wire.replicated import Source, source_of
 
+ORIGINS_MAX = 1_000
+"""The number of origins for which a shard keeps a frontier. Only a recreated topic or a new peer adds an origin."""
+
 
 class Piece(NamedTuple):
     data: bytes
@@ -33,6 +36,10 @@ class AppendPlan(NamedTuple):
     new: list[Piece]
     after: Frontiers
     is_complete: bool
+
+    @property
+    def has_too_many_origins(self) -> bool:
+        return len({step.origin for step in self.after.steps()}) > ORIGINS_MAX
 
 
 def parse_piece(data: bytes, first_slot: int, last_slot: int) -> Piece:
