@@ -363,8 +363,8 @@ class Authorizer:
         self.reached, self.let_through = asyncio.Event(), asyncio.Event()
         self._call = call
 
-    async def __call__(self, *arguments: Any) -> Any:
-        response = await self._call(*arguments)
+    async def __call__(self, *arguments: Any, **options: Any) -> Any:
+        response = await self._call(*arguments, **options)
         self.reached.set()
         await self.let_through.wait()
         return response
