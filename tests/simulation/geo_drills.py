@@ -336,4 +336,45 @@ async def outlast(drill: Drill) -> None:
     drill.expect("switch", await drill.consume(), drill.published[len(done) :])
 
 
-DRILLS = (add_subscription, lose_subscription, rewind, redefine, reseed, lose_output, roll_back, outlast)
+async def split_backlog(drill: Drill) -> None:
+    """Both clusters split the topic while the link is down and the primary consumes. The link recovers slowly."""
+    sites, rng = drill.sites, drill.rng
+
+    async def split(client: Client) -> None:
+        for shard in (await client.admin.topics.describe(TOPIC, open_only=True)).shards:
+            await client.admin.topics.split(TOPIC, shard.shard, parts=rng.choice([2, 3]))
+
+    await drill.create()
+    await drill.publish(2)
+    await drill.consume(0)
+    await drill.copied()
+    sites.link.loses_response = lambda call: call.name == "Replicate"
+    await drill.publish(1)
+    await asyncio.sleep(1.0)
+    sites.link.cut()
+    await drill.publish(1)
+    for site in SITES:
+        await sites.at(site, split)
+    await drill.publish(2)
+    await drill.consume(len(drill.published))
+    sites.link.mend()
+    if rng.random() < 0.5:
+        sites.link.loses_request = lambda call: call.name == "Replicate"
+        await asyncio.sleep(3 * REPORTED_S)
+        sites.link.mend()
+        await drill.copied()
+        await sites.switch()
+        drill.expect("switch", await drill.consume(), [])
+        return
+    first: dict[str, bytes] = {}  # The first report is lost however often it is sent. No later one may overtake it.
+    sites.link.loses_request = lambda call: (
+        call.name == "ReportAcks" and first.setdefault(call.name, call.request) == call.request
+    )
+    await drill.copied()
+    await asyncio.sleep(2 * REPORTED_S)
+    await drill.lose_primary()
+    repeated = await drill.consume()
+    drill.expect("key order", repeated, drill.published[len(drill.published) - len(repeated) :])
+
+
+DRILLS = (split_backlog, add_subscription, lose_subscription, rewind, redefine, reseed, lose_output, roll_back, outlast)

@@ -116,7 +116,7 @@ class Link:
     async def _failure(self, process: Process, call: Call, lost: str, timeout_s: float) -> RpcError:
         """Most callers notice at once that a call has failed. Some wait for their timeout."""
         self._note(process.name, call.name, "loses its", lost)
-        await asyncio.sleep(timeout_s if self._rng.random() < 0.05 else 0.1 * self._rng.random())
+        await asyncio.sleep(timeout_s if self._rng.random() < 0.03 else 0.1 * self._rng.random())
         return unavailable("the peer does not respond")
 
     async def _deliver(self, process: Process, call: Call, timeout_s: float) -> bytes:

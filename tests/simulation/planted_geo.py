@@ -142,7 +142,7 @@ def report_passes_the_link() -> None:
 
 def child_reports_first() -> None:
     async def planted(*_: Any) -> bool:
-        return True
+        return False
 
     TopicSubscriptions.flush_ancestors = planted
 
