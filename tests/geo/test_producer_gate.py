@@ -15,6 +15,8 @@ from magnetar.metadata.store import Put
 from magnetar.rpc.channel import open_channel
 from magnetar.v1 import common_pb2
 from testing.broker_world import Calls, ProduceClient, eventually
+from testing.geo_links import copied, link_topic, publish
+from testing.geo_subscriptions import BILLING, fail_over, subscribe
 from testing.geo_world import NAMESPACE, TOPIC, Regions, Site, two_regions
 
 
@@ -121,3 +123,26 @@ async def test_a_new_owner_reads_the_role_although_its_watch_is_behind(tmp_path:
         with pytest.raises(NotPrimary):
             async with client.producer(TOPIC) as producer:
                 await producer.send(b"a")
+
+
+@pytest.mark.parametrize("client_kind", ["producer", "exclusive producer", "consumer"])
+async def test_a_broker_whose_watch_is_behind_does_not_send_clients_to_the_former_primary(
+    regions: Regions, client_kind: str
+) -> None:
+    """Applications connect as soon as `geo failover` has returned, and they do not retry after NotPrimary."""
+    await link_topic(regions)
+    await subscribe(regions.east)
+    await publish(regions.east, range(1))
+    await copied(regions.west, 1)
+    regions.cut()
+    client, records = await regions.west.client(), regions.west.broker.topics.geo
+    standby = records.namespaces[NAMESPACE]
+    records.on_namespace.clear()  # Otherwise the change would start tasks that read the record again.
+    await fail_over(regions.west)
+    records.namespaces[NAMESPACE] = standby
+    if client_kind == "consumer":
+        async with client.queue_consumer(TOPIC, subscription=BILLING) as consumer:
+            assert (await consumer.receive()).id.offset == 0
+    else:
+        async with client.producer(TOPIC, access="shared" if client_kind == "producer" else "exclusive") as producer:
+            assert (await producer.send(b"a")).offset == 1

@@ -86,6 +86,15 @@ class GeoRecords:
                 return stored
         raise too_many_changes("namespace", namespace)
 
+    async def confirm_standby(self, topic: str) -> None:
+        """Reads the record of the topic's namespace again if the known copy says that this cluster is the standby.
+
+        Call this before refusing a new client. Clients do not retry after NOT_PRIMARY, and they may connect right after
+        a switch or failover, before the watch has reported it. Raises RpcError or MetadataUnavailable.
+        """
+        if (record := self.of_topic(topic)) is not None and not record.is_primary:
+            await self.read_current(record.namespace)
+
     def is_unchanged(self, namespace: str, stored: StoredNamespace | None) -> Compare:
         """Returns a transaction condition that holds only while the namespace has this record, or still has none."""
         return unchanged(self._keyspace.geo_namespace(namespace), 0 if stored is None else stored.mod_revision)

@@ -518,6 +518,8 @@ class ConsumeSession:
                 f"key_ordered applies only to queue subscriptions: omit it for a stream (subscription=`{name}`)"
             )
         shard = await self._broker.shard(topic, request.shard_id)
+        if shard.consumer_refusal(name) is not None:
+            await shard.gate.confirm_standby()
         if consumer.state is not OpenConsumerState.OPENING:
             # The client has closed the consumer, and may also have deleted the subscription. Continuing could recreate
             # a subscription that nobody uses.

@@ -125,6 +125,7 @@ class Resolver:
         if (namespace := self._topics.geo.of_topic(topic)) is not None:
             # A claim at the standby would hold back the messages from the primary.
             check_claim(await self._topics.get(topic), namespace)
+            await self._topics.geo.confirm_standby(topic)
             if (refused := refusal_of_topic(self._topics, topic)) is not None:
                 raise refused
         check_admin = partial(context.check, Rule.ADMIN, Resource(topic))

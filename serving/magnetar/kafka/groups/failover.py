@@ -155,6 +155,8 @@ class GroupFailover:
         mirror = await self._mirror(groups)
         found = [await find_topic(self._broker, f"{self._namespace}/{name}") for name in names if is_name(name)]
         topics = [topic for topic in found if topic is not None and mirror.replicates(topic, group)]
+        if topics:
+            await self._records.confirm_standby(topics[0].topic)
         record = self._record()
         if record is None or not topics:
             return False

@@ -76,9 +76,15 @@ class ProducerGate:
             await self._topics.geo.read_current(namespace_of(topic))
 
     async def prepare(self) -> None:
-        """Reads the topic's record if `refusal` needs it. Raises RpcError or MetadataUnavailable."""
+        """Reads the records that `refusal` needs. Raises RpcError or MetadataUnavailable."""
         if self._topics.geo.of_topic(self._log.record.topic) is not None:
             await self._topics.get(self._log.record.topic)
+            if self.refusal(is_scheduler=False) is not None:
+                await self.confirm_standby()
+
+    async def confirm_standby(self) -> None:
+        """See `GeoRecords.confirm_standby`."""
+        await self._topics.geo.confirm_standby(self._log.record.topic)
 
     def refusal(self, *, is_scheduler: bool) -> RpcError | None:
         """Returns the error for a producer, or None if the producer may publish."""
