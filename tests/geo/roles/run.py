@@ -204,11 +204,14 @@ class Run:
         if period - 1 in self.failovers:
             self.standby.start()
             self.standby.admin.geo.resume(NAMESPACE)
-        with Applications(self, self.primary, period, publishes=False), suppress(SystemExit):
-            wait_until(
-                lambda: all(one.values("confirmed") <= one.values("received") for one in self.histories.values()), str
-            )
-        self.primary.admin.geo.wait(NAMESPACE, timeout=PATIENCE_S)
+
+        def is_consumed() -> bool:
+            return all(one.values("confirmed") <= one.values("received") for one in self.histories.values())
+
+        # If a wait ends in vain, the checks of the histories say what is missing.
+        with Applications(self, self.primary, period, publishes=False), suppress(SystemExit, TimeoutError):
+            wait_until(is_consumed, str)
+            self.primary.admin.geo.wait(NAMESPACE, timeout=PATIENCE_S)
         for topic, history in self.histories.items():
             for region in (self.primary, self.standby):
                 schema = Schema.any() if topic == "avro" else None
