@@ -151,3 +151,11 @@ def test_a_refusal_has_the_command_that_gives_the_right(rule: Rule, command: str
 def test_the_advice_for_a_schedule_names_the_topic_whose_grants_cover_it():
     advice = denial_message("token:shop", Rule.CONSUME, Resource("public/default/reminders.later", "schedule"))
     assert "grant token:shop consume public/default/reminders`" in advice
+
+
+@pytest.mark.parametrize(
+    ("resource", "pattern"),
+    [(None, "TENANT/NAMESPACE/*"), (Resource("shop/eu/*"), "shop/eu/*"), (Resource("shop/eu/orders"), "shop/eu/*")],
+)
+def test_the_remedy_for_a_peer_covers_the_namespace_and_is_quoted(resource: Resource | None, pattern: str) -> None:
+    assert f"grant token:east replicate '{pattern}'`" in denial_message("token:east", Rule.REPLICATE, resource)

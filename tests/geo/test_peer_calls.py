@@ -8,6 +8,7 @@ import pytest
 
 from magnetar.metadata.model.geo_records import GeoPhase, is_primary_in
 from magnetar.node.rpc import RpcError
+from magnetar.roles.peer_transport import open_grpc_transport
 from magnetar.v1 import common_pb2, geo_pb2
 from testing.geo_world import NAMESPACE, Regions
 
@@ -68,3 +69,13 @@ def test_each_term_has_exactly_one_primary_and_the_next_term_has_the_other() -> 
     for term in range(1, 5):
         assert is_primary_in(term, "a", "b") != is_primary_in(term, "b", "a")
         assert is_primary_in(term, "a", "b") != is_primary_in(term + 1, "a", "b")
+
+
+async def test_a_peer_that_is_not_running_is_described_for_an_operator(regions: Regions) -> None:
+    address = regions.west.broker.address
+    await regions.west.kill(regions.west.broker)
+    transport = await open_grpc_transport(str(regions.west.context))
+    with pytest.raises(RpcError) as refused:
+        await transport.call(address, "/magnetar.v1.GeoService/GreetPeer", b"", 20)
+    await transport.close()
+    assert refused.value.message.startswith(f"no broker responds at {address} (connection refused): check the peer")

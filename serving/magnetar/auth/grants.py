@@ -121,7 +121,11 @@ def denial_message(principal: str, rule: Rule, resource: Resource | None) -> str
     actions = [Action.PRODUCE, Action.CONSUME] if {Action.PRODUCE, Action.CONSUME} <= sufficient else [least]
     topics = resource.topic.removesuffix(SCHEDULE_SUFFIX) if resource is not None and resource.topic else "TOPIC"
     if least in OF_THE_CLUSTER:
-        topics = f"'{ALL_TOPICS}'"
+        topics = ALL_TOPICS
+    elif least is Action.REPLICATE:
+        topics = "TENANT/NAMESPACE/*" if topics == "TOPIC" else f"{topics.rpartition('/')[0]}/*"
+    if "*" in topics:
+        topics = f"'{topics}'"  # A shell would expand the pattern.
     commands = " or ".join(f"`magnetar access grant {principal} {action.value} {topics}`" for action in actions)
     return (
         f"{principal} does not have permission for this request: an administrator can grant it with {commands}{where}"

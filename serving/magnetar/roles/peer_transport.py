@@ -7,16 +7,20 @@ from contextlib import suppress
 from pathlib import Path
 from typing import NamedTuple
 
-from magnetar.client._transport.broker_error import BrokerError
+from magnetar.client._transport.broker_error import UNAUTHENTICATED, BrokerError
 from magnetar.client._transport.contexts import NamedFile, read_context
 from magnetar.client._transport.credentials import Credentials, credentials
-from magnetar.client._transport.rpc import GrpcRpc
+from magnetar.client._transport.rpc import NO_ANSWER, GrpcRpc
 from magnetar.client.client import parse_servers
 from magnetar.client.errors import InvalidArgument
 from magnetar.node.rpc import RpcError, invalid_argument
+from magnetar.v1 import common_pb2
 
 REREAD_S = 5.0
 """While calls fail, the context file is read again at this interval, because an operator may have corrected it."""
+
+_CAUSES = ("connection refused", "no route to host", "network is unreachable", "timed out", "name not found")
+"""The phrases in gRPC's long descriptions of a failed connection that help an operator."""
 
 
 class PeerSettings(NamedTuple):
@@ -61,7 +65,8 @@ class GrpcPeerTransport:
             return await self._rpc.call(address, method, request, timeout_s)
         except BrokerError as refused:
             retry_after_ms = round(refused.retry_after_s * 1000)
-            error = RpcError(refused.reason, refused.message, owner=refused.owner, retry_after_ms=retry_after_ms)
+            message = _for_operator(refused, address, self._context)
+            error = RpcError(refused.reason, message, owner=refused.owner, retry_after_ms=retry_after_ms)
         if not error.owner:
             await self._reread()
         raise error
@@ -81,6 +86,20 @@ class GrpcPeerTransport:
             if not self._is_closed and not settings.is_like(before):
                 replaced, self._rpc = self._rpc, GrpcRpc(settings.credentials)
                 await replaced.close()
+
+
+def _for_operator(refused: BrokerError, address: str, context: str) -> str:
+    """Rewords an error whose remedy is meant for an application. The other errors are returned unchanged."""
+    if refused.silence:
+        return f"{address} does not respond in time: check the peer and the network"
+    if refused.message.startswith(NO_ANSWER):
+        cause = next((cause for cause in _CAUSES if cause in refused.message.lower()), "the connection failed")
+        return f"no broker responds at {address} ({cause}): check the peer, the network and the server in {context}"
+    if refused.reason == UNAUTHENTICATED:
+        return f"{address} does not accept the token that {context} names: {refused.message}"
+    if refused.reason == common_pb2.ERROR_REASON_NOT_AUTHORIZED:
+        return f"in the cluster at {address}, which {context} names, {refused.message}"
+    return refused.message
 
 
 async def open_grpc_transport(context: str) -> GrpcPeerTransport:

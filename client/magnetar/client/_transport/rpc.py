@@ -36,6 +36,9 @@ PROBE_S = 2.0
 HUNG_UP = ("socket closed", "handshake failed", "reset by peer", "verification check failed")
 """Phrases in gRPC errors for a connection that closed before use, which happens if only one side uses TLS."""
 
+NO_ANSWER = "no broker answers"
+"""The beginning of the error for an address to which no connection can be made."""
+
 BROKER_SERVICE = "/magnetar.v1.BrokerService/"
 ADMIN_SERVICE = "/magnetar.v1.AdminService/"
 ACCESS_SERVICE = "/magnetar.v1.AccessService/"
@@ -315,7 +318,7 @@ def refused_by(address: str, error: grpc.aio.AioRpcError) -> BrokerError:
         case grpc.StatusCode.UNAVAILABLE:
             return BrokerError(
                 UNAVAILABLE,
-                f"no broker answers: start one, or connect to another one ({detail})",
+                f"{NO_ANSWER}: start one, or connect to another one ({detail})",
                 hung_up=any(words in detail.lower() for words in HUNG_UP),
             )
         case _:

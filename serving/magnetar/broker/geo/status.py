@@ -212,8 +212,7 @@ class GeoStatus:
 
         async def probe(record: GeoNamespace) -> None:
             if isinstance(found := await self._incoming(record, 0), str):
-                text = f"the link to {record.peer} is down: see `magnetar geo status {record.namespace}`"
-                findings.geo_notices.insert(0, Finding(f"{text} (cause=`{found}`)"))
+                findings.geo_notices.insert(0, Finding(f"the link to {record.peer} is down: {found}"))
 
         if records := self._enabled():
             one_per_peer = {record.peer: record for record in records}.values()

@@ -104,8 +104,11 @@ class Switching:
         stored = await self._records.read_current(namespace)
         record = enabled(namespace, None if stored is None else stored.record)
         if checked_name("peer", request.to) != record.peer:
-            remedy = f"pass --to {record.peer}" if record.is_primary else f"run the command at {record.peer}"
-            raise operation_refused(f"only the primary can switch, and only to its peer: {remedy} (to=`{request.to}`)")
+            raise operation_refused(
+                f"the namespace's peer has another name: pass --to {record.peer} (to=`{request.to}`)"
+                if record.is_primary
+                else f"this cluster is the standby, and only the primary can switch: run the command at {record.peer}"
+            )
         if record.phase is GeoPhase.ACTIVE:
             with refusing_without_peer():
                 record = await self._definitions.agree(record)
