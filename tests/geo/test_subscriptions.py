@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from contextlib import suppress
 from dataclasses import replace
 
 import pytest
@@ -399,6 +400,32 @@ async def test_attached_consumers_wait_during_a_switch_and_stop_at_the_standby(r
         await east.store_record(replace(east.record(), term=east.record().term + 1, is_primary=False))
         with pytest.raises(NotPrimary):
             await consumer.receive()
+
+
+async def test_an_acknowledgement_that_is_stored_before_a_switch_succeeds_and_a_later_one_fails(
+    regions: Regions,
+) -> None:
+    await link_topic(regions)
+    await subscribe(regions.east)
+    east = regions.east
+    await publish(east, range(2))
+    await copied(regions.west, 2)
+    regions.cut()
+    with suppress(NotPrimary):
+        async with (await east.client()).stream_consumer(TOPIC, subscription=BILLING) as consumer:
+            first, second = await consumer.receive(), await consumer.receive()
+            [shard] = open_shards(east)
+            east.disk.clear()
+            accepted = asyncio.ensure_future(consumer.ack(first))
+            await eventually(lambda: shard.log.cursors[BILLING].floor == 1)
+            await east.store_record(replace(east.record(), phase=GeoPhase.DRAINING))
+            late = asyncio.ensure_future(consumer.ack(second))
+            await asyncio.sleep(0.1)  # Lets the client see whatever the broker has sent.
+            east.disk.set()
+            await east.store_record(replace(east.record(), term=east.record().term + 1, is_primary=False))
+            await asyncio.wait([accepted, late])
+    assert (accepted.exception(), type(late.exception())) == (None, NotPrimary)
+    assert shard.log.cursors[BILLING].floor == 1
 
 
 async def test_consumers_keep_their_keys_when_a_switch_is_undone(regions: Regions) -> None:

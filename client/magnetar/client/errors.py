@@ -151,7 +151,8 @@ class NotPrimary(MagnetarError):
     """The namespace is replicated, and this cluster is its standby. Create a new client for the primary.
 
     The refused request had no effect. If a producer had other messages in flight, the error says that these may or may
-    not be stored.
+    not be stored. An acknowledgement that fails with this error can be stored only if the connection broke while the
+    acknowledgement was in flight.
 
     Attributes:
         address: The comma-separated addresses of the primary's brokers, or an empty string if they are not known.

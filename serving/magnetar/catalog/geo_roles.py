@@ -7,13 +7,17 @@ still be undone.
 from __future__ import annotations
 
 from magnetar.metadata.model.geo_records import GeoMode, GeoNamespace, GeoPeer, GeoPhase
-from magnetar.node.rpc import RpcError, unavailable
+from magnetar.node.rpc import RpcError
 from magnetar.v1 import common_pb2
 
 SWITCH_RETRY_MS = 200
 
 
-class NotPrimary(RpcError):
+class WrongRole(RpcError):
+    """This cluster is the standby, or is about to become the standby."""
+
+
+class NotPrimary(WrongRole):
     """This cluster is the standby, and only the primary serves the request.
 
     Attributes:
@@ -65,7 +69,8 @@ def role_refusal(record: GeoNamespace, peer: GeoPeer | None, action: str, detail
             address,
         )
     if record.phase is GeoPhase.DRAINING:
-        return unavailable(
+        return WrongRole(
+            common_pb2.ERROR_REASON_UNAVAILABLE,
             f"the namespace is switching to another primary, so this cluster does not {action} now: try again "
             f"({details} peer=`{record.peer}`)",
             retry_after_ms=SWITCH_RETRY_MS,

@@ -29,7 +29,7 @@ from typing import Any, Protocol
 import structlog
 
 from magnetar.catalog.errors import checked_name, not_owner, rpc_error_of, subscription_not_found, topic_name
-from magnetar.catalog.geo_roles import for_client
+from magnetar.catalog.geo_roles import WrongRole, for_client
 from magnetar.managed_log.errors import LogReleased
 from magnetar.metadata.model.codec import start_position_from_message
 from magnetar.metadata.model.levels import DELIVERY, GEO, KAFKA, LIMITS
@@ -113,6 +113,7 @@ class OpenConsumer:
         waiting: Requests that arrived while the handle was being opened.
         shard: The shard whose messages are delivered to this consumer.
         reads: The resource for which the client needs permission, or None if it is not known yet.
+        last_ack: Completes when the newest acknowledgement that awaits a response is durable.
     """
 
     __slots__ = (
@@ -120,6 +121,7 @@ class OpenConsumer:
         "_session",
         "client",
         "handle",
+        "last_ack",
         "name",
         "opening",
         "pacer",
@@ -148,6 +150,7 @@ class OpenConsumer:
         self.pacer: ConsumerPacer | None = None
         self.reads: Resource | None = None
         self.waiting: list[Callable[[], None]] = []
+        self.last_ack: asyncio.Future[None] | None = None
         self._is_outdated = False
 
     # --- called by the subscription or reader ---
@@ -218,7 +221,10 @@ class OpenConsumer:
         if self.state is not OpenConsumerState.CLOSED:
             waiting = self.take_requests()
             self.close()
-            self._session.report_failed(self, for_client(refused, knows_geo=self._session.knows_geo))
+            # A client resends the acknowledgements that have no response. The standby would refuse them although they
+            # were stored, so these responses go first.
+            after = self.last_ack if isinstance(refused, WrongRole) else None
+            self._session.report_failed(self, for_client(refused, knows_geo=self._session.knows_geo), after)
             for request in waiting:
                 request()
 
@@ -303,6 +309,8 @@ class ConsumeSession:
         self._client = ""
         # None marks a closed handle. Requests that are still in flight for it are dropped.
         self._consumers: dict[int, OpenConsumer | None] = {}
+        self._failing: dict[int, asyncio.Future[None]] = {}
+        """Closed handles whose error is not reported yet, with the acknowledgement for which each of them waits."""
         self._held_back: dict[int, None] = {}
         """Handles waiting for outbox capacity, in the order in which they will resume. While the outbox is full, this
         includes every handle.
@@ -411,7 +419,7 @@ class ConsumeSession:
             if handle not in self._consumers:
                 raise _violation(f"the handle is not open: open it first (handle=`{handle}`)")
             if request_id:
-                self._respond(request_id, unavailable(f"the consumer is closed: open it again (handle=`{handle}`)"))
+                self._respond_closed(handle, request_id)
         elif consumer.state is OpenConsumerState.OPENING:
             if len(consumer.waiting) >= WAITING_MAX:
                 raise _violation(
@@ -464,6 +472,7 @@ class ConsumeSession:
         else:
             durable = consumer.of_subscription().hold(ack.tag, _ranges(ack.ranges), ack.seeks, ack.positions)
         if ack.request_id:
+            consumer.last_ack = durable
             self._respond_when(durable, ack.request_id)
 
     # --- opening ---
@@ -680,11 +689,32 @@ class ConsumeSession:
 
     # --- responses ---
 
-    def report_failed(self, consumer: OpenConsumer, refused: RpcError) -> None:
+    def report_failed(
+        self, consumer: OpenConsumer, refused: RpcError, after: asyncio.Future[None] | None = None
+    ) -> None:
+        """Sends the error that has closed a handle, either now or once `after` has completed."""
+        handle = consumer.handle
         self.metrics.refused(refused.reason)
-        if self._consumers.get(consumer.handle) is consumer:
-            self._consumers[consumer.handle] = None
-        self.outbox.failed(consumer.handle, self._stream.for_caller(refused))
+        if self._consumers.get(handle) is consumer:
+            self._consumers[handle] = None
+
+        def report(_: object) -> None:
+            self._failing.pop(handle, None)
+            if self._consumers.get(handle) is None:  # Otherwise the client has opened the handle again.
+                self.outbox.failed(handle, self._stream.for_caller(refused))
+
+        if after is None:
+            self.outbox.failed(handle, self._stream.for_caller(refused))
+        else:
+            self._failing[handle] = after
+            after.add_done_callback(report)
+
+    def _respond_closed(self, handle: int, request_id: int) -> None:
+        closed = unavailable(f"the consumer is closed: open it again (handle=`{handle}`)")
+        if (earlier := self._failing.get(handle)) is None:
+            self._respond(request_id, closed)
+        else:
+            self._respond_when(earlier, request_id, lambda _: self._respond(request_id, closed))
 
     def _respond(self, request_id: int, refused: RpcError) -> None:
         self.metrics.refused(refused.reason)

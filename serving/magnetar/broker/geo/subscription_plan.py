@@ -48,8 +48,8 @@ REMOVING, CONFLICT = ReplicationState.REMOVING, ReplicationState.CONFLICT
 
 NOT_RECEIVED = "the standby has not received the subscription yet"
 LACKS_MESSAGES = (
-    "the standby had deleted messages before it received the subscription: wait until the primary's consumers have "
-    "acknowledged the messages from that time"
+    "the standby has deleted messages that the subscription may still need: wait until its consumers have acknowledged "
+    "all messages that were published before it became replicated"
 )
 
 

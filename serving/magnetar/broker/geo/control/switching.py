@@ -160,7 +160,7 @@ class Switching:
         if problem := (await self._definitions.stored(namespace)).record.conflict or why_unpaired(topics):
             return problem
         if unprotected := await self._namespaces.unprotected(namespace):
-            return f"subscriptions would skip messages until they have consumed more: {shown(unprotected)}"
+            return f"these subscriptions are unprotected, so they could skip messages: {shown(unprotected)}"
         return _first(await self._draining.ask(shards_of(topics), step))
 
     async def _ask_standby(self, record: GeoNamespace, *, needs_all_sent: bool) -> geo_pb2.DescribeStandbyResponse:
