@@ -40,6 +40,14 @@ async def publish(client: Client, count: int, topic: str = TOPIC) -> None:
         await producer.send_many([b"x" * 100] * count, [f"key{number}" for number in range(count)])
 
 
+async def close_shards(regions: Regions) -> None:
+    broker = regions.east.broker
+    async with asyncio.timeout(PATIENCE_S):
+        while len(broker.served):
+            await broker.idle_shards.close_unused(0.0, lambda _: False)
+            await asyncio.sleep(0.02)
+
+
 async def status_when(client: Client, condition: Callable[[GeoStatus], object]) -> GeoStatus:
     async with asyncio.timeout(PATIENCE_S):
         while not condition(found := await client.admin.geo.status(NAMESPACE)):  # noqa: ASYNC110
@@ -75,15 +83,11 @@ async def test_closed_shards_are_counted_and_stay_closed(regions: Regions) -> No
     regions.cut()
     await east.admin.subscriptions.skip(TOPIC, "billing", count=7)
     await publish(east, 30)
-    broker = regions.east.broker
-    async with asyncio.timeout(PATIENCE_S):
-        while len(broker.served):
-            await broker.idle_shards.close_unused(0.0, lambda _: False)
-            await asyncio.sleep(0.02)
+    await close_shards(regions)
 
     backlog = (await east.admin.geo.status(NAMESPACE)).outgoing.backlog
     assert (backlog.messages, backlog.acks) == (30, 7)
-    assert not len(broker.served)
+    assert not len(regions.east.broker.served)
 
 
 async def test_the_shards_of_a_silent_broker_are_unknown(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -104,6 +108,30 @@ async def test_the_shards_of_a_silent_broker_are_unknown(tmp_path: Path, monkeyp
         assert (backlog.messages, backlog.bytes, backlog.lag_s, backlog.acks) == (None, None, None, None)
         assert 0 < backlog.unknown_shards < 16
         assert not backlog.is_empty
+
+
+async def test_a_shard_that_its_record_does_not_describe_is_opened(
+    regions: Regions, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    east, _ = await replicating(regions)
+    await publish(east, 20)
+    await east.admin.geo.wait(NAMESPACE, timeout=PATIENCE_S)
+    await close_shards(regions)
+    monkeypatch.setattr("magnetar.broker.geo.status.inline_cursors", lambda _: None)  # As if the cursors were large.
+    assert (await east.admin.geo.status(NAMESPACE)).outgoing.backlog.unknown_shards == 2
+    await east.admin.geo.wait(NAMESPACE, timeout=PATIENCE_S)
+
+
+async def test_the_link_catches_up_before_consumers_repeat_what_a_failover_undid(regions: Regions) -> None:
+    east, west = await replicating(regions)
+    await publish(east, 20)
+    await east.admin.subscriptions.create(TOPIC, "billing", start=EARLIEST)
+    await east.admin.geo.wait(NAMESPACE, timeout=PATIENCE_S)
+    regions.cut()
+    await east.admin.subscriptions.skip(TOPIC, "billing", count=7)
+    await west.admin.geo.failover(NAMESPACE)
+    regions.cut(False)
+    await west.admin.geo.wait(NAMESPACE, timeout=PATIENCE_S)
 
 
 async def test_an_idle_link_is_shown_as_down_while_the_peer_is_unreachable(regions: Regions) -> None:

@@ -52,6 +52,7 @@ class GeoBacklog:
     Attributes:
         lag_s: The age of the oldest unsent message, by the clock of the sending cluster.
         acks: The number of acknowledgements of replicated subscriptions and Kafka groups that have not been sent.
+            Only those of the primary count, because it delivers again what only the standby has acknowledged.
         unknown_shards: The number of shards whose state could not be determined.
         definitions: The number of topics and subscriptions that the other cluster has not created yet.
     """

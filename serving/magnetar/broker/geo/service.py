@@ -99,6 +99,7 @@ class GeoReplication:
         return StatusParts(
             topics=parts.topics,
             served=broker.served,
+            owners=parts.owners,
             records=ClusterRecords(parts.store, parts.keyspace),
             reports=BrokerReports(parts.settings.id, broker.view, broker.peers),
             connections=self.connections,

@@ -1,14 +1,15 @@
 """Describes a replicated namespace for `magnetar geo status` and `magnetar cluster health`.
 
-Every broker reports its open shards. The other shards are described from their records, so that a status opens no
-shard. The peer describes the other direction in the same way, and its response also shows that the link works.
+Every broker reports its open shards. The other shards are described from their records, so that idle shards
+stay closed. The peer describes the other direction in the same way, and its response also shows that the link works.
 """
 
 from __future__ import annotations
 
 import asyncio
 from collections import Counter
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Awaitable, Callable, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
 
@@ -21,6 +22,7 @@ from magnetar.broker.geo.subscriptions import ReplicatedSubscriptions
 from magnetar.broker.health.checks import Finding, Findings
 from magnetar.broker.stats.idle_description import inline_cursors
 from magnetar.broker.stats.reports import BrokerReports
+from magnetar.broker.stats.shard_owners import ShardOwners
 from magnetar.catalog.errors import namespace_name, operation_refused
 from magnetar.catalog.geo_records import namespace_of
 from magnetar.catalog.geo_topics import wants_link, why_stopped
@@ -35,7 +37,7 @@ from magnetar.placement.peers import GEO_ADMIN_SERVICE
 from magnetar.placement.served_shards import ServedShards
 from magnetar.runtime.bounded import bounded_map
 from magnetar.shard.geo.peer import PeerConnections
-from magnetar.v1 import common_pb2, geo_admin_pb2, geo_pb2
+from magnetar.v1 import admin_pb2, common_pb2, geo_admin_pb2, geo_pb2
 from magnetar.v1 import geo_status_pb2 as pb
 
 PEER_S = 3.5
@@ -44,6 +46,8 @@ PEER_S = 3.5
 UNREACHABLE_S = 0.5
 """How long a status waits for a peer that is known to be unreachable."""
 
+OPENED_MAX = 32
+OPEN_S = 1.0
 TOPICS_MAX = 1_000
 HEALTH_TOPICS_MAX = 20
 REPORTED_AT_ONCE = 200
@@ -53,6 +57,7 @@ REPORTED_AT_ONCE = 200
 class StatusParts:
     topics: TopicCatalog
     served: ServedShards
+    owners: ShardOwners
     records: ClusterRecords
     reports: BrokerReports
     connections: PeerConnections
@@ -147,17 +152,37 @@ class GeoStatus:
             async for topic, _ in self._topics.beginning_with(f"{namespace}/")
             if not topic.deleting and (topic.geo.is_linked or (record.is_primary and wants_link(topic, policies)))
         ]
-        found = await bounded_map(partial(self._topic, record, open_shards), topics)
+        unknown: list[admin_pb2.DescribeShardRequest] = []
+        found = await bounded_map(partial(self._topic, open_shards, unknown, record), topics)
+        if unknown and len(received) == len(reports):
+            await self._open(unknown[:OPENED_MAX])
         for one in found:
-            one.backlog.acks += sum(report.commits.get(one.topic, 0) for report in received)
+            commits = sum(report.commits.get(one.topic, 0) for report in received)
+            # The primary does not apply what the standby acknowledged before a failover: it delivers it again.
+            one.backlog.acks = one.backlog.acks + commits if record.is_primary else 0
         return backlog.direction_of(record, found, min(count, TOPICS_MAX))
 
+    async def _open(self, shards: Sequence[admin_pb2.DescribeShardRequest]) -> None:
+        """Has the owners open shards that their records do not describe, so that the next status knows them."""
+        with suppress(RpcError, TimeoutError):
+            async with asyncio.timeout(OPEN_S):
+                await bounded_map(self._parts.owners.describe, shards)
+
     async def _topic(
-        self, record: GeoNamespace, open_shards: Mapping[int, pb.GeoShardStatus], topic: TopicRecord
+        self,
+        open_shards: Mapping[int, pb.GeoShardStatus],
+        unknown: list[admin_pb2.DescribeShardRequest],
+        record: GeoNamespace,
+        topic: TopicRecord,
     ) -> pb.GeoTopicStatus:
         shards = [
             open_shards[one.shard_id] if one.shard_id in open_shards else await self._closed(topic, one.shard_id)
             for one in topic.shards
+        ]
+        unknown += [
+            admin_pb2.DescribeShardRequest(topic=topic.topic, shard_id=one.shard_id)
+            for one, status in zip(topic.shards, shards, strict=True)
+            if status.backlog.unknown_shards
         ]
         try:
             states = [one for one in await self._parts.subscriptions.states(topic.topic) if not one.is_protected]
