@@ -10,6 +10,7 @@ from structlog.testing import capture_logs
 
 from magnetar.kafka.handlers import metadata
 from magnetar.kafka.network import connection
+from magnetar.kafka.protocol import requests
 from magnetar.kafka.protocol.apis import ApiKey, KafkaConnection
 from magnetar.kafka.protocol.errors import ErrorCode
 from magnetar.node.authorization import Rule
@@ -112,6 +113,20 @@ async def test_clients_take_turns_to_list_a_namespace_with_many_topics(broker, b
     with capture_logs() as logs:
         assert [await listed(), await listed()] == [names[:4], names[:4]]
     assert "a Kafka client gets only some of the topics" in [line["event"] for line in logs]
+
+
+async def test_a_response_with_very_many_parts_is_written_as_one_buffer(broker, bootstrap, monkeypatch):
+    """uvloop fails to write the million small buffers that describe 100,000 topics."""
+    before, buffers, written = await described(bootstrap, "a", "b"), [], connection.written_response
+
+    def recorded(header, response):
+        buffers[:] = written(header, response)
+        return list(buffers)
+
+    monkeypatch.setattr(connection, "written_response", recorded)
+    monkeypatch.setattr(requests, "BUFFERS_MAX", 10)
+    assert await described(bootstrap, "a", "b") == before
+    assert len(buffers) == 2, "the header and the body"
 
 
 async def test_every_broker_names_the_same_leaders(cluster, broker, bootstrap):

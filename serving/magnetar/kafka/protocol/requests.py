@@ -11,6 +11,8 @@ from magnetar.kafka.protocol.apis import ApiKey
 from magnetar.wire.kafka.codec import MalformedMessage, decode_request, encode_response, read_uvarint
 from magnetar.wire.kafka.tables import MESSAGES
 
+BUFFERS_MAX = 100_000
+"""A response with more buffers is joined into one. uvloop closes the connection if a write has a million or so."""
 FRAME_BYTES_MAX = 32 << 20
 HEADER_TAGS_MAX = 100
 HEADER_BYTES = 8
@@ -144,6 +146,8 @@ def unsupported_version(header: RequestHeader) -> list[Any]:
 
 def _written(header: RequestHeader, version: int, response: dict[str, Any]) -> list[Any]:
     pieces = encode_response(header.key, version, response)
+    if len(pieces) > BUFFERS_MAX:
+        pieces = [b"".join(pieces)]
     # An ApiVersions response header never has tagged fields, because the client does not know yet whether the broker
     # supports tagged fields.
     tags = b"\0" if version >= MESSAGES[header.key].flexible_from and header.key != ApiKey.API_VERSIONS else b""
