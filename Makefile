@@ -14,7 +14,7 @@ PROTO_FILES := $(wildcard proto/magnetar/v1/*.proto proto/magnetar/api/v1/*.prot
 
 .DEFAULT_GOAL := help
 .PHONY: help docs demo screenshots test test-integration test-system test-all test-fast test-delayed test-other-python cluster-test kafka-clients kubernetes packaging lake-engines full-size sim sim-pipelines sim-tiers soak takeover tls-cost hand-off cuts repair rebalance bench bench-check bench-released bench-peers bench-pipelines bench-backlog allocations
-.PHONY: geo-link geo-roles sim-geo sim-transactions transactions sim-compaction compaction bench-gateway gateway-clients bench-scaling test-lowest fuzz check tiers-check helm minio tiering mirror-test proto proto-check kafka-tables deploy-check clean
+.PHONY: geo-link geo-roles sim-geo sim-transactions transactions sim-compaction compaction bench-gateway gateway-clients bench-scaling bench-topics test-lowest fuzz check tiers-check helm minio tiering mirror-test proto proto-check kafka-tables deploy-check clean
 
 help: ## List the targets
 	@grep -hE '^[a-z-]+:.*##' $(MAKEFILE_LIST) | awk -F':.*## ' '{printf "  make %-17s %s\n", $$1, $$2}'
@@ -166,6 +166,9 @@ bench-peers: $(VENV)/.dev ## Run the benchmarks against NATS, Kafka and Pulsar, 
 
 bench-scaling: $(VENV)/.dev ## Measure the throughput of 3, 6 and 9 bookies that each have the same limited disk bandwidth
 	$(BIN)/python tests/performance/scaling.py --data-dir $(or $(DATA_DIR),.)
+
+bench-topics: $(VENV)/.dev ## Measure memory, idle CPU time, listings and failover with 10,000 and 100,000 topics; TOPICS='n m' sets other numbers; needs Debian's etcd-server
+	$(BIN)/python tests/performance/many_topics.py $(if $(TOPICS),--topics $(TOPICS)) --data-dir $(or $(DATA_DIR),.)
 
 bench-pipelines: $(VENV)/.dev ## Measure the latency from an input row to its result, compared with Quix Streams and Spark, which are downloaded
 	$(BIN)/python tests/performance/peers/latency_of_results.py $(if $(ONLY),--only '$(ONLY)') --data-dir $(or $(DATA_DIR),.)
