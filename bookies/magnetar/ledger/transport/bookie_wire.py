@@ -34,7 +34,7 @@ GROUPS_PER_FRAME_MAX = 1024
 
 Without this limit, a frame could list millions of empty groups, each of which would use memory.
 """
-ITEMS_PER_FRAME_MAX = 128
+ITEMS_PER_FRAME_MAX = 256
 """A client ends a frame once it has this many items, so that the bookie can work while the client encodes the rest."""
 ITEM_OVERHEAD_BYTES = 64
 """An upper bound for the size of an item in a frame, not counting its envelopes."""

@@ -42,7 +42,7 @@ from magnetar.wire.framing import bytes_fields, message_field
 FRAME_BYTES_MAX = 1 << 20
 """The maximum size of a frame, unless the frame holds a single batch."""
 
-BATCHES_PER_FRAME_MAX = 128
+BATCHES_PER_FRAME_MAX = 256
 """The maximum number of batches in a frame. It lets the broker process some batches while the client encodes others."""
 
 SMALL_FRAME_BYTES = 64 << 10
