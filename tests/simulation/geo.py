@@ -98,12 +98,8 @@ class GeoSimulation(Simulation):
     def _workload(self, site: str, calls: int, extras: list[str]) -> Workload:
         world, applications, rng = self.sites.worlds[site], self.applications[site], self.rng
         oracle = Oracle(world.loop.time, self._fail, world.boundaries.lineages)
-        workload = Workload(
-            world,
-            oracle,
-            Scene(calls, rng.choice([0.5, 1.0]) * (1 if self.mode is GeoMode.ONE_WAY else 2), {}, "", 0.0),
-            self.seed,
-        )
+        pause_s = rng.choice([0.5, 1.0]) * (1 if self.mode is GeoMode.ONE_WAY else 2)
+        workload = Workload(world, oracle, Scene(calls, pause_s, {}, "", 0.0), self.seed)
         workload.actors.clear()
         names = ["publish", "publish", "observe", *extras]
         if rng.random() < 0.7:
@@ -120,7 +116,7 @@ class GeoSimulation(Simulation):
         return workload
 
     def _follow_cursors(self) -> None:
-        """Tells the history of each acknowledgement in a cursor, including those that a cursor has from its start."""
+        """Tells the history what a cursor has acknowledged, whenever an acknowledgement is applied to it."""
         ack = ManagedLog.ack
 
         def following(log: ManagedLog, name: str, **offsets: Any) -> asyncio.Future[None]:
@@ -212,7 +208,7 @@ class GeoSimulation(Simulation):
         return self.sites.now() < self.ends_s
 
     async def _switch(self) -> None:
-        """Some timeouts are so short that they expire just when the new term is stored."""
+        """Switches again and again. Some timeouts are so short that they expire during a switch."""
         while await self._waited(2.0):
             if self.rng.random() < 0.15:
                 await self._pause(self.rng.choice(SITES))
@@ -239,6 +235,7 @@ class GeoSimulation(Simulation):
         sites.link.mend()
 
     async def _outage(self) -> None:
+        """Loses the responses to the last calls before a long outage, so that they are repeated afterwards."""
         await self._waited(3.0)
         self.link_faults.cancel()
         await asyncio.wait({self.link_faults})
@@ -292,7 +289,7 @@ class GeoSimulation(Simulation):
         return [(name, SUBSCRIPTIONS[name]) for name in self.history.created_s]
 
     async def _find_late_subscription(self, client: Client) -> None:
-        """Its creation may have had no response, and the former primary may not have passed it on yet."""
+        """Notes the subscription LATE if it exists although the call that created it had no response."""
         await asyncio.sleep(geo_drills.REPORTED_S * 2 * ("subscribe" in self.extras))
         if any(one.subscription == LATE for one in await client.admin.subscriptions.list(ORDERS)):
             self.history.created_s.setdefault(LATE, self.sites.now())

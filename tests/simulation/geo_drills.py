@@ -311,6 +311,9 @@ async def outlast(drill: Drill) -> None:
     async def stay_connected(client: Client) -> None:
         async with client.stream_consumer(TOPIC, subscription=NAME):
             await sites.long_outage()
+            # An open shard ignores jumps of the clock, so the primary has not noted this use. The standby keeps the
+            # policy until the link works again.
+            await client.admin.topics.policy(TOPIC, unset=["expire_subscriptions"])
 
     async def subscriptions(client: Client) -> list[str]:
         return [one.subscription for one in await client.admin.subscriptions.list(TOPIC)]

@@ -22,7 +22,7 @@ from magnetar.catalog.shadow_records import ShadowRecords
 from magnetar.metadata.model.records import Anchor, ShardState
 from magnetar.metadata.store import Delete
 from magnetar.placement.resharding import reshard
-from magnetar.shard.geo import ack_report, link, link_task
+from magnetar.shard.geo import ack_receiver, ack_report, link, link_task
 from magnetar.shard.geo.link_task import LinkTask
 from magnetar.shard.producers.frontier import Frontier, Frontiers, Novelty
 from magnetar.shard.shard import ServedShard
@@ -140,6 +140,10 @@ def report_passes_the_link() -> None:
     ack_report.unreported = lambda cursor, shadow, _: unreported(cursor, shadow, 1 << 62)
 
 
+def report_is_applied_as_a_position() -> None:
+    ack_receiver.ranges_of = lambda offsets: [(0, offsets.max() + 1)]
+
+
 def child_reports_first() -> None:
     async def planted(*_: Any) -> bool:
         return False
@@ -192,6 +196,7 @@ PLANTS: dict[str, Callable[[], None]] = {
     "standby expires a subscription": standby_expires_a_subscription,
     "report before the output": report_before_the_output,
     "report passes the link": report_passes_the_link,
+    "report is applied as a position": report_is_applied_as_a_position,
     "child reports first": child_reports_first,
     "subscription of the standby is ignored": subscription_of_the_standby_is_ignored,
     "notify before storing": notify_before_storing,
