@@ -9,7 +9,7 @@ from pathlib import Path
 import httpx
 import pytest
 
-from magnetar.client import EARLIEST, Client, GeoBacklog, GeoStatus, OrderRefused
+from magnetar.client import EARLIEST, Client, GeoBacklog, GeoStatus, InvalidArgument, OrderRefused
 from magnetar.console.app import create_app
 from magnetar.console.data.query_cache import QueryCache
 from magnetar.node.rpc import unavailable
@@ -206,6 +206,10 @@ async def test_the_new_primary_shows_the_messages_that_an_exclusive_topic_holds_
     with pytest.raises(OrderRefused, match="east has stopped sending shop/eu/orders"):
         await west.admin.geo.wait(NAMESPACE)
     assert not (await east.admin.cluster.health()).healthy
+    [problem] = (await west.admin.cluster.health()).problems
+    assert problem.startswith("east has stopped sending topic shop/eu/orders")
+    with pytest.raises(InvalidArgument, match="pass its namespace, shop/eu"):
+        await west.admin.geo.status(TOPIC)
 
 
 async def test_the_console_shows_the_link_and_its_topics(regions: Regions, monkeypatch: pytest.MonkeyPatch) -> None:

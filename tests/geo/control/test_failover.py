@@ -353,3 +353,11 @@ async def test_a_reseed_that_its_broker_did_not_finish_is_completed_with_the_sub
     await topic_when(west, lambda one: one.created_us != before.created_us)
     await copied(west, 4)
     await has_backlog(west, [2, 3])
+
+
+async def test_a_dry_run_suggests_a_switch_while_the_primary_responds(regions: Regions) -> None:
+    await enable(regions)
+    [warning] = (await call(regions.west, "FailOver", dry_run=True)).warnings
+    assert warning.startswith("east responds, so you may be able to switch")
+    regions.cut()
+    assert not (await call(regions.west, "FailOver", dry_run=True)).warnings

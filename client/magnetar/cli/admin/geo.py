@@ -286,10 +286,12 @@ def reseed(
     if output is Output.json:
         emit_json({**plain(found), "dry_run": dry_run})
     else:
-        note(
-            f"the standby's copy of {found.topic} {'would be' if dry_run else 'is'} discarded and copied again: "
-            f"{number_of(found.discarded_messages, 'message')}, {Size(found.discarded_bytes)}"
-        )
+        contents = f"{number_of(found.discarded_messages, 'message')}, {Size(found.discarded_bytes)}"
+        verb = "would be" if dry_run else "is"
+        note(f"the standby's copy of {found.topic} ({contents}) {verb} discarded, and replaced with the primary's copy")
+        if dry_run and found.discarded_messages:
+            namespace = found.topic.rpartition("/")[0]
+            note(f"`magnetar geo status {namespace}` shows how many of these messages the primary has not confirmed")
         if found.local_subscriptions:
             names = ", ".join(found.local_subscriptions)
             note(f"these local subscriptions {'would be' if dry_run else 'are'} deleted: {names}")

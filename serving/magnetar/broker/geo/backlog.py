@@ -126,3 +126,13 @@ def findings_of(record: GeoNamespace, sent: pb.GeoDirection) -> tuple[list[Findi
         )
         (problems if lag_s > FAR_BEHIND_S else notices).append(Finding(behind))
     return problems, notices
+
+
+def stopped_at_peer(record: GeoNamespace, received: pb.GeoDirection, sent: pb.GeoDirection) -> list[Finding]:
+    """Returns a problem for each topic that the peer has stopped sending, unless this cluster has stopped it too."""
+    reported = {one.topic for one in sent.topics if one.is_stopped}
+    return [
+        Finding(f"{record.peer} has stopped sending topic {one.topic}: {one.problem}", topic=one.topic)
+        for one in received.topics
+        if one.is_stopped and one.topic not in reported
+    ]

@@ -15,6 +15,7 @@ from functools import partial
 
 from magnetar.broker.geo import backlog
 from magnetar.broker.geo.callers import PeerCallers
+from magnetar.broker.geo.control.states import required_namespace
 from magnetar.broker.geo.groups import GroupCursors
 from magnetar.broker.geo.links.senders import Senders
 from magnetar.broker.geo.subscription_plan import NOT_RECEIVED
@@ -23,7 +24,7 @@ from magnetar.broker.health.checks import Finding, Findings
 from magnetar.broker.stats.idle_description import inline_cursors
 from magnetar.broker.stats.reports import BrokerReports
 from magnetar.broker.stats.shard_owners import ShardOwners
-from magnetar.catalog.errors import namespace_name, operation_refused
+from magnetar.catalog.errors import operation_refused
 from magnetar.catalog.geo_records import namespace_of
 from magnetar.catalog.geo_topics import wants_link, why_stopped
 from magnetar.catalog.topics import TopicCatalog
@@ -32,7 +33,7 @@ from magnetar.metadata.cluster.cluster_records import ClusterRecords, segments
 from magnetar.metadata.model.geo_codec import namespace_to_message
 from magnetar.metadata.model.geo_records import GeoNamespace
 from magnetar.metadata.model.records import LinkState, TopicRecord
-from magnetar.node.rpc import Context, RpcError, UnaryHandler, invalid_argument, parse
+from magnetar.node.rpc import Context, RpcError, UnaryHandler, parse
 from magnetar.placement.peers import GEO_ADMIN_SERVICE
 from magnetar.placement.served_shards import ServedShards
 from magnetar.runtime.bounded import bounded_map
@@ -89,7 +90,7 @@ class GeoStatus:
 
     async def _describe(self, data: bytes, _context: Context) -> bytes:
         request = parse(geo_admin_pb2.DescribeGeoRequest, data)
-        record, count = await self._record(_namespace(request.namespace)), max(1, request.count)
+        record, count = await self._record(required_namespace(request.namespace)), max(1, request.count)
         outgoing, incoming = await asyncio.gather(self._outgoing(record, count), self._incoming(record, count))
         if (latest := await self._record(record.namespace)).term != record.term:
             record, incoming = latest, await self._incoming(latest, count)  # The peer learns the new term.
@@ -131,7 +132,7 @@ class GeoStatus:
 
     async def _describe_to_peer(self, data: bytes, _context: Context) -> bytes:
         request = parse(geo_pb2.DescribeLinkRequest, data)
-        record = await self._parts.callers.admit(_namespace(request.namespace), request.sender)
+        record = await self._parts.callers.admit(required_namespace(request.namespace), request.sender)
         response = geo_pb2.DescribeLinkResponse()
         if request.count:
             response.outgoing.CopyFrom(await self._outgoing(record, request.count))
@@ -229,22 +230,19 @@ class GeoStatus:
 
     async def add_to(self, findings: Findings) -> None:
         """Adds the problems and notices of all replicated namespaces to the findings of `magnetar cluster health`."""
+        unreachable: dict[str, str] = {}
 
         async def examine(record: GeoNamespace) -> None:
-            problems, notices = backlog.findings_of(record, await self._outgoing(record, HEALTH_TOPICS_MAX))
+            sent, received = await asyncio.gather(
+                self._outgoing(record, HEALTH_TOPICS_MAX), self._incoming(record, HEALTH_TOPICS_MAX)
+            )
+            problems, notices = backlog.findings_of(record, sent)
+            if isinstance(received, str):
+                unreachable.setdefault(record.peer, received)
+            else:
+                problems += backlog.stopped_at_peer(record, received, sent)
             findings.geo_problems += problems
             findings.geo_notices += notices
 
-        async def probe(record: GeoNamespace) -> None:
-            if isinstance(found := await self._incoming(record, 0), str):
-                findings.geo_notices.insert(0, Finding(f"the link to {record.peer} is down: {found}"))
-
-        if records := self._enabled():
-            one_per_peer = {record.peer: record for record in records}.values()
-            await asyncio.gather(bounded_map(examine, records), bounded_map(probe, one_per_peer))
-
-
-def _namespace(text: str) -> str:
-    if not text:
-        raise invalid_argument("the request names no namespace")
-    return namespace_name(text)
+        await bounded_map(examine, self._enabled())
+        findings.geo_notices[:0] = [Finding(f"the link to {peer} is down: {why}") for peer, why in unreachable.items()]

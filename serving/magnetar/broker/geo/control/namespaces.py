@@ -16,7 +16,7 @@ from magnetar.broker.geo.control.states import required_namespace
 from magnetar.catalog.errors import operation_refused
 from magnetar.catalog.geo_topics import why_stopped
 from magnetar.metadata.model.geo_codec import namespace_to_message
-from magnetar.metadata.model.geo_records import GeoNamespace, GeoPhase
+from magnetar.metadata.model.geo_records import GeoNamespace, GeoPeer, GeoPhase
 from magnetar.node.rpc import Context, RpcError, invalid_argument, parse
 from magnetar.v1 import geo_admin_pb2 as pb
 
@@ -116,7 +116,19 @@ class NamespaceAdmin:
                 f"these compacted topics have older messages that {peer.name} has not accepted, so their replication "
                 f"stops until you run `magnetar geo reseed` there: {shown(held_back)}"
             )
+        if request.dry_run and await self._is_reachable(namespace, peer):
+            response.warnings.append(
+                f"{peer.name} responds, so you may be able to switch instead, which repeats and delays no message: see "
+                f"`magnetar geo status {namespace}`, and run `magnetar geo switch` there"
+            )
         return response.SerializeToString()
+
+    async def _is_reachable(self, namespace: str, peer: GeoPeer) -> bool:
+        try:
+            await self._definitions.states.ask(namespace, peer, CONFIRM_S)
+        except RpcError:
+            return False
+        return True
 
     async def _held_back(self, record: GeoNamespace) -> list[str]:
         """Returns the compacted topics that still have unsent messages from this standby's time as the primary.
