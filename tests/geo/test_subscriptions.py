@@ -313,6 +313,8 @@ async def test_a_local_subscription_of_the_standby_is_never_replaced(regions: Re
     [state] = await regions.east.broker.geo.subscriptions.states(TOPIC)
     assert "the standby has a local subscription with this name" in state.problem
     assert await backlog(regions.west) == [0, 2]
+    await select(regions.west, BILLING)
+    assert f"{TOPIC} {BILLING}" in await geo_admin.refused(regions.west, "FailOver")
     await (await regions.west.client()).admin.subscriptions.delete(TOPIC, BILLING)
     await reported(regions.east)
     assert await backlog(regions.west) == []

@@ -361,3 +361,10 @@ async def test_a_dry_run_suggests_a_switch_while_the_primary_responds(regions: R
     assert warning.startswith("east responds, so you may be able to switch")
     regions.cut()
     assert not (await call(regions.west, "FailOver", dry_run=True)).warnings
+
+
+async def test_enabling_again_changes_the_mode_only_if_one_is_given(regions: Regions) -> None:
+    geo = (await regions.east.client()).admin.geo
+    await enable(regions)
+    modes = [(await geo.enable(NAMESPACE, "west", mode=mode)).mode for mode in (None, "active-active", None, "one-way")]
+    assert modes == ["one-way", "active-active", "active-active", "one-way"]

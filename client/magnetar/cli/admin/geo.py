@@ -112,7 +112,10 @@ add_list(
 def enable(
     namespace: NamespaceArgument,
     peer: Annotated[str, typer.Option(help="The peer that becomes the standby.")],
-    mode: Annotated[Mode, typer.Option(help="active-active: both clusters accept producers.")] = Mode.one_way,
+    mode: Annotated[
+        Mode | None,
+        typer.Option(help="active-active: both clusters accept producers. Default: the current mode, or one-way."),
+    ] = None,
     merge: Annotated[bool, typer.Option("--merge", help="Accept topics in which the peer has messages.")] = False,
     dry_run: DryRunOption = False,
     output: OutputOption = Output.table,
@@ -120,12 +123,14 @@ def enable(
     timeout: TimeoutOption = DEFAULT_TIMEOUT_S,
 ) -> None:
     """Starts to replicate a namespace, with this cluster as the primary."""
+    chosen = None if mode is None else mode.value
     changed = run_with_client(
         server,
         timeout,
-        lambda client: client.admin.geo.enable(namespace, peer, mode=mode.value, merge=merge, dry_run=dry_run),
+        lambda client: client.admin.geo.enable(namespace, peer, mode=chosen, merge=merge, dry_run=dry_run),
     )
-    _show_change(changed, f"{namespace} {{is}} replicated to {peer}, with this cluster as the primary", dry_run, output)
+    text = f"{namespace} {{is}} replicated to {peer} in {changed.mode} mode, with this cluster as the primary"
+    _show_change(changed, text, dry_run, output)
 
 
 @app.command()

@@ -94,23 +94,24 @@ class Geo(AdminCalls):
         return [GeoNamespace(*namespace_fields(record)) for record in found.records]
 
     async def enable(
-        self, namespace: str, peer: str, *, mode: str = "one-way", merge: bool = False, dry_run: bool = False
+        self, namespace: str, peer: str, *, mode: str | None = None, merge: bool = False, dry_run: bool = False
     ) -> GeoChange:
         """Starts to replicate a namespace, with this cluster as the primary. Existing messages are copied too.
 
         Args:
             mode: With `one-way`, only the primary accepts producers. With `active-active`, both clusters do.
+                By default, a replicated namespace keeps its mode, and any other namespace gets `one-way`.
             merge: Accepts topics in which the peer already has messages. Each cluster then gets the other's messages.
 
         Raises:
             OrderRefused: The namespace cannot be replicated. The message has the reason.
         """
-        if not isinstance(mode, str) or mode not in MODES:
+        if mode is not None and (not isinstance(mode, str) or mode not in MODES):
             raise InvalidArgument(f"mode must be one-way or active-active (mode=`{mode}`)")
         request = pb.EnableGeoRequest(
             namespace=checked_namespace(namespace),
             peer=checked_name("peer", peer),
-            mode=MODES[mode],
+            mode=None if mode is None else MODES[mode],
             merge=merge,
             dry_run=dry_run,
         )

@@ -31,4 +31,6 @@ def checked_namespace(namespace: str) -> str:
     tenant, slash, name = namespace.partition("/") if isinstance(namespace, str) else ("", "", "")
     if not slash:
         raise InvalidArgument(f"a namespace must be tenant/namespace, such as public/default (namespace=`{namespace}`)")
+    if name.count("/") == 1:
+        raise InvalidArgument(f"this is the name of a topic: pass its namespace, {namespace.rpartition('/')[0]}")
     return f"{checked_name('tenant', tenant)}/{checked_name('namespace', name)}"

@@ -109,7 +109,7 @@ def findings_of(record: GeoNamespace, sent: pb.GeoDirection) -> tuple[list[Findi
     ]
     notices = [
         Finding(
-            f"subscriptions of topic {one.topic} could skip messages after a failover, until they have caught up: see "
+            f"subscriptions of topic {one.topic} could skip messages after a failover: see "
             f"`magnetar geo status {namespace}`",
             topic=one.topic,
         )

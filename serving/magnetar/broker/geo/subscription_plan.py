@@ -47,6 +47,7 @@ ADDING, COPIED = ReplicationState.ADDING, ReplicationState.COPIED
 REMOVING, CONFLICT = ReplicationState.REMOVING, ReplicationState.CONFLICT
 
 NOT_RECEIVED = "the standby has not received the subscription yet"
+NAME_TAKEN = "the standby has a local subscription with this name: delete that one, or leave the name out of the policy"
 LACKS_MESSAGES = (
     "the standby has deleted messages that the subscription may still need: wait until its consumers have acknowledged "
     "all messages that were published before it became replicated"
@@ -97,15 +98,18 @@ def protection(listing: Listing, selection: Selection, *, is_primary: bool) -> d
     """Returns for each replicated subscription why it could skip messages after a failover, or "" if it could not."""
     geos = {name: one.geo for name, one in listing.replicated.items()}
     if not is_primary:
-        return {name: LACKS_MESSAGES if geo.is_copy and not geo.is_protected else "" for name, geo in geos.items()}
+        # A local subscription may stand in for one of the primary's, whose unacknowledged messages it would skip.
+        local = {} if selection.topic.purpose is TopicPurpose.SCHEDULE else listing.local
+        taken = {name: NAME_TAKEN for name, one in local.items() if selection.wants(one)}
+        return taken | {
+            name: LACKS_MESSAGES if geo.is_copy and not geo.is_protected else "" for name, geo in geos.items()
+        }
     return {name: _why_unprotected(geos.get(name)) for name, one in listing.records.items() if selection.wants(one)}
 
 
 def _why_unprotected(geo: GeoSubscription | None) -> str:
     if geo is not None and geo.state is CONFLICT:
-        return (
-            "the standby has a local subscription with this name: delete that one, or leave the name out of the policy"
-        )
+        return NAME_TAKEN
     if geo is None or geo.state is not COPIED:
         return NOT_RECEIVED
     return "" if geo.is_protected else LACKS_MESSAGES

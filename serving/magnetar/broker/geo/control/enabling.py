@@ -41,7 +41,7 @@ class Enabling:
 
     async def enable(self, data: bytes, _context: Context) -> bytes:
         request = parse(pb.EnableGeoRequest, data)
-        namespace, mode = required_namespace(request.namespace), mode_of(request.mode)
+        namespace, mode = required_namespace(request.namespace), mode_of(request.mode) if request.mode else None
         if namespace == PIPELINE_STATE:
             raise operation_refused(
                 "the state of pipelines contains offsets, which mean nothing in another cluster: replicate the "
@@ -104,16 +104,21 @@ class Enabling:
             raise operation_refused(f"{problem} at {peer.name} again")
 
     async def _planned(
-        self, namespace: str, stored: StoredNamespace | None, theirs: SharedState, peer: GeoPeer, mode: GeoMode
+        self, namespace: str, stored: StoredNamespace | None, theirs: SharedState, peer: GeoPeer, mode: GeoMode | None
     ) -> GeoNamespace:
-        """Returns the record to store. It equals the stored record if the request is a repetition."""
+        """Returns the record to store. It equals the stored record if the request is a repetition.
+
+        Without a mode, a replicated namespace keeps its mode, and any other namespace is replicated one-way.
+        """
         instance = await self._records.instance()
         known = terms.merged(namespace, None if stored is None else stored.record, theirs, instance, peer)
         own = SharedState() if known is None else terms.state_of(known)
         generation = max(own.generation, theirs.generation) + 1
         if known is None or not known.is_enabled:
             term = terms.next_own_term(max(own.term, theirs.term), instance, peer.instance)
-            return GeoNamespace(namespace, peer.name, mode, term, is_primary=True, generation=generation)
+            return GeoNamespace(
+                namespace, peer.name, mode or GeoMode.ONE_WAY, term, is_primary=True, generation=generation
+            )
         if known.peer != peer.name:
             raise operation_refused(
                 f"the namespace is replicated to {known.peer}, and it can have only one peer: run `magnetar geo "
@@ -126,7 +131,7 @@ class Enabling:
             )
         if known.phase is GeoPhase.DRAINING:
             raise operation_refused(f"a switch is in progress: wait until it has ended (namespace=`{namespace}`)")
-        return known if known.mode is mode else replace(known, mode=mode, generation=generation)
+        return known if mode is None or known.mode is mode else replace(known, mode=mode, generation=generation)
 
     async def _check_topics(self, record: GeoNamespace, peer: GeoPeer, *, is_new: bool, merge: bool) -> list[str]:
         """Returns the topics of both clusters that are going to be replicated."""

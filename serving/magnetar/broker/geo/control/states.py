@@ -42,8 +42,6 @@ def required_namespace(text: str) -> str:
     """Like `namespace_name`, but refuses an empty name."""
     if not text:
         raise invalid_argument("the request does not name a namespace: use the form tenant/namespace")
-    if text.count("/") == 2:
-        raise invalid_argument(f"this is the name of a topic: pass its namespace, {text.rpartition('/')[0][:500]}")
     return namespace_name(text)
 
 
