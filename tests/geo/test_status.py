@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable
+from dataclasses import replace
 from pathlib import Path
 
 import httpx
@@ -13,6 +14,7 @@ from magnetar.client import EARLIEST, Client, GeoBacklog, GeoStatus, InvalidArgu
 from magnetar.console.app import create_app
 from magnetar.console.data.query_cache import QueryCache
 from magnetar.node.rpc import unavailable
+from magnetar.text.geo import problems
 from testing.broker_world import PATIENCE_S, eventually
 from testing.console_text import text_of
 from testing.geo_world import NAMESPACE, TOPIC, Regions, two_regions
@@ -227,3 +229,13 @@ async def test_the_console_shows_the_link_and_its_topics(regions: Regions, monke
         assert "east one-way down unknown unknown" in await text_of(browser, "/geo")
         assert "not replicated" in await text_of(browser, "/geo/shop/us")
     await responses.close()
+
+
+async def test_a_problem_that_stops_all_topics_is_shown_once(regions: Regions) -> None:
+    east, _ = await replicating(regions)
+    await east.admin.topics.create(f"{NAMESPACE}/returns")
+    await status_when(east, lambda found: found.outgoing.topic_count == 2 and found.is_caught_up)
+    regions.cut()
+    await regions.east.store_record(replace(regions.east.record(), conflict="a subject differs"))
+    [_, line] = problems(await east.admin.geo.status(NAMESPACE))
+    assert line.endswith("and 1 other topic, to west, are stopped: a subject differs")

@@ -48,9 +48,16 @@ def problems(found: GeoStatus) -> Iterator[str]:
     if found.peer_problem:
         yield f"the link to {found.peer} is down: {found.peer_problem}"
     for name, direction in directions(found):
+        topics_with: dict[tuple[str, str], list[str]] = {}
         for topic in () if direction is None else direction.topics:
             if topic.stopped or (topic.problem and not found.peer_problem):
-                yield f"{topic.topic}, {name}, is {'stopped' if topic.stopped else 'waiting'}: {topic.problem}"
+                state = "stopped" if topic.stopped else "waiting"
+                topics_with.setdefault((state, topic.problem), []).append(topic.topic)
+        for (state, problem), (first, *others) in topics_with.items():
+            if others:
+                yield f"{first} and {number_of(len(others), 'other topic')}, {name}, are {state}: {problem}"
+            else:
+                yield f"{first}, {name}, is {state}: {problem}"
     for topic in found.outgoing.topics:
         for subscription in topic.unprotected:
             yield f"{topic.topic} has the unprotected subscription {subscription}"

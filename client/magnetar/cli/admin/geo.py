@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import sys
 from collections.abc import Awaitable, Callable, Iterable, Iterator
 from contextlib import contextmanager
@@ -240,8 +241,13 @@ def switch(
 
     async def run(client: Client) -> GeoChange:
         limit_s = 60.0 if undo_after is None else undo_after
-        with _progress("switching") as show:
-            return await client.admin.geo.switch(namespace, to, timeout=limit_s, dry_run=dry_run, on_progress=show)
+        try:
+            with _progress("switching") as show:
+                return await client.admin.geo.switch(namespace, to, timeout=limit_s, dry_run=dry_run, on_progress=show)
+        except asyncio.CancelledError:
+            if not dry_run:
+                note(f"a switch that has begun continues in the cluster: see `magnetar geo status {namespace}`")
+            raise
 
     _run_change(run, f"{to} {{is}} the primary of {namespace}", dry_run, output, server, timeout)
 

@@ -216,12 +216,12 @@ def conflict_between(record: TopicRecord, peer: Definition, mode: GeoMode) -> st
 
 
 def _why_different(own: TopicRecord, peer: TopicRecord) -> str:
-    remedy = f"recreate the standby's topic with `magnetar geo reseed {own.topic}`, or set the policy --geo off"
+    remedy = f"discard the standby's copy with `magnetar geo reseed {own.topic}` there, or set the policy --geo off"
     if (own.purpose is TopicPurpose.SCHEDULE) != (peer.purpose is TopicPurpose.SCHEDULE):
         return f"the topic holds scheduled messages in only one of the clusters: {remedy}"
     cannot_grow = own.partitions != peer.partitions and (own.exclusivity.is_exclusive or peer.exclusivity.is_exclusive)
     if cannot_grow or _partition_ranges(own) != _partition_ranges(peer):
-        counts = f"here=`{own.partitions}` peer=`{peer.partitions}`"
+        counts = f"partitions=`{min(own.partitions, peer.partitions)} and {max(own.partitions, peer.partitions)}`"
         return f"the topic was created with different partitions in the two clusters: {remedy} ({counts})"
     return ""
 
