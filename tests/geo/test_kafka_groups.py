@@ -395,3 +395,27 @@ async def test_a_new_group_has_no_offsets_if_only_the_link_is_down(regions: Regi
     await east.client.admin.topics.create("refunds", partitions=1)
     async with east.member() as member:
         assert await member.committed("refunds") == NO_OFFSET
+
+
+async def test_in_active_active_mode_a_group_is_local_unless_the_policy_names_it(regions: Regions) -> None:
+    east, west = await peers(regions)
+    await east.client.admin.topics.create(TOPIC, partitions=1)
+    await east.geo.enable(NAMESPACE, "west", mode="active-active")
+    await east.geo.wait(NAMESPACE, timeout=PATIENCE_S)
+    regions.cut()
+    await east.publish(0, 1)
+    await west.publish(100, 101)
+    regions.cut(False)
+    await east.geo.wait(NAMESPACE, timeout=PATIENCE_S)
+    assert (await east.stored(), await west.stored()) == ([0, 1, 100, 101], [100, 101, 0, 1])
+    assert await west.commit(4) is ErrorCode.NONE
+    assert await east.commit(3) is ErrorCode.NONE
+    await east.client.admin.namespaces.policy(NAMESPACE, geo_subscriptions=[GROUP])
+
+    async def is_refused() -> bool:
+        return await west.commit(4) is ErrorCode.GROUP_AUTHORIZATION_FAILED
+
+    await until(is_refused)
+    await east.settle()
+    await fail_over(regions, west)
+    assert await west.committed() == 1  # East has not processed the message 101, whatever west had committed.
