@@ -207,6 +207,8 @@ async def redefine(drill: Drill) -> None:
     sites.link.mend()
     await sites.agreed()
     await asyncio.sleep(3 * REPORTED_S)
+    await drill.consume()  # A subscription that the primary took over from the standby is unprotected until then.
+    await drill.publish(4)
     (last,) = await drill.consume(1)
     await drill.repeat(drill.calls())
     await sites.switch()
