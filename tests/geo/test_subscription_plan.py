@@ -12,9 +12,16 @@ import pytest
 
 from magnetar.broker.geo import subscription_plan as plan
 from magnetar.catalog.layout import new_topic
-from magnetar.catalog.replicated_subscriptions import Listing, RecordChanges, Selection, is_selected, new_record
+from magnetar.catalog.replicated_subscriptions import (
+    Listing,
+    RecordChanges,
+    Selection,
+    is_selected,
+    new_record,
+    with_shadow,
+)
 from magnetar.metadata.model.geo_records import GeoMode
-from magnetar.metadata.model.records import Exchange, ShardState, SubscriptionRecord, SubscriptionType
+from magnetar.metadata.model.records import Exchange, GeoSubscription, ShardState, SubscriptionRecord, SubscriptionType
 from magnetar.wire.names import LINK
 
 TOPIC, _ = new_topic("shop/eu/orders", [1], 0, by_use=False)
@@ -162,3 +169,15 @@ def test_a_topic_has_deleted_messages_if_a_shard_begins_late_or_a_parent_is_gone
     assert plan.has_deleted_messages(split, {1: (0, 5), 2: (6, 9)})
     assert plan.has_deleted_messages(split, {1: (1, 5), 2: (5, 9)})
     assert plan.has_deleted_messages(replace(TOPIC, shards=(child,)), {2: (5, 9)})
+
+
+def test_a_standby_that_reports_a_subscription_as_protected_also_stores_that() -> None:
+    """It passed its marks as the primary, just before a failover. Otherwise it would refuse every later switch."""
+    standby = Cluster(itertools.count(1))
+    passed = GeoSubscription(7, plan.COPIED, is_copy=True, marks=())
+    standby.store([with_shadow(new_record(TOPIC.topic, "a", SubscriptionType.QUEUE), passed)])
+    unprotected = plan.Definition("a", 7, SubscriptionType.QUEUE, is_new=False, is_protected=False)
+    response = standby.receive(Request(1, 1, plan.Definitions([unprotected], ())))
+    assert response is not None
+    assert response["a"].is_protected
+    assert plan.protection(standby.listing, Selection(TOPIC, "*", GeoMode.ONE_WAY), is_primary=False) == {"a": ""}

@@ -247,7 +247,9 @@ def standby_changes(listing: Listing, topic: TopicRecord, sent: Definitions) -> 
         if name in sent.removed:
             yield own.deleted()
         elif name in theirs and theirs[name].replication_id == own.geo.replication_id:
-            after = replace(own.geo, state=COPIED, is_protected=own.geo.is_protected or theirs[name].is_protected)
+            # The standby stores what its response says, because the primary does not send the same news back.
+            is_protected = _definition(own).is_protected or theirs[name].is_protected
+            after = replace(own.geo, state=COPIED, is_protected=is_protected)
             if after != own.geo:
                 yield own.changed(after)
         elif own.geo.state is REMOVING:
