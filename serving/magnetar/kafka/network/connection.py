@@ -306,7 +306,8 @@ class ConnectionProtocol(asyncio.Protocol):
             else:
                 body = read_body(frame, header)
             response = await handler(self._request(header, body, is_large))
-            if header.key == ApiKey.METADATA and len(response["topics"]) > ENCODED_TOPICS_MAX:
+            is_metadata = header.key == ApiKey.METADATA
+            if is_metadata and isinstance(response, dict) and len(response["topics"]) > ENCODED_TOPICS_MAX:
                 response = await asyncio.to_thread(written_response, header, response)
         else:
             response = await self._long(frame, header, handler)
