@@ -12,6 +12,7 @@ from pyroaring import BitMap64
 
 from magnetar.bookie.admission import unknown_read
 from magnetar.broker.admin.losses import LossAdmin
+from magnetar.catalog.topics import TopicCatalog
 from magnetar.ledger.errors import RecoveryUndecided
 from magnetar.ledger.loss_task import accept_loss
 from magnetar.ledger.transport.bookie_rpc import STORED, AddGroup, EntryOutcome, EntryReply, ReadGroup, ReadResult
@@ -55,6 +56,11 @@ async def lose_disks(cluster: Cluster) -> None:
 async def accept(cluster: Cluster, broker_id: str = "broker1") -> None:
     await ManagedLog.recover_and_close(await cluster.claim(broker_id), cluster.parts(FAST), accept_loss=True)
     await cluster.vanish(broker_id)
+
+
+def loss_admin(cluster: Cluster) -> LossAdmin:
+    topics = TopicCatalog(cluster.store, cluster.keyspace, cast(Any, None), lambda: 0)
+    return LossAdmin(cluster.store, cluster.keyspace, cluster.directory, *[cast(Any, None)] * 3, topics)
 
 
 async def test_a_log_goes_on_without_entries_that_no_bookie_has(cluster: Cluster) -> None:
@@ -146,8 +152,11 @@ async def test_readers_pass_what_a_closed_segment_has_lost(cluster: Cluster) -> 
     await owner.append(b"first")
     await without_survivor(cluster, owner, b"lost")
     await owner.append(b"second")
-    await without_survivor(cluster, owner, b"the last is lost, too")
+    await until(lambda: len(cluster.entries[SURVIVOR].durable_entries(owner.log.record.segments[-1].ledger_id)) == 2)
+    cluster.cut.add(SURVIVOR)  # It stays cut off until the ledger is closed, because a probe would resend the entry.
+    await owner.append(b"the last is lost, too")
     await owner.log.close_idle()
+    cluster.cut.clear()
     await lose_disks(cluster)
     [segment] = (await cluster.shard_record()).segments
     closed = (await cluster.ledgers())[segment.ledger_id]
@@ -291,7 +300,7 @@ async def test_nothing_is_replaced_in_a_ledger_whose_bookies_change_meanwhile(
 
     monkeypatch.setattr(Connection, "read", read)
     await raise_level(cluster.store, cluster.keyspace, NEWEST_LEVEL)
-    admin = LossAdmin(cluster.store, cluster.keyspace, cluster.directory, *[cast(Any, None)] * 3)
+    admin = loss_admin(cluster)
     request = pb.RecoverLedgerRequest(ledger_id=closed.ledger_id, accept_loss=True)
     with pytest.raises(RpcError, match="bookies changed during the request; try again"):
         await admin.recover(request.SerializeToString(), cast(Any, None))
@@ -337,7 +346,7 @@ async def test_nothing_is_given_up_while_a_bookie_is_down_that_no_record_names(f
         await cluster.lose_disk(name)
     await until(lambda: {one.bookie_id for one in cluster.directory.registered()} == closed.bookies())
     await raise_level(cluster.store, cluster.keyspace, NEWEST_LEVEL)
-    admin = LossAdmin(cluster.store, cluster.keyspace, cluster.directory, *[cast(Any, None)] * 3)
+    admin = loss_admin(cluster)
     request = pb.RecoverLedgerRequest(ledger_id=closed.ledger_id, accept_loss=True)
     with pytest.raises(RpcError, match=f"{fourth} may have the entries but does not respond"):
         await admin.recover(request.SerializeToString(), cast(Any, None))

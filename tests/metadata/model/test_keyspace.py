@@ -100,6 +100,7 @@ def test_every_kind_of_key_is_in_this_test_and_has_a_builder() -> None:
         "repair",
         "tier",
         "schema_next",
+        "schema_residue",
         "shard_neighbours",
     }
 
