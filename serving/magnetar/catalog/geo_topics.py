@@ -40,7 +40,7 @@ def why_stopped(record: TopicRecord) -> str:
     """Returns the conflict because of which a replicated topic must neither send nor accept anything, or ""."""
     if record.geo.is_diverged:
         return (
-            "this cluster has lost messages of the topic or was restored, so the two copies may differ: make the "
+            "one cluster has lost messages of the topic or was restored, so the two copies may differ: make the "
             f"cluster whose copy you keep the primary, and run `magnetar geo reseed {record.topic}` at the other"
         )
     return record.geo.conflict

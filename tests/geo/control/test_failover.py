@@ -154,7 +154,7 @@ async def test_a_restored_primary_is_not_the_primary_until_it_has_the_term_of_th
     await add_peer(east)
     await paired(regions, "shop/eu/later")
     assert "reseed" in (await topic_when(west, lambda one: one.geo.conflict)).geo.conflict
-    assert f"{TOPIC} *" in await refused(east, "FailOver")
+    assert f"{TOPIC} (all subscriptions)" in await refused(east, "FailOver")
     assert "this cluster is the primary" in await refused(west, "ReseedTopic", topic=TOPIC, accept_loss=True)
     assert "messages=`2`" in await refused(east, "ReseedTopic", topic=TOPIC)
     shown = await call(east, "ReseedTopic", topic=TOPIC, dry_run=True)

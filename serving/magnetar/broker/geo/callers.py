@@ -25,17 +25,22 @@ class PeerCallers:
             RpcError: GEO_CONFLICT, if this cluster does not replicate the namespace with the sender.
             MetadataError: The metadata store did not respond.
         """
+        instance = await self._records.instance()
+        if sender.target_instance != instance:
+            raise geo_conflict(
+                "the peer's address leads to another cluster than before: if the peer was replaced, disable its "
+                f"namespaces, remove the peer and add it again (namespace=`{namespace}`)"
+            )
         stored = self._records.namespaces.get(namespace)
         if stored is None or not stored.record.is_enabled:
             stored = await self._records.read_current(namespace)
         record = _enabled(namespace, None if stored is None else stored.record)
         peer = await self._connections.peer_of(record)
         check_not_restored(peer, is_for_peer=True)
-        instance = await self._records.instance()
-        if (sender.instance, sender.target_instance) != (peer.instance, instance):
+        if sender.instance != peer.instance:
             raise geo_conflict(
-                "the call does not come from the namespace's peer, or is meant for another cluster: if a cluster was "
-                f"replaced, remove the peer and add it again (namespace=`{namespace}` peer=`{peer.name}`)"
+                "the call does not come from the namespace's peer: if a cluster was replaced, remove the peer and add "
+                f"it again (namespace=`{namespace}` peer=`{peer.name}`)"
             )
         return await self.adopt_term(record, peer, sender.term)
 

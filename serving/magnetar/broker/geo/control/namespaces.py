@@ -26,6 +26,8 @@ CONFIRM_S = 2.0
 UNPROTECTED_MAX = 1_000
 """The maximum number of unprotected subscriptions in a response."""
 
+ALL_OF_TOPIC = "(all subscriptions)"
+
 BYTES_PER_S_MIN = 1_000
 
 
@@ -167,11 +169,12 @@ class NamespaceAdmin:
         return False
 
     async def unprotected(self, namespace: str) -> list[str]:
-        """Returns the unprotected subscriptions as "topic subscription". A `*` stands for all of a stopped topic."""
+        """Returns the unprotected subscriptions as "topic subscription". Those of a stopped topic are one item."""
         found: list[str] = []
         async for record, _ in self._parts.topics.beginning_with(f"{namespace}/"):
             if record.geo.is_linked and not record.is_hidden:
-                names = ["*"] if why_stopped(record) else await self._parts.subscriptions.unprotected(record.topic)
+                is_stopped = bool(why_stopped(record))
+                names = [ALL_OF_TOPIC] if is_stopped else await self._parts.subscriptions.unprotected(record.topic)
                 found += [f"{record.topic} {name}" for name in names]
             if len(found) >= UNPROTECTED_MAX:
                 break
