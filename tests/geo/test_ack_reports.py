@@ -13,7 +13,7 @@ from magnetar.managed_log.cursors.cursor import Cursor, CursorTable
 from magnetar.metadata.model.records import SubscriptionType
 from magnetar.node.rpc import RpcError
 from magnetar.shard.geo import ack_report, origin_index
-from magnetar.shard.geo.ack_report import Lane, Report, covers, foreign_bounds, ranges_of, span
+from magnetar.shard.geo.ack_report import OriginRange, Report, covers, foreign_bounds, ranges_of, span
 from magnetar.shard.geo.origin_index import Block, OriginIndex, Search
 from magnetar.shard.geo.report_messages import report_from_messages, report_to_messages
 from magnetar.v1 import geo_pb2
@@ -34,7 +34,7 @@ class Shard:
     last_slot: int
     start: int = 0
     parents: tuple[Shard, ...] = ()
-    batches: list[tuple[int, Lane, list[Message]]] = field(default_factory=list)
+    batches: list[tuple[int, OriginRange, list[Message]]] = field(default_factory=list)
     sent: int = 0
 
     @property
@@ -52,8 +52,8 @@ class Shard:
         found, offset = [], self.start
         while offset < self.end:
             found.append(block := Block(offset))
-            for first, lane, batch in self.batches:
-                block.add(first, lane, [one.position for one in batch])
+            for first, origin_range, batch in self.batches:
+                block.add(first, origin_range, [one.position for one in batch])
             offset = block.end
         return found
 
@@ -70,7 +70,7 @@ class Cluster:
         shard = self.rng.choice(self.open)
         slots = [self.rng.randint(shard.first_slot, shard.last_slot) for _ in range(self.rng.randint(1, 6))]
         batch = [Message(self.origin, slot, shard.end + at) for at, slot in enumerate(slots)]
-        shard.batches.append((shard.end, Lane(self.origin, shard.first_slot, shard.last_slot), batch))
+        shard.batches.append((shard.end, OriginRange(self.origin, shard.first_slot, shard.last_slot), batch))
 
     def reshard(self) -> None:
         at = self.rng.randrange(len(self.open))
@@ -85,11 +85,14 @@ class Cluster:
 
     def send(self, peer: Cluster) -> None:
         for shard in self.shards:
-            for _, lane, batch in shard.batches[shard.sent :]:
-                for target in peer.open if lane.origin != peer.origin else ():
-                    first, last = max(lane.first_slot, target.first_slot), min(lane.last_slot, target.last_slot)
+            for _, origin_range, batch in shard.batches[shard.sent :]:
+                for target in peer.open if origin_range.origin != peer.origin else ():
+                    first, last = (
+                        max(origin_range.first_slot, target.first_slot),
+                        min(origin_range.last_slot, target.last_slot),
+                    )
                     if piece := [one for one in batch if first <= one.slot <= last]:
-                        target.batches.append((target.end, Lane(lane.origin, first, last), piece))
+                        target.batches.append((target.end, OriginRange(origin_range.origin, first, last), piece))
             shard.sent = len(shard.batches)
 
     def named_in(self, report: Report) -> set[Message]:
@@ -104,9 +107,11 @@ class Cluster:
                 search.visited(block)
                 named, undecided = block.named_in(own)
                 found.update(messages[offset] for offset in named)
-                for lane, offsets in undecided.items():
+                for origin_range, offsets in undecided.items():
                     found.update(
-                        messages[at] for at in offsets if lane.first_slot <= messages[at].slot <= lane.last_slot
+                        messages[at]
+                        for at in offsets
+                        if origin_range.first_slot <= messages[at].slot <= origin_range.last_slot
                     )
         return found
 
@@ -133,9 +138,9 @@ def test_the_peer_finds_exactly_the_reported_messages_in_any_layout() -> None:
         for shard in east.shards:
             share = east.rng.choice([0.2, 0.8, 1.0])
             offsets = BitMap64(offset for offset in shard.messages if east.rng.random() < share)
-            positions: dict[Lane, BitMap64] = {}
-            for lane, found in (pair for block in shard.blocks() for pair in block.positions_of(offsets)):
-                positions.setdefault(lane, BitMap64()).update(found)
+            positions: dict[OriginRange, BitMap64] = {}
+            for origin_range, found in (pair for block in shard.blocks() for pair in block.positions_of(offsets)):
+                positions.setdefault(origin_range, BitMap64()).update(found)
             messages = shard.messages
             assert west.named_in(Report(positions, {})) == {messages[offset] for offset in offsets}, seed
 
@@ -145,15 +150,15 @@ def test_bounds_cover_all_earlier_messages_of_the_shards_slots_and_only_consumed
         east, west = history(seed)
         for shard in east.open:
             floor = east.rng.randint(shard.start, shard.end)
-            received: dict[Lane, int] = {}
+            received: dict[OriginRange, int] = {}
             for message in (one for older in shard.lineage() for one in older.messages.values()):
                 if message.origin == WEST and shard.first_slot <= message.slot <= shard.last_slot:
-                    received[Lane(WEST, message.slot, message.slot)] = message.position + 1
-            upcoming: dict[Lane, int] = {}
-            for lane, position in (pair for block in shard.blocks() for pair in block.first_positions(floor)):
-                if lane.origin == WEST:
-                    upcoming.setdefault(lane, position)
-            bounds = foreign_bounds(received, upcoming) | {Lane(EAST, shard.first_slot, shard.last_slot): floor}
+                    received[OriginRange(WEST, message.slot, message.slot)] = message.position + 1
+            upcoming: dict[OriginRange, int] = {}
+            for origin_range, position in (pair for block in shard.blocks() for pair in block.first_positions(floor)):
+                if origin_range.origin == WEST:
+                    upcoming.setdefault(origin_range, position)
+            bounds = foreign_bounds(received, upcoming) | {OriginRange(EAST, shard.first_slot, shard.last_slot): floor}
             consumed = {
                 message
                 for older in shard.lineage()
@@ -192,16 +197,16 @@ def test_offsets_become_ranges_across_the_borders_of_containers() -> None:
     assert ranges_of(BitMap64().union(*(span(*one) for one in ranges))) == ranges
 
 
-def test_lanes_cover_a_range_only_without_a_hole() -> None:
-    lanes = [Lane(EAST, 4, 7), Lane(EAST, 0, 2), Lane(WEST, 3, 3)]
-    assert covers(lanes, Lane(EAST, 4, 6))
-    assert not covers(lanes, Lane(EAST, 2, 4))
-    assert covers([*lanes, Lane(EAST, 1, 3)], Lane(EAST, 0, 7))
+def test_origin_ranges_cover_slots_only_without_a_hole() -> None:
+    origin_ranges = [OriginRange(EAST, 4, 7), OriginRange(EAST, 0, 2), OriginRange(WEST, 3, 3)]
+    assert covers(origin_ranges, OriginRange(EAST, 4, 6))
+    assert not covers(origin_ranges, OriginRange(EAST, 2, 4))
+    assert covers([*origin_ranges, OriginRange(EAST, 1, 3)], OriginRange(EAST, 0, 7))
 
 
 def test_a_report_has_fixed_bytes() -> None:
-    lane = Lane(b"o", 1, 300)
-    [message] = report_to_messages(Report({lane: BitMap64([200, 201, 205])}, {lane: 7}))
+    origin_range = OriginRange(b"o", 1, 300)
+    [message] = report_to_messages(Report({origin_range: BitMap64([200, 201, 205])}, {origin_range: 7}))
     assert message.SerializeToString().hex() == "0a016f100118ac0220072a05c801020301"
 
 
@@ -219,6 +224,6 @@ def test_the_index_forgets_the_least_recently_used_blocks_when_it_is_full(monkey
     index = OriginIndex()
     for offset in (0, 8, 0, 16):
         block = index.block_at(offset)
-        block.add(offset, Lane(EAST, 0, 7), range(offset, offset + 8))
+        block.add(offset, OriginRange(EAST, 0, 7), range(offset, offset + 8))
         index.grown(block)
     assert [index.block_at(offset).end - offset for offset in (0, 8, 16)] == [8, 0, 8]

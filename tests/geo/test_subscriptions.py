@@ -134,8 +134,10 @@ async def test_a_new_shard_reports_after_its_parent_even_if_the_parent_is_stuck(
     await copied(regions.west, 8)
 
     async def lose_the_parents(method: str, request: bytes, call: Call) -> bytes:
-        lanes = geo_pb2.ReportAcksRequest.FromString(request).report.acknowledged if method == "ReportAcks" else ()
-        if any(lane.last_slot - lane.first_slot == 0xFFFF for lane in lanes):
+        origin_ranges = (
+            geo_pb2.ReportAcksRequest.FromString(request).report.acknowledged if method == "ReportAcks" else ()
+        )
+        if any(origin_range.last_slot - origin_range.first_slot == 0xFFFF for origin_range in origin_ranges):
             raise unavailable("the call was lost")
         return await call()
 

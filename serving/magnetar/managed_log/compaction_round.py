@@ -53,7 +53,7 @@ ENTRY_BYTES = 256 << 10
 
 SLICE_S = 0.004
 PROCESSOR_SHARE = 0.25
-"""A round pauses after each SLICE_S of processor time, so that it uses at most this share of one processor."""
+"""A round pauses after each SLICE_S of CPU time, so that it uses at most this share of one processor."""
 BYTES_PER_S = 20e6
 INLINE_BYTES_MAX = 256 << 10
 INLINE_MESSAGES_MAX = 2_000
@@ -292,7 +292,7 @@ def _link(ledger: LedgerRecord, record: ShardRecord) -> ShardChange:
 
 
 def _timed(work: Callable[[EntryBatch], T], batch: EntryBatch) -> tuple[T, float]:
-    """Returns `work(batch)` and the processor time that it took, in seconds.
+    """Returns `work(batch)` and the CPU time that it took, in seconds.
 
     The elapsed time would include waiting for a processor or a thread. On a busy machine, each such wait would then
     cause a pause of several times its length.

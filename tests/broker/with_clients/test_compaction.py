@@ -465,7 +465,7 @@ async def test_a_subscription_is_not_blamed_for_the_messages_of_an_open_transact
 
 
 async def test_a_round_does_not_pause_for_the_time_in_which_it_had_no_processor(client, monkeypatch):
-    """A blocking sleep takes no processor time, like a wait for the operating system's scheduler."""
+    """A blocking sleep takes no CPU time, like a wait for the operating system's scheduler."""
     add, process, pauses = KeyMap.add, compaction_round.Round._process, []
 
     def add_slowly(keys: KeyMap, batch) -> None:

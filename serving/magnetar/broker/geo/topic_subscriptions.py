@@ -28,7 +28,7 @@ from magnetar.catalog.topics import TopicCatalog
 from magnetar.metadata.model.geo_records import GeoNamespace
 from magnetar.metadata.model.records import ReplicationState, TopicPurpose, TopicRecord
 from magnetar.node.rpc import RpcError, unavailable
-from magnetar.shard.geo.ack_report import Lane, Report
+from magnetar.shard.geo.ack_report import OriginRange, Report
 from magnetar.shard.geo.ack_reporter import AckReporter
 from magnetar.shard.geo.report_messages import report_to_messages
 from magnetar.shard.shard import ServedShard
@@ -302,8 +302,8 @@ class TopicSubscriptions:
         return response.is_confirmed
 
 
-def _received(shard: ServedShard) -> Mapping[Lane, int] | None:
+def _received(shard: ServedShard) -> Mapping[OriginRange, int] | None:
     if shard.is_sealed:
         return None
     steps = shard.producers.frontiers.steps()
-    return {Lane(origin, step.first_slot, step.last_slot): step.end for origin, step in steps}
+    return {OriginRange(origin, step.first_slot, step.last_slot): step.end for origin, step in steps}

@@ -29,18 +29,18 @@ MESSAGES_PER_REPORT = 1 << 18
 _END = (1 << 64) - 1
 
 
-class Lane(NamedTuple):
+class OriginRange(NamedTuple):
     """The messages of one origin that were stored together for a range of slots. Their positions ascend in the log."""
 
     origin: bytes
     first_slot: int
     last_slot: int
 
-    def overlaps(self, other: Lane) -> bool:
+    def overlaps(self, other: OriginRange) -> bool:
         is_apart = self.last_slot < other.first_slot or other.last_slot < self.first_slot
         return self.origin == other.origin and not is_apart
 
-    def contains(self, other: Lane) -> bool:
+    def contains(self, other: OriginRange) -> bool:
         return self.overlaps(other) and self.first_slot <= other.first_slot and other.last_slot <= self.last_slot
 
 
@@ -48,22 +48,26 @@ class Report(NamedTuple):
     """Acknowledged messages.
 
     Attributes:
-        positions: The positions of acknowledged messages in each lane.
-        bounds: For each lane, the position below which all messages are acknowledged.
+        positions: The positions of acknowledged messages in each origin range.
+        bounds: For each origin range, the position below which all messages are acknowledged.
     """
 
-    positions: Mapping[Lane, BitMap64]
-    bounds: Mapping[Lane, int]
+    positions: Mapping[OriginRange, BitMap64]
+    bounds: Mapping[OriginRange, int]
 
     def in_slots(self, first_slot: int, last_slot: int) -> Report:
         """Returns the part of the report that concerns a shard with these slots."""
 
-        def concerns(lane: Lane) -> bool:
-            return lane.first_slot <= last_slot and first_slot <= lane.last_slot
+        def concerns(origin_range: OriginRange) -> bool:
+            return origin_range.first_slot <= last_slot and first_slot <= origin_range.last_slot
 
         return Report(
-            {lane: positions for lane, positions in self.positions.items() if concerns(lane) and positions},
-            {lane: bound for lane, bound in self.bounds.items() if concerns(lane) and bound},
+            {
+                origin_range: positions
+                for origin_range, positions in self.positions.items()
+                if concerns(origin_range) and positions
+            },
+            {origin_range: bound for origin_range, bound in self.bounds.items() if concerns(origin_range) and bound},
         )
 
     @property
@@ -93,37 +97,37 @@ def unreported_count(cursor: Cursor, shadow: Cursor) -> int:
     return shadow.backlog(cursor.floor) + (cursor.acked - shadow.acked).range_cardinality(shadow.floor, _END)
 
 
-def foreign_bounds(received: Mapping[Lane, int], upcoming: Mapping[Lane, int]) -> dict[Lane, int]:
+def foreign_bounds(received: Mapping[OriginRange, int], upcoming: Mapping[OriginRange, int]) -> dict[OriginRange, int]:
     """Returns the bounds for messages from other origins, if everything below some offset is acknowledged.
 
     Args:
-        received: For each lane, the position below which this shard and its ancestors have received all messages.
-        upcoming: For each lane that has messages at or above the offset, the position of the first such message. The
+        received: For each range, the position below which this shard and its ancestors have received all messages.
+        upcoming: For each range that has messages at or above the offset, the position of the first such message. The
             log must have been examined after `received` was taken, at least until each slot had a message.
     """
-    bounds: dict[Lane, int] = {}
+    bounds: dict[OriginRange, int] = {}
     for part in _divided([*received, *upcoming]):
-        following = [position for lane, position in upcoming.items() if lane.overlaps(part)]
-        ends = [end for lane, end in received.items() if lane.overlaps(part)]
+        following = [position for origin_range, position in upcoming.items() if origin_range.overlaps(part)]
+        ends = [end for origin_range, end in received.items() if origin_range.overlaps(part)]
         if bound := min(following or ends, default=0):
             bounds[part] = bound
     return bounds
 
 
-def _divided(lanes: Sequence[Lane]) -> Iterator[Lane]:
-    """Divides the slots of each origin at the edges of all of its lanes."""
-    for origin in sorted({lane.origin for lane in lanes}):
-        own = [lane for lane in lanes if lane.origin == origin]
-        edges = sorted({edge for lane in own for edge in (lane.first_slot, lane.last_slot + 1)})
-        yield from (Lane(origin, first, end - 1) for first, end in pairwise(edges))
+def _divided(origin_ranges: Sequence[OriginRange]) -> Iterator[OriginRange]:
+    """Divides the slots of each origin at the edges of all of its origin ranges."""
+    for origin in sorted({origin_range.origin for origin_range in origin_ranges}):
+        own = [origin_range for origin_range in origin_ranges if origin_range.origin == origin]
+        edges = sorted({edge for origin_range in own for edge in (origin_range.first_slot, origin_range.last_slot + 1)})
+        yield from (OriginRange(origin, first, end - 1) for first, end in pairwise(edges))
 
 
-def covers(lanes: Iterable[Lane], wanted: Lane) -> bool:
-    """Returns whether each slot of `wanted` is in one of the lanes."""
+def covers(origin_ranges: Iterable[OriginRange], wanted: OriginRange) -> bool:
+    """Returns whether each slot of `wanted` is in one of the origin ranges."""
     slot = wanted.first_slot
-    for lane in sorted(lane for lane in lanes if lane.overlaps(wanted)):
-        if lane.first_slot <= slot:
-            slot = max(slot, lane.last_slot + 1)
+    for origin_range in sorted(origin_range for origin_range in origin_ranges if origin_range.overlaps(wanted)):
+        if origin_range.first_slot <= slot:
+            slot = max(slot, origin_range.last_slot + 1)
     return slot > wanted.last_slot
 
 

@@ -34,7 +34,7 @@ from magnetar.metadata.model.records import ReplicationState
 from magnetar.node.rpc import unavailable
 from magnetar.runtime.shielding import shield
 from magnetar.shard.geo import ack_report
-from magnetar.shard.geo.ack_report import Lane, Report
+from magnetar.shard.geo.ack_report import OriginRange, Report
 from magnetar.shard.geo.origin_reads import OriginReads
 from magnetar.shard.subscriptions.shard_subscriptions import SubscribedShard
 from magnetar.wire.names import retains_messages
@@ -121,7 +121,7 @@ class AckReporter:
         shard: SubscribedShard,
         routes: ReportRoutes,
         origin: bytes,
-        received: Callable[[], Mapping[Lane, int] | None],
+        received: Callable[[], Mapping[OriginRange, int] | None],
     ) -> None:
         self.reads = OriginReads(shard.log, origin)
         self._shard = shard
@@ -358,7 +358,7 @@ class AckReporter:
         progress.bounds_from = None
         return True
 
-    async def _positions_of(self, offsets: BitMap64, progress: Progress) -> dict[Lane, BitMap64]:
+    async def _positions_of(self, offsets: BitMap64, progress: Progress) -> dict[OriginRange, BitMap64]:
         if self._received() == {}:
             return {self.reads.own: offsets}  # The shard has never received a message from another cluster.
         positions, gaps = await self.reads.positions_of(offsets)

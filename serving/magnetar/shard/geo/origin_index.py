@@ -1,12 +1,12 @@
 """Translates between the offsets of a shard and the positions that the same messages have at their origins.
 
-`ack_report.py` defines origins, positions and lanes. The index is built from batch headers and is kept only in memory.
-It divides the log into blocks of BLOCK_OFFSETS offsets. For each lane, a block has one bitmap of offsets and one of
-positions. Both ascend together, so the n-th offset belongs to the n-th position.
+`ack_report.py` defines origins, positions and origin ranges. The index is built from batch headers and is kept only in
+memory. It divides the log into blocks of BLOCK_OFFSETS offsets. For each origin range, a block has one bitmap of
+offsets and one of positions. Both ascend together, so the n-th offset belongs to the n-th position.
 
-Two lanes with overlapping slots and a common position name the same message: both lanes lie within shards of the
-origin, and two shards that share a slot have no offset in common. A report can therefore be applied without reading the
-slots of single messages. Only a bound that covers a part of a lane's slots needs them.
+Two origin ranges with overlapping slots and a common position name the same message: both origin ranges lie within
+shards of the origin, and two shards that share a slot have no offset in common. A report can therefore be applied
+without reading the slots of single messages. Only a bound that covers a part of an origin range's slots needs them.
 
 Pure: this module does no I/O.
 """
@@ -19,17 +19,17 @@ from typing import NamedTuple
 
 from pyroaring import BitMap64
 
-from magnetar.shard.geo.ack_report import Lane, Report, covers, span
+from magnetar.shard.geo.ack_report import OriginRange, Report, covers, span
 
 BLOCK_OFFSETS = 1 << 16
 INDEX_BYTES_MAX = 4 << 20
 """Above this size, the index forgets the blocks that were used least recently. They are read again if needed."""
 
-LANE_BYTES_OVERHEAD = 400
+RANGE_OVERHEAD_BYTES = 400
 
 
 class Pairs(NamedTuple):
-    """The offsets and the positions of a lane's messages in one block."""
+    """The offsets and the positions of an origin range's messages in one block."""
 
     offsets: BitMap64
     positions: BitMap64
@@ -41,14 +41,16 @@ class Block:
     def __init__(self, first: int) -> None:
         self.first = self.end = first
         self.limit = (first // BLOCK_OFFSETS + 1) * BLOCK_OFFSETS
-        self.lanes: dict[Lane, Pairs] = {}
+        self.origin_ranges: dict[OriginRange, Pairs] = {}
 
-    def add(self, first_offset: int, lane: Lane, positions: Sequence[int]) -> None:
+    def add(self, first_offset: int, origin_range: OriginRange, positions: Sequence[int]) -> None:
         """Adds a batch, given the positions of its messages. Offsets that the block has or cannot have are ignored."""
         start, end = max(first_offset, self.end), min(first_offset + len(positions), self.limit)
         if start >= end:
             return
-        pairs = self.lanes.get(lane) or self.lanes.setdefault(lane, Pairs(BitMap64(), BitMap64()))
+        pairs = self.origin_ranges.get(origin_range) or self.origin_ranges.setdefault(
+            origin_range, Pairs(BitMap64(), BitMap64())
+        )
         own = positions[start - first_offset : end - first_offset]
         pairs.offsets.add_range(start, end)
         if own[-1] - own[0] == len(own) - 1:
@@ -63,40 +65,46 @@ class Block:
 
     def gaps(self) -> BitMap64:
         """Returns the offsets without a message."""
-        return span(self.first, self.end).difference(BitMap64(), *(pairs.offsets for pairs in self.lanes.values()))
+        return span(self.first, self.end).difference(
+            BitMap64(), *(pairs.offsets for pairs in self.origin_ranges.values())
+        )
 
-    def positions_of(self, offsets: BitMap64) -> Iterator[tuple[Lane, BitMap64]]:
+    def positions_of(self, offsets: BitMap64) -> Iterator[tuple[OriginRange, BitMap64]]:
         """Yields the positions of the messages at these offsets."""
-        for lane, pairs in self.lanes.items():
+        for origin_range, pairs in self.origin_ranges.items():
             if found := _translate(offsets, pairs.offsets, pairs.positions):
-                yield lane, found
+                yield origin_range, found
 
-    def first_positions(self, offset: int) -> Iterator[tuple[Lane, int]]:
-        """Yields the position of each lane's first message at or above the offset."""
-        for lane, pairs in self.lanes.items():
+    def first_positions(self, offset: int) -> Iterator[tuple[OriginRange, int]]:
+        """Yields the position of each origin range's first message at or above the offset."""
+        for origin_range, pairs in self.origin_ranges.items():
             if offset <= pairs.offsets.max():
-                yield lane, pairs.positions[pairs.offsets.range_cardinality(0, offset)]
+                yield origin_range, pairs.positions[pairs.offsets.range_cardinality(0, offset)]
 
-    def named_in(self, report: Report) -> tuple[BitMap64, dict[Lane, BitMap64]]:
+    def named_in(self, report: Report) -> tuple[BitMap64, dict[OriginRange, BitMap64]]:
         """Finds the messages that the report acknowledges.
 
         Returns:
             Their offsets, and for some of the report's bounds the offsets that count only if the slot of the message is
-            in the bound's lane.
+            in the bound's origin range.
         """
-        named, undecided = BitMap64(), dict[Lane, BitMap64]()
-        for lane, pairs in self.lanes.items():
+        named, undecided = BitMap64(), dict[OriginRange, BitMap64]()
+        for origin_range, pairs in self.origin_ranges.items():
             for reported, positions in report.positions.items():
-                if reported.overlaps(lane):
+                if reported.overlaps(origin_range):
                     named |= _translate(positions, pairs.positions, pairs.offsets)
             for reported, bound in report.bounds.items():
-                if reported.overlaps(lane) and (count := pairs.positions.range_cardinality(0, bound)):
+                if reported.overlaps(origin_range) and (count := pairs.positions.range_cardinality(0, bound)):
                     below = pairs.offsets & span(self.first, pairs.offsets[count - 1] + 1)
-                    (named if reported.contains(lane) else undecided.setdefault(reported, BitMap64())).update(below)
+                    (named if reported.contains(origin_range) else undecided.setdefault(reported, BitMap64())).update(
+                        below
+                    )
         return named, undecided
 
     def size_bytes(self) -> int:
-        return sum(len(bitmap.serialize()) + LANE_BYTES_OVERHEAD for pairs in self.lanes.values() for bitmap in pairs)
+        return sum(
+            len(bitmap.serialize()) + RANGE_OVERHEAD_BYTES for pairs in self.origin_ranges.values() for bitmap in pairs
+        )
 
 
 def _translate(wanted: BitMap64, source: BitMap64, target: BitMap64) -> BitMap64:
@@ -127,17 +135,31 @@ class Search:
     """
 
     def __init__(self, report: Report, first_slot: int, last_slot: int) -> None:
-        lasts = [(lane, positions.max()) for lane, positions in report.positions.items() if positions]
-        lasts += [(lane, bound - 1) for lane, bound in report.bounds.items()]
+        lasts = [(origin_range, positions.max()) for origin_range, positions in report.positions.items() if positions]
+        lasts += [(origin_range, bound - 1) for origin_range, bound in report.bounds.items()]
         self._open = [
-            (Lane(lane.origin, max(lane.first_slot, first_slot), min(lane.last_slot, last_slot)), last, set[Lane]())
-            for lane, last in lasts
+            (
+                OriginRange(
+                    origin_range.origin,
+                    max(origin_range.first_slot, first_slot),
+                    min(origin_range.last_slot, last_slot),
+                ),
+                last,
+                set[OriginRange](),
+            )
+            for origin_range, last in lasts
         ]
 
     def visited(self, block: Block) -> None:
         for _, last, passed in self._open:
-            passed.update(lane for lane, pairs in block.lanes.items() if pairs.positions.max() >= last)
-        self._open = [(lane, last, passed) for lane, last, passed in self._open if not covers(passed, lane)]
+            passed.update(
+                origin_range for origin_range, pairs in block.origin_ranges.items() if pairs.positions.max() >= last
+            )
+        self._open = [
+            (origin_range, last, passed)
+            for origin_range, last, passed in self._open
+            if not covers(passed, origin_range)
+        ]
 
     @property
     def is_complete(self) -> bool:
@@ -164,7 +186,7 @@ class OriginIndex:
     def grown(self, block: Block) -> None:
         """Accounts for the size of a block after batches were added to it."""
         if self._blocks.get(block.first // BLOCK_OFFSETS) is block:
-            self._sizes[block.first // BLOCK_OFFSETS] = block.size_bytes() + LANE_BYTES_OVERHEAD
+            self._sizes[block.first // BLOCK_OFFSETS] = block.size_bytes() + RANGE_OVERHEAD_BYTES
         excess = sum(self._sizes.values()) - INDEX_BYTES_MAX
         while excess > 0 and len(self._blocks) > 1:
             excess -= self._forget(next(iter(self._blocks)))

@@ -10,7 +10,7 @@ from pyroaring import BitMap64
 from magnetar.managed_log.errors import OffsetTrimmed
 from magnetar.managed_log.log import ManagedLog
 from magnetar.managed_log.segments.cache import StoredEntry
-from magnetar.shard.geo.ack_report import Lane, Report, covers, ranges_of, span
+from magnetar.shard.geo.ack_report import OriginRange, Report, covers, ranges_of, span
 from magnetar.shard.geo.origin_index import Block, OriginIndex, Search
 from magnetar.wire import selection
 from magnetar.wire.batch import parse_header, slots
@@ -24,41 +24,41 @@ class OriginReads:
     All methods raise ReadFailed or LogReleased.
 
     Attributes:
-        own: The lane of the messages that were published in this shard. Their positions are their offsets.
+        own: The origin range of the messages that were published in this shard. Their positions are their offsets.
     """
 
     def __init__(self, shard_log: ManagedLog, origin: bytes) -> None:
         self._log = shard_log
-        self.own = Lane(origin, shard_log.record.first_slot, shard_log.record.last_slot)
+        self.own = OriginRange(origin, shard_log.record.first_slot, shard_log.record.last_slot)
         self._index = OriginIndex()
         self._rewrites = shard_log.record.compaction.rewrites
 
-    async def positions_of(self, offsets: BitMap64) -> tuple[dict[Lane, BitMap64], BitMap64]:
+    async def positions_of(self, offsets: BitMap64) -> tuple[dict[OriginRange, BitMap64], BitMap64]:
         """Returns the positions of the messages at these offsets, and those of the offsets that have no message."""
-        positions, gaps = dict[Lane, BitMap64](), BitMap64()
+        positions, gaps = dict[OriginRange, BitMap64](), BitMap64()
         offset: int | None = offsets.min()
         while offset is not None:
             block = self._block_at(offset)
             await self._read(block, lambda block: block.end > offsets.max())
-            for lane, found in block.positions_of(offsets):
-                positions.setdefault(lane, BitMap64()).update(found)
+            for origin_range, found in block.positions_of(offsets):
+                positions.setdefault(origin_range, BitMap64()).update(found)
             gaps |= block.gaps() & offsets
             offset = next(offsets.iter_equal_or_larger(block.end), None)
         return positions, gaps
 
-    async def upcoming(self, offset: int, wanted: Sequence[Lane] | None) -> dict[Lane, int]:
-        """Returns the position of the first message at or above the offset in each lane of another origin.
+    async def upcoming(self, offset: int, wanted: Sequence[OriginRange] | None) -> dict[OriginRange, int]:
+        """Returns the position of the first message at or above the offset in each origin range of another origin.
 
-        The search ends when each slot of the `wanted` lanes has had a message, or at the end of the log. If `wanted` is
-        None, the search ends after one block.
+        The search ends when each slot of the `wanted` origin ranges has had a message, or at the end of the log. If
+        `wanted` is None, the search ends after one block.
         """
-        found: dict[Lane, int] = {}
+        found: dict[OriginRange, int] = {}
 
         def is_complete(block: Block) -> bool:
-            for lane, position in block.first_positions(offset):
-                if lane.origin != self.own.origin:
-                    found.setdefault(lane, position)
-            return wanted is not None and all(covers(found, lane) for lane in wanted)
+            for origin_range, position in block.first_positions(offset):
+                if origin_range.origin != self.own.origin:
+                    found.setdefault(origin_range, position)
+            return wanted is not None and all(covers(found, origin_range) for origin_range in wanted)
 
         end, next_offset = self._log.end_offset, offset
         while next_offset < end:
@@ -90,8 +90,8 @@ class OriginReads:
             named, undecided = block.named_in(report)
             yield named | await self._in_their_slots(undecided), gaps
 
-    async def _in_their_slots(self, undecided: Mapping[Lane, BitMap64]) -> BitMap64:
-        """Returns the offsets whose message has a slot in the lane under which the offset is listed."""
+    async def _in_their_slots(self, undecided: Mapping[OriginRange, BitMap64]) -> BitMap64:
+        """Returns the offsets whose message has a slot in the origin range under which the offset is listed."""
         found, left = BitMap64(), BitMap64().union(BitMap64(), *undecided.values())
         while left:
             entries = await self._entries(left.min())
@@ -120,9 +120,9 @@ class OriginReads:
             entries = await self._entries(block.end)
             for entry in entries:
                 for batch in entry.batches:
-                    lane, positions = self._origin_of(batch)
+                    origin_range, positions = self._origin_of(batch)
                     for first, end in _present(batch):
-                        block.add(batch.first_offset + first, lane, positions[first:end])
+                        block.add(batch.first_offset + first, origin_range, positions[first:end])
             block.skip_to(entries[-1].end_offset)
         if block.end > end_before:
             self._index.grown(block)
@@ -136,13 +136,13 @@ class OriginReads:
         except OffsetTrimmed as trimmed:
             return [StoredEntry(offset, trimmed.start_offset, 0, ())]
 
-    def _origin_of(self, batch: EntryBatch) -> tuple[Lane, Sequence[int]]:
+    def _origin_of(self, batch: EntryBatch) -> tuple[OriginRange, Sequence[int]]:
         if not is_replicated(batch.batch):
             return self.own, range(batch.first_offset, batch.end_offset)
         header = parse_header(batch.batch, check=False)
         source = source_of(batch.batch, header)
-        lane = Lane(source.origin, source.first_slot, source.last_slot)
-        return lane, _selected(positions_of(batch.batch, header), batch)
+        origin_range = OriginRange(source.origin, source.first_slot, source.last_slot)
+        return origin_range, _selected(positions_of(batch.batch, header), batch)
 
 
 def _present(batch: EntryBatch) -> Iterable[tuple[int, int]]:
