@@ -223,6 +223,7 @@ async def test_aborted_messages_do_not_hold_back_a_former_primary(regions: Regio
     await shard.settle(b"t" * 24, committed=False)
     await copied(regions.west, 1)
     await fail_over(regions.west)
+    await eventually(lambda: 1 in shard.log.cursors[BILLING].acked)  # The new primary has not reported anything yet.
     await publish(regions.west, [1])
     await acknowledge(regions.west, [0, 1])
     await eventually(lambda: shard.log.cursors[BILLING].floor == shard.log.cursors[f"~geo.{BILLING}"].floor == 3)

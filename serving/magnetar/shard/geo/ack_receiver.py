@@ -9,11 +9,9 @@ one. The primary confirms such a report once its own consumers have acknowledged
 
 from __future__ import annotations
 
-from pyroaring import BitMap64
-
 from magnetar.managed_log.cursors.cursor import Cursor
 from magnetar.runtime.shielding import shield
-from magnetar.shard.geo.ack_report import Report, ranges_of
+from magnetar.shard.geo.ack_report import Report, ranges_of, unacknowledged
 from magnetar.shard.geo.origin_reads import OriginReads
 from magnetar.shard.subscriptions.shard_subscriptions import SubscribedShard
 
@@ -33,7 +31,7 @@ async def apply_report(
         # No consumer passes over the offsets without a message here, and no report names them.
         offsets = named | gaps | shard.log.transactions.aborted
         for one in (cursor, shadow):
-            if missing := _unacknowledged(one, offsets):
+            if missing := unacknowledged(one, offsets):
                 shard.acknowledge(one.name, ranges_of(missing))
                 has_written = True
     if not _are_current(shard, cursor, shadow):
@@ -47,7 +45,7 @@ async def apply_report(
 async def has_acknowledged(shard: SubscribedShard, reads: OriginReads, cursor: Cursor, report: Report) -> bool:
     """Returns whether the reported messages are durably acknowledged. Raises the same errors as `apply_report`."""
     async for named, _ in reads.find(report, cursor.next_unacked):
-        if _unacknowledged(cursor, named):
+        if unacknowledged(cursor, named):
             return False
     if not _are_current(shard, cursor):
         return False
@@ -58,9 +56,3 @@ async def has_acknowledged(shard: SubscribedShard, reads: OriginReads, cursor: C
 
 def _are_current(shard: SubscribedShard, *cursors: Cursor) -> bool:
     return all(shard.log.cursors.get(cursor.name) is cursor for cursor in cursors)
-
-
-def _unacknowledged(cursor: Cursor, offsets: BitMap64) -> BitMap64:
-    missing = offsets - cursor.acked
-    missing.remove_range(0, cursor.floor)
-    return missing

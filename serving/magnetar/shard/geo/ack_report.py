@@ -83,6 +83,13 @@ def unreported(cursor: Cursor, shadow: Cursor, link_floor: int) -> BitMap64:
     return offsets
 
 
+def unacknowledged(cursor: Cursor, offsets: BitMap64) -> BitMap64:
+    """Returns those of the offsets that the cursor has not acknowledged."""
+    missing = offsets - cursor.acked
+    missing.remove_range(0, cursor.floor)
+    return missing
+
+
 def take_first(offsets: BitMap64) -> BitMap64:
     """Removes and returns the lowest offsets, as many as fit into one report. There must be at least one offset."""
     end = offsets[min(len(offsets), MESSAGES_PER_REPORT) - 1] + 1

@@ -212,6 +212,7 @@ class AckReporter:
         self._forget(keep=[one.geo.replication_id for one in listing.replicated.values()])
         try:
             self._release_messages(listing)
+            self._pass_aborted()
         except LogReleased:
             return
         floors = [min(cursors.own.floor, cursors.shadow.floor) for _, cursors in self._subscriptions()]
@@ -246,6 +247,16 @@ class AckReporter:
                 deleted = [(own.floor, start)]
                 shard.acknowledge(shadow.name, deleted)
                 shard.acknowledge(own.name, deleted)
+
+    def _pass_aborted(self) -> None:
+        """Acknowledges the aborted messages of a former primary. It has no consumers, and no report names them."""
+        aborted = self._shard.log.transactions.aborted
+        if not aborted or self._routes.namespace is None or self._is_primary:
+            return
+        for _, (own, shadow, _) in self._subscriptions():
+            for cursor in (shadow, own):
+                if missing := ack_report.unacknowledged(cursor, aborted):
+                    self._shard.acknowledge(cursor.name, ack_report.ranges_of(missing))
 
     async def _run(self, name: str, progress: Progress) -> None:
         pause_s = REPORT_S
