@@ -103,7 +103,7 @@ class Cluster(BookieCluster):
         assert registration._keeper is not None
         tasks = {
             registration._keeper,
-            *broker._background.tasks,
+            *broker.tasks,
             *broker.served.tasks(),
             *broker.placement.hand_off_task.tasks(),
         }

@@ -33,7 +33,6 @@ from magnetar.broker.geo.service import GeoParts, GeoReplication
 from magnetar.broker.health.clock_task import ClockTask
 from magnetar.broker.health.policy_notices import PolicyNotices
 from magnetar.broker.health.stall_watch import StallWatch
-from magnetar.broker.server.background import BackgroundTasks
 from magnetar.broker.server.features import EnabledFeatures
 from magnetar.broker.server.handshake import handshake
 from magnetar.broker.server.interceptor import CallGuard
@@ -62,7 +61,7 @@ from magnetar.broker.topics.lookup import Resolver
 from magnetar.broker.topics.schedules import Schedules
 from magnetar.broker.topics.watches import TopicWatches
 from magnetar.broker.transactions.service import Transactions
-from magnetar.catalog.errors import not_owner
+from magnetar.catalog.errors import is_operational, not_owner
 from magnetar.catalog.layout import shard_of
 from magnetar.catalog.partition_records import PartitionRecords
 from magnetar.catalog.topics import TopicCatalog
@@ -96,6 +95,7 @@ from magnetar.placement.served_shards import ServedShards
 from magnetar.placement.transfer.hand_off import stop_s_for
 from magnetar.rpc.version import VERSION
 from magnetar.runtime.clock import wall_clock_us
+from magnetar.runtime.supervisor import Supervisor
 from magnetar.schema_registry.registry import SchemaRegistry
 from magnetar.shard.consume import consume
 from magnetar.shard.geo.peer import OpenTransport
@@ -236,7 +236,7 @@ class Broker:
         self.view = ClusterView(store, keyspace)
         self.ports = Listeners(settings, self.view, serve, encrypted)
         self.peers = peers or Peers(self.ports.links.connect, self.ports.links.route)
-        self._background = BackgroundTasks(settings.id, rng)
+        self.tasks = Supervisor(log, rng.random, is_operational)
         self._owners = ShardOwners(self, ClusterRecords(store, keyspace), bookies, now_us, rng)
         self.ids = IdBlocks(store, keyspace, rng=rng)
         self.topics = TopicCatalog(store, keyspace, self.ids, now_us, ask_owner=self._owners.ask_ancestor)
@@ -269,9 +269,7 @@ class Broker:
         parts = self._log_parts(bookies, log_settings, registry, now_us, rng)
         self._make_shard_components(store, keyspace, parts, registry, now_us, rng)
         self._make_placement_and_admin(store, keyspace, bookies, now_us, rng)
-        geo = GeoParts(
-            self, settings, store, keyspace, self.topics, self._owners, self._background, registry, now_us, rng
-        )
+        geo = GeoParts(self, settings, store, keyspace, self.topics, self._owners, self.tasks, registry, now_us, rng)
         self.geo = GeoReplication(geo, peer_transport)
         self.changes: ChangeFanOut = self._change_fan_out()
         self._openings = itertools.count(1)
@@ -384,7 +382,7 @@ class Broker:
         self._similar_names = SimilarNames(store, keyspace)
         namespace = self.settings.kafka_namespace
         restore = RestoreParts(self.tier, self.topics, store, keyspace, self.ids, namespace, now_us, rng)
-        self._archive_admin = ArchiveAdmin(restore, parts.ledgers, self._background, self.transactions.aborted)
+        self._archive_admin = ArchiveAdmin(restore, parts.ledgers, self.tasks, self.transactions.aborted)
 
     def _make_placement_and_admin(
         self, store: MetadataStore, keyspace: Keyspace, bookies: Bookies, now_us: Callable[[], int], rng: random.Random
@@ -438,7 +436,7 @@ class Broker:
             self.placement.drainer,
             self.deletions,
             self.schedules,
-            self._background,
+            self.tasks,
         )
 
     # --- start and stop ---
@@ -491,7 +489,7 @@ class Broker:
             (self.tier.run, "manage the object store"),
             (self.geo.senders.run, "open shards with unsent messages"),
         ):
-            self._background.spawn(work, name)
+            self.tasks.keep_running(work, name)
         self.geo.start()
         log.info("broker is ready", broker=self.settings.id, address=self.address)
         if self.tls_address and self.access.mode is AccessMode.OFF:
@@ -503,7 +501,7 @@ class Broker:
         Call this exactly once, even after a failed start.
         """
         self._serving = False
-        await self._background.stop()
+        await self.tasks.stop()
         await self.placement.takeovers.stop()
         await self.ownership.leave()
         self._resolver.everything_changed()

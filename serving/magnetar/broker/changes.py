@@ -13,10 +13,10 @@ from collections.abc import Callable, Iterable
 from contextlib import suppress
 from functools import partial
 
-from magnetar.broker.server.background import BackgroundTasks
 from magnetar.broker.topics.deletion import TopicDeletions
 from magnetar.broker.topics.lookup import Resolver
 from magnetar.broker.topics.schedules import Schedules
+from magnetar.catalog.errors import is_unavailable
 from magnetar.catalog.topics import TopicCatalog
 from magnetar.managed_log.errors import LogReleased
 from magnetar.metadata.cluster.shards import ShardNotFound
@@ -29,6 +29,7 @@ from magnetar.placement.shard_table import ServingState
 from magnetar.placement.transfer.drainer import Drainer
 from magnetar.placement.transfer.failover import Takeovers
 from magnetar.placement.transfer.incoming import ExpectedShards
+from magnetar.runtime.supervisor import Supervisor
 from magnetar.shard.shard import ServedShard
 from magnetar.v1 import common_pb2
 
@@ -54,7 +55,7 @@ class ChangeFanOut:
         drainer: Drainer,
         deletions: TopicDeletions,
         schedules: Schedules,
-        background: BackgroundTasks,
+        background: Supervisor,
     ) -> None:
         self._is_serving = is_serving
         self._view = view
@@ -68,6 +69,8 @@ class ChangeFanOut:
         self._deletions = deletions
         self._schedules = schedules
         self._background = background
+        self._retry = partial(background.keep_running, retry_if=is_unavailable)
+        """Starts work that no later event would trigger again, and retries it for as long as an outage lasts."""
         self._sweep_wanted = asyncio.Event()
 
     def subscribe(self) -> None:
@@ -99,7 +102,7 @@ class ChangeFanOut:
             with suppress(LogReleased):
                 await shard.adopt()
 
-        self._background.spawn_with_retries(adopt, "adopt subscriptions")
+        self._retry(adopt, "adopt subscriptions")
 
     def _owners_changed(self, shards: Iterable[int]) -> None:
         self._resolver.owners_changed(shards)
@@ -110,7 +113,7 @@ class ChangeFanOut:
             self._take_over(self._ownership.to_open(shards))
             for shard_id in self._ownership.owned_by_others(s for s in shards if self._served.get(s) is not None):
                 release = partial(self._served.release_claimed, shard_id)
-                self._background.spawn_with_retries(release, "check the owner of a shard")
+                self._retry(release, "check the owner of a shard")
 
     def _brokers_changed(self) -> None:
         self._resolver.everything_changed()
@@ -148,7 +151,7 @@ class ChangeFanOut:
             self._deletions.remember(topic)
             for shard in record.shards:
                 if self._is_mine(shard.shard_id):
-                    self._background.spawn_with_retries(partial(self._served.delete, shard.shard_id), "delete shard")
+                    self._retry(partial(self._served.delete, shard.shard_id), "delete shard")
         elif record.layout_epoch > 1:
             for served in self._served.of_topic(topic):
                 served.layout_changed(record)
@@ -159,19 +162,19 @@ class ChangeFanOut:
                 await self._served.open(shard_id)
 
         for shard_id in self._schedules.role_changed(namespace):
-            self._background.spawn_with_retries(partial(reopen, shard_id), "open a schedule")
+            self._retry(partial(reopen, shard_id), "open a schedule")
 
     def _subscription_changed(self, topic: str, name: str, record: SubscriptionRecord | None) -> None:
         for shard in self._served.of_topic(topic):
             changed = partial(shard.subscription_changed, name, record)
-            self._background.spawn_with_retries(changed, "subscription changed")
+            self._retry(changed, "subscription changed")
         if record is None:
-            self._background.spawn_with_retries(partial(self._drop_cursors, topic, name), "subscription deleted")
+            self._retry(partial(self._drop_cursors, topic, name), "subscription deleted")
         elif (layout := self._topics.known_layout(topic)) is not None:
             for one in layout.shards:
                 if self._served.state(one.shard_id) is ServingState.OPENING:
                     changed = partial(self._change_when_open, one.shard_id, name)
-                    self._background.spawn_with_retries(changed, "subscription changed")
+                    self._retry(changed, "subscription changed")
 
     async def _change_when_open(self, shard_id: int, subscription: str) -> None:
         """Applies a subscription's record to a shard that is being opened, and may have listed its subscriptions."""
@@ -203,7 +206,7 @@ class ChangeFanOut:
     def _changes_missed(self) -> None:
         self._resolver.everything_changed()
         if len(self._served) or self._served.idle_count:
-            self._background.spawn_with_retries(self.catch_up, "catch up")
+            self._retry(self.catch_up, "catch up")
 
     async def catch_up(self) -> None:
         """Applies the changes that a watch may have missed: splits, merges, topic deletions and subscriptions."""
@@ -224,14 +227,14 @@ class ChangeFanOut:
 
     async def sweep_regularly(self) -> None:
         """Sweeps periodically until cancelled. A damaged record or a failed sweep does not prevent the next sweep."""
-        await self._background.run(partial(self._background.retry_while_unavailable, self._read_topics), "read topics")
+        await self._retry(self._read_topics, "read topics")
         self._sweep_wanted.set()
         while True:
             with suppress(TimeoutError):
                 async with asyncio.timeout(SWEEP_INTERVAL_S):
                     await self._sweep_wanted.wait()
             self._sweep_wanted.clear()
-            await self._background.run(self.sweep, "sweep")
+            await self._background.attempt(self.sweep, "sweep")
 
     async def _read_topics(self) -> None:
         """Reads all topic records to find schedules and unfinished deletions."""
@@ -253,4 +256,4 @@ class ChangeFanOut:
         await self._schedules.open_unowned()
         await self._takeovers.idle()
         for topic in list(self._deletions.unfinished):
-            await self._background.run(partial(self._deletions.resume, topic), "delete topic")
+            await self._background.attempt(partial(self._deletions.resume, topic), "delete topic")

@@ -148,3 +148,14 @@ def rpc_error_of(error: Exception) -> RpcError | None:
             retry_after_ms=RETRY_AFTER_MS,
         )
     return None
+
+
+def is_operational(error: Exception) -> bool:
+    """Returns whether the error has an outside cause, such as an outage, and is therefore not a bug."""
+    return rpc_error_of(error) is not None
+
+
+def is_unavailable(error: Exception) -> bool:
+    """Returns whether the error will pass once the metadata store and the bookies respond again."""
+    refused = rpc_error_of(error)
+    return refused is not None and refused.reason == common_pb2.ERROR_REASON_UNAVAILABLE

@@ -4,13 +4,12 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
 
-from magnetar.catalog.errors import too_many_changes
-from magnetar.catalog.topic_cache import CAS_ATTEMPTS
+from magnetar.catalog.updates import RecordUpdater
 from magnetar.metadata import listing
 from magnetar.metadata.model.codec import decode_policy, encode_policy
 from magnetar.metadata.model.keyspace import Keyspace
 from magnetar.metadata.model.records import Policy
-from magnetar.metadata.store import Change, Delete, KeyValue, MetadataStore, Operation, Put, unchanged
+from magnetar.metadata.store import Change, KeyValue, MetadataStore
 
 
 class PolicyRecords:
@@ -25,6 +24,7 @@ class PolicyRecords:
     def __init__(self, store: MetadataStore, keyspace: Keyspace) -> None:
         self._store = store
         self._keyspace = keyspace
+        self._updater = RecordUpdater(store, keyspace, "policy", decode_policy, encode_policy, Policy())
         self.known: Mapping[str, Policy] = {}
 
     async def read(self, namespace: str) -> Policy:
@@ -67,15 +67,4 @@ class PolicyRecords:
 
         Raises RpcError, MetadataUnavailable, or any exception raised by `change`.
         """
-        key = self._keyspace.policy(namespace)
-        for _ in range(CAS_ATTEMPTS):
-            found = await self._store.get(key)
-            before = Policy() if found is None else decode_policy(found.value)
-            after = change(before)
-            if after == before:
-                return
-            write: Operation = Delete(key) if after == Policy() else Put(key, encode_policy(after))
-            still = unchanged(key, 0 if found is None else found.mod_revision)
-            if (await self._store.txn([still], [write])).succeeded:
-                return
-        raise too_many_changes("policy", namespace or "cluster")
+        await self._updater.update(self._keyspace.policy(namespace), namespace or "cluster", change)

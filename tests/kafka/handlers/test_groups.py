@@ -77,7 +77,7 @@ async def test_a_broker_that_was_replaced_while_it_slept_does_not_say_that_there
     """Its consumer would begin at the end, and miss messages."""
     assert await client.committed() == -1
     second = await cluster.start_broker("broker1", kafka_listen="127.0.0.1:0")
-    for task in (broker.ownership._registration._keeper, *broker._background.tasks):
+    for task in (broker.ownership._registration._keeper, *broker.tasks):
         task.cancel()
     await broker.view.close()
     await cluster.end_session(broker)

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
-from magnetar.broker.server.background import BackgroundTasks
 from magnetar.broker.tier.jobs import ArchiveJobs, Work
 from magnetar.broker.tier.restore_task import RestoreParts, TopicRestore
 from magnetar.broker.tier.verification import AbortedOffsets, Verification
@@ -13,6 +12,7 @@ from magnetar.ledger.client import LedgerClient
 from magnetar.metadata.cluster.cluster_records import ClusterRecords
 from magnetar.metadata.model.codec import DamagedRecord
 from magnetar.node.rpc import Context, RpcError, UnaryHandler, invalid_argument, parse
+from magnetar.runtime.supervisor import Supervisor
 from magnetar.schema_registry.errors import SchemaProblem
 from magnetar.tier.discovery import AmbiguousTopic, NotArchived
 from magnetar.tier.location import InvalidLocation
@@ -26,7 +26,7 @@ REQUEST_BYTES_MAX = 16 << 10
 
 class ArchiveAdmin:
     def __init__(
-        self, parts: RestoreParts, ledgers: LedgerClient, background: BackgroundTasks, aborted: AbortedOffsets
+        self, parts: RestoreParts, ledgers: LedgerClient, background: Supervisor, aborted: AbortedOffsets
     ) -> None:
         self._aborted = aborted
         self._parts = parts

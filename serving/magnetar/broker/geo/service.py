@@ -18,7 +18,6 @@ from magnetar.broker.geo.links.receiver import Receiver
 from magnetar.broker.geo.links.senders import Senders
 from magnetar.broker.geo.status import GeoStatus, StatusParts
 from magnetar.broker.geo.subscriptions import ReplicatedSubscriptions
-from magnetar.broker.server.background import BackgroundTasks
 from magnetar.broker.stats.reports import BrokerReports
 from magnetar.broker.stats.shard_owners import OwningBroker, ShardOwners
 from magnetar.broker.topics.deletion import TopicDeletions
@@ -31,6 +30,7 @@ from magnetar.metadata.model.keyspace import Keyspace
 from magnetar.metadata.store import MetadataStore
 from magnetar.node.rpc import UnaryHandler
 from magnetar.node.settings import BrokerSettings
+from magnetar.runtime.supervisor import Supervisor
 from magnetar.shard.geo.link_task import LinkParts
 from magnetar.shard.geo.peer import OpenTransport, PeerConnections
 from magnetar.shard.subscriptions.shard_subscriptions import SubscribedShard
@@ -52,7 +52,7 @@ class GeoParts:
     keyspace: Keyspace
     topics: TopicCatalog
     owners: ShardOwners
-    background: BackgroundTasks
+    background: Supervisor
     registry: CollectorRegistry
     now_us: Callable[[], int]
     rng: random.Random

@@ -5,8 +5,8 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable
 
-from magnetar.broker.server.background import BackgroundTasks
 from magnetar.catalog.errors import operation_refused
+from magnetar.runtime.supervisor import Supervisor
 from magnetar.v1.archive_pb2 import ArchiveReport
 
 RUNNING_MAX = 4
@@ -29,7 +29,7 @@ class _Job:
 class ArchiveJobs:
     """The jobs of one broker. Their work must be safe to repeat, because a client may switch to another broker."""
 
-    def __init__(self, background: BackgroundTasks) -> None:
+    def __init__(self, background: Supervisor) -> None:
         self._background = background
         self._jobs: dict[bytes, _Job] = {}
 
