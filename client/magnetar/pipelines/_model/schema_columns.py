@@ -64,7 +64,6 @@ _AVRO_LOGICAL: Mapping[str, ValueType] = {
     "int-time-millis": TIME_OF_DAY,
     "long-time-micros": TIME_OF_DAY,
     "string-uuid": UUID,
-    "fixed-duration": VARCHAR,
 }
 _JSON: Mapping[str, ValueType] = {
     "null": NULL,
@@ -149,6 +148,8 @@ def _common(shapes: list[Shape]) -> Shape:
         return Shape(is_bytes_or_text=True)
     if any(one.may_be_decimal for one in shapes):
         return Shape(may_be_decimal=True)
+    if source_type := max((one.source_type for one in shapes), default=""):
+        return Shape(source_type=source_type)
     texts = {one.text for one in shapes}
     return Shape(text=texts.pop()) if len(texts) == 1 else NO_RULES
 
@@ -208,7 +209,11 @@ class _AvroTypes(_Types):
             return _map(self._type(schema["values"], namespace, depth + 1))
         if logical == "decimal" and kind in ("bytes", "fixed"):
             digits, scale = schema.get("precision", 0), schema.get("scale", 0)
-            return _Part(pa.decimal128(digits, scale) if 0 <= scale <= digits <= DIGITS_MAX and digits else VARCHAR)
+            if 0 <= scale <= digits <= DIGITS_MAX and digits:
+                return _Part(pa.decimal128(digits, scale))
+            return _Part(VARCHAR, Shape(source_type=f"decimal({digits},{scale})"))
+        if (kind, logical) == ("fixed", "duration"):
+            return _Part(VARCHAR, Shape(source_type="duration"))
         if f"{kind}-{logical}" in _AVRO_LOGICAL:
             return _Part(_AVRO_LOGICAL[f"{kind}-{logical}"])
         return self._type(kind, namespace, depth)
@@ -337,6 +342,8 @@ class _JsonTypes(_Types):
             return _Part(JSON) if found.type == NULL else found
         kinds, format = schema["type"], str(schema.get("format"))
         text = _Part(_JSON_FORMATS[format], Shape(text=format)) if format in _JSON_FORMATS else _Part(VARCHAR)
+        if source_type := schema.get("sourceType", "duration" if format == "duration" else ""):
+            text = text._replace(shape=text.shape._replace(source_type=str(source_type)))
         kinds = kinds if isinstance(kinds, list) else [kinds]
         found = _union([text if kind == "string" else _Part(_JSON.get(kind, JSON)) for kind in kinds])
         return _with_sql_type(found, schema.get("sqlType"))

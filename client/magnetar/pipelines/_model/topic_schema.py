@@ -32,6 +32,7 @@ class Shape(NamedTuple):
         text: What a string in JSON stands for: "decimal", "date-time", "date", "time", "uuid", or "" for plain text.
         is_bytes_or_text: Whether the value is of a union that has both bytes and text.
         may_be_decimal: Whether the schema allows a number or a string, without saying if the string is a decimal.
+        source_type: The original type of a value that is read as text although it is not text, such as `interval`.
     """
 
     fields: Mapping[str, Shape] = {}
@@ -41,6 +42,7 @@ class Shape(NamedTuple):
     text: str = ""
     is_bytes_or_text: bool = False
     may_be_decimal: bool = False
+    source_type: str = ""
 
 
 NO_RULES = Shape()
