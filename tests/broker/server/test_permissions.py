@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 from collections.abc import AsyncIterator, Iterator
 from pathlib import Path
 from typing import Any
@@ -171,3 +172,10 @@ def test_calls_that_a_broker_passed_on_come_from_brokers_only() -> None:
         problem = refused(Caller(caller, "", PortKind.SERVERS), Rule.BROKERS, Resource())
         assert (problem is None) == (caller == BROKER)
     assert refused(Caller(ADMIN), Rule.BROKERS, Resource()) is not None
+
+
+async def test_released_methods_keep_their_rules(services: list[Service]) -> None:
+    released = json.loads(Path(__file__).with_name("rules_of_93672703.json").read_text())
+    of_brokers = [service for service in services if service.descriptor.name != "BookieService"]
+    rules = {name: rule.name for service in of_brokers for name, rule in service.rules.items()}
+    assert {name: rules[name] for name in released} == released
