@@ -61,25 +61,3 @@ def test_a_caller_with_many_different_refusals_hides_none_of_others(
         clock.now += REPEATED_S
         audit.write_repeated()
         (audit._file or Path()).write_text("")
-
-
-@pytest.mark.parametrize(
-    ("method", "named", "change"),
-    [
-        ("ReadSchemas", {"schema_ids": [1]}, None),
-        ("LocateMessage", {"shard_id": "7", "offset": "12"}, None),
-        ("RecoverLedger", {"ledger_id": "17"}, {"accept_loss": True}),
-        ("ConfigureSubject", {"subject": "orders-value"}, {"compatibility": "COMPATIBILITY_FULL"}),
-        ("ConfigurePolicy", {"topic": "a/b/c"}, {"unset": ["ttl"]}),
-        ("ConfigureRepair", {}, {"enabled": False}),
-    ],
-)
-def test_who_only_looks_is_not_in_the_log(
-    audit: AuditLog, lines: Lines, method: str, named: dict[str, Any], change: dict[str, Any] | None
-) -> None:
-    """Consumers read schemas all the time: what administrators change would be lost among these lines."""
-    audit.administered(Caller("token:ann", method=method), named)
-    assert lines() == []
-    if change is not None:
-        audit.administered(Caller("token:ann", method=method), named | change)
-        assert [line["request"] for line in lines()] == [named | change]

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from dataclasses import replace
+from functools import wraps
 from types import SimpleNamespace
 from typing import Any
 
@@ -60,14 +61,14 @@ def diverged_topic_sends() -> None:
 def late_piece_enters_a_new_topic() -> None:
     replicate = Receiver._replicate
 
-    async def planted(self: Receiver, data: bytes, context: Any) -> bytes:
-        request = geo_pb2.ReplicateRequest.FromString(data)
+    @wraps(replicate)
+    async def planted(self: Receiver, request: geo_pb2.ReplicateRequest, context: Any) -> geo_pb2.ReplicateResponse:
         record, slot = await self._topics.get(request.topic), source_of(request.batches[0]).first_slot
         if request.target_origin != (origin := topic_origin(await self._topics.geo.instance(), record)):
             is_open = [one for one in record.shards if one.state is ShardState.OPEN]
             request.shard_id = next(one.shard_id for one in is_open if one.first_slot <= slot <= one.last_slot)
             request.target_origin = origin
-        return await replicate(self, request.SerializeToString(), context)
+        return await replicate(self, request, context)
 
     Receiver._replicate = planted
 

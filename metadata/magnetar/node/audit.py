@@ -32,14 +32,6 @@ OF_PRINCIPAL_MAX = KINDS_MAX // 2
 REQUEST_CHARACTERS_MAX = 4_000
 """The maximum size of a request in an audit entry. For a larger request, only its size is written."""
 
-_READING = ("List", "Describe", "Explain", "Peek", "Locate", "Read", "Verify", "Plan", "Check", "ClusterHealth")
-_SHOWING = ("Configure", "ClusterLevel", "RecoverLedger")
-"""Admin methods that can both show and change something.
-
-A request that contains only the fields in _NAMES changes nothing, and is not audited.
-"""
-_NAMES = frozenset({"topic", "namespace", "principal", "subject", "ledger_id"})
-
 log = structlog.get_logger("magnetar.audit")
 
 
@@ -108,9 +100,9 @@ class AuditLog:
             self._write(entry)
 
     def administered(self, caller: Caller, request: Message | Mapping[str, Any]) -> None:
-        """Writes what an administrator has changed."""
+        """Writes what an administrator has changed. Skips dry runs, and requests that a broker has forwarded."""
         fields = request if isinstance(request, Mapping) else MessageToDict(request, preserving_proto_field_name=True)
-        if _is_change(caller.method, fields):
+        if not fields.get("dry_run") and not fields.get("passed_on"):
             text = json.dumps(fields, default=str)
             shown = json.loads(text) if len(text) <= REQUEST_CHARACTERS_MAX else {"characters": len(text)}
             self._write({**_who(caller), "decision": "allowed", "request": shown})
@@ -134,12 +126,6 @@ class AuditLog:
             _append(self._file, f"{line}\n")
         except OSError as error:
             log.error("the audit log cannot be written: check its disk", problem=str(error))
-
-
-def _is_change(method: str, request: Mapping[str, Any]) -> bool:
-    if method.startswith(_READING) or request.get("dry_run") or request.get("passed_on"):
-        return False
-    return not method.startswith(_SHOWING) or not request.keys() <= _NAMES
 
 
 def _append(file: Path, text: str) -> None:

@@ -108,10 +108,6 @@ OF_RESOURCES = frozenset(
 )
 """The rules for which the decision also depends on the request."""
 
-OF_ADMINISTRATORS = frozenset(
-    {Rule.DESCRIBE, Rule.CONSUME, Rule.SKIP, Rule.ADMIN, Rule.SCHEMAS, Rule.VIEW, Rule.GRANTS, Rule.OPERATE, Rule.MOVE}
-)
-
 _ALL = frozenset(Rule)
 OF_CERTIFICATES: Mapping[str, frozenset[Rule]] = {
     "operator": _ALL - {Rule.BROKERS, Rule.SERVERS},
@@ -162,7 +158,7 @@ It is not called for the items of a list, which is filtered to what the caller m
 
 
 Administered: TypeAlias = Callable[[Caller, Any], None]
-"""Receives the request, as a message or as its fields, of each successful admin call."""
+"""Receives the request, as a message or as its fields, of each administrative change."""
 
 
 class OpenStream(Protocol):

@@ -1,8 +1,9 @@
 """Dispatches gRPC calls to handlers. Services are declared by their descriptors, and handlers take raw bytes.
 
-Handlers parse their own requests with `parse`, so that an invalid request is rejected with the reason MALFORMED. They
-raise `RpcError` for every rejection. Only this module translates that exception: to trailing metadata for calls with a
-single response, and to an error frame for streams whose response has an `error` field.
+`declarations.py` builds such handlers from typed ones. Others parse their requests with `parse`, so that an invalid
+request is rejected with the reason MALFORMED. Handlers raise `RpcError` for every rejection. Only this module
+translates that exception: to trailing metadata for calls with a single response, and to an error frame for streams
+whose response has an `error` field.
 """
 
 from __future__ import annotations
@@ -21,8 +22,8 @@ from google.protobuf.message_factory import GetMessageClass
 
 from magnetar.node.authorization import (
     ANONYMOUS,
-    OF_ADMINISTRATORS,
     OF_RESOURCES,
+    Administered,
     Authorize,
     Authorizer,
     Caller,
@@ -161,11 +162,18 @@ class Context:
         authorize: Authorize | None,
         address_for: AddressFor = as_registered,
         decided: Decided | None = None,
+        administered: Administered | None = None,
     ) -> None:
         self.caller = caller
         self.address_for = address_for
         self._authorize = authorize
         self._decided = decided
+        self._administered = administered
+
+    def audit(self, request: Message | Mapping[str, Any]) -> None:
+        """Records in the audit log that the caller has made this administrative change."""
+        if self._administered is not None:
+            self._administered(self.caller, request)
 
     def for_caller(self, refused: RpcError) -> RpcError:
         """Returns the error with the owner's address translated for the kind of port that this caller used."""
@@ -202,8 +210,9 @@ class ServerStream(Context):
         authorize: Authorize | None,
         address_for: AddressFor = as_registered,
         decided: Decided | None = None,
+        administered: Administered | None = None,
     ) -> None:
-        super().__init__(caller, authorize, address_for, decided)
+        super().__init__(caller, authorize, address_for, decided, administered)
         self.context = context
         self.peer = caller.peer
         self.needs: tuple[Rule, Resource | None] = Rule.ANYONE, None
@@ -362,7 +371,8 @@ class Entrance:
         if self.authorizer is None:
             return ServerStream(context, caller, None, self.address_for)
         caller = await _identified(caller, self.authorizer, context)
-        stream = ServerStream(context, caller, self.authorizer.authorize, self.address_for, self.authorizer.decided)
+        checks = self.authorizer
+        stream = ServerStream(context, caller, checks.authorize, self.address_for, checks.decided, checks.administered)
         if self.rule is not Rule.ANYONE:
             # Without a resource, the check admits any broker, which may be forwarding a client's call. Brokers never
             # forward a call with a request stream, so such a call is checked with an empty resource instead.
@@ -395,11 +405,6 @@ class Entrance:
             stream.check(*stream.needs)
         return bytes(data)
 
-    def report_completed(self, stream: ServerStream, data: bytes) -> None:
-        """Reports a completed unary call to the authorizer if it is an admin call."""
-        if self.authorizer is not None and self.rule in OF_ADMINISTRATORS:
-            self.authorizer.administered(stream.caller, GetMessageClass(self.method.input_type).FromString(data))
-
 
 async def _read_in_time(context: GrpcContext) -> Any:
     """Reads the first request of a call. Without a deadline, an unfinished request would hold its memory forever."""
@@ -429,10 +434,7 @@ async def _identified(caller: Caller, authorizer: Authorizer, context: GrpcConte
 def _unary(entrance: Entrance, handler: UnaryHandler) -> Callable[[Any, GrpcContext], Awaitable[bytes]]:
     async def run_handler(context: GrpcContext) -> bytes:
         stream = await entrance.enter(context)
-        request = await entrance.only_request(stream)
-        response = await handler(request, stream)
-        entrance.report_completed(stream, request)
-        return response
+        return await handler(await entrance.only_request(stream), stream)
 
     # gRPC keeps an aborted call, this stack frame and the error in a reference cycle until the cycle collector runs.
     # Keep the request and the stack frames that parsed it out of that cycle, so that their memory is freed immediately.

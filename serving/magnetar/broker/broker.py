@@ -37,15 +37,6 @@ from magnetar.broker.server.features import EnabledFeatures
 from magnetar.broker.server.handshake import handshake
 from magnetar.broker.server.interceptor import CallGuard
 from magnetar.broker.server.listeners import Listeners
-from magnetar.broker.server.permissions import (
-    ACCESS_SERVICE,
-    ADMIN_SERVICE,
-    BROKER_SERVICE,
-    GEO_ADMIN_SERVICE,
-    GEO_SERVICE,
-    SCHEMA_SERVICE,
-    TRANSACTION_SERVICE,
-)
 from magnetar.broker.server.similar_names import SimilarNames
 from magnetar.broker.stats.group_reports import GroupReports
 from magnetar.broker.stats.lag_task import LagTask
@@ -80,7 +71,8 @@ from magnetar.metadata.model.levels import CLOCK_CHECKPOINT, DELIVERY, ELASTIC, 
 from magnetar.metadata.model.records import BrokerRegistration, Owner, TopicRecord
 from magnetar.metadata.store import MetadataStore
 from magnetar.node.audit import AuditLog
-from magnetar.node.authorization import Authenticate, Authorizer, Caller
+from magnetar.node.authorization import Authenticate, Authorizer, Caller, Rule
+from magnetar.node.declarations import Changes, rpc, services_of
 from magnetar.node.rpc import Serve, ServerStream, Service
 from magnetar.node.server import PortCertificate, serve
 from magnetar.node.settings import BrokerSettings
@@ -622,6 +614,11 @@ class Broker:
             features=[DELIVERY] if DELIVERY in self.features else [],
         )
 
+    @rpc("Produce", needs=Rule.PRODUCE, changes=Changes.ROUTINE)
+    async def _produce(self, stream: ServerStream) -> None:
+        await ProduceSession(stream, self).run()
+
+    @rpc("Consume", needs=Rule.CONSUME, changes=Changes.ROUTINE)
     async def _consume(self, stream: ServerStream) -> None:
         if DELIVERY not in self.features:
             self._streams_without_delays.add(stream)
@@ -646,37 +643,16 @@ class Broker:
 
     def _services(self) -> list[Service]:
         guard = CallGuard(lambda: self._serving, self.ownership, self.metrics, self._similar_names)
-        resolver = self._resolver
-        broker_methods = {
-            "Resolve": guard.unary(resolver.resolve),
-            "RegisterProducer": guard.unary(resolver.register_producer),
-            "ClaimTopic": guard.unary(resolver.claim_topic),
-            "WatchLayout": guard.server_stream("watch_layout", resolver.watch_layout),
-            "WatchTopics": guard.server_stream("watch_topics", self._topic_watches.watch),
-            "Produce": guard.stream("produce", lambda stream: ProduceSession(stream, self).run()),
-            "Consume": guard.stream("consume", self._consume),
-        }
-        parts = (*self._admin, self._archive_admin, self._compaction, self.placement, self.lag_task, self._rate_shares)
-        methods = {name: method for part in parts for name, method in part.methods().items()}
-        admin_methods = {name: guard.administration(method) for name, method in methods.items()}
-        admin_methods |= self.placement.hand_off_task.methods_of_a_stopping_broker()
-        access_methods = {name: guard.administration(method) for name, method in self.access_admin.methods().items()}
-        schema_methods = {
-            name: guard.administration(method) for name, method in SchemaCalls(self.schemas).methods().items()
-        }
-        transaction_methods = {name: guard.unary(method) for name, method in self.transactions.methods().items()}
-        transactions = transactions_pb2.DESCRIPTOR.services_by_name["TransactionService"]
-        geo_methods = {name: guard.unary(method) for name, method in self.geo.peer_methods().items()}
-        geo_admin = {name: guard.administration(method) for name, method in self.geo.admin_methods().items()}
-        return [
-            Service(geo_pb2.DESCRIPTOR.services_by_name["GeoService"], geo_methods, GEO_SERVICE),
-            Service(geo_admin_pb2.DESCRIPTOR.services_by_name["GeoAdminService"], geo_admin, GEO_ADMIN_SERVICE),
-            Service(transactions, transaction_methods, TRANSACTION_SERVICE),
-            Service(schemas_pb2.DESCRIPTOR.services_by_name["SchemaService"], schema_methods, SCHEMA_SERVICE),
-            Service(broker_pb2.DESCRIPTOR.services_by_name["BrokerService"], broker_methods, BROKER_SERVICE),
-            Service(admin_pb2.DESCRIPTOR.services_by_name["AdminService"], admin_methods, ADMIN_SERVICE),
-            Service(access_pb2.DESCRIPTOR.services_by_name["AccessService"], access_methods, ACCESS_SERVICE),
-        ]
+        placement = self.placement
+        components = (
+            *(self, self._resolver, self._topic_watches, self.transactions, SchemaCalls(self.schemas)),
+            *(*self._admin, self._archive_admin, self.access_admin, *self.geo.rpc_components()),
+            *(placement.balance_task, placement.hand_off_task, placement.expected_shards),
+            *(self._compaction.receiver, self.lag_task, self._rate_shares),
+        )
+        files = geo_pb2, geo_admin_pb2, transactions_pb2, schemas_pb2, broker_pb2, admin_pb2, access_pb2
+        descriptors = [service for file in files for service in file.DESCRIPTOR.services_by_name.values()]
+        return services_of(descriptors, components, guard.wrap)
 
     def _address_of(self, owner: Owner) -> str:
         living = self.view.living(owner)

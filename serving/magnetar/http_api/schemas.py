@@ -72,7 +72,7 @@ class SchemaRest:
             broker, context = self._broker, await self._context(request)
 
             def audit() -> None:
-                broker.authorizer.administered(context.caller, {**request.query, "path": request.path})
+                context.audit({**request.query, "path": request.path})
 
             result = await handler(Call(broker.schemas, context, request, audit))
             return 200, result if isinstance(result, bytes) else json.dumps(result).encode()
@@ -98,7 +98,7 @@ class SchemaRest:
             )
         if token := _token(request.authorization):
             caller = await authorizer.authenticate(token, caller)
-        return Context(caller, authorizer.authorize, decided=authorizer.decided)
+        return Context(caller, authorizer.authorize, decided=authorizer.decided, administered=authorizer.administered)
 
 
 def _token(authorization: str) -> str:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import random
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Awaitable, Callable
 
 import structlog
 
@@ -14,7 +14,7 @@ from magnetar.metadata.cluster.election import Election
 from magnetar.metadata.cluster.ids import IdBlocks
 from magnetar.metadata.model.keyspace import Keyspace
 from magnetar.metadata.store import MetadataStore
-from magnetar.node.rpc import RpcError, UnaryHandler
+from magnetar.node.rpc import RpcError
 from magnetar.node.settings import BrokerSettings
 from magnetar.placement.balancing.balance_task import ELECTION, BalanceTask
 from magnetar.placement.balancing.joining_task import JoiningTask
@@ -100,10 +100,6 @@ class Placement:
         share_after_s = settings.share_after_s if settings.balance else None
         joining_task = JoiningTask(view, peers, hand_offs, metrics, lambda: moves.is_busy, share_after_s)
         self.balance_task.duties += [self.autoscale_task.run, joining_task.run]
-
-    def methods(self) -> Mapping[str, UnaryHandler]:
-        """Returns the RPC methods that other brokers call."""
-        return {**self.balance_task.methods(), **self.hand_off_task.methods(), **self.expected_shards.methods()}
 
     async def hand_off_all(self) -> None:
         """Stops serving, and hands off or closes every shard. Call this after the broker has announced that it

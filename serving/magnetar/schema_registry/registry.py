@@ -133,6 +133,7 @@ class SchemaRegistry:
             change.is_fenced |= bool(schema.references)
             self._store.add_version(change, subject, number, SubjectVersion(schema_id))
             if await self._store.commit(change):
+                context.audit({"subject": subject, "version": number, "schema_id": schema_id})
                 return await self.with_schema(subject, number, SubjectVersion(schema_id))
         raise too_many_changes("subject", subject)
 

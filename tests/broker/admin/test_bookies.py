@@ -61,15 +61,15 @@ class World:
 
     async def drain(self, bookie: str, *, dry_run: bool = False) -> pb.DrainBookieResponse:
         request = pb.DrainBookieRequest(bookie_id=bookie, dry_run=dry_run)
-        return pb.DrainBookieResponse.FromString(await self.admin.drain(request.SerializeToString(), None))
+        return await self.admin.drain(request, None)
 
     async def undrain(self, bookie: str, *, dry_run: bool = False) -> pb.UndrainBookieResponse:
         request = pb.UndrainBookieRequest(bookie_id=bookie, dry_run=dry_run)
-        return pb.UndrainBookieResponse.FromString(await self.admin.undrain(request.SerializeToString(), None))
+        return await self.admin.undrain(request, None)
 
     async def decommission(self, bookie: str, *, dry_run: bool = False) -> None:
         request = pb.DecommissionBookieRequest(bookie_id=bookie, dry_run=dry_run)
-        await self.admin.decommission(request.SerializeToString(), None)
+        await self.admin.decommission(request, None)
 
     async def keys(self, prefix: str) -> list[str]:
         return [item.key for item in (await self.store.range(prefix)).items]
@@ -189,8 +189,8 @@ async def test_a_bookie_without_a_session_is_listed_as_lost() -> None:
             *(Put(KEYS.index("b0", number), b"") for number in (7, 8)),
         ]
         await store.txn([], changes)
-        response = admin_pb2.ListBookiesResponse.FromString(
-            await BookieAdmin(store, KEYS, Replicas(3, 3, 2), lambda: 7, no_open_ledgers).list_bookies(b"", None)
+        response = await BookieAdmin(store, KEYS, Replicas(3, 3, 2), lambda: 7, no_open_ledgers).list_bookies(
+            admin_pb2.ListBookiesRequest(), None
         )
     lost, read_only = response.bookies
     assert (lost.bookie_id, lost.state, lost.ledgers) == ("b0", metadata_pb2.BOOKIE_STATE_UNSPECIFIED, 2)
@@ -228,9 +228,7 @@ async def test_a_lost_disk_is_forgotten_once_and_only_of_a_bookie_that_is_away(w
 
     async def forget(*, dry_run: bool = False) -> int:
         request = pb.ForgetDiskRequest(bookie_id="a", dry_run=dry_run)
-        return pb.ForgetDiskResponse.FromString(
-            await world.admin.forget_disk(request.SerializeToString(), None)
-        ).ledgers
+        return (await world.admin.forget_disk(request, None)).ledgers
 
     with pytest.raises(RpcError, match="the bookie is running"):
         await forget()

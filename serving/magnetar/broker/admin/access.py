@@ -6,7 +6,7 @@ other brokers apply it within a second.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Sequence
 from dataclasses import replace
 from urllib.parse import quote
 
@@ -59,7 +59,8 @@ from magnetar.metadata.store import (
     unchanged,
 )
 from magnetar.node.authorization import ANONYMOUS, Resource, Rule
-from magnetar.node.rpc import Context, UnaryHandler, invalid_argument, parse
+from magnetar.node.declarations import Changes, rpc
+from magnetar.node.rpc import Context, invalid_argument
 from magnetar.v1 import access_pb2 as pb
 from magnetar.wire.names import InvalidName
 
@@ -98,22 +99,10 @@ class AccessAdmin:
         self._now_us = now_us
         self._trusts_clock = trusts_clock
 
-    def methods(self) -> Mapping[str, UnaryHandler]:
-        return {
-            "ChangeGrant": self.change_grant,
-            "ListGrants": self.list_grants,
-            "CheckAccess": self.check,
-            "ConfigureAccess": self.configure,
-            "CreateToken": self.create_token,
-            "ListTokens": self.list_tokens,
-            "RevokeToken": self.revoke_token,
-            "WhoAmI": self.who_am_i,
-        }
-
     # --- grants ---
 
-    async def change_grant(self, data: bytes, context: Context) -> bytes:
-        request = parse(pb.ChangeGrantRequest, data)
+    @rpc("ChangeGrant", needs=Rule.GRANTS, changes=Changes.AUDITED)
+    async def change_grant(self, request: pb.ChangeGrantRequest, context: Context) -> pb.ChangeGrantResponse:
         wanted = _checked(request.grant, is_revoked=request.revoke)
         stored = {_identity(grant): grant for grant in await self._stored(wanted.principal)}
         if request.revoke:
@@ -133,7 +122,7 @@ class AccessAdmin:
             if after is not None:
                 stored[_identity(grant)] = after
         shown = [grant for grant in stored.values() if _may_manage(grant, context)]
-        return pb.ChangeGrantResponse(grants=map(grant_to_message, shown)).SerializeToString()
+        return pb.ChangeGrantResponse(grants=map(grant_to_message, shown))
 
     async def _stored(self, principal: str) -> list[GrantRecord]:
         """Reads the principal's grants from the store rather than from the watched copy.
@@ -179,8 +168,8 @@ class AccessAdmin:
                 return after
         raise too_many_changes("grant", grant.principal)
 
-    async def list_grants(self, data: bytes, context: Context) -> bytes:
-        request = parse(pb.ListGrantsRequest, data)
+    @rpc("ListGrants", needs=Rule.GRANTS, changes=Changes.NOTHING)
+    async def list_grants(self, request: pb.ListGrantsRequest, context: Context) -> pb.ListGrantsResponse:
         topic = topic_name(request.topic) if request.topic else ""
         size = page_size(request.limit)
         found = [
@@ -197,13 +186,13 @@ class AccessAdmin:
             grants=[grant_to_message(grant) for _, grant in page],
             more=len(found) > size,
             last=page[-1][0] if page else "",
-        ).SerializeToString()
+        )
 
-    async def check(self, data: bytes, context: Context) -> bytes:
+    @rpc("CheckAccess", needs=Rule.GRANTS, changes=Changes.NOTHING)
+    async def check(self, request: pb.CheckAccessRequest, context: Context) -> pb.CheckAccessResponse:
         """Checks a principal's access against the grants, even if they are not enforced, so that an operator can test
         them.
         """
-        request = parse(pb.CheckAccessRequest, data)
         principal = request.principal or context.caller.principal
         try:
             rule = _RULE_OF[action_from_message(request.action)]
@@ -215,21 +204,22 @@ class AccessAdmin:
         grant = allowing(self._view.grants_of(principal), rule, resource)
         return pb.CheckAccessResponse(
             allowed=grant is not None, grant=None if grant is None else grant_to_message(grant)
-        ).SerializeToString()
+        )
 
-    async def who_am_i(self, _data: bytes, context: Context) -> bytes:
+    @rpc("WhoAmI", needs=Rule.ANYONE, changes=Changes.NOTHING)
+    async def who_am_i(self, _request: pb.WhoAmIRequest, context: Context) -> pb.WhoAmIResponse:
         caller = context.caller
         return pb.WhoAmIResponse(
             principal=caller.principal,
             mode=mode_to_message(self._view.mode),
             grants=map(grant_to_message, self._view.grants_of(caller.principal)),
             expires_us=caller.ends_us,
-        ).SerializeToString()
+        )
 
     # --- the mode ---
 
-    async def configure(self, data: bytes, _context: Context) -> bytes:
-        request = parse(pb.ConfigureAccessRequest, data)
+    @rpc("ConfigureAccess", needs=Rule.OPERATE, changes=lambda request: request.mode)
+    async def configure(self, request: pb.ConfigureAccessRequest, _context: Context) -> pb.ConfigureAccessResponse:
         key = self._keyspace.access_mode()
         mode, blockers = self._view.mode, list[str]()
         if request.mode != pb.ACCESS_MODE_UNSPECIFIED:
@@ -243,7 +233,7 @@ class AccessAdmin:
             if not request.dry_run:
                 written = await self._store.txn([], [Put(key, encode_mode(mode))])
                 await self._view.applied(written.revision)
-        return pb.ConfigureAccessResponse(mode=mode_to_message(mode), obstacles=blockers).SerializeToString()
+        return pb.ConfigureAccessResponse(mode=mode_to_message(mode), obstacles=blockers)
 
     async def _blockers(self, mode: AccessMode) -> list[str]:
         """Returns the reasons why the mode cannot be set yet, each with its remedy."""
@@ -324,15 +314,15 @@ class AccessAdmin:
 
     # --- tokens ---
 
-    async def create_token(self, data: bytes, context: Context) -> bytes:
-        request = parse(pb.CreateTokenRequest, data)
+    @rpc("CreateToken", needs=Rule.OPERATE, changes=Changes.AUDITED)
+    async def create_token(self, request: pb.CreateTokenRequest, context: Context) -> pb.CreateTokenResponse:
         now_us = self._now_us()
         name = checked_name("token", request.name)
         if request.expires_us <= now_us:
             raise invalid_argument(f"the token's expiry time must be in the future (token=`{name}`)")
         if request.dry_run:
             planned = pb.Token(name=name, expires_us=request.expires_us)
-            return pb.CreateTokenResponse(token=planned).SerializeToString()
+            return pb.CreateTokenResponse(token=planned)
         secret, token = new_token(name, request.expires_us, context.caller.principal, now_us)
         key = self._keyspace.token(token.token_id)
         ended = [one for one in self._view.known_tokens() if one.expires_us + LISTED_AFTER_END_US < now_us]
@@ -343,13 +333,14 @@ class AccessAdmin:
         if not written.succeeded:
             raise too_many_changes("token", name)
         await self._view.applied(written.revision)
-        return pb.CreateTokenResponse(secret=secret, token=token_to_message(token)).SerializeToString()
+        return pb.CreateTokenResponse(secret=secret, token=token_to_message(token))
 
-    async def list_tokens(self, _data: bytes, _context: Context) -> bytes:
-        return pb.ListTokensResponse(tokens=map(token_to_message, self._view.known_tokens())).SerializeToString()
+    @rpc("ListTokens", needs=Rule.OPERATE, changes=Changes.NOTHING)
+    async def list_tokens(self, _request: pb.ListTokensRequest, _context: Context) -> pb.ListTokensResponse:
+        return pb.ListTokensResponse(tokens=map(token_to_message, self._view.known_tokens()))
 
-    async def revoke_token(self, data: bytes, _context: Context) -> bytes:
-        request = parse(pb.RevokeTokenRequest, data)
+    @rpc("RevokeToken", needs=Rule.OPERATE, changes=Changes.AUDITED)
+    async def revoke_token(self, request: pb.RevokeTokenRequest, _context: Context) -> pb.RevokeTokenResponse:
         key = self._keyspace.token(checked_name("token's id", request.token_id.removeprefix(PREFIX)))
         found = await self._store.get(key)
         if found is None:
@@ -363,7 +354,7 @@ class AccessAdmin:
                 if not written.succeeded:
                     raise too_many_changes("token", request.token_id)
                 await self._view.applied(written.revision)
-        return pb.RevokeTokenResponse(token=token_to_message(decode_token(found.value))).SerializeToString()
+        return pb.RevokeTokenResponse(token=token_to_message(decode_token(found.value)))
 
 
 def _checked(message: pb.Grant, *, is_revoked: bool) -> GrantRecord:

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
-
 from magnetar.broker.tier.jobs import ArchiveJobs, Work
 from magnetar.broker.tier.restore_task import RestoreParts, TopicRestore
 from magnetar.broker.tier.verification import AbortedOffsets, Verification
@@ -11,7 +9,9 @@ from magnetar.catalog.errors import operation_refused, topic_name
 from magnetar.ledger.client import LedgerClient
 from magnetar.metadata.cluster.cluster_records import ClusterRecords
 from magnetar.metadata.model.codec import DamagedRecord
-from magnetar.node.rpc import Context, RpcError, UnaryHandler, invalid_argument, parse
+from magnetar.node.authorization import Rule
+from magnetar.node.declarations import Changes, rpc
+from magnetar.node.rpc import Context, RpcError, invalid_argument
 from magnetar.runtime.supervisor import Supervisor
 from magnetar.schema_registry.errors import SchemaProblem
 from magnetar.tier.discovery import AmbiguousTopic, NotArchived
@@ -25,6 +25,8 @@ REQUEST_BYTES_MAX = 16 << 10
 
 
 class ArchiveAdmin:
+    """A job is audited once, when it starts, because it can make changes and then fail or lose its client."""
+
     def __init__(
         self, parts: RestoreParts, ledgers: LedgerClient, background: Supervisor, aborted: AbortedOffsets
     ) -> None:
@@ -33,31 +35,35 @@ class ArchiveAdmin:
         self._ledgers = ledgers
         self._jobs = ArchiveJobs(background)
 
-    def methods(self) -> Mapping[str, UnaryHandler]:
-        return {"VerifyArchive": self.verify, "RestoreTopic": self.restore}
-
-    async def verify(self, data: bytes, _context: Context) -> bytes:
-        request, parts = parse(pb.VerifyArchiveRequest, data), self._parts
+    @rpc("VerifyArchive", needs=Rule.OPERATE, changes=Changes.REPORTED)
+    async def verify(self, request: pb.VerifyArchiveRequest, context: Context) -> pb.VerifyArchiveResponse:
+        parts = self._parts
         topic, replaces = topic_name(request.topic), request.accept_loss and not request.dry_run
 
         async def work(report: pb.ArchiveReport) -> None:
+            if replaces:
+                context.audit(request)
             records = ClusterRecords(parts.metadata, parts.keyspace)
             verification = Verification(parts.tier, records, self._ledgers, parts.rng, report, replaces, self._aborted)
             await verification.run((await parts.topics.read(topic)).record)
 
-        return pb.VerifyArchiveResponse(report=await self._poll(data, work)).SerializeToString()
+        return pb.VerifyArchiveResponse(report=await self._poll(request, work))
 
-    async def restore(self, data: bytes, _context: Context) -> bytes:
-        request = parse(pb.RestoreTopicRequest, data)
+    @rpc("RestoreTopic", needs=Rule.OPERATE, changes=Changes.REPORTED)
+    async def restore(self, request: pb.RestoreTopicRequest, context: Context) -> pb.RestoreTopicResponse:
         request.topic, request.source_topic = topic_name(request.topic), topic_name(request.source_topic)
-        report = await self._poll(data, lambda report: TopicRestore(self._parts, request, report).run())
-        return pb.RestoreTopicResponse(report=report).SerializeToString()
 
-    async def _poll(self, request: bytes, work: Work) -> pb.ArchiveReport:
-        if len(request) > REQUEST_BYTES_MAX:
+        async def work(report: pb.ArchiveReport) -> None:
+            context.audit(request)
+            await TopicRestore(self._parts, request, report).run()
+
+        return pb.RestoreTopicResponse(report=await self._poll(request, work))
+
+    async def _poll(self, request: pb.VerifyArchiveRequest | pb.RestoreTopicRequest, work: Work) -> pb.ArchiveReport:
+        if request.ByteSize() > REQUEST_BYTES_MAX:
             raise invalid_argument(f"the request has more than {REQUEST_BYTES_MAX} bytes: check the URL")
         try:
-            return await self._jobs.poll(request, work)
+            return await self._jobs.poll(request.SerializeToString(), work)
         except (InvalidLocation, AmbiguousTopic) as error:
             raise invalid_argument(str(error)) from None
         except NotArchived as error:

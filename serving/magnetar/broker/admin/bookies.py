@@ -20,7 +20,9 @@ from magnetar.metadata.model.codec import decode_bookie, decode_cookie, encode_c
 from magnetar.metadata.model.keyspace import Keyspace
 from magnetar.metadata.model.records import REPAIRED, BookieRegistration, BookieState, Drain, Replicas
 from magnetar.metadata.store import Compare, Delete, MetadataStore, Operation, Put, absent, exists, unchanged
-from magnetar.node.rpc import Context, UnaryHandler, invalid_argument, parse, unavailable
+from magnetar.node.authorization import Rule
+from magnetar.node.declarations import Changes, rpc
+from magnetar.node.rpc import Context, invalid_argument, unavailable
 from magnetar.v1 import admin_pb2, repair_pb2
 
 
@@ -47,17 +49,10 @@ class BookieAdmin:
         self._now_us = now_us
         self._open_bytes = open_bytes
 
-    def methods(self) -> Mapping[str, UnaryHandler]:
-        return {
-            "ListBookies": self.list_bookies,
-            "DrainBookie": self.drain,
-            "UndrainBookie": self.undrain,
-            "DecommissionBookie": self.decommission,
-            "ForgetDisk": self.forget_disk,
-        }
-
-    async def list_bookies(self, data: bytes, _context: Context) -> bytes:
-        parse(admin_pb2.ListBookiesRequest, data)
+    @rpc("ListBookies", needs=Rule.VIEW, changes=Changes.NOTHING)
+    async def list_bookies(
+        self, _request: admin_pb2.ListBookiesRequest, _context: Context
+    ) -> admin_pb2.ListBookiesResponse:
         registered = await self._registered()
         known = set(registered)
         async for item in self._records.under(self._keyspace.cookies_prefix()):
@@ -72,7 +67,7 @@ class BookieAdmin:
             bookies=[_bookie(one, registered.get(one), ledgers[one], held[one]) for one in sorted(known | set(ledgers))]
         )
         await self._add_drains_and_copies(response)
-        return response.SerializeToString()
+        return response
 
     async def _add_drains_and_copies(self, response: admin_pb2.ListBookiesResponse) -> None:
         """Adds whether each bookie is drained, and how many of its replicas still have to be copied elsewhere."""
@@ -84,13 +79,13 @@ class BookieAdmin:
             bookie.draining = bookie.bookie_id in drained
             bookie.copies = copies[bookie.bookie_id]
 
-    async def drain(self, data: bytes, _context: Context) -> bytes:
+    @rpc("DrainBookie", needs=Rule.OPERATE, changes=Changes.AUDITED)
+    async def drain(self, request: repair_pb2.DrainBookieRequest, _context: Context) -> repair_pb2.DrainBookieResponse:
         """Drains a bookie. Fails if too few other bookies accept new ledgers, unless the bookie is already drained.
 
         The transaction verifies that those other bookies are still available. If two simultaneous drains would leave
         too few bookies, one of them fails.
         """
-        request = parse(repair_pb2.DrainBookieRequest, data)
         bookie, key = request.bookie_id, self._drain_key(request.bookie_id)
         await self._check_known(bookie)
         changed = await self._store.get(key) is None
@@ -109,10 +104,12 @@ class BookieAdmin:
             await self._change(compares, [Put(key, encode_drain(Drain(bookie, self._now_us())))])
         ensemble_size = max(wanted.replicas.ensemble_size for wanted in scopes)
         warning = self._rack_warning(registered, bookie, staying, ensemble_size) if ledgers else ""
-        return repair_pb2.DrainBookieResponse(changed=changed, ledgers=ledgers, warning=warning).SerializeToString()
+        return repair_pb2.DrainBookieResponse(changed=changed, ledgers=ledgers, warning=warning)
 
-    async def undrain(self, data: bytes, _context: Context) -> bytes:
-        request = parse(repair_pb2.UndrainBookieRequest, data)
+    @rpc("UndrainBookie", needs=Rule.OPERATE, changes=Changes.AUDITED)
+    async def undrain(
+        self, request: repair_pb2.UndrainBookieRequest, _context: Context
+    ) -> repair_pb2.UndrainBookieResponse:
         bookie, key = request.bookie_id, self._drain_key(request.bookie_id)
         await self._check_known(bookie)
         found = await self._store.get(key)
@@ -120,15 +117,17 @@ class BookieAdmin:
             async with deleting(self._store, key):
                 await self._change([unchanged(key, found.mod_revision)], [Delete(key)])
         ledgers = await self._count_ledgers(bookie)
-        return repair_pb2.UndrainBookieResponse(changed=found is not None, ledgers=ledgers).SerializeToString()
+        return repair_pb2.UndrainBookieResponse(changed=found is not None, ledgers=ledgers)
 
-    async def decommission(self, data: bytes, _context: Context) -> bytes:
+    @rpc("DecommissionBookie", needs=Rule.OPERATE, changes=Changes.AUDITED)
+    async def decommission(
+        self, request: repair_pb2.DecommissionBookieRequest, _context: Context
+    ) -> repair_pb2.DecommissionBookieResponse:
         """Deletes the bookie's cookie (its identity record), and its drain and loss records.
 
         A broker that has not yet seen the bookie's session end may place a new ledger on it meanwhile. The auditor then
         treats the bookie as lost, because it has no cookie.
         """
-        request = parse(repair_pb2.DecommissionBookieRequest, data)
         bookie, keys = request.bookie_id, self._keyspace
         self._drain_key(bookie)
         cookie = await self._check_known(bookie)
@@ -145,13 +144,15 @@ class BookieAdmin:
             deletions = [Delete(keys.cookie(bookie)), Delete(keys.bookie_drain(bookie)), Delete(keys.loss(bookie))]
             async with deleting(self._store, keys.cookie(bookie)):
                 await self._change(compares, [*deletions])
-        return repair_pb2.DecommissionBookieResponse().SerializeToString()
+        return repair_pb2.DecommissionBookieResponse()
 
-    async def forget_disk(self, data: bytes, _context: Context) -> bytes:
+    @rpc("ForgetDisk", needs=Rule.OPERATE, changes=Changes.AUDITED)
+    async def forget_disk(
+        self, request: repair_pb2.ForgetDiskRequest, _context: Context
+    ) -> repair_pb2.ForgetDiskResponse:
         """Declares a stopped bookie's data directory lost, so that the bookie may start once with an empty
         directory.
         """
-        request = parse(repair_pb2.ForgetDiskRequest, data)
         bookie, keys = request.bookie_id, self._keyspace
         self._drain_key(bookie)
         revision = await self._check_known(bookie)
@@ -164,7 +165,7 @@ class BookieAdmin:
             abandoned = replace(decode_cookie(found.value), directory_id=REPAIRED)
             compares = [unchanged(keys.cookie(bookie), revision), absent(keys.bookie(bookie))]
             await self._change(compares, [Put(keys.cookie(bookie), encode_cookie(abandoned))])
-        return repair_pb2.ForgetDiskResponse(ledgers=await self._count_ledgers(bookie)).SerializeToString()
+        return repair_pb2.ForgetDiskResponse(ledgers=await self._count_ledgers(bookie))
 
     def _drain_key(self, bookie: str) -> str:
         try:

@@ -17,7 +17,9 @@ from magnetar.metadata.model.codec import decode_broker
 from magnetar.metadata.model.keyspace import Keyspace
 from magnetar.metadata.model.records import BrokerRegistration, Owner, ShardRecord
 from magnetar.metadata.store import Delete, MetadataStore, Put, absent, exists
-from magnetar.node.rpc import Context, UnaryHandler, parse, unavailable
+from magnetar.node.authorization import Rule
+from magnetar.node.declarations import Changes, rpc
+from magnetar.node.rpc import Context, unavailable
 from magnetar.placement.cluster_view import preferred_broker
 from magnetar.v1 import admin_pb2 as pb
 
@@ -28,15 +30,8 @@ class BrokerAdmin:
         self._keyspace = keyspace
         self._records = ClusterRecords(store, keyspace)
 
-    def methods(self) -> Mapping[str, UnaryHandler]:
-        return {
-            "ListBrokers": self.list_brokers,
-            "DrainBroker": self.drain,
-            "UndrainBroker": self.undrain,
-        }
-
-    async def list_brokers(self, data: bytes, _context: Context) -> bytes:
-        parse(pb.ListBrokersRequest, data)
+    @rpc("ListBrokers", needs=Rule.VIEW, changes=Changes.NOTHING)
+    async def list_brokers(self, _request: pb.ListBrokersRequest, _context: Context) -> pb.ListBrokersResponse:
         response = pb.ListBrokersResponse()
         drained = await self._drained()
         for owner, broker in (await self._brokers()).values():
@@ -49,15 +44,15 @@ class BrokerAdmin:
                 shards=sum([len(page.items) async for page in owned]),
                 state=_state(broker, drained),
             )
-        return response.SerializeToString()
+        return response
 
-    async def drain(self, data: bytes, _context: Context) -> bytes:
+    @rpc("DrainBroker", needs=Rule.OPERATE, changes=Changes.AUDITED)
+    async def drain(self, request: pb.DrainBrokerRequest, _context: Context) -> pb.DrainBrokerResponse:
         """Drains a broker.
 
         The transaction verifies that another broker remains. If the last two brokers are drained simultaneously, one
         request fails.
         """
-        request = parse(pb.DrainBrokerRequest, data)
         brokers, drained = await self._brokers(), await self._drained()
         owner = _known(brokers, request.broker_id)
         others = [name for name in brokers if name != request.broker_id and _may_have_shards(brokers[name][1], drained)]
@@ -79,10 +74,10 @@ class BrokerAdmin:
                     retry_after_ms=RETRY_AFTER_MS,
                 )
         parts = [pb.BrokerShare(broker_id=name, shards=shares[name]) for name in sorted(shares)]
-        return pb.DrainBrokerResponse(shards=shares.total(), shares=parts).SerializeToString()
+        return pb.DrainBrokerResponse(shards=shares.total(), shares=parts)
 
-    async def undrain(self, data: bytes, _context: Context) -> bytes:
-        request = parse(pb.UndrainBrokerRequest, data)
+    @rpc("UndrainBroker", needs=Rule.OPERATE, changes=Changes.AUDITED)
+    async def undrain(self, request: pb.UndrainBrokerRequest, _context: Context) -> pb.UndrainBrokerResponse:
         was_draining = request.broker_id in await self._drained()
         if not was_draining:
             _known(await self._brokers(), request.broker_id)
@@ -90,7 +85,7 @@ class BrokerAdmin:
             key = self._keyspace.broker_drain(request.broker_id)
             async with deleting(self._store, key):
                 await self._store.txn([], [Delete(key)])
-        return pb.UndrainBrokerResponse(was_draining=was_draining).SerializeToString()
+        return pb.UndrainBrokerResponse(was_draining=was_draining)
 
     async def _brokers(self) -> dict[str, tuple[Owner, BrokerRegistration]]:
         found = {}

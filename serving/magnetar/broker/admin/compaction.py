@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
 from functools import partial
 
 from magnetar.broker.stats.shard_owners import ShardOwners
@@ -16,7 +15,9 @@ from magnetar.metadata.model.keyspace import Keyspace
 from magnetar.metadata.model.levels import COMPACTION
 from magnetar.metadata.model.records import TopicRecord
 from magnetar.metadata.store import MetadataStore
-from magnetar.node.rpc import Context, RpcError, UnaryHandler, invalid_argument, parse
+from magnetar.node.authorization import Rule
+from magnetar.node.declarations import Changes, rpc
+from magnetar.node.rpc import Context, RpcError, invalid_argument
 from magnetar.runtime.bounded import bounded_map
 from magnetar.shard.shard import ServedShard
 from magnetar.v1 import compaction_pb2 as pb
@@ -30,11 +31,8 @@ class CompactionAdmin:
         self._store = store
         self._keyspace = keyspace
 
-    def methods(self) -> Mapping[str, UnaryHandler]:
-        return {"CompactTopic": self.compact_topic, "CompactShard": self.compact_shard}
-
-    async def compact_topic(self, data: bytes, _context: Context) -> bytes:
-        request = parse(pb.CompactTopicRequest, data)
+    @rpc("CompactTopic", needs=Rule.ADMIN, changes=lambda request: request.requested or not request.end_offsets)
+    async def compact_topic(self, request: pb.CompactTopicRequest, _context: Context) -> pb.CompactTopicResponse:
         topic = (await self._topics.read(topic_name(request.topic))).record
         if request.requested and is_only_requested(topic):
             topic = await self._confirm(topic, dry_run=request.dry_run)
@@ -54,7 +52,7 @@ class CompactionAdmin:
                 response.end_offsets[one.shard_id] = found.end_offset
                 response.dirty_bytes += found.dirty_bytes
                 response.problem = response.problem or found.problem
-        return response.SerializeToString()
+        return response
 
     async def _confirm(self, topic: TopicRecord, *, dry_run: bool) -> TopicRecord:
         """Copies the topic's Kafka compaction settings into its policy.
@@ -72,10 +70,10 @@ class CompactionAdmin:
         except InvalidPolicy as error:
             raise invalid_argument(str(error)) from None
 
-    async def compact_shard(self, data: bytes, _context: Context) -> bytes:
-        request = parse(pb.CompactShardRequest, data)
+    @rpc("CompactShard", needs=Rule.BROKERS, changes=Changes.ROUTINE)
+    async def compact_shard(self, request: pb.CompactShardRequest, _context: Context) -> pb.CompactShardResponse:
         shard = await self._owners.find_here(topic_name(request.topic), request.shard_id)
-        return (await _compact(shard, request)).SerializeToString()
+        return await _compact(shard, request)
 
     async def _ask_owner(self, request: pb.CompactShardRequest) -> pb.CompactShardResponse:
         here = partial(_compact, request=request)

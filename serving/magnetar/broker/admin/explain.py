@@ -17,7 +17,8 @@ from magnetar.catalog.policy import policy_of
 from magnetar.catalog.topics import TopicCatalog
 from magnetar.metadata.model.records import Anchor, SubscriptionRecord, SubscriptionType, TopicPurpose
 from magnetar.node.authorization import Resource, Rule
-from magnetar.node.rpc import Context, UnaryHandler, parse
+from magnetar.node.declarations import Changes, rpc
+from magnetar.node.rpc import Context
 from magnetar.runtime.bounded import bounded_map
 from magnetar.shard.dispatch.dispatcher import WaitReason
 from magnetar.shard.subscriptions.explain import Blocker, Explanation, explain, on_standby
@@ -38,11 +39,8 @@ class ExplainAdmin:
         self._owners = owners
         self._groups = groups
 
-    def methods(self) -> Mapping[str, UnaryHandler]:
-        return {"ExplainSubscription": self.explain}
-
-    async def explain(self, data: bytes, context: Context) -> bytes:
-        request = parse(pb.ExplainSubscriptionRequest, data)
+    @rpc("ExplainSubscription", needs=Rule.CONSUME, changes=Changes.NOTHING)
+    async def explain(self, request: pb.ExplainSubscriptionRequest, context: Context) -> pb.ExplainSubscriptionResponse:
         topic = topic_name(request.topic)
         layout = await self._topics.get(topic)
         known = await self._records(topic, request.subscription)
@@ -82,7 +80,7 @@ class ExplainAdmin:
         response.causes.extend(
             encode_explanation(record.name, _NO_PERMISSION) for record in known if record not in records
         )
-        return response.SerializeToString()
+        return response
 
     async def _of_schedule(self, topic: str, open_only: bool) -> list[Explanation]:
         """Returns the explanation for scheduled messages, which are published to the topic only when they are due."""

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
 from dataclasses import replace
 
 from magnetar.catalog.errors import operation_refused
@@ -10,8 +9,9 @@ from magnetar.metadata.cluster.feature_level import raise_level, read_versions
 from magnetar.metadata.model.keyspace import Keyspace
 from magnetar.metadata.model.levels import NEWEST_LEVEL
 from magnetar.metadata.store import MetadataStore
-from magnetar.node.authorization import Resource, Rule
-from magnetar.node.rpc import Context, UnaryHandler, parse
+from magnetar.node.authorization import Rule
+from magnetar.node.declarations import rpc
+from magnetar.node.rpc import Context
 from magnetar.v1 import admin_pb2 as pb
 
 
@@ -20,17 +20,12 @@ class LevelAdmin:
         self._store = store
         self._keyspace = keyspace
 
-    def methods(self) -> Mapping[str, UnaryHandler]:
-        return {"ClusterLevel": self.cluster_level}
-
-    async def cluster_level(self, data: bytes, context: Context) -> bytes:
+    @rpc("ClusterLevel", needs=Rule.DESCRIBE, changes=lambda request: request.raise_it, to_change=Rule.OPERATE)
+    async def cluster_level(self, request: pb.ClusterLevelRequest, _context: Context) -> pb.ClusterLevelResponse:
         """Reports or raises the feature level.
 
         Any client may read the level, because a client has to check it before scheduling messages.
         """
-        request = parse(pb.ClusterLevelRequest, data)
-        if request.raise_it:
-            context.check(Rule.OPERATE, Resource())
         versions = await read_versions(self._store, self._keyspace)
         possible, outdated = versions.possible_level, versions.too_old(NEWEST_LEVEL)
         old_bookies = versions.old_bookies(NEWEST_LEVEL)
@@ -50,4 +45,4 @@ class LevelAdmin:
             features=versions.enabled(),
             outdated_brokers=outdated,
             outdated_bookies=old_bookies,
-        ).SerializeToString()
+        )

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Awaitable, Callable
 
 from magnetar.broker.admin.tier import TierAdmin
 from magnetar.broker.health.checks import Finding, Findings, commands_in, without_kafka_port
@@ -22,7 +22,9 @@ from magnetar.metadata.model.keyspace import Keyspace
 from magnetar.metadata.model.levels import COMPACTION
 from magnetar.metadata.model.records import BrokerRegistration, Owner, Replicas, ShardRecord
 from magnetar.metadata.store import MetadataStore
-from magnetar.node.rpc import Context, RpcError, UnaryHandler, parse
+from magnetar.node.authorization import Rule
+from magnetar.node.declarations import Changes, rpc
+from magnetar.node.rpc import Context, RpcError
 from magnetar.node.wording import number_of
 from magnetar.v1 import admin_pb2 as pb
 
@@ -68,11 +70,8 @@ class HealthAdmin:
         self._held_shards = held_shards
         self._is_enforced = is_enforced
 
-    def methods(self) -> Mapping[str, UnaryHandler]:
-        return {"ClusterHealth": self.cluster_health}
-
-    async def cluster_health(self, data: bytes, _context: Context) -> bytes:
-        parse(pb.ClusterHealthRequest, data)
+    @rpc("ClusterHealth", needs=Rule.VIEW, changes=Changes.NOTHING)
+    async def cluster_health(self, _request: pb.ClusterHealthRequest, _context: Context) -> pb.ClusterHealthResponse:
         for _ in range(READINGS_MAX):
             findings = await self._read()
             if findings.lost_bookies.keys().isdisjoint(bookie.bookie_id for bookie in self._bookies.registered()):
@@ -94,7 +93,7 @@ class HealthAdmin:
             problems=[one.text for one in problems],
             notices=[one.text for one in notices],
             findings=[*(_encoded(one) for one in problems), *(_encoded(one, is_notice=True) for one in notices)],
-        ).SerializeToString()
+        )
 
     async def _read(self) -> Findings:
         """Returns the findings that follow from the records."""

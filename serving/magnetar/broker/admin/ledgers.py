@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Mapping
 
 from magnetar.broker.server.limits import page_size
 from magnetar.broker.stats.describe import ledger_description
@@ -12,7 +11,9 @@ from magnetar.catalog.topics import TopicCatalog
 from magnetar.ledger.transport.bookie_rpc import Bookies
 from magnetar.metadata.cluster.cluster_records import ClusterRecords
 from magnetar.metadata.model.records import LedgerRecord, TopicRecord
-from magnetar.node.rpc import Context, RpcError, UnaryHandler, parse
+from magnetar.node.authorization import Rule
+from magnetar.node.declarations import Changes, rpc
+from magnetar.node.rpc import Context, RpcError
 from magnetar.repair.verification import Verification, verify
 from magnetar.runtime.bounded import bounded_map
 from magnetar.v1 import admin_pb2, common_pb2, rebalance_pb2
@@ -29,11 +30,10 @@ class LedgerAdmin:
         self._records = records
         self._bookies = bookies
 
-    def methods(self) -> Mapping[str, UnaryHandler]:
-        return {"ListLedgers": self.list_ledgers, "DescribeLedger": self.describe, "VerifyLedger": self.verify}
-
-    async def list_ledgers(self, data: bytes, _context: Context) -> bytes:
-        request = parse(admin_pb2.AdminServiceListLedgersRequest, data)
+    @rpc("ListLedgers", needs=Rule.ADMIN, changes=Changes.NOTHING)
+    async def list_ledgers(
+        self, request: admin_pb2.AdminServiceListLedgersRequest, _context: Context
+    ) -> admin_pb2.AdminServiceListLedgersResponse:
         limit = page_size(request.limit)
         if request.topic:
             topic = topic_name(request.topic)
@@ -42,7 +42,7 @@ class LedgerAdmin:
             found = await self._records.ledgers(request.after, limit + 1)
         return admin_pb2.AdminServiceListLedgersResponse(
             ledgers=[ledger_description(ledger, topic) for ledger, topic in found[:limit]], more=len(found) > limit
-        ).SerializeToString()
+        )
 
     async def _of_topic(self, record: TopicRecord, after: int) -> list[tuple[LedgerRecord, str]]:
         async def of_shard(shard_id: int) -> list[LedgerRecord]:
@@ -53,15 +53,20 @@ class LedgerAdmin:
         ledgers = [ledger for shard in shards for ledger in shard if ledger.ledger_id > after]
         return [(ledger, record.topic) for ledger in sorted(ledgers, key=lambda ledger: ledger.ledger_id)]
 
-    async def describe(self, data: bytes, _context: Context) -> bytes:
-        ledger_id = parse(admin_pb2.DescribeLedgerRequest, data).ledger_id
+    @rpc("DescribeLedger", needs=Rule.OPERATE, changes=Changes.NOTHING)
+    async def describe(
+        self, request: admin_pb2.DescribeLedgerRequest, _context: Context
+    ) -> admin_pb2.DescribeLedgerResponse:
+        ledger_id = request.ledger_id
         found = await self._records.ledger(ledger_id)
         if found is None:
             raise _not_found(f"the ledger does not exist: it may have been trimmed (ledger=`{ledger_id}`)")
-        return admin_pb2.DescribeLedgerResponse(ledger=ledger_description(*found)).SerializeToString()
+        return admin_pb2.DescribeLedgerResponse(ledger=ledger_description(*found))
 
-    async def verify(self, data: bytes, _context: Context) -> bytes:
-        request = parse(rebalance_pb2.VerifyLedgerRequest, data)
+    @rpc("VerifyLedger", needs=Rule.OPERATE, changes=Changes.NOTHING)
+    async def verify(
+        self, request: rebalance_pb2.VerifyLedgerRequest, _context: Context
+    ) -> rebalance_pb2.VerifyLedgerResponse:
         found = await self._verify(request.ledger_id, request.first_entry)
         return rebalance_pb2.VerifyLedgerResponse(
             next_entry=found.next_entry,
@@ -70,7 +75,7 @@ class LedgerAdmin:
             bytes=found.size_bytes,
             bookies=sorted(found.bookies),
             problems=found.shown_problems(),
-        ).SerializeToString()
+        )
 
     async def _verify(self, ledger_id: int, first_entry: int) -> Verification:
         deadline = time.monotonic() + VERIFY_S

@@ -21,8 +21,9 @@ from magnetar.metadata.model.limits import (
     limits_from_message,
 )
 from magnetar.metadata.store import MetadataStore
-from magnetar.node.authorization import Resource, Rule
-from magnetar.node.rpc import Context, UnaryHandler, invalid_argument, parse
+from magnetar.node.authorization import Rule
+from magnetar.node.declarations import Changes, rpc
+from magnetar.node.rpc import Context, invalid_argument
 from magnetar.v1 import limits_pb2 as pb
 from magnetar.wire.names import InvalidName
 
@@ -37,14 +38,14 @@ class LimitAdmin:
         self._store = store
         self._keyspace = keyspace
 
-    def methods(self) -> Mapping[str, UnaryHandler]:
-        return {"ConfigureLimits": self.configure, "ListLimits": self.list_limits}
-
-    async def configure(self, data: bytes, context: Context) -> bytes:
-        request = parse(pb.ConfigureLimitsRequest, data)
+    @rpc(
+        "ConfigureLimits",
+        needs=Rule.VIEW,
+        changes=lambda request: request.limits.ListFields() or request.unset,
+        to_change=Rule.OPERATE,
+    )
+    async def configure(self, request: pb.ConfigureLimitsRequest, _context: Context) -> pb.ConfigureLimitsResponse:
         values, unset = limits_from_message(request.limits), set(request.unset)
-        if values or unset:
-            context.check(Rule.OPERATE, Resource())
         scope = _scope(request)
         if unknown := unset - set(LIMIT_NAMES):
             raise invalid_argument(f"there is no limit {min(unknown)[:100]!r}: use one of {', '.join(LIMIT_NAMES)}")
@@ -62,12 +63,12 @@ class LimitAdmin:
             own = await self._records.change(scope, change)
             await self._applied(scope, own)
         policies = {scope.parent: await self._records.read(scope.parent), scope: own}
-        return pb.ConfigureLimitsResponse(limits=_described(policies, scope)).SerializeToString()
+        return pb.ConfigureLimitsResponse(limits=_described(policies, scope))
 
-    async def list_limits(self, data: bytes, _context: Context) -> bytes:
-        parse(pb.ListLimitsRequest, data)
+    @rpc("ListLimits", needs=Rule.VIEW, changes=Changes.NOTHING)
+    async def list_limits(self, _request: pb.ListLimitsRequest, _context: Context) -> pb.ListLimitsResponse:
         policies = await self._records.all()
-        return pb.ListLimitsResponse(limits=[_described(policies, one) for one in sorted(policies)]).SerializeToString()
+        return pb.ListLimitsResponse(limits=[_described(policies, one) for one in sorted(policies)])
 
     async def _applied(self, scope: Scope, policy: LimitPolicy) -> None:
         """Waits briefly until this broker enforces the policy, so that it applies to the caller's next request."""

@@ -7,8 +7,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
-
 from magnetar.broker.admin.messages import STATES, find_unacknowledged
 from magnetar.broker.stats.shard_owners import ShardOwners
 from magnetar.catalog.errors import topic_name
@@ -18,7 +16,8 @@ from magnetar.managed_log.errors import OffsetTrimmed
 from magnetar.managed_log.segments.gaps import gaps_in
 from magnetar.metadata.cluster.cluster_records import ClusterRecords
 from magnetar.node.authorization import Resource, Rule
-from magnetar.node.rpc import Context, RpcError, UnaryHandler, invalid_argument, parse
+from magnetar.node.declarations import Changes, rpc
+from magnetar.node.rpc import Context, RpcError, invalid_argument
 from magnetar.shard.shard import ServedShard
 from magnetar.shard.subscriptions.unacknowledged import DeliveryState
 from magnetar.v1 import admin_pb2 as pb
@@ -31,14 +30,11 @@ class LocatingAdmin:
         self._records = records
         self._owners = owners
 
-    def methods(self) -> Mapping[str, UnaryHandler]:
-        return {"LocateMessage": self.locate}
-
-    async def locate(self, data: bytes, context: Context) -> bytes:
-        request = parse(pb.LocateMessageRequest, data)
+    @rpc("LocateMessage", needs=Rule.CONSUME, changes=Changes.NOTHING)
+    async def locate(self, request: pb.LocateMessageRequest, context: Context) -> pb.LocateMessageResponse:
         if request.passed_on:
             shard = await self._owners.find_here(topic_name(request.topic), request.shard_id)
-            return (await _located(shard, request)).SerializeToString()
+            return await _located(shard, request)
         found = await self._records.shard(request.shard_id)
         topic = "" if found is None else found.record.topic
         if not topic or is_internal(topic):
@@ -48,14 +44,13 @@ class LocatingAdmin:
         if not names and not context.allows(Rule.CONSUME, Resource(topic)):
             raise _no_such_shard(request.shard_id)
         asked = pb.LocateMessageRequest(topic=topic, offset=request.offset, subscriptions=names)
-        response = await self._owners.ask_owner(
+        return await self._owners.ask_owner(
             request.shard_id,
             "LocateMessage",
             asked,
             lambda shard: _located(shard, asked),
             pb.LocateMessageResponse,
         )
-        return response.SerializeToString()
 
 
 def _no_such_shard(shard_id: int) -> RpcError:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
 from functools import partial
 
 from magnetar.broker.stats.shard_owners import ShardOwners
@@ -23,7 +22,9 @@ from magnetar.metadata.model.levels import LOSSES
 from magnetar.metadata.model.records import NEVER_LINKED, NO_ENTRY, LedgerPurpose, LedgerRecord, LedgerState, Segment
 from magnetar.metadata.store import MetadataStore, unchanged
 from magnetar.metadata.txns.copies import StoredLedger
-from magnetar.node.rpc import Context, RpcError, UnaryHandler, parse
+from magnetar.node.authorization import Rule
+from magnetar.node.declarations import rpc
+from magnetar.node.rpc import Context, RpcError
 from magnetar.placement.idle_shards import IdleShards
 from magnetar.tier.names import TopicFolder
 from magnetar.tier.store import StoreError
@@ -54,11 +55,8 @@ class LossAdmin:
         self._idle_shards = idle_shards
         self._tier = tier
 
-    def methods(self) -> Mapping[str, UnaryHandler]:
-        return {"RecoverLedger": self.recover}
-
-    async def recover(self, data: bytes, _context: Context) -> bytes:
-        request = parse(pb.RecoverLedgerRequest, data)
+    @rpc("RecoverLedger", needs=Rule.OPERATE, changes=lambda request: request.accept_loss)
+    async def recover(self, request: pb.RecoverLedgerRequest, _context: Context) -> pb.RecoverLedgerResponse:
         record, topic = await self._ledger(request.ledger_id)
         try:
             response = await self._look(record, topic)
@@ -72,7 +70,7 @@ class LossAdmin:
                 response.state = (await self._state(record.ledger_id)).value  # type: ignore[assignment]  # same numbers
         except (RecoveryUndecided, LogError, LedgerError, StoreError) as error:
             raise _refused(f"no entries were discarded: {error}") from None
-        return response.SerializeToString()
+        return response
 
     async def _ledger(self, ledger_id: int) -> tuple[LedgerRecord, str]:
         found = await self._records.ledger(ledger_id)

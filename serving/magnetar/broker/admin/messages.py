@@ -6,7 +6,7 @@ A request is divided among the topic's shards, and each part is handled by the o
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterable, Iterator
 
 from magnetar.broker.stats.group_reports import GroupReports
 from magnetar.broker.stats.shard_owners import ShardOwners
@@ -15,7 +15,8 @@ from magnetar.catalog.errors import RETRY_AFTER_MS, checked_name, topic_name
 from magnetar.catalog.topics import TopicCatalog
 from magnetar.metadata.model.records import SubscriptionRecord, SubscriptionType, TopicPurpose
 from magnetar.node.authorization import Resource, Rule
-from magnetar.node.rpc import Context, UnaryHandler, invalid_argument, parse, unavailable
+from magnetar.node.declarations import Changes, rpc
+from magnetar.node.rpc import Context, invalid_argument, unavailable
 from magnetar.runtime.bounded import bounded_map
 from magnetar.shard.scheduling.scheduled_batch import due_time_in
 from magnetar.shard.scheduling.senders import was_sent_by
@@ -45,18 +46,15 @@ class MessageAdmin:
         self._owners = owners
         self._groups = groups
 
-    def methods(self) -> Mapping[str, UnaryHandler]:
-        return {"PeekSubscription": self.peek, "SkipMessages": self.skip}
-
     # --- peek ---
 
-    async def peek(self, data: bytes, _context: Context) -> bytes:
-        request = parse(pb.PeekSubscriptionRequest, data)
+    @rpc("PeekSubscription", needs=Rule.CONSUME, changes=Changes.NOTHING)
+    async def peek(self, request: pb.PeekSubscriptionRequest, _context: Context) -> pb.PeekSubscriptionResponse:
         topic, name = topic_name(request.topic), checked_name("subscription", request.subscription)
         limit = min(request.limit or PEEKED_MAX, PEEKED_MAX)
         if request.passed_on:
             shard = await self._owners.find_here(topic, request.shard_id)
-            return (await _peek(shard, name, request, limit)).SerializeToString()
+            return await _peek(shard, name, request, limit)
         record = await self._record(topic, name)
         if request.state == pb.DELIVERY_STATE_DELAYED and record.type is SubscriptionType.STREAM:
             raise invalid_argument(
@@ -76,7 +74,7 @@ class MessageAdmin:
             if part.more:
                 response.more = True
                 break
-        return response.SerializeToString()
+        return response
 
     async def _peek_shard(
         self, topic: str, name: str, shard_id: int, request: pb.PeekSubscriptionRequest, limit: int
@@ -95,32 +93,32 @@ class MessageAdmin:
 
     # --- skip ---
 
-    async def skip(self, data: bytes, context: Context) -> bytes:
-        request = parse(pb.SkipMessagesRequest, data)
+    @rpc("SkipMessages", needs=Rule.SKIP, changes=Changes.AUDITED)
+    async def skip(self, request: pb.SkipMessagesRequest, context: Context) -> pb.SkipMessagesResponse:
         topic, name = topic_name(request.topic), request.subscription
         if name != LINK:
             checked_name("subscription", name)
         if request.passed_on:
             shard = await self._owners.find_here(topic, request.shard_id)
-            return (await _skip(shard, name, request)).SerializeToString()
+            return await _skip(shard, name, request)
         if name == LINK:
             context.check(Rule.ADMIN, Resource(topic))
             if not request.HasField("offset") or request.ranges:
                 raise invalid_argument("replication can skip only one batch at a time: name one of its messages by id")
         await self._record(topic, name)
         if await self._was_never_scheduled(topic, request):
-            return pb.SkipMessagesResponse().SerializeToString()
+            return pb.SkipMessagesResponse()
         parts = await self._parts(topic, name, request)
         if not context.allows(Rule.CONSUME, Resource(topic, name)):
             batch = await self._waiting_batch(topic, name, request)
             if not batch:
-                return pb.SkipMessagesResponse().SerializeToString()
+                return pb.SkipMessagesResponse()
             if name != SCHEDULE_SUBSCRIPTION or not was_sent_by(batch, context.caller.principal):
                 context.check(Rule.CONSUME, Resource(topic, name))
         responses = await bounded_map(self._skip_in, parts)
         response = pb.SkipMessagesResponse(messages=sum(skipped.messages for skipped in responses))
         response.ranges.extend(found for skipped in responses for found in skipped.ranges)
-        return response.SerializeToString()
+        return response
 
     async def _was_never_scheduled(self, topic: str, request: pb.SkipMessagesRequest) -> bool:
         """Returns whether the request tries to cancel a scheduled message that was published directly to its topic.

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable
 from dataclasses import replace
 
 from magnetar.broker.tier.service import TierService
@@ -44,7 +44,9 @@ from magnetar.metadata.model.records import (
     TopicRecord,
 )
 from magnetar.metadata.store import MetadataStore
-from magnetar.node.rpc import Context, UnaryHandler, invalid_argument, parse
+from magnetar.node.authorization import Rule
+from magnetar.node.declarations import rpc, sets_more_than
+from magnetar.node.rpc import Context, invalid_argument
 from magnetar.runtime.bounded import bounded_map
 from magnetar.v1 import admin_pb2 as pb
 
@@ -67,11 +69,8 @@ class PolicyAdmin:
         self._replicas = replicas
         self._tier = tier
 
-    def methods(self) -> Mapping[str, UnaryHandler]:
-        return {"ConfigurePolicy": self.configure}
-
-    async def configure(self, data: bytes, _context: Context) -> bytes:
-        request = parse(pb.ConfigurePolicyRequest, data)
+    @rpc("ConfigurePolicy", needs=Rule.ADMIN, changes=sets_more_than("topic", "namespace"))
+    async def configure(self, request: pb.ConfigurePolicyRequest, _context: Context) -> pb.ConfigurePolicyResponse:
         if request.topic and request.namespace:
             raise invalid_argument("a policy belongs to either a topic or a namespace: specify exactly one of them")
         topic = topic_name(request.topic) if request.topic else ""
@@ -120,7 +119,7 @@ class PolicyAdmin:
             tiering=tiering_policy_to_message(applied.tiering),
             geo=geo_policy_to_message(applied.geo),
             sources=sources,
-        ).SerializeToString()
+        )
 
     async def _check_level(self) -> None:
         """Checks the feature level. Older brokers would drop the retention fields and then delete messages early."""

@@ -8,7 +8,7 @@ for the moves.
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Sequence
 
 from magnetar.catalog.errors import topic_name
 from magnetar.catalog.topics import TopicCatalog
@@ -24,12 +24,14 @@ from magnetar.metadata.model.records import (
     ShardMove,
     ShardOperation,
 )
-from magnetar.node.rpc import Context, RpcError, UnaryHandler, invalid_argument, parse
+from magnetar.node.authorization import Rule
+from magnetar.node.declarations import Changes, rpc
+from magnetar.node.rpc import Context, invalid_argument
 from magnetar.placement.balancing.operations import ShardOperations
 from magnetar.placement.balancing.planner import ShardPlan
 from magnetar.repair.rebalance.planner import Plan
 from magnetar.repair.rebalance.requests import InvalidOperation, Ordered, RebalanceRequests, no_throttle
-from magnetar.v1 import common_pb2, metadata_pb2
+from magnetar.v1 import metadata_pb2
 from magnetar.v1 import rebalance_pb2 as pb
 
 MOVES_PAGE_MAX = 5_000
@@ -50,21 +52,10 @@ class RebalanceAdmin:
         self._requests = rebalances
         self._shard_operations = shard_operations
 
-    def methods(self) -> Mapping[str, UnaryHandler]:
-        return {
-            "PlanRebalance": _metadata_unwritable(self.plan),
-            "ApplyRebalance": _metadata_unwritable(self.apply),
-            "RollBackRebalance": _metadata_unwritable(self.roll_back),
-            "ChangeRebalance": _metadata_unwritable(self.change),
-            "ListRebalances": _metadata_unwritable(self.list),
-            "DescribeRebalance": _metadata_unwritable(self.describe),
-            "ListRebalanceMoves": _metadata_unwritable(self.list_moves),
-        }
-
     # --- changing ---
 
-    async def plan(self, data: bytes, _context: Context) -> bytes:
-        request = parse(pb.PlanRebalanceRequest, data)
+    @rpc("PlanRebalance", needs=Rule.OPERATE, changes=Changes.NOTHING)
+    async def plan(self, request: pb.PlanRebalanceRequest, _context: Context) -> pb.PlanRebalanceResponse:
         shards = None
         if request.topic:
             layout = await self._topics.get(topic_name(request.topic))
@@ -72,13 +63,13 @@ class RebalanceAdmin:
         max_bytes = request.max_bytes if request.HasField("max_bytes") else None
         if request.goal != metadata_pb2.GOAL_BROKERS:
             goal = _goal(request.goal)
-            return _plan(await self._requests.plan(goal, max_bytes=max_bytes, shards=shards)).SerializeToString()
+            return _plan(await self._requests.plan(goal, max_bytes=max_bytes, shards=shards))
         if max_bytes is not None:
             raise InvalidOperation("shards move by hand-off, which copies no bytes: use --topic instead of --max-bytes")
-        return _shard_plan(await self._shard_operations.plan(shards)).SerializeToString()
+        return _shard_plan(await self._shard_operations.plan(shards))
 
-    async def apply(self, data: bytes, _context: Context) -> bytes:
-        request = parse(pb.ApplyRebalanceRequest, data)
+    @rpc("ApplyRebalance", needs=Rule.OPERATE, changes=Changes.AUDITED)
+    async def apply(self, request: pb.ApplyRebalanceRequest, _context: Context) -> pb.ApplyRebalanceResponse:
         mark, dry_run = _mark(request.mark), request.dry_run
         if request.goal != metadata_pb2.GOAL_BROKERS:
             goal, rate = _goal(request.goal), request.bytes_per_s
@@ -89,11 +80,10 @@ class RebalanceAdmin:
         else:
             hand_offs = [_shard_move(move) for move in request.moves]
             ordered = await self._shard_operations.apply(request.revision, hand_offs, mark, dry_run=dry_run)
-        response = pb.ApplyRebalanceResponse(operation=_description(ordered), notes=ordered.notes)
-        return response.SerializeToString()
+        return pb.ApplyRebalanceResponse(operation=_description(ordered), notes=ordered.notes)
 
-    async def roll_back(self, data: bytes, _context: Context) -> bytes:
-        request = parse(pb.RollBackRebalanceRequest, data)
+    @rpc("RollBackRebalance", needs=Rule.OPERATE, changes=Changes.AUDITED)
+    async def roll_back(self, request: pb.RollBackRebalanceRequest, _context: Context) -> pb.RollBackRebalanceResponse:
         name, rate, mark = request.operation_id, request.bytes_per_s, _mark(request.mark)
         if not isinstance((await self._requests.operation(name)).operation, ShardOperation):
             ordered = await self._requests.roll_back(name, rate, mark, dry_run=request.dry_run)
@@ -101,31 +91,33 @@ class RebalanceAdmin:
             raise no_throttle()
         else:
             ordered = await self._shard_operations.roll_back(name, mark, dry_run=request.dry_run)
-        response = pb.RollBackRebalanceResponse(operation=_description(ordered), notes=ordered.notes)
-        return response.SerializeToString()
+        return pb.RollBackRebalanceResponse(operation=_description(ordered), notes=ordered.notes)
 
-    async def change(self, data: bytes, _context: Context) -> bytes:
-        request = parse(pb.ChangeRebalanceRequest, data)
+    @rpc("ChangeRebalance", needs=Rule.OPERATE, changes=Changes.AUDITED)
+    async def change(self, request: pb.ChangeRebalanceRequest, _context: Context) -> pb.ChangeRebalanceResponse:
         state = _new_state(request.state)
         changed = await self._requests.change(
             request.operation_id, state=state, bytes_per_s=request.bytes_per_s, dry_run=request.dry_run
         )
-        return pb.ChangeRebalanceResponse(operation=_operation(changed)).SerializeToString()
+        return pb.ChangeRebalanceResponse(operation=_operation(changed))
 
     # --- reading ---
 
-    async def list(self, data: bytes, _context: Context) -> bytes:
-        parse(pb.ListRebalancesRequest, data)
+    @rpc("ListRebalances", needs=Rule.VIEW, changes=Changes.NOTHING)
+    async def list(self, _request: pb.ListRebalancesRequest, _context: Context) -> pb.ListRebalancesResponse:
         operations = [_operation(one) for one in await self._requests.operations()]
-        return pb.ListRebalancesResponse(operations=operations).SerializeToString()
+        return pb.ListRebalancesResponse(operations=operations)
 
-    async def describe(self, data: bytes, _context: Context) -> bytes:
-        name = parse(pb.DescribeRebalanceRequest, data).operation_id
+    @rpc("DescribeRebalance", needs=Rule.VIEW, changes=Changes.NOTHING)
+    async def describe(self, request: pb.DescribeRebalanceRequest, _context: Context) -> pb.DescribeRebalanceResponse:
+        name = request.operation_id
         ordered = await (self._requests.operation(name) if name else self._requests.current())
-        return pb.DescribeRebalanceResponse(operation=_description(ordered)).SerializeToString()
+        return pb.DescribeRebalanceResponse(operation=_description(ordered))
 
-    async def list_moves(self, data: bytes, _context: Context) -> bytes:
-        request = parse(pb.ListRebalanceMovesRequest, data)
+    @rpc("ListRebalanceMoves", needs=Rule.VIEW, changes=Changes.NOTHING)
+    async def list_moves(
+        self, request: pb.ListRebalanceMovesRequest, _context: Context
+    ) -> pb.ListRebalanceMovesResponse:
         if request.limit > MOVES_PAGE_MAX:
             raise invalid_argument(
                 f"a page has at most {MOVES_PAGE_MAX} moves: request several pages (limit=`{request.limit}`)"
@@ -142,17 +134,7 @@ class RebalanceAdmin:
             )
         end = request.skip + (request.limit or MOVES_PAGE_MAX)
         page = [_move(move) for move in moves[request.skip : end]]
-        return pb.ListRebalanceMovesResponse(moves=page, more=end < len(moves)).SerializeToString()
-
-
-def _metadata_unwritable(method: UnaryHandler) -> UnaryHandler:
-    async def handle(data: bytes, context: Context) -> bytes:
-        try:
-            return await method(data, context)
-        except InvalidOperation as refused:
-            raise RpcError(common_pb2.ERROR_REASON_REFUSED, str(refused)) from None
-
-    return handle
+        return pb.ListRebalanceMovesResponse(moves=page, more=end < len(moves))
 
 
 # Requests.

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 from collections import Counter
-from collections.abc import Mapping
 from dataclasses import replace
 
 from magnetar.broker.health.checks import unknown_copies
@@ -16,8 +15,9 @@ from magnetar.metadata.model.codec import decode_bookie, decode_copy, decode_los
 from magnetar.metadata.model.keyspace import Keyspace
 from magnetar.metadata.model.records import CopyTask, RepairSettings
 from magnetar.metadata.store import Delete, MetadataStore, Put, unchanged
-from magnetar.node.authorization import Resource, Rule
-from magnetar.node.rpc import Context, UnaryHandler, invalid_argument, parse, unavailable
+from magnetar.node.authorization import Rule
+from magnetar.node.declarations import rpc
+from magnetar.node.rpc import Context, invalid_argument, unavailable
 from magnetar.tier.location import InvalidLocation, open_store
 from magnetar.tier.store import StoreError
 from magnetar.v1 import metadata_pb2
@@ -35,13 +35,15 @@ class RepairAdmin:
         self._keyspace = keyspace
         self._records = ClusterRecords(store, keyspace)
 
-    def methods(self) -> Mapping[str, UnaryHandler]:
-        return {"ConfigureRepair": self.configure_repair}
-
-    async def configure_repair(self, data: bytes, context: Context) -> bytes:
-        request = parse(pb.ConfigureRepairRequest, data)
-        if not request.dry_run and _names_a_change(request):
-            context.check(Rule.OPERATE, Resource())
+    @rpc(
+        "ConfigureRepair",
+        needs=Rule.VIEW,
+        changes=lambda request: not request.dry_run and _names_a_change(request),
+        to_change=Rule.OPERATE,
+    )
+    async def configure_repair(
+        self, request: pb.ConfigureRepairRequest, _context: Context
+    ) -> pb.ConfigureRepairResponse:
         key = self._keyspace.repair()
         found = await self._store.get(key)
         before = RepairSettings() if found is None else decode_repair(found.value)
@@ -71,7 +73,7 @@ class RepairAdmin:
         async for item in self._records.under(self._keyspace.losses_prefix()):
             loss = decode_loss(item.value)
             response.lost.add(bookie_id=loss.bookie_id, since_us=loss.since_us, given_up=loss.given_up)
-        return response.SerializeToString()
+        return response
 
     async def _add_unknown_archives(self, response: pb.ConfigureRepairResponse) -> None:
         await self._tier.refresh()

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import asyncio
 import random
-from collections.abc import Mapping
 from copy import deepcopy
 
 from magnetar.broker.stats.shard_owners import CHANGES_OWNER, ShardOwners
@@ -17,7 +16,9 @@ from magnetar.catalog.errors import operation_refused, topic_name
 from magnetar.catalog.layout import CannotReshard, ReshardPlan
 from magnetar.catalog.topics import TopicCatalog
 from magnetar.metadata.model.records import ReshardedShard, ReshardKind, ShardState, TopicRecord
-from magnetar.node.rpc import Context, RpcError, UnaryHandler, invalid_argument, parse
+from magnetar.node.authorization import Rule
+from magnetar.node.declarations import Changes, rpc
+from magnetar.node.rpc import Context, RpcError, invalid_argument
 from magnetar.placement.balancing.balance_task import measured_loads
 from magnetar.placement.cluster_view import ClusterView
 from magnetar.placement.peers import Peers
@@ -57,11 +58,8 @@ class ReshardAdmin:
         self._peers = peers
         self._rng = rng
 
-    def methods(self) -> Mapping[str, UnaryHandler]:
-        return {"SplitShard": self.split, "MergeShards": self.merge}
-
-    async def split(self, data: bytes, _context: Context) -> bytes:
-        request = parse(pb.SplitShardRequest, data)
+    @rpc("SplitShard", needs=Rule.ADMIN, changes=Changes.AUDITED)
+    async def split(self, request: pb.SplitShardRequest, _context: Context) -> pb.SplitShardResponse:
         topic = topic_name(request.topic)
         if sum((bool(request.at_slots), bool(request.parts), request.HasField("key"))) > 1:
             raise invalid_argument("a split needs exactly one of slots, a number of parts, or a key")
@@ -69,17 +67,17 @@ class ReshardAdmin:
             if not request.dry_run:
                 raise invalid_argument("the request must specify the shard unless it is a dry run: set shard_id")
             request.shard_id = await self._busiest(topic)
-        return pb.SplitShardResponse(cut=await self.execute(request)).SerializeToString()
+        return pb.SplitShardResponse(cut=await self.execute(request))
 
-    async def merge(self, data: bytes, _context: Context) -> bytes:
+    @rpc("MergeShards", needs=Rule.ADMIN, changes=Changes.AUDITED)
+    async def merge(self, request: pb.MergeShardsRequest, _context: Context) -> pb.MergeShardsResponse:
         """Merges shards.
 
         The owner of the shard with the lowest id executes the merge, after the other shards have been handed off to it.
         """
-        request = parse(pb.MergeShardsRequest, data)
         if not request.shard_ids:
             raise invalid_argument("the request must name the shards to merge: set shard_ids")
-        return pb.MergeShardsResponse(cut=await self.execute(request)).SerializeToString()
+        return pb.MergeShardsResponse(cut=await self.execute(request))
 
     async def execute(self, request: SplitOrMergeRequest) -> pb.CutDescription:
         """Has the shard's owner execute the split or merge, retrying for up to RESHARD_S while the owner changes."""

@@ -2,11 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Mapping
 from dataclasses import replace
 
 from magnetar.broker.server.limits import page_size
-from magnetar.catalog.geo_roles import NotPrimary
 from magnetar.metadata.model.codec import DamagedRecord
 from magnetar.metadata.model.schema_codec import (
     compatibility_from_message,
@@ -16,12 +14,12 @@ from magnetar.metadata.model.schema_codec import (
     type_to_message,
 )
 from magnetar.metadata.model.schema_records import Compatibility, SchemaRecord, SchemaType, SubjectSettings
-from magnetar.node.rpc import Context, RpcError, UnaryHandler, invalid_argument, parse, unavailable
+from magnetar.node.authorization import Rule
+from magnetar.node.declarations import Changes, rpc
+from magnetar.node.rpc import Context, invalid_argument
 from magnetar.schema_registry.errors import RegistryCode, SchemaProblem
 from magnetar.schema_registry.identity import checked_guid, checked_metadata
 from magnetar.schema_registry.registry import Registered, SchemaRegistry
-from magnetar.schema_registry.replicated import ChangeAtStandby
-from magnetar.v1 import common_pb2
 from magnetar.v1 import schemas_pb2 as pb
 from magnetar.wire.protobuf.builtin_files import builtin_imports
 
@@ -33,41 +31,29 @@ class SchemaCalls:
     def __init__(self, registry: SchemaRegistry) -> None:
         self._registry = registry
 
-    def methods(self) -> Mapping[str, UnaryHandler]:
-        methods = {
-            "RegisterSchema": self.register,
-            "ImportSchema": self.import_version,
-            "CheckSchema": self.check,
-            "ReadSchemas": self.read,
-            "ListSubjects": self.list,
-            "DescribeSubject": self.describe,
-            "DeleteSubject": self.delete,
-            "ConfigureSubject": self.configure,
-        }
-        return {name: _translating(method) for name, method in methods.items()}
-
-    async def register(self, data: bytes, context: Context) -> bytes:
-        request = parse(pb.RegisterSchemaRequest, data)
+    @rpc("RegisterSchema", needs=Rule.PRODUCE, changes=Changes.REPORTED)
+    async def register(self, request: pb.RegisterSchemaRequest, context: Context) -> pb.RegisterSchemaResponse:
         found = await self._registry.register(
             context, request.subject, _schema(request.schema), dry_run=request.dry_run
         )
-        return pb.RegisterSchemaResponse(schema_id=found.schema_id, version=found.version).SerializeToString()
+        return pb.RegisterSchemaResponse(schema_id=found.schema_id, version=found.version)
 
-    async def check(self, data: bytes, context: Context) -> bytes:
-        request = parse(pb.CheckSchemaRequest, data)
+    @rpc("CheckSchema", needs=Rule.PRODUCE, changes=Changes.NOTHING)
+    async def check(self, request: pb.CheckSchemaRequest, context: Context) -> pb.CheckSchemaResponse:
         problems = await self._registry.check(context, request.subject, _schema(request.schema))
-        return pb.CheckSchemaResponse(problems=problems).SerializeToString()
+        return pb.CheckSchemaResponse(problems=problems)
 
-    async def read(self, data: bytes, context: Context) -> bytes:
+    @rpc("ReadSchemas", needs=Rule.DESCRIBE, changes=Changes.NOTHING)
+    async def read(self, request: pb.ReadSchemasRequest, context: Context) -> pb.ReadSchemasResponse:
         """Returns schemas by id, omitting any that do not exist or that the caller may not read."""
-        request, response = parse(pb.ReadSchemasRequest, data), pb.ReadSchemasResponse()
+        response = pb.ReadSchemasResponse()
         for schema_id, schema in (await self._registry.schemas(context, request.schema_ids[:READ_MAX])).items():
             descriptor = await self._descriptor(schema_id, schema) if request.descriptors else b""
             sent = replace(schema, text="" if descriptor else schema.text, descriptor=descriptor)
             response.schemas[schema_id].CopyFrom(schema_to_message(sent))
             if descriptor:
                 response.builtin_files.update(builtin_imports(descriptor))
-        return response.SerializeToString()
+        return response
 
     async def _descriptor(self, schema_id: int, schema: SchemaRecord) -> bytes:
         """Returns a Protobuf schema's descriptor, or b"" if it does not compile, so that other schemas can still be
@@ -80,16 +66,16 @@ class SchemaCalls:
                 return b""
             raise
 
-    async def import_version(self, data: bytes, context: Context) -> bytes:
-        request = parse(pb.ImportSchemaRequest, data)
+    @rpc("ImportSchema", needs=Rule.OPERATE, changes=Changes.AUDITED)
+    async def import_version(self, request: pb.ImportSchemaRequest, context: Context) -> pb.ImportSchemaResponse:
         wanted = Registered(
             request.subject, request.version, request.schema_id, _schema(request.schema), request.deleted
         )
         _, is_new = await self._registry.import_version(context, wanted, dry_run=request.dry_run)
-        return pb.ImportSchemaResponse(is_new=is_new).SerializeToString()
+        return pb.ImportSchemaResponse(is_new=is_new)
 
-    async def list(self, data: bytes, context: Context) -> bytes:
-        request = parse(pb.ListSubjectsRequest, data)
+    @rpc("ListSubjects", needs=Rule.DESCRIBE, changes=Changes.NOTHING)
+    async def list(self, request: pb.ListSubjectsRequest, context: Context) -> pb.ListSubjectsResponse:
         size = page_size(request.limit)
         response = pb.ListSubjectsResponse()
         async for subject, versions in self._registry.subjects(context, after=request.after):
@@ -107,10 +93,10 @@ class SchemaCalls:
                 schema_id=schema_id,
                 type=type_to_message(schema.type),
             )
-        return response.SerializeToString()
+        return response
 
-    async def describe(self, data: bytes, context: Context) -> bytes:
-        request = parse(pb.DescribeSubjectRequest, data)
+    @rpc("DescribeSubject", needs=Rule.DESCRIBE, changes=Changes.NOTHING)
+    async def describe(self, request: pb.DescribeSubjectRequest, context: Context) -> pb.DescribeSubjectResponse:
         found = await self._registry.version(context, request.subject, request.version)
         return pb.DescribeSubjectResponse(
             subject=found.subject,
@@ -119,17 +105,17 @@ class SchemaCalls:
             schema=schema_to_message(replace(found.schema, descriptor=b"")),
             versions=[*await self._registry.versions(context, request.subject)],
             compatibility=compatibility_to_message(await self._compatibility(context, request.subject)),
-        ).SerializeToString()
+        )
 
-    async def delete(self, data: bytes, context: Context) -> bytes:
-        request = parse(pb.DeleteSubjectRequest, data)
+    @rpc("DeleteSubject", needs=Rule.SCHEMAS, changes=Changes.AUDITED)
+    async def delete(self, request: pb.DeleteSubjectRequest, context: Context) -> pb.DeleteSubjectResponse:
         versions = await self._registry.delete(
             context, request.subject, request.version or None, dry_run=request.dry_run
         )
-        return pb.DeleteSubjectResponse(versions=versions).SerializeToString()
+        return pb.DeleteSubjectResponse(versions=versions)
 
-    async def configure(self, data: bytes, context: Context) -> bytes:
-        request = parse(pb.ConfigureSubjectRequest, data)
+    @rpc("ConfigureSubject", needs=Rule.DESCRIBE, changes=lambda request: request.compatibility)
+    async def configure(self, request: pb.ConfigureSubjectRequest, context: Context) -> pb.ConfigureSubjectResponse:
         try:
             compatibility = compatibility_from_message(request.compatibility)
         except DamagedRecord as error:
@@ -141,7 +127,7 @@ class SchemaCalls:
             await self._registry.configuration.update(
                 context, request.subject, settings, ["compatibility"], dry_run=request.dry_run
             )
-        return pb.ConfigureSubjectResponse(compatibility=compatibility_to_message(compatibility)).SerializeToString()
+        return pb.ConfigureSubjectResponse(compatibility=compatibility_to_message(compatibility))
 
     async def _compatibility(self, context: Context, subject: str) -> Compatibility:
         return (await self._registry.configuration.effective(context, subject)).compatibility
@@ -154,23 +140,3 @@ def _schema(message: pb.Schema) -> SchemaRecord:
         )
     except DamagedRecord as error:
         raise invalid_argument(str(error)) from None
-
-
-def _translating(handler: Callable[[bytes, Context], Awaitable[bytes]]) -> UnaryHandler:
-    async def call(data: bytes, context: Context) -> bytes:
-        try:
-            return await handler(data, context)
-        except SchemaProblem as problem:
-            found = problem
-        if found.code is RegistryCode.INCOMPATIBLE:
-            raise RpcError(common_pb2.ERROR_REASON_SCHEMA_MISMATCH, found.message)
-        if isinstance(found, ChangeAtStandby):
-            # Older clients would retry NOT_PRIMARY. Newer ones recognise the error by the primary's address.
-            refused = NotPrimary(found.message, found.primary)
-            refused.reason = common_pb2.ERROR_REASON_INVALID_ARGUMENT
-            raise refused
-        if found.code is RegistryCode.NOT_READY:
-            raise unavailable(found.message)
-        raise invalid_argument(found.message)
-
-    return call

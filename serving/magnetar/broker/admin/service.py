@@ -37,7 +37,6 @@ from magnetar.broker.health.held_shards import HeldShards
 from magnetar.broker.health.policy_notices import PolicyNotices
 from magnetar.broker.health.storage_reports import StorageReports
 from magnetar.broker.server.features import EnabledFeatures
-from magnetar.broker.server.interceptor import AdminPart
 from magnetar.broker.stats.group_reports import GroupReports
 from magnetar.broker.stats.lag_task import LagTask
 from magnetar.broker.stats.open_ledgers import OpenLedgers
@@ -96,7 +95,7 @@ def admin_parts(
     reshards: ReshardAdmin,
     now_us: Callable[[], int],
     rng: random.Random,
-) -> Sequence[AdminPart]:
+) -> Sequence[object]:
     settings, topics = broker.settings, broker.topics
     records = ClusterRecords(store, keyspace)
     rebalances = RebalanceRequests(store, keyspace, now_us=now_us, rng=rng)

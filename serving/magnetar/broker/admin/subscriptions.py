@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import secrets
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Sequence
 from copy import copy
 from functools import partial
 
@@ -15,7 +15,9 @@ from magnetar.catalog.layout import shard_of
 from magnetar.catalog.topics import TopicCatalog
 from magnetar.metadata.model.codec import start_position_from_message
 from magnetar.metadata.model.records import AtOffset, ShardState, StartPosition, SubscriptionRecord, SubscriptionType
-from magnetar.node.rpc import Context, RpcError, UnaryHandler, invalid_argument, parse, unavailable
+from magnetar.node.authorization import Rule
+from magnetar.node.declarations import Changes, rpc
+from magnetar.node.rpc import Context, RpcError, invalid_argument, unavailable
 from magnetar.runtime.bounded import bounded_map
 from magnetar.shard.shard import ServedShard
 from magnetar.v1 import admin_pb2 as pb
@@ -53,17 +55,8 @@ class SubscriptionAdmin:
         self._groups = groups
         self._follows_records = follows_records
 
-    def methods(self) -> Mapping[str, UnaryHandler]:
-        return {
-            "CreateSubscription": self.create,
-            "ListSubscriptions": self.list_subscriptions,
-            "DescribeSubscription": self.describe,
-            "SeekSubscription": self.seek,
-            "DeleteSubscription": self.delete,
-        }
-
-    async def create(self, data: bytes, _context: Context) -> bytes:
-        request = parse(pb.CreateSubscriptionRequest, data)
+    @rpc("CreateSubscription", needs=Rule.CONSUME, changes=Changes.AUDITED)
+    async def create(self, request: pb.CreateSubscriptionRequest, _context: Context) -> pb.CreateSubscriptionResponse:
         topic, name = topic_name(request.topic), checked_name("subscription", request.subscription)
         kind = _subscription_type(request.type)
         if request.start.HasField("shards"):
@@ -79,7 +72,7 @@ class SubscriptionAdmin:
         # Wait until every shard has a cursor for the subscription, and so retains its messages. The shards' owners
         # would also learn of the subscription from their watches, but possibly only after this response.
         await self._update_cursors(topic, name)
-        return pb.CreateSubscriptionResponse().SerializeToString()
+        return pb.CreateSubscriptionResponse()
 
     async def _update_cursors(self, topic: str, name: str) -> None:
         """Waits until all open shards have applied the subscription's record. A sealed shard may do so later."""
@@ -93,8 +86,10 @@ class SubscriptionAdmin:
             layout.shards,
         )
 
-    async def list_subscriptions(self, data: bytes, _context: Context) -> bytes:
-        request = parse(pb.ListSubscriptionsRequest, data)
+    @rpc("ListSubscriptions", needs=Rule.DESCRIBE, changes=Changes.NOTHING)
+    async def list_subscriptions(
+        self, request: pb.ListSubscriptionsRequest, _context: Context
+    ) -> pb.ListSubscriptionsResponse:
         topic = topic_name(request.topic)
         response = pb.ListSubscriptionsResponse()
         records = await self._topics.subscriptions.all(topic)
@@ -107,10 +102,12 @@ class SubscriptionAdmin:
                 consumers=len({consumer.consumer for consumer in described.consumers}),
                 uncounted_shards=described.uncounted_shards,
             )
-        return response.SerializeToString()
+        return response
 
-    async def describe(self, data: bytes, _context: Context) -> bytes:
-        request = parse(pb.DescribeSubscriptionRequest, data)
+    @rpc("DescribeSubscription", needs=Rule.CONSUME, changes=Changes.NOTHING)
+    async def describe(
+        self, request: pb.DescribeSubscriptionRequest, _context: Context
+    ) -> pb.DescribeSubscriptionResponse:
         topic, name = topic_name(request.topic), request.subscription
         described = None
         if name and (not is_name(name) or await self._topics.subscriptions.get(topic, name) is None):
@@ -118,14 +115,14 @@ class SubscriptionAdmin:
         if described is None:
             records = [await self._record(topic, checked_name("subscription", name))]
             [described] = await self._describe(topic, records, ages=True, open_only=request.open_only)
-        return pb.DescribeSubscriptionResponse(subscription=described).SerializeToString()
+        return pb.DescribeSubscriptionResponse(subscription=described)
 
-    async def seek(self, data: bytes, _context: Context) -> bytes:
+    @rpc("SeekSubscription", needs=Rule.CONSUME, changes=Changes.AUDITED)
+    async def seek(self, request: pb.SeekSubscriptionRequest, _context: Context) -> pb.SeekSubscriptionResponse:
         """Moves a subscription's cursors in all shards, or in one shard.
 
         If another broker forwarded the request, this broker moves only the cursor in its own shard.
         """
-        request = parse(pb.SeekSubscriptionRequest, data)
         topic, name = topic_name(request.topic), checked_name("subscription", request.subscription)
         if request.position.WhichOneof("position") is None:
             raise invalid_argument("a seek needs a position: earliest, latest, an offset or a time")
@@ -133,10 +130,10 @@ class SubscriptionAdmin:
         await self._topics.subscriptions.check_free(topic)
         if request.dry_run and request.passed_on:
             shard = await self._owners.find_here(topic, request.shard_id)
-            return (await self._preview_here(name, position, shard)).SerializeToString()
+            return await self._preview_here(name, position, shard)
         if request.dry_run and not request.shard_id:
             try:
-                return (await self._preview_seek(topic, position, request)).SerializeToString()
+                return await self._preview_seek(topic, position, request)
             except RpcError as error:
                 # Confirm that the topic is missing. A pipeline's join does not wait for the rows of a missing topic, so
                 # this error must not come from a stale read.
@@ -155,10 +152,10 @@ class SubscriptionAdmin:
         is_whole = not request.shard_id and not isinstance(position, AtOffset)
         if is_whole and (layout.layout_epoch > 1 or self._follows_records()):
             mark = mark or secrets.token_bytes(MARK_BYTES)
-            return (await self._seek_whole(topic, name, position, mark)).SerializeToString()
+            return await self._seek_whole(topic, name, position, mark)
         if request.passed_on:
             shard = await self._owners.find_here(topic, request.shard_id)
-            return (await _seek(shard, record, position, request)).SerializeToString()
+            return await _seek(shard, record, position, request)
         wanted = [request.shard_id] if request.shard_id else [shard.shard_id for shard in layout.shards]
         # Find all owners first, so that an ownerless shard fails the seek before any cursor moves. A seek that fails
         # later can be repeated.
@@ -173,7 +170,7 @@ class SubscriptionAdmin:
                 forwarded.shard_id = shard_id
                 moved = await self._owners.call(owner, "SeekSubscription", forwarded, pb.SeekSubscriptionResponse)
             response.MergeFrom(moved)
-        return response.SerializeToString()
+        return response
 
     async def _preview_seek(
         self, topic: str, position: StartPosition, request: pb.SeekSubscriptionRequest
@@ -223,15 +220,15 @@ class SubscriptionAdmin:
         [described] = await self._describe(topic, [record])
         return pb.SeekSubscriptionResponse(shards=described.shards)
 
-    async def delete(self, data: bytes, _context: Context) -> bytes:
-        request = parse(pb.DeleteSubscriptionRequest, data)
+    @rpc("DeleteSubscription", needs=Rule.CONSUME, changes=Changes.AUDITED)
+    async def delete(self, request: pb.DeleteSubscriptionRequest, _context: Context) -> pb.DeleteSubscriptionResponse:
         topic, name = topic_name(request.topic), checked_name("subscription", request.subscription)
         [described] = await self._describe(topic, [await self._record(topic, name)])
         if not request.dry_run:
             await self._topics.subscriptions.delete(topic, name)
             layout = await self._topics.get(topic)
             await bounded_map(lambda shard: self._try_update_cursor(topic, shard.shard_id, name), layout.shards)
-        return pb.DeleteSubscriptionResponse(backlog_messages=described.backlog_messages).SerializeToString()
+        return pb.DeleteSubscriptionResponse(backlog_messages=described.backlog_messages)
 
     async def _try_update_cursor(self, topic: str, shard_id: int, name: str) -> None:
         """Asks the owner to update the cursor. An unresponsive owner does so later, when it sees the changed record."""

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import random
 import re
-from collections.abc import Callable, Mapping
+from collections.abc import Callable
 from contextlib import suppress
 from copy import copy
 
@@ -24,8 +24,9 @@ from magnetar.metadata.model.codec import encode_restored
 from magnetar.metadata.model.keyspace import Keyspace
 from magnetar.metadata.model.records import Restored
 from magnetar.metadata.store import Compare, MetadataStore, Operation, Put, absent
-from magnetar.node.authorization import Resource, Rule
-from magnetar.node.rpc import Context, RpcError, UnaryHandler, invalid_argument, parse
+from magnetar.node.authorization import Rule
+from magnetar.node.declarations import Changes, rpc
+from magnetar.node.rpc import Context, RpcError, invalid_argument
 from magnetar.runtime.bounded import bounded_map
 from magnetar.tier.descriptions import encode_cluster
 from magnetar.tier.location import InvalidLocation, check_location
@@ -69,18 +70,8 @@ class TierAdmin:
         self._now_us = now_us
         self._rng = rng
 
-    def methods(self) -> Mapping[str, UnaryHandler]:
-        return {
-            "ConfigureTier": self.configure,
-            "OffloadTopic": self.offload_topic,
-            "OffloadShard": self.offload_shard,
-            "ReportTier": self.report,
-        }
-
-    async def configure(self, data: bytes, context: Context) -> bytes:
-        request = parse(pb.ConfigureTierRequest, data)
-        if request.WhichOneof("change"):
-            context.check(Rule.OPERATE, Resource())
+    @rpc("ConfigureTier", needs=Rule.VIEW, changes=lambda request: request.WhichOneof("change"), to_change=Rule.OPERATE)
+    async def configure(self, request: pb.ConfigureTierRequest, _context: Context) -> pb.ConfigureTierResponse:
         record, same = await self._access.confirm()
         try:
             if request.HasField("location"):
@@ -105,7 +96,7 @@ class TierAdmin:
             waiting_bytes=survey.waiting_bytes,
             upload_lag_s=survey.upload_lag_s,
             problems=[*problems, *notices],
-        ).SerializeToString()
+        )
 
     # --- choosing the store ---
 
@@ -204,8 +195,8 @@ class TierAdmin:
 
     # --- uploads on request ---
 
-    async def offload_topic(self, data: bytes, _context: Context) -> bytes:
-        request = parse(pb.OffloadTopicRequest, data)
+    @rpc("OffloadTopic", needs=Rule.OPERATE, changes=lambda request: not request.end_offsets)
+    async def offload_topic(self, request: pb.OffloadTopicRequest, _context: Context) -> pb.OffloadTopicResponse:
         topic = (await self._topics.read(topic_name(request.topic))).record
         if reason := why_never_offloaded(topic):
             raise operation_refused(f"{reason} (topic=`{topic.topic}`)")
@@ -223,17 +214,18 @@ class TierAdmin:
                 response.end_offsets[one.shard_id] = found.end_offset
                 response.waiting_bytes += found.waiting_bytes
                 response.problem = response.problem or found.problem
-        return response.SerializeToString()
+        return response
 
-    async def offload_shard(self, data: bytes, _context: Context) -> bytes:
-        request = parse(pb.OffloadShardRequest, data)
+    @rpc("OffloadShard", needs=Rule.BROKERS, changes=Changes.ROUTINE)
+    async def offload_shard(self, request: pb.OffloadShardRequest, _context: Context) -> pb.OffloadShardResponse:
         request.topic, request.passed_on = topic_name(request.topic), True
-        return (await self._tier.offload_shard(request)).SerializeToString()
+        return await self._tier.offload_shard(request)
 
     # --- reports ---
 
-    async def report(self, data: bytes, _context: Context) -> bytes:
-        return (await self._report(parse(pb.ReportTierRequest, data))).SerializeToString()
+    @rpc("ReportTier", needs=Rule.BROKERS, changes=Changes.NOTHING)
+    async def report(self, request: pb.ReportTierRequest, _context: Context) -> pb.ReportTierResponse:
+        return await self._report(request)
 
     async def _report(self, request: pb.ReportTierRequest) -> pb.ReportTierResponse:
         if not request.HasField("probe"):

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Awaitable, Callable
 from dataclasses import replace
 from functools import partial
 from typing import TypeVar
@@ -19,7 +19,8 @@ from magnetar.catalog.topics import TopicCatalog
 from magnetar.metadata.cluster.cluster_records import ClusterRecords
 from magnetar.metadata.model.records import ShardState, TopicRecord
 from magnetar.node.authorization import Caller, Resource, Rule
-from magnetar.node.rpc import Context, RpcError, UnaryHandler, invalid_argument, parse, unavailable
+from magnetar.node.declarations import Changes, rpc
+from magnetar.node.rpc import Context, RpcError, invalid_argument, unavailable
 from magnetar.runtime.bounded import bounded_map
 from magnetar.v1 import admin_pb2 as pb
 from magnetar.v1 import common_pb2, metadata_pb2
@@ -59,44 +60,36 @@ class TopicAdmin:
         self._unused = unused
         self._seen_namespace = seen_namespace
 
-    def methods(self) -> Mapping[str, UnaryHandler]:
-        return {
-            "CreateTopic": self.create,
-            "AddPartitions": self.add_partitions,
-            "ShareTopic": self.share,
-            "ListTopics": self.list_topics,
-            "DescribeTopic": self.describe,
-            "DeleteTopic": self.delete,
-        }
-
-    async def create(self, data: bytes, context: Context) -> bytes:
-        request = parse(pb.CreateTopicRequest, data)
+    @rpc("CreateTopic", needs=Rule.ADMIN, changes=Changes.AUDITED)
+    async def create(self, request: pb.CreateTopicRequest, context: Context) -> pb.CreateTopicResponse:
         topic = topic_name(request.topic)
         if request.partitions:
             return await self._create_with_partitions(topic, request, context.caller)
         if request.dry_run:
             check = partial(self._topics.check_creatable, caller=context.caller)
             await self._or_unused(check, self._unused.check, topic, request.shards)
-            return pb.CreateTopicResponse(topic=_planned(topic, request.shards)).SerializeToString()
+            return pb.CreateTopicResponse(topic=_planned(topic, request.shards))
         create = partial(self._topics.create, caller=context.caller)
         record = await self._or_unused(create, self._unused.divide, topic, request.shards)
         record = replace(record, shards=tuple(one for one in record.shards if one.state is ShardState.OPEN))
-        return pb.CreateTopicResponse(topic=await self._description(record)).SerializeToString()
+        return pb.CreateTopicResponse(topic=await self._description(record))
 
-    async def _create_with_partitions(self, topic: str, request: pb.CreateTopicRequest, caller: Caller) -> bytes:
+    async def _create_with_partitions(
+        self, topic: str, request: pb.CreateTopicRequest, caller: Caller
+    ) -> pb.CreateTopicResponse:
         if request.shards:
             raise invalid_argument("a topic has one shard per partition: set either shards or partitions")
         if request.dry_run:
             await self._partitions.check_creatable(topic, request.partitions, Partitions(), caller)
             planned = _planned(topic, request.partitions)
             planned.partitions.extend([0] * request.partitions)
-            return pb.CreateTopicResponse(topic=planned).SerializeToString()
+            return pb.CreateTopicResponse(topic=planned)
         record = await self._partitions.create(topic, request.partitions, Partitions(), caller)
-        return pb.CreateTopicResponse(topic=await self._description(record)).SerializeToString()
+        return pb.CreateTopicResponse(topic=await self._description(record))
 
-    async def add_partitions(self, data: bytes, _context: Context) -> bytes:
+    @rpc("AddPartitions", needs=Rule.ADMIN, changes=Changes.AUDITED)
+    async def add_partitions(self, request: pb.AddPartitionsRequest, _context: Context) -> pb.AddPartitionsResponse:
         """Raises the number of partitions. A request for the current number succeeds, so that it can be retried."""
-        request = parse(pb.AddPartitionsRequest, data)
         record = (await self._topics.read(topic_name(request.topic))).record
         if not record.partitions:
             raise operation_refused(
@@ -111,12 +104,12 @@ class TopicAdmin:
             await self._partitions.check_addable(record, request.total)
         else:
             await self._partitions.add(record, request.total)
-        return pb.AddPartitionsResponse(before=record.partitions).SerializeToString()
+        return pb.AddPartitionsResponse(before=record.partitions)
 
-    async def share(self, data: bytes, _context: Context) -> bytes:
-        request = parse(pb.ShareTopicRequest, data)
+    @rpc("ShareTopic", needs=Rule.ADMIN, changes=Changes.AUDITED)
+    async def share(self, request: pb.ShareTopicRequest, _context: Context) -> pb.ShareTopicResponse:
         change = await self._topics.exclusivity.share(topic_name(request.topic), request.newest_known)
-        return pb.ShareTopicResponse(epoch=change.epoch, outdated=change.is_outdated).SerializeToString()
+        return pb.ShareTopicResponse(epoch=change.epoch, outdated=change.is_outdated)
 
     async def _or_unused(self, create: Creation[T], create_unused: Creation[T], topic: str, shards: int) -> T:
         """Calls `create`, and falls back to `create_unused` if the topic already exists."""
@@ -127,8 +120,8 @@ class TopicAdmin:
                 raise
         return await create_unused(topic, shards)
 
-    async def list_topics(self, data: bytes, context: Context) -> bytes:
-        request = parse(pb.ListTopicsRequest, data)
+    @rpc("ListTopics", needs=Rule.DESCRIBE, changes=Changes.NOTHING)
+    async def list_topics(self, request: pb.ListTopicsRequest, context: Context) -> pb.ListTopicsResponse:
         prefix, size = request.prefix or self._seen_namespace(context.caller), page_size(request.limit)
         names: list[str] = []
         after, more, read = request.after, True, size
@@ -138,10 +131,10 @@ class TopicAdmin:
             after = page[-1] if page else after
             # Read full pages from now on. Otherwise each topic that the caller may not see could cost a separate read.
             read = PAGE_MAX
-        return pb.ListTopicsResponse(topics=names[:size], more=more or len(names) > size).SerializeToString()
+        return pb.ListTopicsResponse(topics=names[:size], more=more or len(names) > size)
 
-    async def describe(self, data: bytes, _context: Context) -> bytes:
-        request = parse(pb.DescribeTopicRequest, data)
+    @rpc("DescribeTopic", needs=Rule.DESCRIBE, changes=Changes.NOTHING)
+    async def describe(self, request: pb.DescribeTopicRequest, _context: Context) -> pb.DescribeTopicResponse:
         topic = topic_name(request.topic)
         epoch = 0
         for _ in range(READS_MAX):
@@ -155,14 +148,14 @@ class TopicAdmin:
             # If the record is still current, no reshard caused the mismatch, and a retry would not help.
             if not await self._topics.is_current(record):
                 raise unavailable(f"the topic's shards are being split or merged: try again (topic=`{topic}`)")
-        return pb.DescribeTopicResponse(topic=described).SerializeToString()
+        return pb.DescribeTopicResponse(topic=described)
 
-    async def delete(self, data: bytes, _context: Context) -> bytes:
+    @rpc("DeleteTopic", needs=Rule.ADMIN, changes=Changes.AUDITED)
+    async def delete(self, request: pb.DeleteTopicRequest, _context: Context) -> pb.DeleteTopicResponse:
         """Counts the topic's contents and deletes it.
 
         If the topic is being deleted or restored, the counts come from its metadata records.
         """
-        request = parse(pb.DeleteTopicRequest, data)
         topic = topic_name(request.topic)
         if (stored := await self._topics.find(topic)) is not None and stored.record.is_hidden:
             found = await bounded_map(self._from_records, [shard.shard_id for shard in stored.record.shards])
@@ -178,7 +171,7 @@ class TopicAdmin:
             shards=len(shards),
             messages=sum(shard.end_offset - shard.start_offset for shard in shards),
             bytes=sum(segment.bytes for segment in segments) + sum(shard.evicted_bytes for shard in shards),
-        ).SerializeToString()
+        )
 
     async def _description(self, record: TopicRecord, *, open_only: bool = False) -> pb.TopicDescription:
         shards = await bounded_map(lambda shard: self._shard(record.topic, shard.shard_id, open_only), record.shards)

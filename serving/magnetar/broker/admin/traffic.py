@@ -5,12 +5,14 @@ Every broker reports from memory what it already measures. No shard is opened, a
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Iterable, Mapping
+from collections.abc import Awaitable, Callable, Iterable
 from heapq import nlargest
 
 from magnetar.broker.stats.reports import BrokerReports
 from magnetar.catalog.internal_topics import is_internal
-from magnetar.node.rpc import Context, RpcError, UnaryHandler, parse
+from magnetar.node.authorization import Rule
+from magnetar.node.declarations import Changes, rpc
+from magnetar.node.rpc import Context, RpcError
 from magnetar.v1 import admin_pb2 as pb
 
 SHOWN_DEFAULT = 20
@@ -28,11 +30,8 @@ class TrafficAdmin:
         self._own_loads = own_loads
         self._unattended = unattended
 
-    def methods(self) -> Mapping[str, UnaryHandler]:
-        return {"DescribeTraffic": self.describe}
-
-    async def describe(self, data: bytes, _context: Context) -> bytes:
-        request = parse(pb.DescribeTrafficRequest, data)
+    @rpc("DescribeTraffic", needs=Rule.VIEW, changes=Changes.NOTHING)
+    async def describe(self, request: pb.DescribeTrafficRequest, _context: Context) -> pb.DescribeTrafficResponse:
         limit = min(request.limit or SHOWN_DEFAULT, SHOWN_MAX)
         loads = await self._reports.collect(
             "ReportLoads", pb.ReportLoadsRequest(recent=request.recent), lambda: self._own_loads(request.recent)
@@ -46,7 +45,7 @@ class TrafficAdmin:
         )
         silent = [broker for found in (loads, lags) for broker, one in found.items() if isinstance(one, RpcError)]
         response.silent_brokers.extend(sorted(set(silent)))
-        return response.SerializeToString()
+        return response
 
 
 def traffic_of(

@@ -30,7 +30,9 @@ from magnetar.catalog.topics import TopicCatalog
 from magnetar.managed_log.errors import CompactionBlocked, CompactionWaits
 from magnetar.managed_log.segments.key_map import DIGEST_BYTES, KeyMap
 from magnetar.metadata.model.records import ShardRecord
-from magnetar.node.rpc import Context, RpcError, invalid_argument, parse
+from magnetar.node.authorization import Rule
+from magnetar.node.declarations import Changes, rpc
+from magnetar.node.rpc import Context, RpcError, invalid_argument
 from magnetar.shard.shard import ServedShard
 from magnetar.shard.subscriptions.lineage import ancestors
 from magnetar.v1 import compaction_pb2 as pb
@@ -135,12 +137,12 @@ class DropReceiver:
         self._current: _Request | None = None
         self._outcomes: OrderedDict[_Name, pb.DropKeysResponse] = OrderedDict()
 
-    async def drop_keys(self, data: bytes, _context: Context) -> bytes:
-        request = parse(pb.DropKeysRequest, data)
+    @rpc("DropKeys", needs=Rule.BROKERS, changes=Changes.ROUTINE)
+    async def drop_keys(self, request: pb.DropKeysRequest, _context: Context) -> pb.DropKeysResponse:
         if len(request.salt) != DIGEST_BYTES or not request.first + len(request.keys) <= request.count <= KEYS_MAX:
             raise invalid_argument(f"the request has an invalid salt or number of keys (count=`{request.count}`)")
         shard = await self._owners.find_here(topic_name(request.topic), request.shard_id)
-        return (await self.receive(shard, request)).SerializeToString()
+        return await self.receive(shard, request)
 
     async def receive(self, shard: ServedShard, request: pb.DropKeysRequest) -> pb.DropKeysResponse:
         """Handles one call of a sender."""

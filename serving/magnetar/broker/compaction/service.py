@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable
 
 from prometheus_client import CollectorRegistry
 
@@ -14,7 +14,6 @@ from magnetar.managed_log.compaction_metrics import CompactionMetrics
 from magnetar.managed_log.compactor import Compactor
 from magnetar.managed_log.owned_shard import CompactionParts
 from magnetar.managed_log.segments.compaction import CompactionRules
-from magnetar.node.rpc import UnaryHandler
 from magnetar.shard.shard import ServedShard
 
 
@@ -30,16 +29,12 @@ class CompactionService:
     ) -> None:
         self._topics = topics
         self._served = served
-        self._receiver = DropReceiver(owners)
+        self.receiver = DropReceiver(owners)
         metrics = CompactionMetrics(registry)
         metrics.dirty_bytes.set_function(lambda: sum(one.dirty_bytes for one in self._compactors()))
         metrics.overdue.set_function(lambda: max((one.overdue_s for one in self._compactors()), default=0))
-        sender = DropSender(topics, owners, self._receiver)
+        sender = DropSender(topics, owners, self.receiver)
         self.parts = CompactionParts(self._read_rules, sender.drop_in_ancestors, metrics)
-
-    def methods(self) -> Mapping[str, UnaryHandler]:
-        """Returns the RPC methods that other brokers call."""
-        return {"DropKeys": self._receiver.drop_keys}
 
     async def _read_rules(self, topic: str) -> CompactionRules | None:
         stored = await self._topics.find(topic)

@@ -8,7 +8,7 @@ one hidden subscription in each topic that the group consumes, and moves its cur
 from __future__ import annotations
 
 import hashlib
-from collections.abc import Awaitable, Callable, Iterable, Mapping
+from collections.abc import Awaitable, Callable, Iterable
 from functools import partial
 
 from magnetar.broker.stats.shard_owners import ShardOwners
@@ -16,7 +16,9 @@ from magnetar.catalog.errors import RETRY_AFTER_MS, topic_name
 from magnetar.catalog.internal_topics import KAFKA_GROUPS
 from magnetar.catalog.topics import TopicCatalog
 from magnetar.metadata.model.records import SubscriptionRecord
-from magnetar.node.rpc import Context, UnaryHandler, invalid_argument, parse, unavailable
+from magnetar.node.authorization import Rule
+from magnetar.node.declarations import Changes, rpc
+from magnetar.node.rpc import Context, invalid_argument, unavailable
 from magnetar.placement.peers import GEO_ADMIN_SERVICE
 from magnetar.runtime.bounded import bounded_map
 from magnetar.shard.shard import ServedShard
@@ -57,9 +59,6 @@ class GroupCursors:
         self.drain_here: Callable[[int], Awaitable[None]] | None = None
         self.unmirrored: Callable[[], Iterable[str]] = tuple
 
-    def methods(self) -> Mapping[str, UnaryHandler]:
-        return {"MoveGroupCursor": self._move_for_broker, "DrainGroups": self._drain_for_broker}
-
     async def move(self, record: SubscriptionRecord, shard_id: int, offset: int = 0) -> pb.MoveGroupCursorResponse:
         """Durably acknowledges the messages below `offset`, and returns the cursor's position. Raises RpcError."""
         request = pb.MoveGroupCursorRequest(
@@ -90,16 +89,18 @@ class GroupCursors:
             await self.drain_here(shard.shard_id)
         return pb.DrainGroupsResponse()
 
-    async def _move_for_broker(self, data: bytes, _context: Context) -> bytes:
-        request = parse(pb.MoveGroupCursorRequest, data)
+    @rpc("MoveGroupCursor", needs=Rule.BROKERS, changes=Changes.ROUTINE)
+    async def _move_for_broker(
+        self, request: pb.MoveGroupCursorRequest, _context: Context
+    ) -> pb.MoveGroupCursorResponse:
         if not request.subscription.startswith(GROUP_PREFIX):
             raise invalid_argument("the subscription does not belong to a Kafka group")
         shard = await self._owners.find_here(topic_name(request.topic), request.shard_id)
-        return (await _move(request, shard)).SerializeToString()
+        return await _move(request, shard)
 
-    async def _drain_for_broker(self, data: bytes, _context: Context) -> bytes:
-        request = parse(pb.DrainGroupsRequest, data)
-        return (await self._drain(await self._owners.find_here(KAFKA_GROUPS, request.shard_id))).SerializeToString()
+    @rpc("DrainGroups", needs=Rule.BROKERS, changes=Changes.ROUTINE)
+    async def _drain_for_broker(self, request: pb.DrainGroupsRequest, _context: Context) -> pb.DrainGroupsResponse:
+        return await self._drain(await self._owners.find_here(KAFKA_GROUPS, request.shard_id))
 
 
 async def _move(request: pb.MoveGroupCursorRequest, shard: ServedShard) -> pb.MoveGroupCursorResponse:

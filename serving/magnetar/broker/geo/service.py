@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import random
-from collections.abc import Callable, Mapping
+from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Protocol
 
@@ -28,7 +28,6 @@ from magnetar.metadata.cluster.cluster_records import ClusterRecords
 from magnetar.metadata.model.geo_records import GeoNamespace
 from magnetar.metadata.model.keyspace import Keyspace
 from magnetar.metadata.store import MetadataStore
-from magnetar.node.rpc import UnaryHandler
 from magnetar.node.settings import BrokerSettings
 from magnetar.runtime.supervisor import Supervisor
 from magnetar.shard.geo.link_task import LinkParts
@@ -135,22 +134,9 @@ class GeoReplication:
         """Starts the background work, which stays idle until a namespace is replicated."""
         self._parts.background.spawn(self.control.leader.run, "copy definitions to the peers")
 
-    def peer_methods(self) -> Mapping[str, UnaryHandler]:
-        return {
-            **self.control.peer_methods(),
-            **self._receiver.methods(),
-            **self.status.peer_methods(),
-            "SyncSubscriptions": self.subscriptions.sync_subscriptions,
-            "ReportAcks": self.subscriptions.report_acks,
-        }
-
-    def admin_methods(self) -> Mapping[str, UnaryHandler]:
-        return {
-            **self.control.admin_methods(),
-            **self.groups.methods(),
-            **self.status.admin_methods(),
-            "ActOnShard": self.subscriptions.act_on_shard,
-        }
+    def rpc_components(self) -> tuple[object, ...]:
+        """Returns the components that declare RPC handlers."""
+        return *self.control.rpc_components(), self._receiver, self.status, self.subscriptions, self.groups
 
     async def stop(self) -> None:
         self.senders.stop()

@@ -33,7 +33,9 @@ from magnetar.metadata.cluster.cluster_records import ClusterRecords, segments
 from magnetar.metadata.model.geo_codec import namespace_to_message
 from magnetar.metadata.model.geo_records import GeoNamespace
 from magnetar.metadata.model.records import LinkState, TopicRecord
-from magnetar.node.rpc import Context, RpcError, UnaryHandler, parse
+from magnetar.node.authorization import Rule
+from magnetar.node.declarations import Changes, rpc
+from magnetar.node.rpc import Context, RpcError
 from magnetar.placement.peers import GEO_ADMIN_SERVICE
 from magnetar.placement.served_shards import ServedShards
 from magnetar.runtime.bounded import bounded_map
@@ -75,21 +77,17 @@ class GeoStatus:
         self._parts = parts
         self._topics = parts.topics
 
-    def admin_methods(self) -> Mapping[str, UnaryHandler]:
-        return {"ListGeo": self._list, "DescribeGeo": self._describe, "ReportGeo": self._report_to_broker}
-
-    def peer_methods(self) -> Mapping[str, UnaryHandler]:
-        return {"DescribeLink": self._describe_to_peer}
-
-    async def _list(self, data: bytes, _context: Context) -> bytes:
-        parse(geo_admin_pb2.ListGeoRequest, data)
-        return geo_admin_pb2.ListGeoResponse(records=map(namespace_to_message, self._enabled())).SerializeToString()
+    @rpc("ListGeo", needs=Rule.VIEW, changes=Changes.NOTHING)
+    async def _list(self, _request: geo_admin_pb2.ListGeoRequest, _context: Context) -> geo_admin_pb2.ListGeoResponse:
+        return geo_admin_pb2.ListGeoResponse(records=map(namespace_to_message, self._enabled()))
 
     def _enabled(self) -> list[GeoNamespace]:
         return [stored.record for _, stored in sorted(self._topics.geo.namespaces.items()) if stored.record.is_enabled]
 
-    async def _describe(self, data: bytes, _context: Context) -> bytes:
-        request = parse(geo_admin_pb2.DescribeGeoRequest, data)
+    @rpc("DescribeGeo", needs=Rule.DESCRIBE, changes=Changes.NOTHING)
+    async def _describe(
+        self, request: geo_admin_pb2.DescribeGeoRequest, _context: Context
+    ) -> geo_admin_pb2.DescribeGeoResponse:
         record, count = await self._record(required_namespace(request.namespace)), max(1, request.count)
         outgoing, incoming = await asyncio.gather(self._outgoing(record, count), self._incoming(record, count))
         if (latest := await self._record(record.namespace)).term != record.term:
@@ -99,7 +97,7 @@ class GeoStatus:
             response.peer_problem = incoming
         else:
             response.incoming.CopyFrom(incoming)
-        return response.SerializeToString()
+        return response
 
     async def _record(self, namespace: str) -> GeoNamespace:
         stored = await self._topics.geo.read_current(namespace)
@@ -130,13 +128,15 @@ class GeoStatus:
             return refused.message[: backlog.TEXT_LENGTH_MAX]
         return response.outgoing
 
-    async def _describe_to_peer(self, data: bytes, _context: Context) -> bytes:
-        request = parse(geo_pb2.DescribeLinkRequest, data)
+    @rpc("DescribeLink", needs=Rule.REPLICATE, changes=Changes.NOTHING)
+    async def _describe_to_peer(
+        self, request: geo_pb2.DescribeLinkRequest, _context: Context
+    ) -> geo_pb2.DescribeLinkResponse:
         record = await self._parts.callers.admit(required_namespace(request.namespace), request.sender)
         response = geo_pb2.DescribeLinkResponse()
         if request.count:
             response.outgoing.CopyFrom(await self._outgoing(record, request.count))
-        return response.SerializeToString()
+        return response
 
     # --- this cluster ---
 
@@ -208,8 +208,9 @@ class GeoStatus:
         chain[:0] = evicted_part(metadata.record, chain)
         return backlog.closed_shard(cursors, topic.geo.link_id, chain, self._parts.now_us())
 
-    async def _report_to_broker(self, data: bytes, _context: Context) -> bytes:
-        return (await self._report(parse(pb.ReportGeoRequest, data).namespace)).SerializeToString()
+    @rpc("ReportGeo", needs=Rule.BROKERS, changes=Changes.NOTHING)
+    async def _report_to_broker(self, request: pb.ReportGeoRequest, _context: Context) -> pb.ReportGeoResponse:
+        return await self._report(request.namespace)
 
     async def _report(self, namespace: str) -> pb.ReportGeoResponse:
         shards, now_us, commits = {}, self._parts.now_us(), Counter(self._parts.groups.unmirrored())

@@ -23,7 +23,9 @@ from magnetar.catalog.geo_records import namespace_of
 from magnetar.catalog.topics import TopicCatalog
 from magnetar.metadata.model.records import LayoutShard, ReplicationState, TopicRecord
 from magnetar.metadata.store import MetadataError
-from magnetar.node.rpc import Context, RpcError, invalid_argument, parse, unavailable
+from magnetar.node.authorization import Rule
+from magnetar.node.declarations import Changes, rpc
+from magnetar.node.rpc import Context, RpcError, invalid_argument, unavailable
 from magnetar.placement.shard_table import ServingState
 from magnetar.runtime.bounded import bounded_map
 from magnetar.runtime.shielding import shield
@@ -238,18 +240,20 @@ class ReplicatedSubscriptions:
 
     # --- calls from the peer ---
 
-    async def sync_subscriptions(self, data: bytes, _context: Context) -> bytes:
-        request = parse(pb.SyncSubscriptionsRequest, data)
+    @rpc("SyncSubscriptions", needs=Rule.REPLICATE, changes=Changes.ROUTINE)
+    async def sync_subscriptions(
+        self, request: pb.SyncSubscriptionsRequest, _context: Context
+    ) -> pb.SyncSubscriptionsResponse:
         topic = topic_name(request.topic)
         namespace = await self._callers.admit(namespace_of(topic), request.sender)
         if not namespace.is_primary and request.listed_before:
-            return (await self._exchange.receive(topic, request)).SerializeToString()
+            return await self._exchange.receive(topic, request)
         if namespace.is_primary and not request.listed_before:
             await self.sync(topic, verify=True)
-        return pb.SyncSubscriptionsResponse().SerializeToString()
+        return pb.SyncSubscriptionsResponse()
 
-    async def report_acks(self, data: bytes, _context: Context) -> bytes:
-        request = parse(pb.ReportAcksRequest, data)
+    @rpc("ReportAcks", needs=Rule.REPLICATE, changes=Changes.ROUTINE)
+    async def report_acks(self, request: pb.ReportAcksRequest, _context: Context) -> pb.ReportAcksResponse:
         topic, message = topic_name(request.topic), request.report
         namespace = await self._callers.admit(namespace_of(topic), request.sender)
         layout = await self._topics.get(topic)
@@ -258,14 +262,14 @@ class ReplicatedSubscriptions:
         action = ActOnShardRequest(apply=message) if is_from_primary else ActOnShardRequest(check=message)
         choose = partial(_targets, report_from_messages(message.acknowledged), message.added_partition)
         _, found = await self._calls.each(layout, action, choose, message.replication_id)
-        return pb.ReportAcksResponse(is_confirmed=all(one.is_confirmed for one in found.values())).SerializeToString()
+        return pb.ReportAcksResponse(is_confirmed=all(one.is_confirmed for one in found.values()))
 
     # --- calls from the brokers of this cluster ---
 
-    async def act_on_shard(self, data: bytes, _context: Context) -> bytes:
-        request = parse(ActOnShardRequest, data)
+    @rpc("ActOnShard", needs=Rule.BROKERS, changes=Changes.ROUTINE)
+    async def act_on_shard(self, request: ActOnShardRequest, _context: Context) -> ActOnShardResponse:
         shard = await self._owners.find_here(topic_name(request.topic), request.shard_id)
-        return (await self._act_here(shard, request)).SerializeToString()
+        return await self._act_here(shard, request)
 
     async def _act_here(self, shard: ServedShard, request: ActOnShardRequest) -> ActOnShardResponse:
         if shard.is_resharding and not shard.is_sealed:

@@ -7,7 +7,7 @@ from reaching it.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable
 
 from magnetar.broker.health.checks import Finding, Findings
 from magnetar.broker.health.clock_task import ClockTask
@@ -16,7 +16,9 @@ from magnetar.ledger.transport.bookie_rpc import Bookies
 from magnetar.ledger.transport.probe import why_silent
 from magnetar.metadata.backends.leases import TTL_S_MIN
 from magnetar.metadata.store import MetadataStore, MetadataUnavailable
-from magnetar.node.rpc import Context, RpcError, UnaryHandler, parse
+from magnetar.node.authorization import Rule
+from magnetar.node.declarations import Changes, rpc
+from magnetar.node.rpc import Context, RpcError
 from magnetar.shard.shard import ServedShard
 from magnetar.v1 import admin_pb2 as pb
 
@@ -54,13 +56,9 @@ class StorageReports:
         self._reports = reports
         self._notices = notices
 
-    def methods(self) -> Mapping[str, UnaryHandler]:
-        """Returns the RPC methods that other brokers call."""
-        return {"ReportStorage": self.report_storage}
-
-    async def report_storage(self, data: bytes, _context: Context) -> bytes:
-        parse(pb.ReportStorageRequest, data)
-        return (await self._report()).SerializeToString()
+    @rpc("ReportStorage", needs=Rule.BROKERS, changes=Changes.NOTHING)
+    async def report_storage(self, _request: pb.ReportStorageRequest, _context: Context) -> pb.ReportStorageResponse:
+        return await self._report()
 
     async def _report(self) -> pb.ReportStorageResponse:
         response = pb.ReportStorageResponse(overloads=self._notices())

@@ -6,13 +6,17 @@ translated into RPC errors, which are counted in the metrics.
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Iterator, Mapping
+import re
+from collections.abc import Awaitable, Callable, Iterator
 from contextlib import contextmanager
-from typing import Protocol
 
+from google.protobuf.descriptor import MethodDescriptor
+
+from magnetar.broker.server.rejections import rejection_of
 from magnetar.broker.server.similar_names import SimilarNames
-from magnetar.catalog.errors import RETRY_AFTER_MS, NameNotFound, rpc_error_of
+from magnetar.catalog.errors import RETRY_AFTER_MS, NameNotFound
 from magnetar.node.authorization import Resource, Rule
+from magnetar.node.declarations import Handler
 from magnetar.node.rpc import GONE, Context, RpcError, ServerStream, UnaryHandler, unavailable
 from magnetar.placement.ownership import Ownership
 from magnetar.shard.metrics import BrokerMetrics
@@ -25,10 +29,7 @@ ResponseHandler = Callable[[bytes, ServerStream], Awaitable[None]]
 """The handler of a single request with a streaming response."""
 
 
-class AdminPart(Protocol):
-    """A component that implements some methods of the admin service."""
-
-    def methods(self) -> Mapping[str, UnaryHandler]: ...
+_NEED_A_SESSION = frozenset({"AdminService", "AccessService", "SchemaService", "GeoAdminService"})
 
 
 class CallGuard:
@@ -41,6 +42,16 @@ class CallGuard:
         self._names = names
         self._ownership = ownership
         self._metrics = metrics
+
+    def wrap(self, method: MethodDescriptor, handler: Handler) -> Handler:
+        """Returns the handler with the checks that apply to its method."""
+        if method.name == "AskHandOff":  # A broker hands off its shards while it is stopping.
+            return handler
+        if method.server_streaming:
+            kind = re.sub(r"\B(?=[A-Z])", "_", method.name).lower()
+            return self.stream(kind, handler) if method.client_streaming else self.server_stream(kind, handler)
+        is_admin = method.containing_service.name in _NEED_A_SESSION
+        return self.administration(handler) if is_admin else self.unary(handler)
 
     def unary(self, handler: UnaryHandler) -> UnaryHandler:
         async def call(data: bytes, context: Context) -> bytes:
@@ -102,7 +113,7 @@ class CallGuard:
             self._metrics.refused(refused.reason)
             raise
         except Exception as error:
-            translated = rpc_error_of(error)
+            translated = rejection_of(error)
             if translated is None:
                 if not isinstance(error, GONE):
                     self._metrics.refused(common_pb2.ERROR_REASON_INTERNAL)

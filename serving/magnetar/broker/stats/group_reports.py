@@ -6,14 +6,16 @@ A group's coordinator knows its members and offsets, and the owner of each shard
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Awaitable, Callable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Sequence
 
 from magnetar.broker.stats.reports import BrokerReports
 from magnetar.broker.stats.shard_owners import ShardOwners
 from magnetar.catalog.errors import operation_refused, subscription_not_found, topic_name
 from magnetar.catalog.internal_topics import KAFKA_GROUPS
 from magnetar.catalog.topics import TopicCatalog
-from magnetar.node.rpc import Context, RpcError, UnaryHandler, parse, unavailable
+from magnetar.node.authorization import Rule
+from magnetar.node.declarations import Changes, rpc
+from magnetar.node.rpc import Context, RpcError, unavailable
 from magnetar.runtime.bounded import bounded_map
 from magnetar.v1 import admin_pb2 as pb
 
@@ -39,14 +41,11 @@ class GroupReports:
         self._owners = owners
         self._reports = reports
 
-    def methods(self) -> Mapping[str, UnaryHandler]:
-        return {"ReportGroups": self.report_groups}
-
-    async def report_groups(self, data: bytes, _context: Context) -> bytes:
-        request = parse(pb.ReportGroupsRequest, data)
+    @rpc("ReportGroups", needs=Rule.BROKERS, changes=Changes.NOTHING)
+    async def report_groups(self, request: pb.ReportGroupsRequest, _context: Context) -> pb.ReportGroupsResponse:
         if request.names_only:
-            return (await self._report_names()).SerializeToString()
-        return (await self._report(topic_name(request.topic), request.group)).SerializeToString()
+            return await self._report_names()
+        return await self._report(topic_name(request.topic), request.group)
 
     async def _report(self, topic: str, group: str) -> pb.ReportGroupsResponse:
         return pb.ReportGroupsResponse(groups=await self.own(topic, group))

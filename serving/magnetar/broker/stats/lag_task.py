@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Awaitable, Callable
 
 from magnetar.broker.stats.lag import LagMeasurement, Lags, lags_of
 from magnetar.broker.stats.stored_lags import StoredLags
 from magnetar.broker.topics.schedules import refused_messages
-from magnetar.node.rpc import Context, UnaryHandler, parse
+from magnetar.node.authorization import Rule
+from magnetar.node.declarations import Changes, rpc
+from magnetar.node.rpc import Context
 from magnetar.placement.served_shards import ServedShards
 from magnetar.placement.shard_table import ServingState
 from magnetar.shard.metrics import BrokerMetrics
@@ -66,9 +68,6 @@ class LagTask:
         self.is_served_by_peer: Callable[[str, str], Awaitable[bool]] | None = None
         """Returns whether a topic's subscription is replicated, and its consumers are in the other cluster."""
 
-    def methods(self) -> Mapping[str, UnaryHandler]:
-        return {"ReportUnattended": self.report_unattended}
-
     async def run(self) -> None:
         """Measures periodically until cancelled."""
         while True:
@@ -106,9 +105,11 @@ class LagTask:
             if len(self._idle) > IDLE_MAX:
                 del self._idle[next(iter(self._idle))]
 
-    async def report_unattended(self, data: bytes, _context: Context) -> bytes:
-        parse(pb.ReportUnattendedRequest, data)
-        return (await self.unattended()).SerializeToString()
+    @rpc("ReportUnattended", needs=Rule.BROKERS, changes=Changes.NOTHING)
+    async def report_unattended(
+        self, _request: pb.ReportUnattendedRequest, _context: Context
+    ) -> pb.ReportUnattendedResponse:
+        return await self.unattended()
 
     async def unattended(self) -> pb.ReportUnattendedResponse:
         """Returns this broker's report, based on the latest measurement.

@@ -12,7 +12,9 @@ from collections.abc import Callable, Iterable, Mapping
 import structlog
 
 from magnetar.broker.stats.reports import BrokerReports
-from magnetar.node.rpc import Context, RpcError, UnaryHandler, parse
+from magnetar.node.authorization import Rule
+from magnetar.node.declarations import Changes, rpc
+from magnetar.node.rpc import Context, RpcError
 from magnetar.shard.shard import ServedShard
 from magnetar.v1 import admin_pb2 as pb
 
@@ -29,13 +31,11 @@ class OpenLedgers:
         self._served = served
         self._reports = reports
 
-    def methods(self) -> Mapping[str, UnaryHandler]:
-        """Returns the RPC methods that other brokers call."""
-        return {"ReportOpenLedgers": self.report_open_ledgers}
-
-    async def report_open_ledgers(self, data: bytes, _context: Context) -> bytes:
-        request = parse(pb.ReportOpenLedgersRequest, data)
-        return (await self._report(request.bookie_id, by_shard=request.by_shard)).SerializeToString()
+    @rpc("ReportOpenLedgers", needs=Rule.BROKERS, changes=Changes.NOTHING)
+    async def report_open_ledgers(
+        self, request: pb.ReportOpenLedgersRequest, _context: Context
+    ) -> pb.ReportOpenLedgersResponse:
+        return await self._report(request.bookie_id, by_shard=request.by_shard)
 
     async def _report(self, bookie: str = "", *, by_shard: bool = False) -> pb.ReportOpenLedgersResponse:
         shard_bytes = {}

@@ -6,7 +6,7 @@ They read records and ask brokers for what they have in memory. They open no sha
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Awaitable, Callable
 from heapq import nlargest, nsmallest
 
 from magnetar.broker.server.limits import page_size
@@ -19,7 +19,8 @@ from magnetar.metadata.cluster.cluster_records import ClusterRecords
 from magnetar.metadata.model.keyspace import Keyspace
 from magnetar.metadata.model.records import ShardRecord
 from magnetar.node.authorization import Resource, Rule
-from magnetar.node.rpc import Context, UnaryHandler, parse
+from magnetar.node.declarations import Changes, rpc
+from magnetar.node.rpc import Context
 from magnetar.node.settings import BrokerSettings
 from magnetar.v1 import admin_pb2 as pb
 from magnetar.wire.names import is_hidden
@@ -55,16 +56,8 @@ class OverviewAdmin:
         self._groups = groups
         self._own_loads = own_loads
 
-    def methods(self) -> Mapping[str, UnaryHandler]:
-        return {
-            "DescribeUsage": self.describe_usage,
-            "SearchSubscriptions": self.search_subscriptions,
-            "DescribeBroker": self.describe_broker,
-            "ReportSettings": self.report_settings,
-        }
-
-    async def describe_usage(self, data: bytes, _context: Context) -> bytes:
-        request = parse(pb.DescribeUsageRequest, data)
+    @rpc("DescribeUsage", needs=Rule.VIEW, changes=Changes.NOTHING)
+    async def describe_usage(self, request: pb.DescribeUsageRequest, _context: Context) -> pb.DescribeUsageResponse:
         bookie, keys = request.bookie_id, self._keyspace
         known = {keys.parse_cookie(item.key) async for item in self._records.under(keys.cookies_prefix())}
         if bookie and bookie not in known:
@@ -77,10 +70,12 @@ class OverviewAdmin:
             if isinstance(record, ShardRecord) and shards[record.shard_id] and not is_internal(record.topic):
                 topics[record.topic] += shards[record.shard_id]
         largest = [pb.TopicUsage(topic=topic, bytes=size) for topic, size in topics.most_common(_limit(request.limit))]
-        return pb.DescribeUsageResponse(bytes=shards.total(), topics=largest, silent_brokers=silent).SerializeToString()
+        return pb.DescribeUsageResponse(bytes=shards.total(), topics=largest, silent_brokers=silent)
 
-    async def search_subscriptions(self, data: bytes, context: Context) -> bytes:
-        request = parse(pb.SearchSubscriptionsRequest, data)
+    @rpc("SearchSubscriptions", needs=Rule.DESCRIBE, changes=Changes.NOTHING)
+    async def search_subscriptions(
+        self, request: pb.SearchSubscriptionsRequest, context: Context
+    ) -> pb.SearchSubscriptionsResponse:
         wanted, limit = request.contains.casefold(), page_size(request.limit)
 
         def matches(name: str, topic: str) -> bool:
@@ -96,10 +91,10 @@ class OverviewAdmin:
         response = pb.SearchSubscriptionsResponse(total=len(found), silent_brokers=silent)
         for name, topic, kafka in nsmallest(request.skip + limit, found)[request.skip :]:
             response.matches.add(subscription=name, topic=topic, kafka=kafka)
-        return response.SerializeToString()
+        return response
 
-    async def describe_broker(self, data: bytes, _context: Context) -> bytes:
-        request = parse(pb.DescribeBrokerRequest, data)
+    @rpc("DescribeBroker", needs=Rule.VIEW, changes=Changes.NOTHING)
+    async def describe_broker(self, request: pb.DescribeBrokerRequest, _context: Context) -> pb.DescribeBrokerResponse:
         broker, ask = request.broker_id, self._reports.of_broker
         settings = await ask(
             broker, "ReportSettings", pb.ReportSettingsRequest(), self._own_settings, pb.ReportSettingsResponse
@@ -117,11 +112,11 @@ class OverviewAdmin:
             delivered_bytes_per_s=sum(load.delivered_bytes_per_s for load in shards),
         )
         busiest = nlargest(_limit(request.limit), shards, key=lambda one: one.bytes_per_s + one.delivered_bytes_per_s)
-        return pb.DescribeBrokerResponse(total=total, shards=busiest, settings=settings.settings).SerializeToString()
+        return pb.DescribeBrokerResponse(total=total, shards=busiest, settings=settings.settings)
 
-    async def report_settings(self, data: bytes, _context: Context) -> bytes:
-        parse(pb.ReportSettingsRequest, data)
-        return (await self._own_settings()).SerializeToString()
+    @rpc("ReportSettings", needs=Rule.BROKERS, changes=Changes.NOTHING)
+    async def report_settings(self, _request: pb.ReportSettingsRequest, _context: Context) -> pb.ReportSettingsResponse:
+        return await self._own_settings()
 
     async def _own_settings(self) -> pb.ReportSettingsResponse:
         return pb.ReportSettingsResponse(

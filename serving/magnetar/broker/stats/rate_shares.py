@@ -9,10 +9,11 @@ from __future__ import annotations
 import asyncio
 import math
 from collections import defaultdict
-from collections.abc import Mapping
 
 from magnetar.broker.stats.reports import BrokerReports
-from magnetar.node.rpc import Context, RpcError, UnaryHandler, parse
+from magnetar.node.authorization import Rule
+from magnetar.node.declarations import Changes, rpc
+from magnetar.node.rpc import Context, RpcError
 from magnetar.shard.limits.accounts import Accounts
 from magnetar.shard.limits.rates import broker_share
 from magnetar.v1 import limits_pb2 as pb
@@ -27,18 +28,15 @@ class RateShares:
         self._accounts = accounts
         self._reports = reports
 
-    def methods(self) -> Mapping[str, UnaryHandler]:
-        return {"ReportDemand": self.report_demand}
-
-    async def report_demand(self, data: bytes, _context: Context) -> bytes:
-        parse(pb.ReportDemandRequest, data)
+    @rpc("ReportDemand", needs=Rule.BROKERS, changes=Changes.NOTHING)
+    async def report_demand(self, _request: pb.ReportDemandRequest, _context: Context) -> pb.ReportDemandResponse:
         demands = [
             pb.RateDemand(scope=scope.kind, name=scope.name, limit=limit, per_second=bucket.demand)
             for scope, account in self._accounts.limited.items()
             for limit, bucket in account.buckets()
             if bucket.limit and bucket.demand
         ]
-        return pb.ReportDemandResponse(demands=demands).SerializeToString()
+        return pb.ReportDemandResponse(demands=demands)
 
     async def run(self) -> None:
         now_s = asyncio.get_running_loop().time

@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import asyncio
 import random
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Awaitable, Callable
 from typing import Protocol, TypeVar
 
 from google.protobuf.message import Message
@@ -25,7 +25,9 @@ from magnetar.ledger.transport.bookie_rpc import Bookies
 from magnetar.managed_log.errors import LogReleased
 from magnetar.metadata.cluster.cluster_records import ClusterRecords
 from magnetar.metadata.cluster.shards import ShardMetadata
-from magnetar.node.rpc import Context, RpcError, UnaryHandler, parse, unavailable
+from magnetar.node.authorization import Rule
+from magnetar.node.declarations import Changes, rpc
+from magnetar.node.rpc import Context, RpcError, unavailable
 from magnetar.placement.cluster_view import ClusterView
 from magnetar.placement.ownership import Ownership
 from magnetar.placement.peers import ADMIN_SERVICE, Peers
@@ -85,32 +87,29 @@ class ShardOwners:
         self._now_us = now_us
         self._rng = rng
 
-    def methods(self) -> Mapping[str, UnaryHandler]:
-        """Returns the RPC methods that other brokers call."""
-        return {"DescribeShard": self.describe_shard, "SettleSubscription": self.settle_subscription}
-
     # --- responding as the owner ---
 
-    async def describe_shard(self, data: bytes, _context: Context) -> bytes:
-        request = parse(pb.DescribeShardRequest, data)
+    @rpc("DescribeShard", needs=Rule.BROKERS, changes=Changes.NOTHING)
+    async def describe_shard(self, request: pb.DescribeShardRequest, _context: Context) -> pb.DescribeShardResponse:
         if request.open_only:
             # Avoid `shard()`, which counts as use and would keep the shard open for as long as a program polls it.
             served = self._broker.served.get(request.shard_id)
             if served is None:
-                return pb.DescribeShardResponse(idle=True).SerializeToString()
-            return (await self._describe_here(served, request)).SerializeToString()
+                return pb.DescribeShardResponse(idle=True)
+            return await self._describe_here(served, request)
         shard = await self._broker.shard(topic_of_shard(request.topic), request.shard_id)
-        return (await self._describe_here(shard, request)).SerializeToString()
+        return await self._describe_here(shard, request)
 
-    async def settle_subscription(self, data: bytes, _context: Context) -> bytes:
-        request = parse(pb.SettleSubscriptionRequest, data)
+    @rpc("SettleSubscription", needs=Rule.BROKERS, changes=Changes.ROUTINE)
+    async def settle_subscription(
+        self, request: pb.SettleSubscriptionRequest, _context: Context
+    ) -> pb.SettleSubscriptionResponse:
         name = request.subscription
         if "/" in name or not is_hidden(name):
             checked_name("subscription", name)
         shard = await self._broker.shard(topic_name(request.topic), request.shard_id)
         state = await _update_cursor_here(shard, name, request.consumer)
-        response = pb.SettleSubscriptionResponse(consumer=state.consumer, backlog_messages=state.backlog_messages)
-        return response.SerializeToString()
+        return pb.SettleSubscriptionResponse(consumer=state.consumer, backlog_messages=state.backlog_messages)
 
     async def _describe_here(self, shard: ServedShard, request: pb.DescribeShardRequest) -> pb.DescribeShardResponse:
         response = pb.DescribeShardResponse()

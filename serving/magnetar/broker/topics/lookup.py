@@ -13,7 +13,8 @@ from magnetar.catalog.geo_topics import check_claim
 from magnetar.catalog.topics import TopicCatalog
 from magnetar.metadata.model.records import Anchor, SubscriptionType, TopicPurpose, TopicRecord
 from magnetar.node.authorization import Resource, Rule
-from magnetar.node.rpc import AddressFor, Context, RpcError, ServerStream, invalid_argument, parse, unavailable
+from magnetar.node.declarations import Changes, rpc
+from magnetar.node.rpc import AddressFor, Context, RpcError, ServerStream, invalid_argument, unavailable
 from magnetar.placement.ownership import Ownership
 from magnetar.shard.geo.producer_gate import refusal_of_topic
 from magnetar.v1 import broker_pb2, common_pb2
@@ -76,13 +77,13 @@ class Resolver:
         self._shared: dict[tuple[str, AddressFor], tuple[int, float, bytes]] = {}
         """Maps a topic and the caller's port to the layout epoch, the expiry time and the encoded layout."""
 
-    async def resolve(self, data: bytes, context: Context) -> bytes:
+    @rpc("Resolve", needs=Rule.TOPIC, changes=Changes.ROUTINE)
+    async def resolve(self, request: broker_pb2.ResolveRequest, context: Context) -> bytes:
         """Returns a topic's layout, creating the topic if requested.
 
         The topic is created only if the caller may publish to it, because older clients request the creation of every
         topic that they read, and a read permission must not create topics.
         """
-        request = parse(broker_pb2.ResolveRequest, data)
         topic = topic_name(request.topic)
         self._ownership.require_session()
         role = _role(request)
@@ -110,17 +111,21 @@ class Resolver:
                 if refused.reason != common_pb2.ERROR_REASON_ALREADY_EXISTS:
                     raise
 
-    async def register_producer(self, data: bytes, _context: Context) -> bytes:
-        request = parse(broker_pb2.RegisterProducerRequest, data)
+    @rpc("RegisterProducer", needs=Rule.PRODUCE, changes=Changes.ROUTINE)
+    async def register_producer(
+        self, request: broker_pb2.RegisterProducerRequest, _context: Context
+    ) -> broker_pb2.RegisterProducerResponse:
         topic, name = topic_name(request.topic), checked_name("producer", request.name)
         newest_known = request.newest_known if request.HasField("newest_known") else None
         registered = await self._topics.producers.register(topic, name, newest_known)
         return broker_pb2.RegisterProducerResponse(
             producer_id=registered.producer_id, epoch=registered.epoch, outdated=not registered.taken
-        ).SerializeToString()
+        )
 
-    async def claim_topic(self, data: bytes, context: Context) -> bytes:
-        request = parse(broker_pb2.ClaimTopicRequest, data)
+    @rpc("ClaimTopic", needs=Rule.PRODUCE, changes=Changes.REPORTED)
+    async def claim_topic(
+        self, request: broker_pb2.ClaimTopicRequest, context: Context
+    ) -> broker_pb2.ClaimTopicResponse:
         topic = topic_name(request.topic)
         if (namespace := self._topics.geo.of_topic(topic)) is not None:
             # A claim at the standby would hold back the messages from the primary.
@@ -128,13 +133,22 @@ class Resolver:
             await self._topics.geo.confirm_standby(topic)
             if (refused := refusal_of_topic(self._topics, topic)) is not None:
                 raise refused
-        check_admin = partial(context.check, Rule.ADMIN, Resource(topic))
-        change = await self._topics.exclusivity.claim(topic, request.newest_known, check_admin)
-        return broker_pb2.ClaimTopicResponse(epoch=change.epoch, outdated=change.is_outdated).SerializeToString()
+        was_shared = False
 
-    async def watch_layout(self, data: bytes, stream: ServerStream) -> None:
+        def check_admin() -> None:
+            nonlocal was_shared
+            context.check(Rule.ADMIN, Resource(topic))
+            was_shared = True
+
+        change = await self._topics.exclusivity.claim(topic, request.newest_known, check_admin)
+        if was_shared and not change.is_outdated:
+            context.audit(request)
+        return broker_pb2.ClaimTopicResponse(epoch=change.epoch, outdated=change.is_outdated)
+
+    @rpc("WatchLayout", needs=Rule.TOPIC, changes=Changes.NOTHING)
+    async def watch_layout(self, request: broker_pb2.WatchLayoutRequest, stream: ServerStream) -> None:
         """Sends the layout, and again after each change, until the client leaves or the topic is deleted."""
-        topic = topic_name(parse(broker_pb2.WatchLayoutRequest, data).topic)
+        topic = topic_name(request.topic)
         if self._watches >= WATCHES_MAX:
             raise unavailable(
                 f"this broker has reached its limit of {WATCHES_MAX} layout watches: use another broker",

@@ -9,7 +9,8 @@ from magnetar.catalog.errors import RETRY_AFTER_MS, checked_name
 from magnetar.catalog.topics import TopicCatalog
 from magnetar.metadata.model.records import TopicRecord
 from magnetar.node.authorization import Resource, Rule
-from magnetar.node.rpc import ServerStream, invalid_argument, parse, unavailable
+from magnetar.node.declarations import Changes, rpc
+from magnetar.node.rpc import ServerStream, invalid_argument, unavailable
 from magnetar.placement.ownership import Ownership
 from magnetar.v1 import broker_pb2
 from magnetar.wire.names import InvalidName
@@ -75,9 +76,9 @@ class TopicWatches:
         topics.on_stored.append(self._changed)
         topics.on_gap.append(self._missed_changes)
 
-    async def watch(self, data: bytes, stream: ServerStream) -> None:
+    @rpc("WatchTopics", needs=Rule.TOPIC, changes=Changes.NOTHING)
+    async def watch(self, request: broker_pb2.WatchTopicsRequest, stream: ServerStream) -> None:
         """Sends the matching topics, and each change, until the client leaves or this broker loses its session."""
-        request = parse(broker_pb2.WatchTopicsRequest, data)
         subscription = checked_name("subscription", request.subscription) if request.subscription else ""
         watch = _WatchedTopics(_patterns(request), subscription, stream)
         if len(self._watches) >= WATCHES_MAX:

@@ -16,7 +16,7 @@ from __future__ import annotations
 
 import asyncio
 import random
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from functools import partial
 from typing import Protocol, TypeVar
@@ -46,7 +46,8 @@ from magnetar.catalog.topics import TopicCatalog
 from magnetar.metadata.model.keyspace import Keyspace
 from magnetar.metadata.store import MetadataStore
 from magnetar.node.authorization import Resource, Rule
-from magnetar.node.rpc import Context, RpcError, UnaryHandler, invalid_argument, malformed, parse, unavailable
+from magnetar.node.declarations import Changes, rpc
+from magnetar.node.rpc import Context, RpcError, invalid_argument, malformed, unavailable
 from magnetar.node.settings import BrokerSettings
 from magnetar.placement.cluster_view import ClusterView
 from magnetar.placement.peers import Peers
@@ -104,17 +105,6 @@ class Transactions:
         self.metrics.open.set_function(lambda: self.coordinator.busy_count)
         self.metrics.oldest.set_function(self.participants.oldest_s)
 
-    def methods(self) -> Mapping[str, UnaryHandler]:
-        return {
-            "InitTransaction": self._init,
-            "EndTransaction": self._end,
-            "ListTransactions": self._list,
-            "AbortTransaction": self._abort,
-            "JoinTransaction": self._join,
-            "SettleTransaction": self._settle,
-            "ReportAborted": self._report_aborted,
-        }
-
     def shard_served(self, shard: ServedShard) -> None:
         """Makes a shard ask coordinators for the outcomes of its recovered transactions, and of later transactions."""
         shard.log.on_unsettled = partial(self.participants.watch, shard)
@@ -132,8 +122,8 @@ class Transactions:
 
     # --- clients ---
 
-    async def _init(self, data: bytes, context: Context) -> bytes:
-        request = parse(pb.InitTransactionRequest, data)
+    @rpc("InitTransaction", needs=Rule.TOPIC, changes=Changes.ROUTINE)
+    async def _init(self, request: pb.InitTransactionRequest, context: Context) -> pb.InitTransactionResponse:
         if request.slot >= SLOTS:
             raise invalid_argument(f"a slot must be below {SLOTS} (slot=`{request.slot}`)")
         if not 0 < request.timeout_ms <= NATIVE_TIMEOUT_MS_MAX:
@@ -142,10 +132,10 @@ class Transactions:
             )
         ids = await self.coordinator.ids(request.slot)
         created = await requests.init(ids, request.slot, context.caller.principal, request.timeout_ms)
-        return pb.InitTransactionResponse(id=created).SerializeToString()
+        return pb.InitTransactionResponse(id=created)
 
-    async def _end(self, data: bytes, context: Context) -> bytes:
-        request = parse(pb.EndTransactionRequest, data)
+    @rpc("EndTransaction", needs=Rule.TOPIC, changes=Changes.ROUTINE)
+    async def _end(self, request: pb.EndTransactionRequest, context: Context) -> pb.EndTransactionResponse:
         tag = _checked_tag(request.tag)
         names = {topic: topic_name(topic) for topic in {one.topic for one in request.participants}}
         for topic in names.values():
@@ -156,7 +146,7 @@ class Transactions:
         response = await requests.end(ids, tag, context.caller.principal, outcome, participants)
         if request.commit and response.abort_cause == TIMEOUT and (record := ids.records.get(split_tag(tag)[0])):
             self.coordinator.note_late_commit(record)
-        return response.SerializeToString()
+        return response
 
     # --- other brokers ---
 
@@ -167,9 +157,9 @@ class Transactions:
             shard_id, "JoinTransaction", request, lambda ids: self._join_here(ids, request), pb.JoinTransactionResponse
         )
 
-    async def _join(self, data: bytes, _context: Context) -> bytes:
-        request = parse(pb.JoinTransactionRequest, data)
-        return (await self._join_here(await self.coordinator.ids(_slot_of_join(request)), request)).SerializeToString()
+    @rpc("JoinTransaction", needs=Rule.BROKERS, changes=Changes.ROUTINE)
+    async def _join(self, request: pb.JoinTransactionRequest, _context: Context) -> pb.JoinTransactionResponse:
+        return await self._join_here(await self.coordinator.ids(_slot_of_join(request)), request)
 
     async def _join_here(self, ids: IdShard, request: pb.JoinTransactionRequest) -> pb.JoinTransactionResponse:
         if not request.name:
@@ -179,11 +169,11 @@ class Transactions:
             raise operation_refused("this broker does not coordinate the transactions of Kafka producers")
         return await self.join_named(ids, request)
 
-    async def _settle(self, data: bytes, _context: Context) -> bytes:
-        request = parse(pb.SettleTransactionRequest, data)
+    @rpc("SettleTransaction", needs=Rule.BROKERS, changes=Changes.ROUTINE)
+    async def _settle(self, request: pb.SettleTransactionRequest, _context: Context) -> pb.SettleTransactionResponse:
         participants = decode_participants(request.participants)
         settled = await self._settler.settle_here(_checked_tag(request.tag), request.committed, participants)
-        return pb.SettleTransactionResponse(settled=encode_participants(settled)).SerializeToString()
+        return pb.SettleTransactionResponse(settled=encode_participants(settled))
 
     async def aborted(self, topic: str, shard_id: int, offsets: range) -> BitMap64:
         """Returns which of these offsets, which must be on bookies, hold aborted messages. Raises RpcError."""
@@ -199,8 +189,9 @@ class Transactions:
             response = await self._broker.peers.call(refused.owner, method, request, pb.ReportAbortedResponse)
         return BitMap64.deserialize(response.offsets)
 
-    async def _report_aborted(self, data: bytes, _context: Context) -> bytes:
-        return (await self._aborted_here(parse(pb.ReportAbortedRequest, data))).SerializeToString()
+    @rpc("ReportAborted", needs=Rule.BROKERS, changes=Changes.NOTHING)
+    async def _report_aborted(self, request: pb.ReportAbortedRequest, _context: Context) -> pb.ReportAbortedResponse:
+        return await self._aborted_here(request)
 
     async def _aborted_here(self, request: pb.ReportAbortedRequest) -> pb.ReportAbortedResponse:
         shard_log = (await self._broker.shard(topic_name(request.topic), request.shard_id)).log
@@ -242,13 +233,13 @@ class Transactions:
 
     # --- operators ---
 
-    async def _list(self, data: bytes, _context: Context) -> bytes:
-        request = parse(pb.ListTransactionsRequest, data)
+    @rpc("ListTransactions", needs=Rule.VIEW, changes=Changes.NOTHING)
+    async def _list(self, request: pb.ListTransactionsRequest, _context: Context) -> pb.ListTransactionsResponse:
         if request.passed_on:
-            return (await _listed(await self.coordinator.loaded(request.shard_id), request)).SerializeToString()
+            return await _listed(await self.coordinator.loaded(request.shard_id), request)
         found = await self._find(topic_name(request.topic) if request.topic else "", request.id)
         found.sort(key=lambda info: -info.age_ms)
-        return pb.ListTransactionsResponse(transactions=_limited(found)).SerializeToString()
+        return pb.ListTransactionsResponse(transactions=_limited(found))
 
     async def _find(self, topic: str, wanted: str) -> list[pb.TransactionInfo]:
         async def of_shard(shard_id: int) -> pb.ListTransactionsResponse:
@@ -262,15 +253,15 @@ class Transactions:
             shard_ids = sorted({await self.coordinator.shard_id(slot) for slot in slots})
         return [info for response in await asyncio.gather(*map(of_shard, shard_ids)) for info in response.transactions]
 
-    async def _abort(self, data: bytes, _context: Context) -> bytes:
-        request = parse(pb.AbortTransactionRequest, data)
+    @rpc("AbortTransaction", needs=Rule.OPERATE, changes=Changes.AUDITED)
+    async def _abort(self, request: pb.AbortTransactionRequest, _context: Context) -> pb.AbortTransactionResponse:
 
         async def here(ids: IdShard) -> pb.AbortTransactionResponse:
             info = await requests.abort(ids, _parsed_id(request.id), release=request.release)
             return pb.AbortTransactionResponse(transaction=info)
 
         if request.passed_on:
-            return (await here(await self.coordinator.loaded(request.shard_id))).SerializeToString()
+            return await here(await self.coordinator.loaded(request.shard_id))
         found = await self._find("", request.id) if request.id else []
         if not found:
             raise operation_refused(
@@ -278,8 +269,7 @@ class Transactions:
             )
         request.id, request.passed_on = found[0].record.id.hex(), True
         request.shard_id = await self.coordinator.shard_id(slot_of_id(found[0].record.id))
-        response = await self._ask(request.shard_id, "AbortTransaction", request, here, pb.AbortTransactionResponse)
-        return response.SerializeToString()
+        return await self._ask(request.shard_id, "AbortTransaction", request, here, pb.AbortTransactionResponse)
 
 
 async def _listed(ids: IdShard, request: pb.ListTransactionsRequest) -> pb.ListTransactionsResponse:

@@ -121,4 +121,4 @@ class AclRequests:
 
     async def _change(self, grant: GrantRecord, context: Context, *, revoke: bool) -> None:
         change = access_pb2.ChangeGrantRequest(grant=grant_to_message(grant), revoke=revoke)
-        await self._broker.access_admin.change_grant(change.SerializeToString(), context)
+        await self._broker.access_admin.change_grant(change, context)

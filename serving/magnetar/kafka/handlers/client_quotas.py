@@ -68,7 +68,7 @@ class QuotaRequests:
     async def _alter(self, request: KafkaRequest, entry: Message, context: Context) -> None:
         change = _limit_change(entry)
         change.dry_run = request.body["validate_only"]
-        await self._limits.configure(change.SerializeToString(), context)
+        await self._limits.configure(change, context)
         if not change.dry_run:
             request.changed(entry)
 

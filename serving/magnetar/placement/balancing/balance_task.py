@@ -12,7 +12,7 @@ balancing is suspended, and it splits and merges shards (`resharding/autoscale_t
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Coroutine, Mapping
+from collections.abc import Callable, Coroutine
 from contextlib import suppress
 from dataclasses import replace
 from typing import Any
@@ -22,7 +22,9 @@ import structlog
 from magnetar.catalog.errors import rpc_error_of
 from magnetar.metadata.cluster.election import Election
 from magnetar.metadata.store import MetadataError
-from magnetar.node.rpc import Context, RpcError, parse
+from magnetar.node.authorization import Rule
+from magnetar.node.declarations import Changes, rpc
+from magnetar.node.rpc import Context, RpcError
 from magnetar.placement.balancing.balance import Balancer, BrokerLoad, ProposedMove
 from magnetar.placement.balancing.loads import Loads, RecentLoads, ShardLoad
 from magnetar.placement.balancing.moves_task import ShardMovesTask
@@ -77,12 +79,9 @@ class BalanceTask:
     def is_leader(self) -> bool:
         return self._election.leader
 
-    def methods(self) -> Mapping[str, Callable[[bytes, Context], Awaitable[bytes]]]:
-        return {"ReportLoads": self.report_loads}
-
-    async def report_loads(self, data: bytes, _context: Context) -> bytes:
-        request = parse(pb.ReportLoadsRequest, data)
-        return (await self.load_report(request.recent)).SerializeToString()
+    @rpc("ReportLoads", needs=Rule.BROKERS, changes=Changes.NOTHING)
+    async def report_loads(self, request: pb.ReportLoadsRequest, _context: Context) -> pb.ReportLoadsResponse:
+        return await self.load_report(request.recent)
 
     async def load_report(self, recent: bool = False) -> pb.ReportLoadsResponse:
         loads = [

@@ -6,7 +6,7 @@ Each hand-off runs in its own task, so cancelling a caller does not stop it. The
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable
 from contextlib import suppress
 from dataclasses import dataclass
 
@@ -18,7 +18,9 @@ from magnetar.managed_log.recovery import Inheritance
 from magnetar.metadata.cluster.cluster_records import ClusterRecords
 from magnetar.metadata.cluster.shards import ShardNotFound
 from magnetar.metadata.model.records import LedgerRecord, Owner, ShardRecord
-from magnetar.node.rpc import Context, RpcError, invalid_argument, parse, unavailable
+from magnetar.node.authorization import Rule
+from magnetar.node.declarations import Changes, rpc
+from magnetar.node.rpc import Context, RpcError, invalid_argument, unavailable
 from magnetar.placement.cluster_view import ClusterView, LiveBroker
 from magnetar.placement.ownership import Ownership
 from magnetar.placement.peers import ADMIN_SERVICE, Peers
@@ -90,13 +92,6 @@ class HandOffTask:
         self._open_again = open_again
         self._outgoing: dict[int, tuple[str, asyncio.Task[Moved]]] = {}
 
-    def methods(self) -> Mapping[str, Callable[[bytes, Context], Awaitable[bytes]]]:
-        return {"MoveShard": self.move_shard}
-
-    def methods_of_a_stopping_broker(self) -> Mapping[str, Callable[[bytes, Context], Awaitable[bytes]]]:
-        """Returns the RPC methods that stay available during shutdown, when the broker hands off its shards."""
-        return {"AskHandOff": self.ask_hand_off}
-
     async def stop(self) -> None:
         """Waits for the hand-offs in progress."""
         await asyncio.gather(*self.tasks(), return_exceptions=True)
@@ -107,13 +102,13 @@ class HandOffTask:
 
     # --- moving ---
 
-    async def move_shard(self, data: bytes, _context: Context) -> bytes:
-        request = parse(pb.MoveShardRequest, data)
+    @rpc("MoveShard", needs=Rule.MOVE, changes=Changes.AUDITED)
+    async def move_shard(self, request: pb.MoveShardRequest, _context: Context) -> pb.MoveShardResponse:
         if request.passed_on:
             moved = await self._move(request.shard_id, request.to_broker_id, request.reason, forwarded=True)
         else:
             moved = await self.move(request.shard_id, request.to_broker_id, request.reason)
-        return pb.MoveShardResponse(from_broker_id=moved.source, paused_s=moved.paused_s).SerializeToString()
+        return pb.MoveShardResponse(from_broker_id=moved.source, paused_s=moved.paused_s)
 
     async def move(self, shard_id: int, target: str, reason: str) -> Moved:
         """Moves a shard to the broker `target`, whichever broker owns it.
@@ -345,10 +340,10 @@ class HandOffTask:
         method = ADMIN_SERVICE + "TakeShard"
         await self._peers.call(target.address, method, report, pb.TakeShardResponse, timeout_s=TAKE_S)
 
-    async def ask_hand_off(self, data: bytes, _context: Context) -> bytes:
-        request = parse(pb.AskHandOffRequest, data)
+    @rpc("AskHandOff", needs=Rule.BROKERS, changes=Changes.ROUTINE)
+    async def ask_hand_off(self, request: pb.AskHandOffRequest, _context: Context) -> pb.AskHandOffResponse:
         if not request.to_broker_id:
             raise invalid_argument("the request must name the broker that expects the shard: set to_broker_id")
         to, _ = self._outgoing.get(request.shard_id, ("", None))
         in_flight = to == request.to_broker_id and bool(to)
-        return pb.AskHandOffResponse(under_way=in_flight).SerializeToString()
+        return pb.AskHandOffResponse(under_way=in_flight)

@@ -6,7 +6,7 @@ An expected shard is opened like any other (`served_shards.py`). The number of e
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Iterable, Mapping
+from collections.abc import Iterable
 from contextlib import suppress
 
 import structlog
@@ -16,7 +16,9 @@ from magnetar.catalog.topics import TopicCatalog
 from magnetar.managed_log.recovery import Inheritance
 from magnetar.metadata.cluster.shards import ClaimLost, ShardMetadata, ShardNotFound
 from magnetar.metadata.model.records import Owner
-from magnetar.node.rpc import Context, RpcError, invalid_argument, parse, unavailable
+from magnetar.node.authorization import Rule
+from magnetar.node.declarations import Changes, rpc
+from magnetar.node.rpc import Context, RpcError, invalid_argument, unavailable
 from magnetar.placement.cluster_view import ClusterView
 from magnetar.placement.ownership import Ownership
 from magnetar.placement.peers import ADMIN_SERVICE, Peers
@@ -80,18 +82,15 @@ class ExpectedShards:
         self._metrics = metrics
         self._incoming: dict[int, Incoming] = {}
 
-    def methods(self) -> Mapping[str, Callable[[bytes, Context], Awaitable[bytes]]]:
-        """Returns the RPC methods that the source of a hand-off calls."""
-        return {"ReceiveShard": self.receive_shard, "TakeShard": self.take_shard}
-
     def stop(self) -> None:
         """Stops waiting."""
         for incoming in self._incoming.values():
             incoming.expectation.reported = False
             incoming.changed.set()
 
-    async def receive_shard(self, data: bytes, _context: Context) -> bytes:
-        return (await self.expect(parse(pb.ReceiveShardRequest, data))).SerializeToString()
+    @rpc("ReceiveShard", needs=Rule.BROKERS, changes=Changes.ROUTINE)
+    async def receive_shard(self, request: pb.ReceiveShardRequest, _context: Context) -> pb.ReceiveShardResponse:
+        return await self.expect(request)
 
     async def expect(self, request: pb.ReceiveShardRequest) -> pb.ReceiveShardResponse:
         """Starts expecting the shard, which counts as opening from now on. Raises RpcError."""
@@ -138,15 +137,15 @@ class ExpectedShards:
                 "too many shards are being handed off to this broker: try again", retry_after_ms=RETRY_AFTER_MS
             )
 
-    async def take_shard(self, data: bytes, _context: Context) -> bytes:
+    @rpc("TakeShard", needs=Rule.BROKERS, changes=Changes.ROUTINE)
+    async def take_shard(self, request: pb.TakeShardRequest, _context: Context) -> pb.TakeShardResponse:
         """Handles the source's report. If the shard was handed off, responds once this broker serves it."""
-        request = parse(pb.TakeShardRequest, data)
         if not request.shard_id:
             raise invalid_argument("the request must name the shard: set shard_id")
         consumers = {one.subscription: list(one.consumers) for one in request.consumers}
         incoming = self._incoming.get(request.shard_id)
         if incoming is not None and request.epoch not in (0, incoming.epoch):
-            return pb.TakeShardResponse().SerializeToString()  # The report concerns an earlier hand-off.
+            return pb.TakeShardResponse()  # The report concerns an earlier hand-off.
         if incoming is not None:
             incoming.expectation.reported = request.passed_on
             incoming.consumers = consumers
@@ -158,7 +157,7 @@ class ExpectedShards:
                 shard = await self._served.open(request.shard_id)
                 if incoming is None:
                     shard.expect_consumers(consumers)
-        return pb.TakeShardResponse().SerializeToString()
+        return pb.TakeShardResponse()
 
     def owners_changed(self, shards: Iterable[int]) -> None:
         """Called when a watch shows that the owners of these shards may have changed."""

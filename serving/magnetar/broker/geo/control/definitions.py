@@ -24,7 +24,9 @@ from magnetar.catalog.geo_records import StoredNamespace
 from magnetar.catalog.geo_topics import why_stopped
 from magnetar.metadata.model.geo_records import GeoNamespace
 from magnetar.metadata.store import MetadataError
-from magnetar.node.rpc import Context, RpcError, parse, unavailable
+from magnetar.node.authorization import Rule
+from magnetar.node.declarations import Changes, rpc
+from magnetar.node.rpc import Context, RpcError, unavailable
 from magnetar.runtime.backoff import ExponentialBackoff
 from magnetar.runtime.bounded import bounded_map
 from magnetar.v1 import geo_pb2 as pb
@@ -181,9 +183,9 @@ class Definitions:
         request = pb.RefreshDefinitionsRequest(namespace=record.namespace, topics=topics, subjects=subjects)
         return (await call_peer_of(self._parts, record, request, pb.RefreshDefinitionsResponse)).is_complete
 
-    async def refresh(self, data: bytes, _context: Context) -> bytes:
+    @rpc("RefreshDefinitions", needs=Rule.REPLICATE, changes=Changes.ROUTINE)
+    async def refresh(self, request: pb.RefreshDefinitionsRequest, _context: Context) -> pb.RefreshDefinitionsResponse:
         """Handles the peer's request to read its definitions."""
-        request = parse(pb.RefreshDefinitionsRequest, data)
         namespace = required_namespace(request.namespace)
         names = checked_topics(request.topics, namespace)
         await self._parts.callers.admit(namespace, request.sender)
@@ -191,4 +193,4 @@ class Definitions:
         is_complete = not request.subjects or await self._pull_namespace(namespace)
         if names:
             await self.topics.pull(namespace, names)
-        return pb.RefreshDefinitionsResponse(is_complete=is_complete).SerializeToString()
+        return pb.RefreshDefinitionsResponse(is_complete=is_complete)

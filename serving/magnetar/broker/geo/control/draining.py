@@ -11,7 +11,9 @@ from magnetar.catalog.errors import rpc_error_of, topic_name
 from magnetar.catalog.geo_records import namespace_of
 from magnetar.metadata.model.geo_records import GeoMode, GeoPhase
 from magnetar.metadata.model.records import TopicPurpose, TopicRecord
-from magnetar.node.rpc import Context, parse
+from magnetar.node.authorization import Rule
+from magnetar.node.declarations import Changes, rpc
+from magnetar.node.rpc import Context
 from magnetar.placement.peers import GEO_ADMIN_SERVICE
 from magnetar.runtime.bounded import bounded_map
 from magnetar.shard.shard import ServedShard
@@ -66,10 +68,10 @@ class Draining:
         found = zip(shards, await bounded_map(one, shards), strict=True)
         return {shard: f"{shard.topic} shard {shard.shard_id}: {problem}" for shard, problem in found if problem}
 
-    async def respond(self, data: bytes, _context: Context) -> bytes:
-        request = parse(pb.DrainShardRequest, data)
+    @rpc("DrainShard", needs=Rule.BROKERS, changes=Changes.ROUTINE)
+    async def respond(self, request: pb.DrainShardRequest, _context: Context) -> pb.DrainShardResponse:
         shard = await self._parts.owners.find_here(topic_name(request.topic), request.shard_id)
-        return pb.DrainShardResponse(waits_for=await self._take(shard, request.step)).SerializeToString()
+        return pb.DrainShardResponse(waits_for=await self._take(shard, request.step))
 
     async def _take(self, shard: ServedShard, step: pb.DrainStep) -> str:
         try:

@@ -25,7 +25,9 @@ from magnetar.catalog.geo_records import StoredNamespace
 from magnetar.metadata.model.geo_codec import decode_peer, encode_namespace, namespace_to_message
 from magnetar.metadata.model.geo_records import GeoMode, GeoNamespace, GeoPeer, GeoPhase
 from magnetar.metadata.store import KeyValue, Put, unchanged
-from magnetar.node.rpc import Context, parse
+from magnetar.node.authorization import Rule
+from magnetar.node.declarations import Changes, rpc
+from magnetar.node.rpc import Context
 from magnetar.v1 import geo_admin_pb2 as pb
 from magnetar.v1 import geo_pb2
 
@@ -39,8 +41,8 @@ class Enabling:
         self._definitions = definitions
         self._peers = peers
 
-    async def enable(self, data: bytes, _context: Context) -> bytes:
-        request = parse(pb.EnableGeoRequest, data)
+    @rpc("EnableGeo", needs=Rule.ADMIN, changes=Changes.AUDITED)
+    async def enable(self, request: pb.EnableGeoRequest, _context: Context) -> pb.EnableGeoResponse:
         namespace, mode = required_namespace(request.namespace), mode_of(request.mode) if request.mode else None
         if namespace == PIPELINE_STATE:
             raise operation_refused(
@@ -69,7 +71,7 @@ class Enabling:
             response.warnings.extend(await self._definitions.try_sync(namespace, [*names, *topics]))
             record = (await self._definitions.stored(namespace)).record
         response.record.CopyFrom(namespace_to_message(record))
-        return response.SerializeToString()
+        return response
 
     async def _check_peer(self, namespace: str, peer: GeoPeer) -> None:
         connection = await self._parts.connections.with_context(peer.context)

@@ -34,7 +34,9 @@ from magnetar.metadata.model.geo_codec import (
 )
 from magnetar.metadata.model.geo_records import GeoMarkers, GeoNamespace, GeoPeer, Marker, as_restored
 from magnetar.metadata.store import Compare, Operation, Put, exists, unchanged
-from magnetar.node.rpc import Context, RpcError, parse
+from magnetar.node.authorization import Rule
+from magnetar.node.declarations import Changes, rpc
+from magnetar.node.rpc import Context, RpcError
 from magnetar.schema_registry.store import SchemaStore
 from magnetar.v1 import common_pb2
 from magnetar.v1 import geo_pb2 as pb
@@ -116,9 +118,9 @@ class MarkerExchange:
         )
         return (await call_peer(self._parts, peer, request, pb.ExchangeMarkerResponse)).is_accepted
 
-    async def exchange(self, data: bytes, _context: Context) -> bytes:
+    @rpc("ExchangeMarker", needs=Rule.REPLICATE, changes=Changes.ROUTINE)
+    async def exchange(self, request: pb.ExchangeMarkerRequest, _context: Context) -> pb.ExchangeMarkerResponse:
         """Handles the peer's offer."""
-        request = parse(pb.ExchangeMarkerRequest, data)
         peer = await self._parts.callers.peer_with(request.sender)
         confirmed, offered = marker_from_message(request.confirmed), marker_from_message(request.offered)
         residue = request.schema_residue if request.HasField("schema_residue") else None
@@ -129,7 +131,7 @@ class MarkerExchange:
                 await self._touch_namespaces(peer)
             after = replace(markers, of_peer=offered, peer_residue=residue) if is_accepted else markers
             if await self._write(peer, revision, after):
-                return pb.ExchangeMarkerResponse(is_accepted=is_accepted).SerializeToString()
+                return pb.ExchangeMarkerResponse(is_accepted=is_accepted)
         raise too_many_changes("peer", peer.name)
 
     async def other_residues(self, instance: str) -> set[int]:

@@ -17,7 +17,9 @@ from magnetar.catalog.errors import operation_refused
 from magnetar.catalog.geo_topics import why_stopped
 from magnetar.metadata.model.geo_codec import namespace_to_message
 from magnetar.metadata.model.geo_records import GeoNamespace, GeoPeer, GeoPhase
-from magnetar.node.rpc import Context, RpcError, invalid_argument, parse
+from magnetar.node.authorization import Rule
+from magnetar.node.declarations import Changes, rpc, sets_more_than
+from magnetar.node.rpc import Context, RpcError, invalid_argument
 from magnetar.v1 import geo_admin_pb2 as pb
 
 CONFIRM_S = 2.0
@@ -47,9 +49,9 @@ class NamespaceAdmin:
         self._records = parts.topics.geo
         self._definitions = definitions
 
-    async def disable(self, data: bytes, _context: Context) -> bytes:
+    @rpc("DisableGeo", needs=Rule.ADMIN, changes=Changes.AUDITED)
+    async def disable(self, request: pb.DisableGeoRequest, _context: Context) -> pb.DisableGeoResponse:
         """Stops replicating in both clusters. Each keeps its topics, and unsent messages stay unsent."""
-        request = parse(pb.DisableGeoRequest, data)
         namespace = required_namespace(request.namespace)
 
         def change(record: GeoNamespace | None) -> GeoNamespace:
@@ -62,10 +64,10 @@ class NamespaceAdmin:
         warnings = []
         if not request.dry_run and await self._records.read_peer(record.peer) is not None:
             warnings = await self._definitions.try_sync(namespace, await self._definitions.topics.names(namespace))
-        return pb.DisableGeoResponse(record=namespace_to_message(record), warnings=warnings).SerializeToString()
+        return pb.DisableGeoResponse(record=namespace_to_message(record), warnings=warnings)
 
-    async def configure(self, data: bytes, _context: Context) -> bytes:
-        request = parse(pb.ConfigureGeoRequest, data)
+    @rpc("ConfigureGeo", needs=Rule.ADMIN, changes=sets_more_than("namespace"))
+    async def configure(self, request: pb.ConfigureGeoRequest, _context: Context) -> pb.ConfigureGeoResponse:
         namespace = required_namespace(request.namespace)
         if 0 < request.bytes_per_s < BYTES_PER_S_MIN:
             raise invalid_argument(f"the rate must be at least {BYTES_PER_S_MIN} bytes a second, or 0 for no limit")
@@ -85,16 +87,16 @@ class NamespaceAdmin:
             )
 
         record = await self._change(namespace, change, dry_run=request.dry_run)
-        return pb.ConfigureGeoResponse(record=namespace_to_message(record)).SerializeToString()
+        return pb.ConfigureGeoResponse(record=namespace_to_message(record))
 
-    async def fail_over(self, data: bytes, _context: Context) -> bytes:
+    @rpc("FailOver", needs=Rule.ADMIN, changes=Changes.AUDITED)
+    async def fail_over(self, request: pb.FailOverRequest, _context: Context) -> pb.FailOverResponse:
         """Makes this cluster the primary in a new term. The elected broker tells the peer as soon as it responds."""
-        request = parse(pb.FailOverRequest, data)
         namespace = required_namespace(request.namespace)
         stored = await self._records.read_current(namespace)
         record = enabled(namespace, None if stored is None else stored.record)
         if await self._is_confirmed_primary(record):
-            return pb.FailOverResponse(record=namespace_to_message(record)).SerializeToString()
+            return pb.FailOverResponse(record=namespace_to_message(record))
         unprotected = await self.unprotected(namespace)
         if unprotected and not request.accept_loss:
             raise operation_refused(
@@ -123,7 +125,7 @@ class NamespaceAdmin:
                 f"{peer.name} responds, so you may be able to switch instead, which repeats and delays no message: see "
                 f"`magnetar geo status {namespace}`, and run `magnetar geo switch` there"
             )
-        return response.SerializeToString()
+        return response
 
     async def _is_reachable(self, namespace: str, peer: GeoPeer) -> bool:
         try:

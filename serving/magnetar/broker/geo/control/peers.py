@@ -15,7 +15,9 @@ from magnetar.metadata.model.geo_codec import decode_peer, encode_peer, peer_to_
 from magnetar.metadata.model.geo_records import GeoPeer
 from magnetar.metadata.model.levels import GEO
 from magnetar.metadata.store import Delete, Put, absent, unchanged
-from magnetar.node.rpc import Context, RpcError, invalid_argument, parse
+from magnetar.node.authorization import Rule
+from magnetar.node.declarations import Changes, rpc
+from magnetar.node.rpc import Context, RpcError, invalid_argument
 from magnetar.shard.geo.peer import PeerConnection
 from magnetar.v1 import geo_admin_pb2 as pb
 from magnetar.v1 import geo_pb2
@@ -30,9 +32,10 @@ class PeerAdmin:
         self._records = parts.topics.geo
         self._definitions = definitions
 
-    async def greet(self, data: bytes, _context: Context) -> bytes:
+    @rpc("GreetPeer", needs=Rule.REPLICATE, changes=Changes.ROUTINE)
+    async def greet(self, request: geo_pb2.GreetPeerRequest, _context: Context) -> geo_pb2.GreetPeerResponse:
         """Describes this cluster to a cluster that is adding it as a peer, or is enabling a namespace."""
-        request, parts, schemas = parse(geo_pb2.GreetPeerRequest, data), self._parts, self._definitions.schemas.store
+        parts, schemas = self._parts, self._definitions.schemas.store
         known = next((one for one in await self._records.read_peers() if one.instance == request.instance), None)
         return geo_pb2.GreetPeerResponse(
             instance=await self._records.instance(),
@@ -44,7 +47,7 @@ class PeerAdmin:
             next_schema_id=(await schemas.begin()).next_id,
             kafka_namespace=parts.settings.kafka_namespace,
             other_residues=sorted(await self._definitions.markers.other_residues(request.instance)),
-        ).SerializeToString()
+        )
 
     async def greeting_of(self, name: str, connection: PeerConnection) -> geo_pb2.GreetPeerResponse:
         """Returns a peer's description. Raises RpcError unless the two clusters can replicate to each other."""
@@ -73,9 +76,9 @@ class PeerAdmin:
             )
         return greeting
 
-    async def add(self, data: bytes, _context: Context) -> bytes:
+    @rpc("AddPeer", needs=Rule.OPERATE, changes=Changes.AUDITED)
+    async def add(self, request: pb.AddPeerRequest, _context: Context) -> pb.AddPeerResponse:
         """Adds a peer. Adding it again updates its context file, and lets a restored cluster use the peer again."""
-        request = parse(pb.AddPeerRequest, data)
         name = checked_name("peer", request.name)
         if not PurePosixPath(request.context).is_absolute() or not request.context.isprintable():
             raise invalid_argument(
@@ -98,7 +101,7 @@ class PeerAdmin:
             if not peer.without_schemas:
                 await self._choose_residue(greeting)
             await self._store(peer, is_known=greeting.knows_caller)
-        return pb.AddPeerResponse(peer=peer_to_message(peer)).SerializeToString()
+        return pb.AddPeerResponse(peer=peer_to_message(peer))
 
     async def check_schemas(self, name: str, connection: PeerConnection) -> None:
         """Raises RpcError if a schema id has different meanings in the two clusters."""
@@ -148,8 +151,8 @@ class PeerAdmin:
                 return
         raise too_many_changes("peer", peer.name)
 
-    async def remove(self, data: bytes, _context: Context) -> bytes:
-        request = parse(pb.RemovePeerRequest, data)
+    @rpc("RemovePeer", needs=Rule.OPERATE, changes=Changes.AUDITED)
+    async def remove(self, request: pb.RemovePeerRequest, _context: Context) -> pb.RemovePeerResponse:
         name, store = checked_name("peer", request.name), self._parts.store
         key = self._parts.keyspace.geo_peer(name)
         for _ in range(CAS_ATTEMPTS):
@@ -163,11 +166,12 @@ class PeerAdmin:
                     f"(peer=`{name}` namespaces=`{shown(used)}`)"
                 )
             if request.dry_run or (await store.txn([unchanged(key, found.mod_revision)], [Delete(key)])).succeeded:
-                return pb.RemovePeerResponse().SerializeToString()
+                return pb.RemovePeerResponse()
         raise too_many_changes("peer", name)
 
-    async def list_peers(self, _data: bytes, _context: Context) -> bytes:
-        return pb.ListPeersResponse(peers=map(peer_to_message, await self._records.read_peers())).SerializeToString()
+    @rpc("ListPeers", needs=Rule.VIEW, changes=Changes.NOTHING)
+    async def list_peers(self, _request: pb.ListPeersRequest, _context: Context) -> pb.ListPeersResponse:
+        return pb.ListPeersResponse(peers=map(peer_to_message, await self._records.read_peers()))
 
 
 def no_such_peer(name: str) -> RpcError:

@@ -19,7 +19,9 @@ from magnetar.catalog.topic_cache import StoredTopic
 from magnetar.metadata.model.codec import encode_topic
 from magnetar.metadata.model.records import TopicPurpose
 from magnetar.metadata.store import Put, unchanged
-from magnetar.node.rpc import Context, parse
+from magnetar.node.authorization import Rule
+from magnetar.node.declarations import Changes, rpc
+from magnetar.node.rpc import Context
 from magnetar.v1 import geo_admin_pb2 as pb
 from magnetar.wire.names import schedule_of
 
@@ -30,8 +32,8 @@ class Reseeding:
         self._topics = parts.topics
         self._definitions = definitions
 
-    async def reseed(self, data: bytes, _context: Context) -> bytes:
-        request = parse(pb.ReseedTopicRequest, data)
+    @rpc("ReseedTopic", needs=Rule.ADMIN, changes=Changes.AUDITED)
+    async def reseed(self, request: pb.ReseedTopicRequest, _context: Context) -> pb.ReseedTopicResponse:
         topic = topic_name(request.topic)
         stored, found = await self._checked(topic)
         response = pb.ReseedTopicResponse()
@@ -51,7 +53,7 @@ class Reseeding:
             await self._mark_deleting(stored, found)
             await self._parts.finish_deletion(topic)
             response.warnings.extend(await self._definitions.try_sync(stored.record.namespace, names))
-        return response.SerializeToString()
+        return response
 
     async def _checked(self, topic: str) -> tuple[StoredNamespace, StoredTopic]:
         """Checks that this cluster is the standby, and that the primary has a topic to copy."""

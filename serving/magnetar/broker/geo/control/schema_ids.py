@@ -26,7 +26,9 @@ from magnetar.metadata.model.codec import DamagedRecord
 from magnetar.metadata.model.geo_records import GeoNamespace
 from magnetar.metadata.model.schema_codec import decode_schema, schema_from_message, schema_to_message
 from magnetar.metadata.model.schema_records import SCHEMA_ID_MAX, SchemaRecord
-from magnetar.node.rpc import Context, invalid_argument, parse
+from magnetar.node.authorization import Rule
+from magnetar.node.declarations import Changes, rpc
+from magnetar.node.rpc import Context, invalid_argument
 from magnetar.schema_registry.checker import SchemaChecker
 from magnetar.schema_registry.errors import SchemaProblem
 from magnetar.schema_registry.identity import Match, guid_digest
@@ -137,8 +139,11 @@ class SchemaIds:
 
     # --- receiving ---
 
-    async def respond_to_comparison(self, data: bytes, _context: Context) -> bytes:
-        digests: Mapping[int, bytes] = parse(pb.CompareSchemasRequest, data).digests
+    @rpc("CompareSchemas", needs=Rule.REPLICATE, changes=Changes.NOTHING)
+    async def respond_to_comparison(
+        self, request: pb.CompareSchemasRequest, _context: Context
+    ) -> pb.CompareSchemasResponse:
+        digests: Mapping[int, bytes] = request.digests
         if len(digests) > DIGESTS_MAX:
             raise invalid_argument(f"a call may compare at most {DIGESTS_MAX} schemas")
         response = pb.CompareSchemasResponse()
@@ -147,10 +152,10 @@ class SchemaIds:
                 response.missing.append(schema_id)
             elif digest_of(found) != digests[schema_id]:
                 response.conflicting.append(schema_id)
-        return response.SerializeToString()
+        return response
 
-    async def receive(self, data: bytes, _context: Context) -> bytes:
-        request = parse(pb.CopySchemasRequest, data)
+    @rpc("CopySchemas", needs=Rule.REPLICATE, changes=Changes.ROUTINE)
+    async def receive(self, request: pb.CopySchemasRequest, _context: Context) -> pb.CopySchemasResponse:
         record = await self._parts.callers.admit(required_namespace(request.namespace), request.sender)
         if (await self._parts.connections.peer_of(record)).without_schemas:
             raise geo_conflict("only one cluster has added its peer with --without-schemas: use it at both or neither")
@@ -161,7 +166,7 @@ class SchemaIds:
                 await self._store_copy(one.schema_id, schema_from_message(one.schema))
             except DamagedRecord as error:
                 raise geo_conflict(f"a schema cannot be copied: {error}") from None
-        return pb.CopySchemasResponse().SerializeToString()
+        return pb.CopySchemasResponse()
 
     async def _store_copy(self, schema_id: int, schema: SchemaRecord) -> None:
         digests = [guid_digest(schema.guid)] if schema.guid else []

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
-
 from magnetar.broker.geo.control.definitions import Definitions
 from magnetar.broker.geo.control.draining import Draining
 from magnetar.broker.geo.control.enabling import Enabling
@@ -13,7 +11,6 @@ from magnetar.broker.geo.control.parts import ControlParts
 from magnetar.broker.geo.control.peers import PeerAdmin
 from magnetar.broker.geo.control.reseeding import Reseeding
 from magnetar.broker.geo.control.switching import Switching
-from magnetar.node.rpc import UnaryHandler
 
 
 class GeoControl:
@@ -29,30 +26,9 @@ class GeoControl:
         self.switching = Switching(parts, self.definitions, self._namespaces, self._draining)
         self.leader = Leader(parts, self.definitions, self.switching.run)
 
-    def peer_methods(self) -> Mapping[str, UnaryHandler]:
+    def rpc_components(self) -> tuple[object, ...]:
+        """Returns the components that declare RPC handlers."""
         definitions = self.definitions
-        return {
-            "GreetPeer": self._peers.greet,
-            "ExchangeMarker": definitions.markers.exchange,
-            "ExchangeState": definitions.states.respond,
-            "CompareSchemas": definitions.schemas.respond_to_comparison,
-            "CopySchemas": definitions.schemas.receive,
-            "ListSubjectCopies": definitions.subjects.list_copies,
-            "ListDefinitions": definitions.topics.list_definitions,
-            "RefreshDefinitions": definitions.refresh,
-            "DescribeStandby": self.switching.describe_standby,
-        }
-
-    def admin_methods(self) -> Mapping[str, UnaryHandler]:
-        return {
-            "AddPeer": self._peers.add,
-            "RemovePeer": self._peers.remove,
-            "ListPeers": self._peers.list_peers,
-            "EnableGeo": self._enabling.enable,
-            "DisableGeo": self._namespaces.disable,
-            "ConfigureGeo": self._namespaces.configure,
-            "SwitchPrimary": self.switching.begin,
-            "DrainShard": self._draining.respond,
-            "FailOver": self._namespaces.fail_over,
-            "ReseedTopic": self._reseeding.reseed,
-        }
+        exchanges = definitions.markers, definitions.states, definitions.schemas, definitions.subjects
+        commands = self._peers, self._enabling, self._namespaces, self.switching, self._draining, self._reseeding
+        return definitions, definitions.topics, *exchanges, *commands

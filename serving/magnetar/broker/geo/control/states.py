@@ -14,7 +14,9 @@ from magnetar.catalog.geo_records import StoredNamespace
 from magnetar.catalog.policy import resolved
 from magnetar.metadata.model.codec import encode_policy
 from magnetar.metadata.model.geo_records import GeoMode, GeoNamespace, GeoPeer
-from magnetar.node.rpc import Context, invalid_argument, parse
+from magnetar.node.authorization import Rule
+from magnetar.node.declarations import Changes, rpc
+from magnetar.node.rpc import Context, invalid_argument
 from magnetar.shard.geo.peer import CALL_S
 from magnetar.v1 import geo_pb2 as pb
 
@@ -78,8 +80,8 @@ class StateExchange:
         response = await call_peer(self._parts, peer, request, pb.ExchangeStateResponse, timeout_s=timeout_s)
         return state_from_message(response.state)
 
-    async def respond(self, data: bytes, _context: Context) -> bytes:
-        request = parse(pb.ExchangeStateRequest, data)
+    @rpc("ExchangeState", needs=Rule.REPLICATE, changes=Changes.ROUTINE)
+    async def respond(self, request: pb.ExchangeStateRequest, _context: Context) -> pb.ExchangeStateResponse:
         namespace = required_namespace(request.namespace)
         peer = await self._parts.callers.identify(request.sender)
         theirs, instance = state_from_message(request.state), await self._records.instance()
@@ -90,7 +92,7 @@ class StateExchange:
                 namespace, lambda current: terms.merged(namespace, current, theirs, instance, peer) or first
             )
         policy, _ = resolved(await self._parts.topics.policies.over(f"{namespace}/"))
-        return pb.ExchangeStateResponse(state=state_for(stored, peer), policy=encode_policy(policy)).SerializeToString()
+        return pb.ExchangeStateResponse(state=state_for(stored, peer), policy=encode_policy(policy))
 
 
 def state_for(stored: StoredNamespace | None, peer: GeoPeer) -> pb.GeoState:

@@ -26,7 +26,9 @@ from magnetar.metadata.model.schema_codec import (
 )
 from magnetar.metadata.model.schema_records import SubjectSettings, SubjectVersion
 from magnetar.metadata.store import COMPARES_MAX, Delete, Put, unchanged
-from magnetar.node.rpc import Context, parse
+from magnetar.node.authorization import Rule
+from magnetar.node.declarations import Changes, rpc
+from magnetar.node.rpc import Context
 from magnetar.schema_registry.store import SchemaStore
 from magnetar.schema_registry.subjects import checked_subject, from_key, to_key
 from magnetar.v1 import geo_pb2 as pb
@@ -173,8 +175,10 @@ class SubjectSync:
             after = response.subjects[-1].subject
         raise geo_conflict(f"the peer has too many subjects: delete some (namespace=`{namespace}`)")
 
-    async def list_copies(self, data: bytes, _context: Context) -> bytes:
-        request = parse(pb.ListSubjectCopiesRequest, data)
+    @rpc("ListSubjectCopies", needs=Rule.REPLICATE, changes=Changes.NOTHING)
+    async def list_copies(
+        self, request: pb.ListSubjectCopiesRequest, _context: Context
+    ) -> pb.ListSubjectCopiesResponse:
         namespace = required_namespace(request.namespace)
         peer = await self._parts.callers.identify(request.sender)
         # The record is read first. A standby that has the term can no longer register the versions of an older term.
@@ -189,4 +193,4 @@ class SubjectSync:
                 versions = {number: encode_subject_version(version) for number, version in subject.versions.items()}
                 settings = encode_subject_settings(subject.settings)
                 size_bytes += response.subjects.add(subject=name, versions=versions, settings=settings).ByteSize()
-        return response.SerializeToString()
+        return response

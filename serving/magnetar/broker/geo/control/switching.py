@@ -39,7 +39,9 @@ from magnetar.metadata.model.codec import decode_topic
 from magnetar.metadata.model.geo_codec import namespace_to_message
 from magnetar.metadata.model.geo_records import GeoMode, GeoNamespace, GeoPhase
 from magnetar.metadata.model.records import LinkState, TopicRecord
-from magnetar.node.rpc import Context, RpcError, invalid_argument, parse
+from magnetar.node.authorization import Rule
+from magnetar.node.declarations import Changes, rpc
+from magnetar.node.rpc import Context, RpcError, invalid_argument
 from magnetar.runtime.backoff import ExponentialBackoff
 from magnetar.runtime.bounded import bounded_map
 from magnetar.v1 import geo_admin_pb2 as pb
@@ -95,9 +97,9 @@ class Switching:
 
     # --- step 1 ---
 
-    async def begin(self, data: bytes, _context: Context) -> bytes:
+    @rpc("SwitchPrimary", needs=Rule.ADMIN, changes=Changes.AUDITED)
+    async def begin(self, request: pb.SwitchPrimaryRequest, _context: Context) -> pb.SwitchPrimaryResponse:
         """Begins a switch. A repeated request finds the switch in progress or completed, and changes nothing."""
-        request = parse(pb.SwitchPrimaryRequest, data)
         namespace, timeout_ms = required_namespace(request.namespace), request.timeout_ms or TIMEOUT_MS
         if timeout_ms > TIMEOUT_MS_MAX:
             raise invalid_argument("the timeout of a switch may be at most an hour")
@@ -113,7 +115,7 @@ class Switching:
             with refusing_without_peer():
                 record = await self._definitions.agree(record)
         if not enabled(namespace, record).is_primary or record.phase is GeoPhase.DRAINING:
-            return pb.SwitchPrimaryResponse(record=namespace_to_message(record)).SerializeToString()
+            return pb.SwitchPrimaryResponse(record=namespace_to_message(record))
         with refusing_without_peer():
             warnings = await self._check(record)
 
@@ -126,7 +128,7 @@ class Switching:
             return replace(current, phase=GeoPhase.DRAINING, deadline_us=deadline_us, switch_problem="")
 
         begun = record if request.dry_run else (await self._records.change(namespace, draining)).record
-        return pb.SwitchPrimaryResponse(record=namespace_to_message(begun), warnings=warnings).SerializeToString()
+        return pb.SwitchPrimaryResponse(record=namespace_to_message(begun), warnings=warnings)
 
     async def _check(self, record: GeoNamespace) -> list[str]:
         """Returns warnings. Raises RpcError if the switch could not finish soon, or would skip messages."""
@@ -167,8 +169,10 @@ class Switching:
         request = geo_pb2.DescribeStandbyRequest(namespace=record.namespace, needs_all_sent=needs_all_sent)
         return await call_peer_of(self._parts, record, request, geo_pb2.DescribeStandbyResponse)
 
-    async def describe_standby(self, data: bytes, _context: Context) -> bytes:
-        request = parse(geo_pb2.DescribeStandbyRequest, data)
+    @rpc("DescribeStandby", needs=Rule.REPLICATE, changes=Changes.NOTHING)
+    async def describe_standby(
+        self, request: geo_pb2.DescribeStandbyRequest, _context: Context
+    ) -> geo_pb2.DescribeStandbyResponse:
         namespace = required_namespace(request.namespace)
         await self._parts.callers.admit(namespace, request.sender)
         step = pb.DRAIN_STEP_CHECK_SENT if request.needs_all_sent else pb.DRAIN_STEP_CHECK_LAG
@@ -176,7 +180,7 @@ class Switching:
             problem=await self._why_not_ready(namespace, step),
             enforces_access=self._parts.access.is_enforced,
             permissions=self._permissions(namespace),
-        ).SerializeToString()
+        )
 
     def _permissions(self, namespace: str) -> list[str]:
         return grants.permissions_in(namespace, (grant for _, grant in self._parts.access.known_grants()))

@@ -29,7 +29,9 @@ from magnetar.metadata.model.codec import DamagedRecord, decode_policy, decode_t
 from magnetar.metadata.model.geo_records import GeoNamespace, GeoPeer
 from magnetar.metadata.model.records import LinkState, Policy, Scaling, ShardState, TopicPurpose, TopicRecord
 from magnetar.metadata.store import Delete, Operation, Put, unchanged
-from magnetar.node.rpc import Context, invalid_argument, parse, unavailable
+from magnetar.node.authorization import Rule
+from magnetar.node.declarations import Changes, rpc
+from magnetar.node.rpc import Context, invalid_argument, unavailable
 from magnetar.runtime.bounded import bounded_map
 from magnetar.v1 import geo_pb2 as pb
 from magnetar.wire.names import LINK, SCHEDULE_SUFFIX, is_name, schedule_of
@@ -228,8 +230,10 @@ class TopicSync:
         found = [definition_from_message(one, request.namespace) for one in response.topics]
         return state_from_message(response.state), {one.record.topic: one for one in found}, response.next_after
 
-    async def list_definitions(self, data: bytes, _context: Context) -> bytes:
-        request = parse(pb.ListDefinitionsRequest, data)
+    @rpc("ListDefinitions", needs=Rule.REPLICATE, changes=Changes.NOTHING)
+    async def list_definitions(
+        self, request: pb.ListDefinitionsRequest, _context: Context
+    ) -> pb.ListDefinitionsResponse:
         namespace = required_namespace(request.namespace)
         peer = await self._parts.callers.identify(request.sender)
         stored, policies = await self._topics.geo.read(namespace), await self.policies(namespace)
@@ -247,4 +251,4 @@ class TopicSync:
                     has_messages = (await contents_of(self._parts, found.record)).messages > 0
                     definition = replace(definition, has_messages=has_messages)
                 response.topics.append(definition_to_message(definition))
-        return response.SerializeToString()
+        return response

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterator, Sequence
 from functools import partial
 
 from magnetar.broker.geo.callers import PeerCallers
@@ -15,7 +15,9 @@ from magnetar.catalog.partitions import partition_shards
 from magnetar.catalog.topics import TopicCatalog
 from magnetar.metadata.model.geo_records import GeoMode
 from magnetar.metadata.model.records import TopicRecord
-from magnetar.node.rpc import Context, RpcError, UnaryHandler, parse, unavailable
+from magnetar.node.authorization import Rule
+from magnetar.node.declarations import Changes, rpc
+from magnetar.node.rpc import Context, RpcError, unavailable
 from magnetar.shard.exclusive_access import ProducerExcluded
 from magnetar.shard.geo.incoming import Piece, parse_piece
 from magnetar.shard.producers.frontier import Frontiers, OriginStep
@@ -39,11 +41,8 @@ class Receiver:
         self._owners = owners
         self._callers = callers
 
-    def methods(self) -> Mapping[str, UnaryHandler]:
-        return {"ResolveCopy": self._resolve, "Replicate": self._replicate}
-
-    async def _resolve(self, data: bytes, _context: Context) -> bytes:
-        request = parse(pb.ResolveCopyRequest, data)
+    @rpc("ResolveCopy", needs=Rule.REPLICATE, changes=Changes.ROUTINE)
+    async def _resolve(self, request: pb.ResolveCopyRequest, _context: Context) -> pb.ResolveCopyResponse:
         topic = topic_name(request.topic)
         await self._callers.admit(namespace_of(topic), request.sender)
         record = await self._paired(await self._topics.get(topic), request)
@@ -52,10 +51,10 @@ class Receiver:
         for shard_id in partition_shards(record) if record.partitions else open_shards(record):
             shard = shards[shard_id]
             response.shards.add(shard_id=shard_id, first_slot=shard.first_slot, last_slot=shard.last_slot)
-        return response.SerializeToString()
+        return response
 
-    async def _replicate(self, data: bytes, _context: Context) -> bytes:
-        request = parse(pb.ReplicateRequest, data)
+    @rpc("Replicate", needs=Rule.REPLICATE, changes=Changes.ROUTINE)
+    async def _replicate(self, request: pb.ReplicateRequest, _context: Context) -> pb.ReplicateResponse:
         topic = topic_name(request.topic)
         namespace = await self._callers.admit(namespace_of(topic), request.sender)
         # Shard ids are never reused, so a record that has both the shard and the origin describes the right topic.
@@ -73,9 +72,7 @@ class Receiver:
                 f"that producer's messages, run `magnetar topics share {topic}` there"
             ) from None
         steps = map(step_to_message, _steps_of(pieces, shard.producers.frontiers))
-        return pb.ReplicateResponse(
-            is_complete=is_complete, frontiers=steps, term=namespace.term, known_end=known_end
-        ).SerializeToString()
+        return pb.ReplicateResponse(is_complete=is_complete, frontiers=steps, term=namespace.term, known_end=known_end)
 
     async def _paired(self, record: TopicRecord, request: Request) -> TopicRecord:
         """Returns the topic's record if it admits the request. A cached record is read again before it refuses."""
