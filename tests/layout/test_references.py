@@ -11,7 +11,9 @@ from docs.manual import PAGES, ROOT
 from testing.checkout import project_files
 from testing.command_tree import command_tree
 
-RECIPES = set(re.findall(r"^([a-z-]+):.*##", (ROOT / "Makefile").read_text(), re.MULTILINE))
+MAKEFILES = ("Makefile", "tests/suites.mk", "tests/performance/benchmarks.mk")
+RECIPES = {one for name in MAKEFILES for one in re.findall(r"(?m)^([a-z-]+):.*##", (ROOT / name).read_text())}
+RECIPES |= {"bench-list", "suite-list"}
 TOP_LEVEL = {path.name for path in ROOT.iterdir() if path.is_dir()}
 FENCED = re.compile(r"^```.*?^```$", re.MULTILINE | re.DOTALL)
 
@@ -46,7 +48,7 @@ def code_in(page: Path) -> str:
 
 def test_every_recipe_is_in_the_makefile() -> None:
     for page in PAGES:
-        unknown = set(re.findall(r"^make ([a-z-]+)", code_in(page), re.MULTILINE)) - RECIPES
+        unknown = set(re.findall(r"^make ([a-z-]+)", code_in(page).replace(" NAME=", "-"), re.MULTILINE)) - RECIPES
         assert not unknown, f"{page.name} names recipes that do not exist: {unknown}"
 
 

@@ -1,0 +1,73 @@
+# The benchmarks. `make bench NAME=x` runs the target bench-x.
+
+bench-list:
+	@$(call LIST,bench-,,tests/performance/benchmarks.mk)
+
+# Other names of these targets.
+transactions takeover tls-cost hand-off cuts repair rebalance tiering geo-link compaction allocations: %: bench-%
+
+bench-goals: $(VENV)/.dev ## Run all benchmarks that have a performance goal; takes hours, or minutes with QUICK=1; ONLY=words selects benchmarks, DATA_DIR=path selects the disk
+	$(BIN)/python tests/performance/bench.py $(if $(QUICK),--quick) $(if $(ONLY),--only '$(ONLY)') --data-dir $(or $(DATA_DIR),.)
+
+bench-gateway: $(VENV)/.dev ## Compare batched publishing through the gateway with the Python client; SIZE=1024 sets the bytes per message
+	$(BIN)/python tests/performance/gateway_rate.py --size $(or $(SIZE),1024)
+
+bench-transactions: $(VENV)/.dev ## Check transactions with real processes; RUN=sum runs them through splits and killed brokers, RUN=ratios compares them with plain sends
+	$(BIN)/python tests/performance/transactions.py $(or $(RUN),sum) --data-dir $(or $(DATA_DIR),.)
+
+bench-takeover: $(VENV)/.dev ## Measure how long the topics of a killed broker are unavailable; TOPICS=n sets the number of topics
+	$(BIN)/python tests/performance/takeover.py --topics $(or $(TOPICS),2000)
+
+bench-tls-cost: $(VENV)/.dev ## Measure the overhead of TLS on all connections, compared with a plaintext cluster
+	$(BIN)/python tests/performance/tls.py
+
+bench-hand-off: $(VENV)/.dev ## Measure how long publishing pauses when a busy topic moves to another broker
+	$(BIN)/python tests/performance/hand_off.py
+
+bench-cuts: $(VENV)/.dev ## Measure how long publishing pauses when shards split and merge, and how soon consumers resume; SPLITS=n sets the number of splits
+	$(BIN)/python tests/performance/cuts.py --splits $(or $(SPLITS),500)
+
+bench-repair: $(VENV)/.dev ## Measure how long re-replicating a lost bookie takes, and how it affects producers; SIZE=5GB sets the amount of data
+	$(BIN)/python tests/performance/repair.py --size $(or $(SIZE),5GB)
+
+bench-rebalance: $(VENV)/.dev ## Measure how long a new bookie takes to get its share of 5 GB
+	$(BIN)/python tests/performance/rebalance.py
+
+bench-tiering: $(VENV)/.dev minio ## Check and measure tiered storage with MinIO: ONLY=faults, latency or throughput; SIZE=100MB for a short run; AGAINST=commit
+	status=0; for run in $(or $(ONLY),faults latency throughput); do \
+		$(BIN)/python tests/performance/tiering/run.py $$run $(if $(SIZE),--size $(SIZE)) $(if $(AGAINST),--against $(AGAINST)) --data-dir $(or $(DATA_DIR),.) || status=1; \
+	done; exit $$status
+
+bench-geo-link: $(VENV)/.dev ## Check and measure the replication of messages between two clusters: ONLY=faults, ratios or unused; AGAINST=commit
+	status=0; for run in $(or $(ONLY),faults ratios unused); do \
+		$(BIN)/python tests/performance/geo_link.py $$run $(if $(AGAINST),--against $(AGAINST)) --data-dir $(or $(DATA_DIR),.) || status=1; \
+	done; exit $$status
+
+bench-compaction: $(VENV)/.dev ## Check and measure compaction: ONLY=storage, neighbour or memory; SCALE=0.2 for a short run
+	status=0; for run in $(or $(ONLY),storage neighbour memory); do \
+		$(BIN)/python tests/performance/compaction.py $$run --scale $(or $(SCALE),1) --data-dir $(or $(DATA_DIR),.) || status=1; \
+	done; exit $$status
+
+bench-check: $(VENV)/.dev ## Run a short benchmark that checks performance ratios that must hold on any machine
+	$(BIN)/python tests/performance/bench.py --check --data-dir $(or $(DATA_DIR),.)
+
+bench-released: $(VENV)/.dev ## Compare the benchmark workloads with the first release in short alternating runs; ONLY=words selects workloads, AGAINST=path compares with another checkout
+	$(BIN)/python tests/performance/released.py $(if $(ONLY),--only '$(ONLY)') $(if $(AGAINST),--against $(AGAINST)) --data-dir $(or $(DATA_DIR),.)
+
+bench-allocations: $(VENV)/.dev ## Measure the memory that the broker allocates for each batch, compared with the first release; needs a C compiler
+	$(BIN)/python tests/performance/allocations.py --data-dir $(or $(DATA_DIR),.)
+
+bench-peers: $(VENV)/.dev ## Run the benchmarks against NATS, Kafka and Pulsar, which are downloaded into MAGNETAR_PEERS_CACHE
+	$(BIN)/python tests/performance/peers/run.py $(if $(ONLY),--only '$(ONLY)') --data-dir $(or $(DATA_DIR),.)
+
+bench-scaling: $(VENV)/.dev ## Measure the throughput of 3, 6 and 9 bookies that each have the same limited disk bandwidth
+	$(BIN)/python tests/performance/scaling.py --data-dir $(or $(DATA_DIR),.)
+
+bench-topics: $(VENV)/.dev ## Measure memory, idle CPU time, listings and failover with 10,000 and 100,000 topics; TOPICS='n m' sets other numbers; needs Debian's etcd-server
+	$(BIN)/python tests/performance/many_topics.py $(if $(TOPICS),--topics $(TOPICS)) --data-dir $(or $(DATA_DIR),.)
+
+bench-pipelines: $(VENV)/.dev ## Measure the latency from an input row to its result, compared with Quix Streams and Spark, which are downloaded
+	$(BIN)/python tests/performance/peers/latency_of_results.py $(if $(ONLY),--only '$(ONLY)') --data-dir $(or $(DATA_DIR),.)
+
+bench-backlog: $(VENV)/.dev ## Measure the CPU time that a pipeline needs to process a backlog; AGAINST=path compares with another checkout
+	$(BIN)/python tests/performance/backlog.py $(if $(AGAINST),--against $(AGAINST))

@@ -1,0 +1,53 @@
+# The test suites that take long or download programs. `make suite NAME=x` runs the target suite-x.
+
+suite-list:
+	@$(call LIST,suite-,,tests/suites.mk)
+
+# Other names of these targets.
+kafka-clients gateway-clients kubernetes packaging lake-engines full-size fuzz geo-roles: %: suite-%
+mirror-test: suite-mirror
+
+suite-kafka-clients: $(VENV)/.dev ## Download Kafka's clients and tools and test them against a broker; REAL_KAFKA=1 tests against Kafka itself
+	$(BIN)/python -m pytest --durations 10 $(or $(ONLY),tests/kafka/clients)
+
+suite-gateway-clients: $(VENV)/.dev ## Download gRPC for Go and Node.js and schemathesis, and test the gateway with them
+	$(BIN)/python -m pytest --durations 10 $(or $(ONLY),tests/gateway/clients)
+
+suite-kubernetes: $(VENV)/.dev helm $(VENV)/kubernetes/bin/kubectl ## Test the Helm chart and its documented commands against a Kubernetes control plane that micromamba downloads
+	CI=true $(BIN)/python -m pytest -n 2 tests/cluster/test_kubernetes.py  # With CI=true, a skipped test fails
+
+suite-packaging: $(VENV)/.dev $(VENV)/debian/.ready $(VENV)/compose/bin/docker-compose ## Test the manual's commands for systemd, Docker and Compose on a Debian system that debootstrap downloads
+	CI=true $(BIN)/python -m pytest tests/cluster/test_packaging.py
+
+suite-lake-engines: $(VENV)/.dev ## Download Spark and ClickHouse and check that they can read the data lakes written by a pipeline that was killed
+	$(BIN)/python -m pytest --durations 10 $(or $(ONLY),tests/pipelines/engines)
+
+suite-full-size: $(VENV)/.dev ## Run the full-size tests: Kafka clients with 1,000 lost responses and 500 shard moves, ten consumers reading 4 GB concurrently, and an hour of splits and kills; needs 15 GB of disk
+	FULL_SIZE=1 $(BIN)/python -m pytest -s -m full_size $(or $(ONLY),tests/broker/tier tests/kafka/test_faults.py tests/kafka/transactions tests/cluster)
+
+suite-fuzz: $(VENV)/.dev ## Fuzz the decoders of batches, Kafka requests and Kafka records with atheris; FUZZ_S=300 sets the seconds per decoder
+	$(BIN)/python -m pip install -q 'atheris>=3,<4'
+	for target in $(or $(ONLY),batch requests records); do $(BIN)/python tests/fuzz/run.py $$target $(or $(FUZZ_S),300) || exit; done
+
+suite-mirror: $(VENV)/.dev ## Mirror PostgreSQL under pgbench with 20 kills, and compare the copies in DuckDB and Delta with it; KILLS=n, SEED=x
+	$(BIN)/python tests/performance/mirror.py --kills $(or $(KILLS),20) --seed $(or $(SEED),1)
+
+suite-geo-roles: $(VENV)/.dev ## Switch and fail over between two clusters while applications run; SWITCHES=10 FAILOVERS=5; SEED=x repeats the order
+	$(BIN)/python tests/geo/roles/run.py --switches $(or $(SWITCHES),10) --failovers $(or $(FAILOVERS),5) $(if $(SEED),--seed $(SEED))
+
+$(VENV)/kubernetes/bin/kubectl: | $(VENV)/bin/python
+	micromamba create --quiet --yes --prefix $(CURDIR)/$(VENV)/kubernetes --channel conda-forge kubernetes-server=1.34 kubernetes-client=1.34
+
+# Pinned to a version that works with Debian 12's Docker.
+$(VENV)/compose/bin/docker-compose: | $(VENV)/bin/python
+	micromamba create --quiet --yes --prefix $(CURDIR)/$(VENV)/compose --channel conda-forge docker-compose=2.29
+
+$(VENV)/debian/etc/pip.conf: | $(VENV)/bin/python
+	debootstrap --variant=minbase --include=systemd,systemd-sysv,dbus,python3-venv,python3-pip,python-is-python3 bookworm $(VENV)/debian
+	printf '[global]\nno-index = true\nfind-links = /srv/wheels\n' >$@
+
+# The Debian system has no network access in the tests, so download all wheels that the installation needs in advance.
+$(VENV)/debian/.ready: pyproject.toml $(VENV)/debian/etc/pip.conf
+	$(BIN)/python -m pip download --quiet --disable-pip-version-check --python-version 3.11 --only-binary :all: \
+		--dest $(VENV)/debian/srv/wheels '.[server]' hatchling
+	@touch $@
