@@ -13,9 +13,12 @@ from google.protobuf.message_factory import GetMessageClass
 from magnetar.broker import broker as broker_module
 from magnetar.broker.tier import jobs
 from magnetar.client import Schema, connect
+from magnetar.metadata.cluster.feature_level import raise_level
+from magnetar.metadata.model.levels import NEWEST_LEVEL
 from magnetar.node.authorization import Rule
 from magnetar.node.declarations import Changes, handlers_of, rpc, services_of
 from magnetar.v1 import broker_pb2
+from testing.bookie_cluster import KEYSPACE
 from testing.broker_world import Cluster
 
 
@@ -78,6 +81,7 @@ def logged(file):
 
 async def test_only_the_first_claim_and_a_new_schema_version_are_audited(tmp_path):
     async with Cluster(tmp_path) as cluster:
+        await raise_level(cluster.store, KEYSPACE, NEWEST_LEVEL)
         broker = await cluster.start_broker(audit_file=str(tmp_path / "audit.log"))
         async with connect(broker.address) as client:
             for _ in range(2):
