@@ -40,7 +40,7 @@ async def test_a_segment_is_uploaded_only_when_its_transactions_are_settled(clus
         await cluster.admin.tier.offload("orders")
         [shard] = cluster.broker.served.of_topic("public/default/orders")
         await eventually(lambda: shard.log.record.segments[0].messages == 2)
-        assert await shard.log._archive()._due_segment() is None
+        assert await shard.log.archive.offloader()._due_segment() is None
         await waiting.abort()
     await cluster.evict()
     assert payloads(cluster.archived_rows()) == [b"plain"]

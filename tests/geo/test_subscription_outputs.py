@@ -11,6 +11,7 @@ import pytest
 from magnetar.client import EARLIEST, LATEST, DeadLetter, NotPrimary
 from magnetar.metadata.model.geo_records import GeoPhase
 from magnetar.node.rpc import unavailable
+from magnetar.shard.scheduling.scheduler_task import SchedulerTask
 from magnetar.shard.shard import ServedShard
 from magnetar.v1 import geo_pb2
 from testing.broker_world import eventually
@@ -71,8 +72,8 @@ def schedule_shard(site: Site) -> ServedShard:
 def pass_hours(site: Site, hours: float) -> None:
     site.ahead_us += int(hours * HOUR_US)
     for shard in site.broker.served.of_topic(LATER):
-        assert shard.schedule is not None
-        shard.schedule.follow_permit()
+        assert SchedulerTask in shard.work
+        shard.work.find(SchedulerTask).follow_permit()
 
 
 async def is_waiting_for(site: Site, shard: ServedShard, topic: str) -> None:
@@ -118,7 +119,7 @@ async def test_a_scheduled_message_stays_scheduled_at_the_standby_until_it_has_a
 
 async def test_a_scheduler_pauses_during_a_switch_and_resumes_if_it_is_undone(linked: Regions) -> None:
     await schedule(linked, 1)
-    east, task = linked.east, schedule_shard(linked.east).schedule
+    east, task = linked.east, schedule_shard(linked.east).work.find(SchedulerTask)
     assert task is not None
     await east.store_record(replace(east.record(), phase=GeoPhase.DRAINING, deadline_us=1 << 62))
     await task.finish()

@@ -98,7 +98,7 @@ async def test_a_change_that_is_not_stored_when_the_shard_is_lost_is_refused(bro
     state = await opened(broker)
     await state.put({b"a": b"1"})
     change = state.put({b"a": b"2"})
-    state.shard.log.abandon("lost")
+    state.shard.log.ownership.abandon("lost")
     state.shard.release("lost")
     with pytest.raises(RpcError):
         await change

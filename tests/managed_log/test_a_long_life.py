@@ -142,12 +142,12 @@ class Life:
         match self.rng.randrange(3):
             case 0:
                 try:
-                    await opened.log.close()
+                    await opened.log.ownership.close()
                 except LogError:
                     assert opened.released
                 self.hear(opened)
             case 1:
-                opened.log.abandon()
+                opened.log.ownership.abandon()
         await self.cluster.vanish(opened.broker_id)
 
 
@@ -166,5 +166,5 @@ async def test_nothing_that_was_answered_is_ever_lost(
     last = await life.owner()
     for opened in life.owners:
         life.hear(opened)
-    await last.log.close()
+    await last.log.ownership.close()
     await cluster.check()

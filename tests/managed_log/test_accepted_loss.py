@@ -155,7 +155,7 @@ async def test_readers_pass_what_a_closed_segment_has_lost(cluster: Cluster) -> 
     await until(lambda: len(cluster.entries[SURVIVOR].durable_entries(owner.log.record.segments[-1].ledger_id)) == 2)
     cluster.cut.add(SURVIVOR)  # It stays cut off until the ledger is closed, because a probe would resend the entry.
     await owner.append(b"the last is lost, too")
-    await owner.log.close_idle()
+    await owner.log.ownership.close_idle()
     cluster.cut.clear()
     await lose_disks(cluster)
     [segment] = (await cluster.shard_record()).segments
@@ -182,7 +182,7 @@ async def test_cursors_that_are_lost_are_known_to_be_missing(cluster: Cluster, k
     await lose_disks(cluster)
     cluster.cut.clear()
     await cluster.vanish("broker0")
-    owner.log.abandon()
+    owner.log.ownership.abandon()
     await accept(cluster)
     successor = await cluster.open("broker2", FAST)
     assert await successor.read_all() == [b"kept"]
@@ -206,7 +206,7 @@ async def test_nothing_is_deleted_before_missing_cursors_are_there_again(cluster
     await lose_disks(cluster)
     cluster.cut.clear()
     await cluster.vanish("broker0")
-    owner.log.abandon()
+    owner.log.ownership.abandon()
     await accept(cluster)
     successor = await cluster.open("broker2", settings)
     await until(lambda: successor.log.is_idle)
@@ -235,7 +235,7 @@ async def test_messages_behind_the_lost_end_of_a_segment_are_kept(cluster: Clust
     cluster.cut.clear()
     behind = await owner.append(b"behind")
     await until(lambda: cluster.entries[SURVIVOR].durable_entries(linked))
-    owner.log.abandon()
+    owner.log.ownership.abandon()
     cluster.store.silent = False
     await lose_disks(cluster)
     await cluster.vanish("broker0")
@@ -251,7 +251,7 @@ async def test_a_bookie_that_fails_to_answer_once_still_has_its_entries(cluster:
     owner = await cluster.open(settings=FAST)
     for payload in (b"first", b"second"):
         await owner.append(payload)
-    await owner.log.close_idle()
+    await owner.log.ownership.close_idle()
     await lose_disks(cluster)
     [segment] = (await cluster.shard_record()).segments
     closed = (await cluster.ledgers())[segment.ledger_id]
@@ -282,7 +282,7 @@ async def test_nothing_is_replaced_in_a_ledger_whose_bookies_change_meanwhile(
     await owner.append(b"first")
     await without_survivor(cluster, owner, b"lost")
     await owner.append(b"second")
-    await owner.log.close_idle()
+    await owner.log.ownership.close_idle()
     await lose_disks(cluster)
     await cluster.vanish("broker0")
     [closed] = (await cluster.ledgers()).values()
@@ -312,7 +312,7 @@ async def test_what_only_the_target_of_a_copy_has_is_not_lost(four_bookies: Clus
     owner = await cluster.open(settings=FAST)
     for payload in (b"copied", b"not copied"):
         await owner.append(payload)
-    await owner.log.close_idle()
+    await owner.log.ownership.close_idle()
     [segment] = (await cluster.shard_record()).segments
     [closed] = (await cluster.ledgers()).values()
     [target] = {*cluster.bookies} - closed.bookies()
@@ -334,7 +334,7 @@ async def test_nothing_is_given_up_while_a_bookie_is_down_that_no_record_names(f
     cluster = four_bookies
     owner = await cluster.open(settings=FAST)
     await owner.append(b"moved")
-    await owner.log.close_idle()
+    await owner.log.ownership.close_idle()
     await cluster.vanish("broker0")
     [closed] = (await cluster.ledgers()).values()
     [fourth] = {*cluster.bookies} - closed.bookies()

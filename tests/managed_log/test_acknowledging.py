@@ -40,7 +40,7 @@ async def test_what_was_answered_survives_the_owner(cluster: Cluster) -> None:
     await owner.log.ack("t", floor=40)
     await owner.log.redeliver("s", CursorRedelivery(BitMap64([27, 60, 61]), count=1))
     await owner.log.redeliver("s", CursorRedelivery(BitMap64([60]), count=1, due_us=10**18))
-    owner.log.abandon()
+    owner.log.ownership.abandon()
     successor = await cluster.take_over(owner)
     assert position(successor) == (20, [25, 26, 27, 28, 29, 50])
     assert position(successor, "t") == (40, [])
@@ -70,7 +70,7 @@ async def test_a_clock_that_jumps_or_another_owner_lengthens_no_delay(cluster: C
     assert 0 <= owner.log.time_us() - began_us < 60_000_000
     change = CursorRedelivery(BitMap64([3]), count=1, due_us=began_us + delay_us, time_us=began_us)
     await owner.log.redeliver("s", change)
-    owner.log.abandon()
+    owner.log.ownership.abandon()
     successor = await cluster.take_over(owner)
     assert successor.log.cursors["s"].returned.next_due_us - successor.log.time_us() <= delay_us
 
@@ -198,7 +198,7 @@ async def test_while_the_store_is_silent_acknowledgements_are_answered_in_the_ol
 async def test_what_was_acknowledged_during_a_roll_may_not_be_trimmed_when_the_roll_is_done(cluster: Cluster) -> None:
     owner = await with_messages(cluster, 100)
     await owner.log.create_cursor("s", 1, QUEUE, 0)
-    await owner.log.close()
+    await owner.log.ownership.close()
     successor = await cluster.open("broker1")
     floors = []
     ledger = successor.log._cursors
@@ -298,7 +298,7 @@ async def test_a_clean_close_leaves_small_cursors_in_the_record_and_no_open_ledg
     owner = await with_messages(cluster, 10)
     await owner.log.create_cursor("s", 1, QUEUE, 2)
     await owner.log.ack("s", ranges=[(5, 6)])
-    await owner.log.close()
+    await owner.log.ownership.close()
     record = await cluster.shard_record()
     assert (record.owner, record.cursor_ledger, record.next_ledger) == (None, 0, 0)
     assert 0 < len(record.inline_cursors) < 200
@@ -318,13 +318,13 @@ async def test_a_clean_close_leaves_small_cursors_in_the_record_and_no_open_ledg
 async def test_a_crash_before_the_first_change_keeps_the_inline_state(cluster: Cluster) -> None:
     owner = await with_messages(cluster, 10)
     await owner.log.create_cursor("s", 1, QUEUE, 2)
-    await owner.log.close()
+    await owner.log.ownership.close()
     successor = await cluster.open("broker1")
     cluster.store.fault_of = lambda _: hang
     successor.log.ack("s", floor=9)
     await cluster.store.hanging.wait()
     cluster.store.heal()
-    successor.log.abandon()
+    successor.log.ownership.abandon()
     assert position(await cluster.take_over(successor, "broker2")) == (2, [])
 
 
@@ -332,7 +332,7 @@ async def test_a_clean_close_keeps_large_cursors_in_their_closed_ledger(cluster:
     owner = await with_messages(cluster, 10_000)
     await owner.log.create_cursor("s", 1, QUEUE, 0)
     await owner.log.ack("s", ranges=[(offset, offset + 1) for offset in range(1, 10_000, 3)])
-    await owner.log.close()
+    await owner.log.ownership.close()
     record = await cluster.shard_record()
     assert record.cursor_ledger
     assert not record.inline_cursors
@@ -340,7 +340,7 @@ async def test_a_clean_close_keeps_large_cursors_in_their_closed_ledger(cluster:
     successor = await cluster.open("broker1")
     assert position(successor) == (0, list(range(1, 10_000, 3)))
     assert successor.log.producers_covered_offset == 10_000
-    await successor.log.close()
+    await successor.log.ownership.close()
     third = await cluster.open("broker2")
     assert position(third) == (0, list(range(1, 10_000, 3)))
 
@@ -348,7 +348,7 @@ async def test_a_clean_close_keeps_large_cursors_in_their_closed_ledger(cluster:
 async def test_a_large_producers_table_makes_a_clean_close_create_a_cursor_ledger(cluster: Cluster) -> None:
     owner = await with_messages(cluster, 10)
     owner.log.producer_snapshot = lambda: ([bytes(200_000)] * 5, owner.log.end_offset)
-    await owner.log.close()
+    await owner.log.ownership.close()
     assert (await cluster.shard_record()).cursor_ledger
     successor = await cluster.open("broker1")
     assert successor.producer_chunks == [bytes(200_000)] * 5
@@ -380,7 +380,7 @@ async def test_others_run_while_many_producers_are_stored(cluster: Cluster) -> N
     await others
     await asyncio.gather(*acknowledged)
     assert seen == sorted(set(seen)), "no other task ran between two chunks"
-    owner.log.abandon()
+    owner.log.ownership.abandon()
     successor = await cluster.take_over(owner)
     assert successor.producer_chunks == [b"\0", b"\1", b"\2"]
     assert position(successor) == (1, [2, 4])
@@ -391,7 +391,7 @@ async def test_a_close_waits_for_what_was_appended_and_acknowledged(cluster: Clu
     await owner.log.create_cursor("s", 1, QUEUE, 0)
     batch = owner.send(b"late")
     acked = owner.log.ack("s", floor=5)
-    await owner.log.close()
+    await owner.log.ownership.close()
     assert batch.first_offset == 10
     assert acked.done()
     with pytest.raises(LogReleased):
@@ -403,7 +403,7 @@ async def test_a_close_waits_for_what_was_appended_and_acknowledged(cluster: Clu
 
 async def test_a_close_of_an_untouched_shard_only_removes_its_owner(cluster: Cluster) -> None:
     owner = await cluster.open()
-    await owner.log.close()
+    await owner.log.ownership.close()
     record = await cluster.shard_record()
     assert record.owner is None
     assert await cluster.ledgers() == {}
@@ -414,7 +414,7 @@ async def test_a_close_that_is_cut_off_abandons_the_log(cluster: Cluster) -> Non
     cluster.store.silent = True
     with pytest.raises(TimeoutError):
         async with asyncio.timeout(0.01):
-            await owner.log.close()
+            await owner.log.ownership.close()
     cluster.store.silent = False
     with pytest.raises(LogReleased):
         owner.send(b"x")
@@ -433,7 +433,7 @@ async def test_each_roll_of_the_log_stores_the_producers_table(cluster: Cluster)
     await until(lambda: owner.log.is_idle)
     second = owner.log.record.segments[-1].first_offset
     assert owner.log.record.cursor_ledger
-    owner.log.abandon()
+    owner.log.ownership.abandon()
     successor = await cluster.take_over(owner)
     assert successor.producer_chunks == [b"table"]
     assert second <= successor.log.producers_covered_offset <= successor.log.end_offset
@@ -442,7 +442,7 @@ async def test_each_roll_of_the_log_stores_the_producers_table(cluster: Cluster)
 
 async def test_until_a_broker_sets_a_producers_table_the_old_one_is_kept(cluster: Cluster) -> None:
     owner = await with_messages(cluster, 10)
-    await owner.log.close()
+    await owner.log.ownership.close()
     successor = await cluster.open("broker1", with_producers=False)
     await successor.log.create_cursor("s", 1, QUEUE, 0)
     third = await cluster.take_over(successor, "broker2")
@@ -466,10 +466,10 @@ async def test_a_change_that_waits_behind_a_close_does_not_look_like_another_own
     await owner.log.create_cursor("s", 1, QUEUE, 0)
     late: list[asyncio.Task[None]] = []
     session = Owner("broker0", 1)
-    closing = asyncio.create_task(owner.log.close())
+    closing = asyncio.create_task(owner.log.ownership.close())
 
     def fault(operations: Sequence[Operation]) -> Fault:
-        late.append(asyncio.create_task(owner.log.renew_session(session)))
+        late.append(asyncio.create_task(owner.log.ownership.renew_session(session)))
         return deliver
 
     cluster.store.fault_of = fault

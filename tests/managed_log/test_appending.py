@@ -310,7 +310,7 @@ async def test_a_released_log_refuses_everything_and_notifies_its_broker_once(cl
     with pytest.raises(LogReleased):
         await owner.log.trim()
     with pytest.raises(LogReleased):
-        await owner.log.close()
+        await owner.log.ownership.close()
     assert len(owner.released) == 1
 
 

@@ -33,7 +33,7 @@ async def test_a_member_that_missed_entries_gets_a_task_with_the_close(cluster: 
     await append_some(owner)
     cluster.cut.add("bookie2")
     await append_some(owner)
-    await owner.log.close()
+    await owner.log.ownership.close()
     (task,) = await copies(cluster)
     assert (task.replica_slot, task.target, task.reason) == ("bookie2", "bookie2", CopyReason.UNREPLICATED)
     assert (task.first_entry, task.last_entry) == (3, 5)
@@ -43,14 +43,14 @@ async def test_a_member_that_missed_entries_gets_a_task_with_the_close(cluster: 
 async def test_a_close_that_all_members_acknowledged_leaves_no_task(cluster: Cluster) -> None:
     owner = await cluster.open(settings=QUICK)
     await append_some(owner)
-    await owner.log.close()
+    await owner.log.ownership.close()
     assert await copies(cluster) == []
 
 
 async def test_a_vacant_replica_slot_gets_a_task_with_the_close(two_bookies: Cluster) -> None:
     owner = await two_bookies.open(settings=QUICK)
     await append_some(owner)
-    await owner.log.close()
+    await owner.log.ownership.close()
     (task,) = await copies(two_bookies)
     assert (task.replica_slot, task.target) == (VACANT, "")
 
@@ -62,7 +62,7 @@ async def test_a_member_that_was_away_during_a_recovery_gets_a_task_for_the_whol
     await append_some(owner, 20)
     cluster.cut.add("bookie2")
     await append_some(owner, 1)
-    owner.log.abandon()
+    owner.log.ownership.abandon()
     await cluster.take_over(owner, settings=QUICK)
     (task,) = await copies(cluster)
     assert (task.replica_slot, task.first_entry, task.last_entry) == ("bookie2", 0, 20)

@@ -31,7 +31,7 @@ async def test_an_idle_log_that_was_closed_keeps_its_owner_and_needs_no_recovery
     await owner.log.create_cursor("s", 1, QUEUE, 0)
     await owner.log.ack("s", floor=2, ranges=[(5, 7)])
     before = owner.log.record
-    await owner.log.close_idle()
+    await owner.log.ownership.close_idle()
     record = await cluster.shard_record()
     assert (record.owner, record.epoch) == (before.owner, before.epoch)
     assert (record.next_ledger, record.cursor_ledger, record.next_cursor) == (0, 0, 0)
@@ -50,7 +50,7 @@ async def test_an_idle_log_that_was_closed_keeps_its_owner_and_needs_no_recovery
 async def test_batches_in_flight_are_stored_before_an_idle_log_closes(cluster: Cluster) -> None:
     owner = await cluster.open(settings=SMALL)
     batches = [owner.send(b"%050d" % number) for number in range(60)]
-    await owner.log.close_idle()
+    await owner.log.ownership.close_idle()
     assert [batch.first_offset for batch in batches] == list(range(60))
     assert len(await (await cluster.open(settings=SMALL)).read_all()) == 60
 
@@ -60,22 +60,22 @@ async def test_a_claim_by_another_broker_wins_over_the_close_of_an_idle_log(clus
     await owner.append(b"a")
     successor = await cluster.take_over(owner, settings=SMALL)
     with pytest.raises(LogReleased):
-        await owner.log.close_idle()
-    assert (await cluster.shard_record()).epoch == successor.log.epoch
+        await owner.log.ownership.close_idle()
+    assert (await cluster.shard_record()).epoch == successor.log.record.epoch
     assert await successor.append(b"b") == 1
 
 
 async def test_an_acknowledged_segment_is_ended_before_its_idle_log_closes(cluster: Cluster) -> None:
     owner = await cluster.open()
     await owner.append(b"a")
-    assert not owner.log.end_acknowledged()  # There is no acknowledgement yet.
+    assert not owner.log.trimmer.end_acknowledged()  # There is no acknowledgement yet.
     await owner.log.create_cursor("s", 1, QUEUE, 0)
-    assert not owner.log.end_acknowledged()
+    assert not owner.log.trimmer.end_acknowledged()
     await owner.log.ack("s", floor=1)
-    assert owner.log.end_acknowledged()
-    await until(lambda: not owner.log.end_acknowledged())
+    assert owner.log.trimmer.end_acknowledged()
+    await until(lambda: not owner.log.trimmer.end_acknowledged())
     assert await owner.log.trim() == 1
-    await owner.log.close_idle()
+    await owner.log.ownership.close_idle()
     assert await cluster.ledgers() == {}
 
 
@@ -86,7 +86,7 @@ async def used_and_left(cluster: Cluster) -> OpenLog:
         await owner.append(b"%050d" % owner.sent)
     await owner.log.create_cursor("s", 1, QUEUE, 0)
     await owner.log.ack("s", floor=2)
-    owner.log.abandon()
+    owner.log.ownership.abandon()
     await cluster.vanish("broker0")
     return owner
 

@@ -211,7 +211,7 @@ async def test_the_next_ledger_is_read_before_the_roll_is_in_the_records(cluster
 
 async def test_one_bookie_is_enough_to_read_and_none_is_an_error_that_passes(cluster: Cluster) -> None:
     owner = await filled(cluster, 50)
-    await owner.log.close()
+    await owner.log.ownership.close()
     successor = await cluster.open("broker1", SMALL)
     cluster.cut |= {"bookie0", "bookie1"}
     assert len(await successor.read_all()) == owner.log.end_offset

@@ -32,7 +32,7 @@ async def test_all_that_was_answered_is_there_after_the_owner_vanished(cluster: 
     sent = [b"%d" % number for number in range(60)]
     for payload in sent:
         await owner.append(payload)
-    owner.log.abandon()
+    owner.log.ownership.abandon()
     successor = await cluster.take_over(owner, settings=SMALL)
     assert await successor.read_all() == sent
     assert await successor.append(b"next") == 60
@@ -140,7 +140,7 @@ async def test_a_takeover_that_crashes_is_begun_again_by_the_next_owner(
         await owner.append(b"%050d" % owner.sent)
     await owner.log.create_cursor("s", 1, QUEUE, 0)
     await owner.log.ack("s", floor=2)
-    owner.log.abandon()
+    owner.log.ownership.abandon()
     await cluster.vanish("broker0")
     seen = iter(range(9))
     cluster.store.fault_of = lambda _: crash if next(seen) >= at else deliver
@@ -159,7 +159,7 @@ async def test_a_broker_that_renewed_its_session_goes_on(cluster: Cluster) -> No
     owner = await cluster.open(settings=SMALL)
     await owner.append(b"a")
     session = await cluster.register("broker0")
-    await owner.log.renew_session(session)
+    await owner.log.ownership.renew_session(session)
     for _ in range(40):
         await owner.append(b"0" * 50)
     assert len((await cluster.shard_record()).segments) > 1
@@ -255,7 +255,7 @@ async def test_a_segment_that_contradicts_its_record_is_not_opened(cluster: Clus
 async def test_a_takeover_that_cannot_be_decided_changes_nothing_and_works_later(cluster: Cluster) -> None:
     owner = await cluster.open(settings=SMALL)
     await owner.append(b"a")
-    owner.log.abandon()
+    owner.log.ownership.abandon()
     await cluster.bookies["bookie0"].stop()
     await cluster.bookies["bookie1"].stop()
     with pytest.raises(LogUndecided, match="could not find the ledger's end"):
@@ -390,7 +390,7 @@ async def test_a_crash_at_any_transaction_loses_nothing_that_was_answered(
     assert crashed.done(), "the workload makes more transactions than that"
     for _ in range(at % 7):
         await asyncio.sleep(0)
-    owner.log.abandon()
+    owner.log.ownership.abandon()
     running.cancel()
     await asyncio.wait({running})
     cluster.store.heal()
@@ -410,7 +410,7 @@ async def test_a_crash_at_any_transaction_loses_nothing_that_was_answered(
 async def test_the_bookies_of_a_replaced_cursor_ledger_do_not_prove_ownership(cluster: Cluster) -> None:
     owner = await cluster.open(settings=SMALL)
     await owner.log.create_cursor("s", 1, QUEUE, 0)
-    assert await owner.log.ask_ownership() is LedgerOwnership.MINE
+    assert await owner.log.ownership.ask_bookies() is LedgerOwnership.MINE
     cluster.store.fault_of = lambda _: hang_after if owner.log.record.next_cursor else deliver
     owner.log._cursors.roll()
     await until(lambda: owner.log.record.next_cursor != 0)
@@ -419,4 +419,4 @@ async def test_the_bookies_of_a_replaced_cursor_ledger_do_not_prove_ownership(cl
     cluster.store.heal()
     # The new owner knows only the new ledger, and fences that one.
     await cluster.take_over(owner, settings=SMALL)
-    assert await owner.log.ask_ownership() is LedgerOwnership.UNKNOWN
+    assert await owner.log.ownership.ask_bookies() is LedgerOwnership.UNKNOWN

@@ -34,7 +34,7 @@ async def sealed(cluster: Cluster) -> OpenLog:
     for number in range(40):
         await owner.append(b"%050d" % number)
     await owner.log.create_cursor("s", 1, STREAM, 0)
-    await owner.log.close()
+    await owner.log.ownership.close()
     await rewrite(cluster, state=ShardState.SEALED)
     return await cluster.open(settings=SMALL)
 
@@ -47,7 +47,7 @@ async def test_a_sealed_log_is_recovered_and_consumed_and_refuses_messages(clust
         successor.send(b"x")
     assert await successor.read_all(0) == [b"%050d" % number for number in range(40)]
     await successor.log.ack("s", floor=35)
-    await successor.log.close_idle()
+    await successor.log.ownership.close_idle()
     last = await cluster.take_over(successor, "broker2", SMALL)
     assert (last.log.cursors["s"].floor, last.log.end_offset) == (35, 40)
     assert (await cluster.shard_record()).state is ShardState.SEALED
@@ -82,7 +82,7 @@ async def test_a_log_that_begins_above_offset_0_has_its_positions_and_times_from
     await successor.log.seek("s", 0)
     assert successor.log.cursors["s"].floor == START
     await successor.log.ack("s", floor=START + 3)
-    assert successor.log.end_acknowledged()
+    assert successor.log.trimmer.end_acknowledged()
     await until(lambda: successor.log.is_idle)
     await successor.log.trim()
     assert (successor.log.start_offset, successor.log.end_offset) == (START + 3, START + 3)

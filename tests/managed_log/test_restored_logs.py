@@ -65,7 +65,7 @@ async def replaced_after_backup(cluster: Cluster) -> set[str]:
     for payload in MESSAGES[1:]:
         await owner.append(payload)
     present = members(owner)
-    owner.log.abandon()
+    owner.log.ownership.abandon()
     await cluster.vanish("broker0")
     for name in sorted(former):
         await cluster.start_bookie(name)

@@ -88,11 +88,11 @@ async def test_the_last_publish_time_is_known_though_its_message_is_trimmed_whil
 async def test_nothing_is_deleted_while_a_subscription_may_have_no_cursor_yet(cluster: Cluster) -> None:
     owner = await filled(cluster, 4)
     await owner.log.create_cursor("known", 1, QUEUE, 0)
-    owner.log.hold_trimming(True)
+    owner.log.trimmer.is_held = True
     await owner.log.ack("known", floor=owner.log.end_offset)
     assert await owner.log.trim() == 0
     await owner.log.create_cursor("created meanwhile", 2, QUEUE, 0)
-    owner.log.hold_trimming(False)
+    owner.log.trimmer.is_held = False
     await owner.log.trim()
     assert owner.log.start_offset == 0
 
@@ -333,7 +333,7 @@ async def test_a_deleted_shard_leaves_nothing(cluster: Cluster, monkeypatch: pyt
     owner = await filled(cluster, 22)
     await owner.log.create_cursor("s", 1, QUEUE, 0)
     owner.send(b"dropped")
-    await owner.log.delete()
+    await owner.log.ownership.delete()
     with pytest.raises(ShardNotFound):
         await ShardMetadata.load(cluster.store, cluster.keyspace, 1)
     space = cluster.keyspace
@@ -347,7 +347,7 @@ async def test_a_deletion_leaves_no_ledger_that_stale_reads_do_not_show(cluster:
     owner = await filled(cluster, 2, replace(SMALL, inline_bytes=0))
     await owner.log.create_cursor("s", 1, QUEUE, 0)
     await owner.log.ack("s", ranges=[(1, 2)])
-    await owner.log.close()
+    await owner.log.ownership.close()
     key = cluster.keyspace.ledger((await cluster.shard_record()).cursor_ledger)
     assert await cluster.store.get(key) is not None
     metadata = await cluster.claim("broker1")
@@ -362,7 +362,7 @@ async def test_a_deletion_that_another_broker_has_finished_reports_the_lost_owne
     cluster: Cluster, monkeypatch: pytest.MonkeyPatch, segments: int
 ) -> None:
     monkeypatch.setattr(chains, "SEGMENTS_PER_PAGE", 5)
-    await (await filled(cluster, segments)).log.close()
+    await (await filled(cluster, segments)).log.ownership.close()
     paused = await cluster.claim("broker1")
     await paused.update(lambda: ShardChange(replace(paused.record, state=ShardState.DELETING)))
     await cluster.vanish("broker1")
@@ -372,7 +372,7 @@ async def test_a_deletion_that_another_broker_has_finished_reports_the_lost_owne
 
 
 async def test_a_deletion_includes_a_segment_whose_ledger_a_stale_read_does_not_show(cluster: Cluster) -> None:
-    await (await filled(cluster, 2)).log.close()
+    await (await filled(cluster, 2)).log.ownership.close()
     metadata = await cluster.claim("broker1")
     cluster.store.stale[cluster.keyspace.ledger(metadata.record.segments[0].ledger_id)] = [None]
     await delete_shard(metadata)
@@ -385,12 +385,12 @@ async def test_a_deletion_that_was_cut_off_is_finished_by_the_next_owner(cluster
     owner = await filled(cluster, 40)
     seen = iter(range(100))
     cluster.store.fault_of = lambda _: hang_after if next(seen) >= 2 else deliver
-    deleting = asyncio.create_task(owner.log.delete())
+    deleting = asyncio.create_task(owner.log.ownership.delete())
     await cluster.store.hanging.wait()
     deleting.cancel()
     cluster.store.heal()
     successor = await cluster.take_over(owner)
-    await successor.log.delete()
+    await successor.log.ownership.delete()
     with pytest.raises(ShardNotFound):
         await ShardMetadata.load(cluster.store, cluster.keyspace, 1)
 
@@ -400,10 +400,10 @@ async def test_a_change_that_waits_when_the_shard_is_lost_fails_with_the_reason(
     owner = await filled(cluster, 4)
     await idle(owner)
     cluster.store.silent = True
-    changes = [asyncio.create_task(owner.log.renew_session(Owner("broker0", n))) for n in (1, 2)]
+    changes = [asyncio.create_task(owner.log.ownership.renew_session(Owner("broker0", n))) for n in (1, 2)]
     for _ in range(5):
         await asyncio.sleep(0)
-    owner.log.abandon()
+    owner.log.ownership.abandon()
     for change in changes:
         with pytest.raises(LogReleased):
             await change
@@ -413,7 +413,7 @@ async def test_a_trim_that_needs_a_snapshot_when_the_shard_is_lost_does_not_hang
     owner = await filled(cluster, 4)
     await owner.log.create_cursor("s", 1, QUEUE, 0)
     await idle(owner)
-    owner.log.abandon()
+    owner.log.ownership.abandon()
     with pytest.raises(LogReleased):
         async with asyncio.timeout(1):
             await owner.log._cursors.store_snapshot()
@@ -423,9 +423,9 @@ async def test_a_trim_that_is_cancelled_cancels_no_acknowledgement(cluster: Clus
     """They are stored together. A broker that stops ends its trimming, and answers its clients all the same."""
     owner = await filled(cluster, 4)
     await owner.log.create_cursor("s", 1, QUEUE, 0)
-    owner.log.hold_trimming(True)
+    owner.log.trimmer.is_held = True
     await owner.log.ack("s", floor=owner.log.end_offset - 1)
-    owner.log.hold_trimming(False)
+    owner.log.trimmer.is_held = False
     owner.log._cursors.covered_offset = 0
     trimming = asyncio.create_task(owner.log.trim())
     await until(lambda: owner.log._cursors._snapshot_requested)
@@ -440,7 +440,7 @@ async def test_a_log_that_is_not_closed_in_time_cancels_no_trim(cluster: Cluster
     await owner.log.create_cursor("s", 1, QUEUE, 0)
     await idle(owner)
     owner.log._cursors.covered_offset = 0
-    closing = asyncio.create_task(owner.log.close())
+    closing = asyncio.create_task(owner.log.ownership.close())
     await until(lambda: owner.log._cursors._snapshot_requested)
     snapshot = owner.log._cursors.store_snapshot()
     closing.cancel()
@@ -452,7 +452,7 @@ async def test_a_cursor_that_moves_back_before_a_trim_is_sent_keeps_its_messages
     cluster: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     owner = await filled(cluster, 8)
-    trimmer, gate = owner.log._trimmer, asyncio.Event()
+    trimmer, gate = owner.log.trimmer, asyncio.Event()
     reached, ledgers_of = asyncio.Event(), trimmer.ledgers_of
 
     async def slow(segments: tuple[Segment, ...]) -> list[LedgerRecord]:

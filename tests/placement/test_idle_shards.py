@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 
 from magnetar.broker.broker import Broker
-from magnetar.managed_log.log import ManagedLog
+from magnetar.managed_log.ownership import LogOwnership
 from magnetar.metadata.cluster.shards import ShardMetadata
 from magnetar.metadata.model.records import Owner, ShardRecord
 from magnetar.metadata.store import Put
@@ -193,8 +193,8 @@ async def test_a_shard_with_a_client_is_not_closed_as_idle(world: World, connect
 async def being_closed(world: World, monkeypatch: pytest.MonkeyPatch) -> tuple[Authorizer, asyncio.Task[None]]:
     """The shard is being closed, and waits."""
     served = await world.broker.shard(TOPIC, world.shard_id)
-    gate = Authorizer(served.log.close_idle)
-    monkeypatch.setattr(served.log, "close_idle", gate)
+    gate = Authorizer(served.log.ownership.close_idle)
+    monkeypatch.setattr(served.log.ownership, "close_idle", gate)
     closing = asyncio.create_task(close_unused(world.broker))
     await gate.reached.wait()
     return gate, closing
@@ -266,8 +266,8 @@ async def test_a_shard_that_cannot_be_closed_is_recovered_for_the_next_request(
     assert served is not None
     await eventually(lambda: not served.in_use)
     monkeypatch.setattr("magnetar.placement.idle_shards.CLOSE_S", 0.05)
-    gate = Authorizer(served.log.close_idle)
-    monkeypatch.setattr(served.log, "close_idle", gate)
+    gate = Authorizer(served.log.ownership.close_idle)
+    monkeypatch.setattr(served.log.ownership, "close_idle", gate)
     await close_unused(broker)
     assert (broker.served.get(shard), broker.served.idle) == (None, [])
     await publish(connect(broker), shard, 3, 2)
@@ -345,11 +345,11 @@ async def test_a_broker_that_stops_does_not_wait_to_close_a_shard_whose_opening_
         reached.set()
         await asyncio.Event().wait()
 
-    async def close(log: ManagedLog) -> None:
+    async def close(log: LogOwnership) -> None:
         closed.append(log)
 
     monkeypatch.setattr(ServedShard, "adopt", adopt)
-    monkeypatch.setattr(ManagedLog, "close", close)
+    monkeypatch.setattr(LogOwnership, "close", close)
     monkeypatch.setattr(served_shards, "BUSY_S", 0.01)
     opening = asyncio.create_task(world.broker.served.open(world.shard_id))
     await reached.wait()
@@ -438,7 +438,7 @@ async def test_a_request_during_a_group_claim_opens_its_shard_and_the_others_are
     gate.let_through.set()
     await eventually(lambda: set(mine[1:]) <= set(b.served.idle))
     assert b.served.get(mine[0]) is wanted
-    assert (await pair.record(mine[0])).epoch == wanted.log.epoch
+    assert (await pair.record(mine[0])).epoch == wanted.log.record.epoch
     await publish(connect(b), mine[0], 0, 1)
 
 

@@ -387,7 +387,7 @@ async def test_a_graceful_stop_answers_accepted_batches_before_it_sends_clients_
         await stopping
     later = await cluster.start_broker("broker1")
     served = await later.shard(TOPIC, shard)
-    assert (served.log.epoch, served.log.end_offset) == (2, 200)
+    assert (served.log.record.epoch, served.log.end_offset) == (2, 200)
 
 
 async def test_a_stream_waits_while_its_shard_is_over_budget_and_others_continue(

@@ -10,7 +10,7 @@ from magnetar.catalog import layout as shard_layout
 from magnetar.client._fetcher.ancestors import Ancestors
 from magnetar.client._producer import router as client_shard_producers
 from magnetar.client._producer.batching import Batch, PendingBatches
-from magnetar.managed_log.closing_task import ClosingTask
+from magnetar.managed_log.ownership import LogOwnership
 from magnetar.metadata.cluster import shards
 from magnetar.metadata.model.records import Drained, ShardState
 from magnetar.placement.resharding import reshard, reshard_task, retirement
@@ -95,7 +95,7 @@ def drained_before_it_is_durable() -> None:
     async def planted(self: SubscribedShard, name: str, with_slots: bool = False) -> DrainProgress:
         cursor = self.log.cursors.get(name)
         if cursor is not None and self.is_sealed and cursor.floor >= self.log.end_offset:
-            await self._topics.drained.write(self.log, cursor.subscription_id, Drained(cursor.seeks))
+            await self._topics.drained.write(self.log.ownership, cursor.subscription_id, Drained(cursor.seeks))
         return await record_drained(self, name, with_slots)
 
     SubscribedShard._record_consumed = planted  # type: ignore[method-assign]
@@ -146,16 +146,16 @@ def takeover_that_appends_to_a_sealed_shard() -> None:
 
 def cut_before_the_last_confirmation() -> None:
     """Its end is what was confirmed when the pause began."""
-    finish_appends = ClosingTask.finish_appends
+    finish_appends = LogOwnership.finish_appends
 
-    async def planted(self: ClosingTask) -> None:
+    async def planted(self: LogOwnership) -> None:
         end_offset = self._appender.end_offset
         await finish_appends(self)
         if (last := self._last_segment) is not None:
             self._last_segment = replace(last, end=replace(last.end, end_offset=end_offset))
         self._appender.end_offset = end_offset
 
-    ClosingTask.finish_appends = planted  # type: ignore[method-assign]
+    LogOwnership.finish_appends = planted  # type: ignore[method-assign]
 
 
 def late_cursor_that_begins_at_the_end() -> None:

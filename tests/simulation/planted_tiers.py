@@ -136,14 +136,14 @@ def last_time_read_from_the_archive() -> None:
         initialize(self, *arguments)
         self._appender._last_time_known &= not self.record.archive
 
-    find = ManagedLog.find_last_time
+    find = ManagedLog._find_last_time
 
     async def planted_find(self: ManagedLog) -> int:
         is_evicted = self.record.archive and not self.record.segments
         return await self.publish_time_of(self.end_offset - 1) if is_evicted else await find(self)
 
     ManagedLog.__init__ = planted_init
-    ManagedLog.find_last_time = planted_find
+    ManagedLog._find_last_time = planted_find
 
 
 def missing_object_reported_as_trimmed() -> None:

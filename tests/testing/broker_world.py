@@ -115,11 +115,10 @@ class Cluster(BookieCluster):
         await broker.transactions.stop()
         await broker.geo.stop()
         for shard in broker.served:
-            shard.log.abandon("killed")
+            shard.log.ownership.abandon("killed")
             for subscription in shard.subscriptions.values():
                 subscription._task.stop()
-            if shard.schedule is not None:
-                shard.schedule.stop()
+            shard.work.stop()
         if broker.schedules.target is not None:
             await broker.schedules.target.close()
         await broker.ports.close(0)

@@ -10,7 +10,7 @@ from typing import Any
 
 from magnetar.client import EARLIEST, LATEST, Message, TopicNotFound
 from magnetar.metadata.model.geo_records import GeoMode
-from magnetar.shard.geo.link_task import LinkStatus
+from magnetar.shard.geo.link_task import LinkStatus, LinkTask
 from magnetar.shard.shard import ServedShard
 from testing.broker_world import PATIENCE_S, eventually
 from testing.geo_admin import paired
@@ -32,7 +32,7 @@ async def pair(regions: Regions, mode: GeoMode = GeoMode.ONE_WAY) -> None:
     await regions.store_records(mode)
     await paired(regions)
     shards = [shard for site in (regions.east, regions.west) for shard in open_shards(site)]
-    await eventually(lambda: all(shard.link is not None or shard.released.is_set() for shard in shards))
+    await eventually(lambda: all(LinkTask in shard.work or shard.released.is_set() for shard in shards))
 
 
 async def publish(site: Site, numbers: Iterable[int], keys: int = 16, size_bytes: int = 0) -> None:

@@ -130,7 +130,7 @@ async def trim(*shards: ServedShard) -> None:
 
     async def are_empty() -> bool:
         for shard in shards:
-            shard.log.end_acknowledged()
+            shard.log.trimmer.end_acknowledged()
             await shard.log.trim()
         return all(shard.log.start_offset == shard.log.end_offset for shard in shards)
 

@@ -53,7 +53,7 @@ class Cluster(BookieCluster):
 
     async def stop(self) -> None:
         for opened in self.logs:
-            opened.abandon()
+            opened.ownership.abandon()
         await self.directory.stop()
         await super().stop()
 
@@ -89,7 +89,7 @@ class Cluster(BookieCluster):
         opened = OpenLog(broker_id, self)
         parts = self.parts(settings or LogSettings(), cache_bytes)
         opened.log = await ManagedLog.open(metadata, parts, opened.was_released)
-        opened.log.hold_trimming(False)
+        opened.log.trimmer.is_held = False
         opened.log.keeping = DEFAULT_RULES
         opened.cache = parts.cache
         self.logs.append(opened.log)

@@ -68,7 +68,7 @@ from magnetar.metadata.cluster.shards import ShardNotFound
 from magnetar.metadata.model.access_records import AccessMode
 from magnetar.metadata.model.keyspace import Keyspace
 from magnetar.metadata.model.levels import CLOCK_CHECKPOINT, DELIVERY, ELASTIC, FEATURES, TIMESTAMP_BOUNDS
-from magnetar.metadata.model.records import BrokerRegistration, Owner, TopicRecord
+from magnetar.metadata.model.records import BrokerRegistration, Owner
 from magnetar.metadata.store import MetadataStore
 from magnetar.node.audit import AuditLog
 from magnetar.node.authorization import Authenticate, Authorizer, Caller, Rule
@@ -96,7 +96,7 @@ from magnetar.shard.limits.fair_share import FairShares
 from magnetar.shard.metrics import BrokerMetrics
 from magnetar.shard.produce import ProduceSession
 from magnetar.shard.producers.budget import ByteBudget
-from magnetar.shard.scheduling.scheduler_task import PRODUCER_PREFIX, ScheduleTarget
+from magnetar.shard.scheduling.scheduler_task import PRODUCER_PREFIX, SchedulerTask, ScheduleTarget
 from magnetar.shard.shard import ServedShard
 from magnetar.v1 import (
     access_pb2,
@@ -363,12 +363,11 @@ class Broker:
         )
         self.lag_task = LagTask(self.served, self.metrics, stored, parts.now_us, self._notices)
         self.policy_notices = PolicyNotices(self.served)
-        self.idle_shards = IdleShards(self.served, self.ownership, parts, self.metrics, on_closing=self._closing_idle)
+        self.idle_shards = IdleShards(self.served, self.ownership, parts, self.metrics)
         self.delay_limit = DelayLimit(self.served)
         self.deletions = TopicDeletions(self.topics, self.served, rng)
         self.schedules = Schedules(self.served, self.ownership, self.view, self.topics.geo, now_us)
         self.transactions = Transactions(self, store, keyspace, registry, self.clock.now_us, rng)
-        self.served.on_served = self._shard_served
         self._resolver = Resolver(self.topics, self.ownership, self._owner_address, self._broker_addresses)
         self._topic_watches = TopicWatches(self.topics, self.ownership)
         self._similar_names = SimilarNames(store, keyspace)
@@ -439,6 +438,14 @@ class Broker:
         await self.access.start()
         self.lag_task.is_served_by_peer = self.geo.subscriptions.is_served_by_peer
         self._watch_sizes()
+        self.served.features = (
+            self.schedules,
+            self.transactions,
+            self.geo.senders,
+            self.geo.subscriptions,
+            self.lag_task,
+            self.policy_notices,
+        )
         self.changes.subscribe()
         await self.ports.open(self._services(), self.authorizer)
         if schedule_target is not None:
@@ -540,19 +547,6 @@ class Broker:
     def _notices(self) -> list[str]:
         return [*self.ports.notices(self.access.mode), *self.transactions.notices()]
 
-    def _shard_served(self, shard: ServedShard, topic: TopicRecord) -> None:
-        self.schedules.shard_served(shard, topic)
-        self.transactions.shard_served(shard)
-        self.geo.senders.shard_served(shard)
-        self.geo.subscriptions.shard_served(shard)
-
-    def _closing_idle(self, shard: ServedShard) -> None:
-        self.lag_task.closing_idle(shard)
-        self.policy_notices.closing_idle(shard)
-        self.schedules.closing_idle(shard)
-        self.geo.subscriptions.closing_idle(shard)
-        self.geo.senders.closing_idle(shard)
-
     def _watch_sizes(self) -> None:
         self.metrics.watch(
             pending_bytes=lambda: self.budget.used_bytes,
@@ -562,7 +556,7 @@ class Broker:
             anonymous_streams=lambda: self.access.anonymous_streams,
         )
         self.metrics.returned.watch(
-            lambda: sum(shard.delayed_messages for shard in self.served if shard.schedule is None)
+            lambda: sum(shard.delayed_messages for shard in self.served if SchedulerTask not in shard.work)
         )
         self.metrics.schedules.watch(lambda: self.schedules.messages, lambda: self.schedules.late_s)
         self.metrics.cuts.watch(

@@ -34,7 +34,7 @@ from collections import deque
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import replace
 from enum import Enum
-from typing import Any, Protocol
+from typing import Any, NamedTuple
 
 import structlog
 
@@ -113,25 +113,17 @@ class AppendedEntry:
         self.batches = batches
 
 
-class AppendEvents(Protocol):
+class AppendEvents(NamedTuple):
     """The callbacks through which the appender notifies and queries the log."""
 
-    def segment_started(self, ledger: LedgerRecord, last_entry: Callable[[], int]) -> None:
-        """Called when the appender starts writing to this ledger. `last_entry()` returns the last confirmed entry
-        id."""
-        ...
-
-    def entries_confirmed(self, ledger_id: int, entries: list[AppendedEntry]) -> None:
-        """Called with newly confirmed entries, in order, after `end_offset` has advanced."""
-        ...
-
-    def segment_ended(self, closed: LedgerRecord) -> None:
-        """Called with the CLOSED record of a ledger that the appender has permanently stopped writing to."""
-        ...
-
-    async def find_last_time(self) -> int:
-        """Returns the publish time of the last message in the log, or 0 if there is none. Raises ReadFailed."""
-        ...
+    segment_started: Callable[[LedgerRecord, Callable[[], int]], None]
+    """Called with the ledger that the appender starts to write, and a function for its last confirmed entry id."""
+    entries_confirmed: Callable[[int, list[AppendedEntry]], None]
+    """Called with a ledger's id and its newly confirmed entries, in order, after `end_offset` has advanced."""
+    segment_ended: Callable[[LedgerRecord], None]
+    """Called with the CLOSED record of a ledger that the appender has permanently stopped writing to."""
+    find_last_time: Callable[[], Awaitable[int]]
+    """Returns the publish time of the last message in the log, or 0 if there is none. Raises ReadFailed."""
 
 
 class WriteState(Enum):

@@ -16,33 +16,26 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Collection, Mapping, Sequence
-from contextlib import AbstractAsyncContextManager
 from dataclasses import replace
 from functools import partial
 from types import MappingProxyType
 
-from magnetar.ledger.client import LedgerOwnership
 from magnetar.ledger.replication import Replication
-from magnetar.ledger.writer_task import WriterTask
-from magnetar.managed_log.appender import AppendedEntry, Appender, PendingBatch, TaggedBatch, tags_among
+from magnetar.managed_log.appender import AppendedEntry, Appender, AppendEvents, PendingBatch, TaggedBatch, tags_among
 from magnetar.managed_log.closing import CLOSED
-from magnetar.managed_log.closing_task import ClosingTask
 from magnetar.managed_log.compactor import Compactor
 from magnetar.managed_log.cursor_ledger import CursorLedger, ProducerSnapshot
 from magnetar.managed_log.cursors.cursor import RANGE_MESSAGES_MAX, AckBeyondEnd, Cursor, InvalidAck
 from magnetar.managed_log.cursors.redeliveries import CursorRedelivery, Range
 from magnetar.managed_log.cursors.schedule_outbox import OutgoingList
-from magnetar.managed_log.deletion import delete_shard
 from magnetar.managed_log.errors import (
-    LogReleased,
-    LogUndecided,
     OffsetTrimmed,
     ReadFailed,
     Released,
 )
 from magnetar.managed_log.offloading import evicted_part
-from magnetar.managed_log.offloading_task import Offloader
 from magnetar.managed_log.owned_shard import LogParts, OwnedShard, PlacementSource
+from magnetar.managed_log.ownership import LogOwnership
 from magnetar.managed_log.recovery import Inheritance, TakenOver, end_ledgers, inherit, take_over
 from magnetar.managed_log.replay import ReplayLimit
 from magnetar.managed_log.segment_reads import SegmentReads
@@ -50,32 +43,30 @@ from magnetar.managed_log.segments.cache import ReadCache, StoredEntry
 from magnetar.managed_log.segments.chain import Chain
 from magnetar.managed_log.segments.gaps import TaggedEntry, committed
 from magnetar.managed_log.segments.retention import ClosedLog, RetentionRules, look_again_us
-from magnetar.managed_log.tiered_reads import TieredReads
+from magnetar.managed_log.tiered_reads import LogArchive, TieredReads
 from magnetar.managed_log.trimming import Trimmer
-from magnetar.metadata.cluster.shards import OutcomeUnknown, OwnershipLost, ShardMetadata
+from magnetar.metadata.cluster.shards import ShardMetadata
 from magnetar.metadata.model.records import (
     VACANT,
     Exclusivity,
     LedgerRecord,
     LedgerState,
-    Owner,
     Segment,
     ShardRecord,
     SubscriptionType,
 )
-from magnetar.metadata.store import MetadataUnavailable
-from magnetar.metadata.txns.shards import ShardChange, ShardTxn
+from magnetar.metadata.txns.shards import ShardChange
 from magnetar.runtime.shielding import shield
 from magnetar.wire.entry import EntryBatch
-
-STANDING_S = 2.0
-"""How long to wait for bookies to report whether a ledger was fenced."""
 
 
 class ManagedLog:
     """The log of one shard. Use `open` to create an instance.
 
     Attributes:
+        ownership: Confirms that this broker owns the shard, and closes, hands off, seals or deletes the log.
+        archive: The part of the log that is in the object store.
+        trimmer: Deletes old segments. It is initially held, because a subscription may not have a cursor here yet.
         on_appended: Called once for each confirmed group of batches, in order, after `end_offset` has advanced. The
             batches have their offsets by then.
         on_end: Callbacks that are called each time `end_offset` or `stable_offset` advances.
@@ -102,19 +93,20 @@ class ManagedLog:
         self.producer_chunks = taken.replay.producers
         self.producers_covered_offset = taken.replay.covered_offset
         self.has_lost_cursors = taken.replay.has_gaps
-        self._appender = Appender(shard, self._chain, taken.end_offset, self)
+        events = AppendEvents(self._segment_started, self._entries_confirmed, self._segment_ended, self._find_last_time)
+        self._appender = Appender(shard, self._chain, taken.end_offset, events)
         self._reads = SegmentReads(shard, self._chain, cache, lambda: self._appender.end_offset)
         self._cursors = CursorLedger(shard, taken.replay, self._unchanged_producers, self._cursors_stored)
         self.transactions = self._cursors.table.transactions
         self._forget_aborted(shard.record)
-        self._trimmer = Trimmer(shard, self._chain, self._appender, self._cursors, self._reads, self.expiry_time_us)
-        self._offloader: Offloader | None = None
+        self.trimmer = Trimmer(shard, self._chain, self._appender, self._cursors, self._reads, self.expiry_time_us)
+        self.archive = LogArchive(shard, self._chain, cache, self._appender, self._reads, self.trimmer)
         self._compactor: Compactor | None = None
         self._rewrites = shard.record.compaction.rewrites
-        self._source = TieredReads(shard, self._reads, lambda: self._archive().reads)
+        self._source = TieredReads(shard, self._reads, lambda: self.archive.offloader().reads)
         self._loop = asyncio.get_running_loop()
         self._replay = ReplayLimit(shard.settings.replay_bytes, shard.settings.replay_pause_s)
-        self._closing = ClosingTask(shard, self._appender, self._cursors)
+        self.ownership = LogOwnership(shard, self._appender, self._cursors, self._reads)
         delayed_us = max((cursor.returned.time_us for cursor in self.cursors.values()), default=0)
         self._delay_time = max(shard.now_us(), delayed_us), self._loop.time()
         self._lacks_rack_since: dict[int, float] = {}
@@ -149,7 +141,7 @@ class ManagedLog:
         """
         for cursor in list(self.cursors.values()) if self.record.archive.next else ():
             if cursor.floor < self.start_offset:
-                await self._stored(self.ack(cursor.name, floor=self.start_offset))
+                await shield(self.ack(cursor.name, floor=self.start_offset))
 
     async def _return_to_end(self) -> None:
         """Durably rewinds cursors that are beyond the end of the log, before any message gets an offset there.
@@ -173,7 +165,7 @@ class ManagedLog:
         for cursor in beyond:
             table.seek(cursor.name, min(cursor.floor, end))
         self.producers_covered_offset = min(self.producers_covered_offset, end)
-        await self._stored(self._cursors.store_snapshot())
+        await shield(self._cursors.store_snapshot())
 
     @classmethod
     async def open_handed_off(
@@ -192,14 +184,14 @@ class ManagedLog:
         taken = await inherit(shard, inherited)
         opened = cls(shard, parts.cache, taken)
         if shard.ledgers:
-            opened._appender.begin_in_last(taken.last_time_us or await opened.find_last_time())
+            opened._appender.begin_in_last(taken.last_time_us or await opened._find_last_time())
         return opened
 
     @staticmethod
     async def recover_and_close(metadata: ShardMetadata, parts: LogParts, *, accept_loss: bool = False) -> None:
         """Recovers and closes the ledgers that the previous owner left open, without opening the log.
 
-        This broker must have claimed the shard through `metadata`. It remains the owner, as after `close_idle`.
+        This broker must have claimed the shard through `metadata`. It remains the owner, as after an idle close.
         `accept_loss` means that an operator accepts the loss of the entries that no bookie returns. Raises the same
         errors as `open`.
         """
@@ -212,17 +204,8 @@ class ManagedLog:
     # --- facts ---
 
     @property
-    def epoch(self) -> int:
-        return self._shard.record.epoch
-
-    @property
     def record(self) -> ShardRecord:
         return self._shard.record
-
-    @property
-    def record_revision(self) -> int:
-        """The last revision of the shard record known to this owner. A claim by another broker changes the revision."""
-        return self._shard.metadata.revision
 
     @property
     def start_offset(self) -> int:
@@ -232,7 +215,7 @@ class ManagedLog:
     @property
     def trimmed_to(self) -> int:
         """Like `start_offset`, but includes a trim whose transaction is in progress."""
-        return max(self.start_offset, self._trimmer.start_offset)
+        return max(self.start_offset, self.trimmer.start_offset)
 
     @property
     def kept_from(self) -> int:
@@ -264,6 +247,15 @@ class ManagedLog:
     def released(self) -> Released | None:
         return self._shard.released
 
+    @property
+    def is_empty(self) -> bool:
+        """Whether the log holds no messages and has no open data ledger."""
+        return not (self.record.segments or self.record.pages or self.record.archive)
+
+    async def last_time_us(self) -> int:
+        """Returns the publish time of the last message, or 0 if there has been none. Raises ReadFailed."""
+        return await self._appender.learn_last_time()
+
     def stalled_because(self) -> str:
         """Returns the reason why appended batches cannot be stored, or "" if nothing blocks them."""
         return self._appender.stalled_because()
@@ -272,7 +264,7 @@ class ManagedLog:
         """Returns the approximate number of bytes that the log holds at or above the offset `floor`."""
         chain, ends = self._chain, (self._appender.open_bytes, self.end_offset)
         local_bytes = chain.bytes_above(floor, *ends)
-        if floor >= chain.start_offset or not self.has_evicted:
+        if floor >= chain.start_offset or not self.archive.has_evicted:
             return local_bytes
         archive = self.record.archive
         evicted_bytes = max(0, archive.size_bytes + chain.bytes_above(archive.end_offset, *ends) - local_bytes)
@@ -326,10 +318,10 @@ class ManagedLog:
         """Makes the timestamp bounds of segments cover native batches too, at the cost of decoding each batch."""
         self._appender.decodes_native = True
 
-    def segment_started(self, ledger: LedgerRecord, last_entry: Callable[[], int]) -> None:
+    def _segment_started(self, ledger: LedgerRecord, last_entry: Callable[[], int]) -> None:
         self._reads.opened(Segment(ledger.ledger_id, self.end_offset), ledger, last_entry)
 
-    def entries_confirmed(self, ledger_id: int, entries: list[AppendedEntry]) -> None:
+    def _entries_confirmed(self, ledger_id: int, entries: list[AppendedEntry]) -> None:
         batches: list[PendingBatch] = []
         for entry in entries:
             parts = [EntryBatch(b.first_offset, b.count, b.data, b.selection) for b in entry.batches]
@@ -357,12 +349,12 @@ class ManagedLog:
         self.on_unsettled()
         return TaggedEntry(entry.first_offset, entry.end_offset, entry.publish_time_us, batches, tags)
 
-    def segment_ended(self, closed: LedgerRecord) -> None:
+    def _segment_ended(self, closed: LedgerRecord) -> None:
         self._reads.closed(closed)
         self._cursors.store_snapshot()
         self._replay.segment_ended(self._loop.time())
 
-    async def find_last_time(self) -> int:
+    async def _find_last_time(self) -> int:
         try:
             # The record has the time of the last archived message, so this works even if the bookies have lost it.
             is_archived = self.record.archived_below >= self.end_offset
@@ -465,9 +457,9 @@ class ManagedLog:
         self._cursors.check_changeable()
         table = self._cursors.table
         if table.create(name, subscription_id, type, self._into_log(floor), seeks):
-            await self._stored(self._cursors.persist_changes())
+            await shield(self._cursors.persist_changes())
         else:
-            await self._stored(self._cursors.pending_write())
+            await shield(self._cursors.pending_write())
         return table.cursor(name)
 
     async def delete_cursor(self, name: str) -> None:
@@ -475,9 +467,9 @@ class ManagedLog:
         self._cursors.check_changeable()
         if name in self._cursors.table.cursors:
             self._cursors.table.delete(name)
-            await self._stored(self._cursors.persist_changes())
+            await shield(self._cursors.persist_changes())
         else:
-            await self._stored(self._cursors.pending_write())
+            await shield(self._cursors.pending_write())
 
     def ack(self, name: str, *, floor: int = 0, ranges: Sequence[Range] = ()) -> asyncio.Future[None]:
         """Acknowledges everything below `floor` and the offsets start <= o < end of each range.
@@ -498,7 +490,7 @@ class ManagedLog:
         Raises LogReleased.
         """
         if len(self._shard.record.inline_cursors) > self._shard.settings.inline_bytes:
-            await self._stored(self._cursors.store_snapshot())
+            await shield(self._cursors.store_snapshot())
 
     @property
     def stores_returned(self) -> bool:
@@ -561,10 +553,10 @@ class ManagedLog:
         """
         self._cursors.check_changeable()
         self._cursors.table.seek(name, self._into_log(floor), seeks)
-        await self._stored(self._cursors.persist_changes())
+        await shield(self._cursors.persist_changes())
 
     def _into_log(self, offset: int) -> int:
-        return max(self._trimmer.start_offset, min(offset, self.end_offset))
+        return max(self.trimmer.start_offset, min(offset, self.end_offset))
 
     def _check_ack(self, floor: int, ranges: Sequence[Range]) -> None:
         if floor < 0:
@@ -578,14 +570,10 @@ class ManagedLog:
                 f"the acknowledged offset is beyond the end of the log (acked=`{acked}` end_offset=`{end}`)"
             )
 
-    async def _stored(self, future: asyncio.Future[None]) -> None:
-        """Awaits a shared future through a shield, so that cancelling one waiter does not cancel the others."""
-        await shield(future)
-
     def _cursors_stored(self) -> None:
         for callback in self.on_cursors_stored:
             callback()
-        if self._trimmer.due():
+        if self.trimmer.due():
             self._shard.spawn(self._trim_quietly)
 
     # --- transactions ---
@@ -671,13 +659,11 @@ class ManagedLog:
         self._end_lacking_racks()
         self._end_outdated()
         try:
-            return await self._trimmer.trim()
+            return await self.trimmer.trim()
         finally:
             if self.released is None and (compactor := self.compactor) is not None:
                 compactor.tick()
-            is_tiered = self._offloader is not None or self.keeping.offload_after_us is not None or self.record.archive
-            if is_tiered and self.released is None and not self.has_gaps:
-                self._archive().tick()
+            self.archive.tick()
 
     async def store_exclusivity(self, exclusivity: Exclusivity) -> None:
         """Stores which producers the shard accepts. Durable on return. Raises LogReleased."""
@@ -698,38 +684,24 @@ class ManagedLog:
     @property
     def keeping(self) -> RetentionRules:
         """The retention rules from the topic's policy. Nothing is deleted until they are set."""
-        return self._trimmer.rules
+        return self.trimmer.rules
 
     @keeping.setter
     def keeping(self, rules: RetentionRules) -> None:
-        self._trimmer.rules, self._trimmer.knows_rules = rules, True
+        self.trimmer.rules, self.trimmer.knows_rules = rules, True
 
     def look_again_us(self) -> int:
         """Returns the time at which the log, once closed, should be reopened for a retention check."""
         floor = self._cursors.table.safe_floor()
         unacked_time_us = 0 if floor is None or floor >= self.end_offset else self.published_about_us(floor)
         segments, evicted = self.record.segments, evicted_part(self.record, ())
-        last_time_us, only_hidden = self._appender.known_last_time_us, self._trimmer.only_hidden
+        last_time_us, only_hidden = self._appender.known_last_time_us, self.trimmer.only_hidden
         closed = ClosedLog(segments, floor, last_time_us, unacked_time_us, evicted, only_hidden)
         unsubscribed_us = self._shard.settings.retention_unsubscribed_us
         due_us = look_again_us(closed, self.keeping, unsubscribed_us, self._shard.now_us())
         if (compactor := self.compactor) is not None and self.keeping.compaction is not None:
             return min(due_us, compactor.look_again_us(self.keeping.compaction) or due_us)
         return due_us
-
-    def hold_trimming(self, is_held: bool) -> None:
-        """Suspends or resumes trimming.
-
-        Trimming is initially suspended, because a subscription may not have a cursor in this shard yet.
-        """
-        self._trimmer.is_held = is_held
-
-    def end_acknowledged(self) -> bool:
-        """Ends the open segment if it is fully acknowledged, and returns whether it did so.
-
-        A trim can then delete the segment. No trim runs while a log is closed, so call this before closing an idle log.
-        """
-        return self._trimmer.end_acknowledged()
 
     def leave_bookies(self, bookies: Collection[str]) -> None:
         """Ends the log's open ledgers that use these bookies, because only closed ledgers can be re-replicated.
@@ -796,7 +768,7 @@ class ManagedLog:
 
     async def _trim_quietly(self) -> None:
         try:
-            await self._trimmer.trim()
+            await self.trimmer.trim()
         except ReadFailed:
             return  # The next call of trim() raises this error.
 
@@ -808,7 +780,7 @@ class ManagedLog:
         if self.keeping.compaction is None or self._shard.compaction is None:
             return None
         if self._compactor is None:
-            parts = self._chain, self._appender, self._cursors, self._reads, self._trimmer
+            parts = self._chain, self._appender, self._cursors, self._reads, self.trimmer
             self._compactor = Compactor(self._shard, *parts)
         return self._compactor
 
@@ -817,187 +789,7 @@ class ManagedLog:
         """Whether a round of compaction is running or waiting for its turn."""
         return self._compactor is not None and self._compactor.is_busy
 
-    @property
-    def has_gaps(self) -> bool:
-        """Whether the log has segments that compaction rewrote. Such segments cannot be archived."""
-        return self.record.compaction.rewritten_to > self.record.start_offset
-
-    # --- the archive ---
-
-    def _archive(self) -> Offloader:
-        if self._offloader is None:
-            assert self._shard.tier is not None
-            self._offloader = Offloader(self._shard, self._shard.tier, self._cache, self._reads, self._trimmer)
-        return self._offloader
-
-    @property
-    def has_evicted(self) -> bool:
-        """Whether some messages are only in the object store."""
-        return self._chain.log_start < self._chain.start_offset
-
-    @property
-    def is_offloading(self) -> bool:
-        """Whether an upload is in progress or was requested."""
-        return self._offloader is not None and self._offloader.is_busy
-
-    @property
-    def awaited_cursors(self) -> set[str]:
-        """The subscriptions whose start is being looked up in the archive. Nothing is trimmed while there are any."""
-        return self._trimmer.awaited_cursors
-
-    def offload_below(self, offset: int) -> str:
-        """Starts to upload the messages below the offset. Returns why the last upload failed, or ""."""
-        self._shard.check_served()
-        if self.has_gaps:
-            return "the shard has compacted segments, which cannot be archived: wait until retention has deleted them"
-        offloader, last = self._archive(), self._chain.listed_at(offset - 1)
-        if last is not None and not last.messages:
-            self._appender.end_segment()
-        offloader.requested_below = max(offloader.requested_below, offset)
-        offloader.tick()
-        return offloader.problem
-
-    def is_cold(self, offset: int) -> bool:
-        """Returns whether a read of the offset has to wait for the object store."""
-        return self._chain.start_offset > offset >= self.start_offset and not self._cache.has(self.shard_id, offset)
-
-    def is_cold_time(self, time_us: int) -> bool:
-        """Returns whether `offset_at` may have to wait for the object store."""
-        archive = self.record.archive
-        is_archived = self.has_evicted and archive.start_time_us < time_us <= archive.end_time_us
-        return is_archived and not isinstance(self._chain.segment_before(time_us), Segment)
-
-    def fetch_cold(self, offset: int) -> asyncio.Future[list[StoredEntry]]:
-        """Starts a background read of an offset that is only in the object store.
-
-        Call this again for the result once the future is done.
-        """
-        return self._archive().reads.fetch(offset)
-
-    async def skip_archived(self, offset: int, timestamp_ms: int) -> int:
-        """Skips the evicted messages whose timestamps are known to be too small, and returns the next offset.
-
-        Raises the same errors as `read`.
-        """
-        if self._chain.start_offset > offset >= self.start_offset:
-            return await self._archive().reads.skip_older(offset, timestamp_ms)
-        return offset
-
-    # --- ending the log (`closing` lists all the ways) ---
-
-    async def close(self) -> None:
-        """Makes all appends and acknowledgements durable, closes all ledgers, and leaves the shard without an owner.
-
-        There is no timeout. If the call is cancelled, the log is abandoned. Raises LogReleased if this broker loses
-        ownership of the shard first.
-        """
-        await self._closing.close(keep_shard=False)
-
-    async def close_idle(self) -> None:
-        """Like `close`, but this broker keeps the shard and has nothing to recover when it reopens the log."""
-        await self._closing.close(keep_shard=True)
-
-    async def hand_off(self, new_owner: Owner, new_ledger: LedgerRecord | None) -> Inheritance:
-        """Like `close`, but transfers the shard to the new owner in the next epoch.
-
-        Args:
-            new_ledger: An empty ledger for the new owner, in that epoch. It becomes the last segment if this log has an
-                open segment.
-
-        Returns:
-            The state with which the new owner can serve the shard.
-
-        Raises:
-            LogReleased: This broker no longer owns the shard.
-            SessionEnded: The new owner's session has expired. The log is closed, and this broker keeps the shard.
-        """
-        return await self._closing.hand_off(new_owner, new_ledger)
-
-    async def finish_appends(self) -> None:
-        """Rejects new appends and waits until all earlier appends are durable. This is the first step of a reshard.
-
-        Reads and cursors continue to work. The caller must then seal or abandon the log. Raises LogReleased.
-        """
-        await self._closing.finish_appends()
-        if self.stable_offset < self.end_offset:
-            # The log of a sealed shard is not replayed, so the next owner finds the transactions only in a snapshot.
-            await self._stored(self._cursors.store_snapshot())
-
-    def sealing(self) -> AbstractAsyncContextManager[ShardTxn]:
-        """Returns a context manager that yields this shard's part of the reshard transaction.
-
-        Nothing else changes the shard's records until the context exits. If the transaction was applied, call `sealed`
-        inside the context. Raises LogReleased, OwnershipLost or OutcomeUnknown.
-        """
-        return self._closing.sealing()
-
-    async def sealed(self, part: ShardTxn, revision: int) -> None:
-        """Records that the reshard transaction with this part was applied. The end of the log is then final.
-
-        `revision` is the revision of the transaction, or 0 if it is not known. Raises LogReleased.
-        """
-        last = await self._closing.sealed(part, revision)
-        if last is not None:
-            self._reads.closed(last)
-
-    @property
-    def is_empty(self) -> bool:
-        """Whether the log holds no messages and has no open data ledger."""
-        return not (self.record.segments or self.record.pages or self.record.archive)
-
-    def retiring(self) -> AbstractAsyncContextManager[ShardTxn]:
-        """Returns a context manager that yields the transaction part that deletes this sealed, empty shard.
-
-        Nothing else changes the shard's records until the context exits. If the transaction was applied or its outcome
-        is unknown, abandon the log inside the context. Raises LogReleased, OwnershipLost, OutcomeUnknown or
-        MetadataUnavailable.
-        """
-        return self._closing.retiring()
-
-    async def last_time_us(self) -> int:
-        """Returns the publish time of the last message, or 0 if there has been none. Raises ReadFailed."""
-        return await self._appender.learn_last_time()
-
-    def abandon(self, reason: str = "abandoned") -> None:
-        """Stops at once, as a crash would: nothing more is written, and `on_released` is not called."""
-        self._shard.abandon(Released(None, reason))
-
-    async def delete(self) -> None:
-        """Deletes the shard and all of its contents, in transactions of bounded size.
-
-        Raises LogReleased or LogUndecided. In that case, claim the shard again and delete it through its metadata.
-        """
-        self._shard.check_served()
-        await self._shard.quiesce(Released(None, "the shard is being deleted"))
-        try:
-            await delete_shard(self._shard.metadata)
-        except OwnershipLost as lost:
-            raise LogReleased(self.shard_id, Released(lost.owner, "another broker claimed the shard")) from lost
-        except (MetadataUnavailable, OutcomeUnknown) as error:
-            raise LogUndecided(f"the shard was only partly deleted: {error} (shard=`{self.shard_id}`)") from error
-
-    async def renew_session(self, session: Owner) -> None:
-        """Transfers the shard to this broker's new session, in the same epoch. Raises LogReleased."""
-        await self._shard.renew_session(session)
-
-    async def check_owned(self) -> None:
-        """Verifies in the metadata store that no other broker claimed the shard before this call.
-
-        Raises LogReleased or MetadataUnavailable.
-        """
-        await self._shard.check_owned()
-
-    async def ask_ownership(self) -> LedgerOwnership:
-        """Asks the bookies whether this broker still owns the shard.
-
-        Returns:
-            LOST if one of the open ledgers was fenced, MINE if no other broker had taken over the shard when the
-            bookies were asked, and otherwise UNKNOWN. The result is also UNKNOWN if no ledger is open, because a new
-            owner would have had nothing to fence.
-        """
-        writers = [writer for writer in (self._appender.writer, self._cursors.writer) if writer is not None]
-        found = await asyncio.gather(*map(_ask_ownership, writers))
-        return next((s for s in (LedgerOwnership.LOST, LedgerOwnership.MINE) if s in found), LedgerOwnership.UNKNOWN)
+    # --- events of the shard ---
 
     def _stopped(self, _: Released) -> None:
         self._cache.forget(self.shard_id)
@@ -1008,15 +800,6 @@ class ManagedLog:
         if record.compaction.rewrites != self._rewrites:
             self._rewrites = record.compaction.rewrites
             self._cache.forget(self.shard_id)
-
-
-async def _ask_ownership(writer: WriterTask) -> LedgerOwnership:
-    """Asks the writer's bookies about ownership. Returns UNKNOWN if they do not respond in time."""
-    try:
-        async with asyncio.timeout(STANDING_S):
-            return await writer.ask_ownership()
-    except TimeoutError:
-        return LedgerOwnership.UNKNOWN
 
 
 def _first_bytes(entries: list[StoredEntry], max_bytes: int) -> list[StoredEntry]:

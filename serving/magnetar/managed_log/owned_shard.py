@@ -310,10 +310,6 @@ class OwnedShard:
         finally:
             self._silence_watchers.pop(watcher, None)
 
-    async def renew_session(self, session: Owner) -> None:
-        """Transfers the shard to this broker's new session, in the same epoch. Raises LogReleased."""
-        await self.change(lambda record: ShardChange(replace(record, owner=session)))
-
     # --- ledgers ---
 
     async def create_ledger(

@@ -142,7 +142,10 @@ class Trimmer:
             self.end_acknowledged()
 
     def end_acknowledged(self) -> bool:
-        """Ends the open segment if it is fully acknowledged, so that a trim can delete it. Returns whether it did."""
+        """Ends the open segment if it is fully acknowledged, so that a trim can delete it. Returns whether it did.
+
+        No trim runs while a log is closed, so call this before closing an idle log.
+        """
         if self._keeps_acknowledged:
             return False
         appender = self._appender

@@ -44,24 +44,13 @@ log = structlog.get_logger("magnetar.idle_shards")
 
 
 class IdleShards:
-    """Moves a broker's shards into and out of the idle state.
+    """Moves a broker's shards into and out of the idle state."""
 
-    `on_closing` is called with each unused shard while its log is still open.
-    """
-
-    def __init__(
-        self,
-        served: ServedShards,
-        ownership: Ownership,
-        parts: LogParts,
-        metrics: BrokerMetrics,
-        on_closing: Callable[[ServedShard], None],
-    ) -> None:
+    def __init__(self, served: ServedShards, ownership: Ownership, parts: LogParts, metrics: BrokerMetrics) -> None:
         self._served = served
         self._ownership = ownership
         self._parts = parts
         self._metrics = metrics
-        self._on_closing = on_closing
 
     async def close_unused(self, idle_s: float, excepted: Callable[[int], bool]) -> None:
         """Closes the shards that have been unused for `idle_s`, except those for which `excepted` is true."""
@@ -70,7 +59,7 @@ class IdleShards:
         for shard in self._served:
             if shard.in_use or excepted(shard.shard_id):
                 shard.used_at = now
-            elif now - shard.used_at >= idle_s and not shard.log.end_acknowledged():
+            elif now - shard.used_at >= idle_s and not shard.log.trimmer.end_acknowledged():
                 unused.append(shard)
 
         async def one(shard: ServedShard) -> None:
@@ -84,7 +73,8 @@ class IdleShards:
         await self._served.for_each(one, unused[:CLOSED_PER_ROUND], CLOSED_AT_ONCE)
 
     async def _close(self, shard: ServedShard) -> None:
-        self._on_closing(shard)
+        for feature in self._served.features:
+            feature.closing_idle(shard)
         try:
             async with asyncio.timeout(CLOSE_S):
                 await shard.close_idle()
@@ -96,7 +86,7 @@ class IdleShards:
         with suppress(MetadataError):
             await shard.follow_policy()
         self._metrics.rested_shards.inc()
-        due_us = 0 if shard.schedule is None else shard.schedule.wakes_at
+        due_us = min(filter(None, (work.wakes_at for work in shard.work.values())), default=0)
         self.add(shard.log.record, shard.log, due_us)
         if shard.log.keeping != applied:
             # The policy has changed since the last trim, so the shard has to be trimmed again.

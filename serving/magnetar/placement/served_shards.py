@@ -47,7 +47,7 @@ from magnetar.shard.metrics import BrokerMetrics
 from magnetar.shard.producers.budget import ByteBudget
 from magnetar.shard.producers.dedup import ProducerTable
 from magnetar.shard.producers.snapshot import DamagedProducerTable
-from magnetar.shard.shard import ServedShard, rebuild_producers
+from magnetar.shard.shard import ServedShard, ShardFeature, rebuild_producers
 from magnetar.shard.subscriptions.shard_subscriptions import Consumers
 from magnetar.v1 import common_pb2
 
@@ -126,7 +126,7 @@ class ServedShards(ShardTable):
         on_received: Called with each shard that was handed off to this broker, once the shard is served.
 
     Attributes:
-        on_served: Called with every shard once it is served.
+        features: The components that are told when a shard is served, and when it is closed as idle.
     """
 
     def __init__(
@@ -149,7 +149,7 @@ class ServedShards(ShardTable):
         self._shard_pending_bytes_max = max(1, pending_bytes_max // SHARD_SHARE)
         self._address_of = address_of
         self._on_received = on_received
-        self.on_served: Callable[[ServedShard, TopicRecord], None] = lambda shard, topic: None
+        self.features: Sequence[ShardFeature] = ()
         self._opening_slots = asyncio.Semaphore(OPENINGS_MAX)
         self._opening_again_slots = asyncio.Semaphore(OPENINGS_AGAIN_MAX)
         self._failed: set[int] = set()
@@ -255,7 +255,8 @@ class ServedShards(ShardTable):
             raise unavailable(
                 f"the shard cannot be opened: try again (cause=`{error}`)", retry_after_ms=RETRY_AFTER_MS
             ) from error
-        self.on_served(shard, topic)
+        for feature in self.features:
+            feature.shard_served(shard, topic)
         return shard
 
     async def _open(
@@ -295,7 +296,7 @@ class ServedShards(ShardTable):
                     shard.expect_no_consumers()
                     # Expiry may have to read evicted messages from the object store, and opening must not wait for
                     # that.
-                    if not shard_log.has_evicted:
+                    if not shard_log.archive.has_evicted:
                         await shard.expire()
             else:
                 producers.continue_from(arrived.parents)
@@ -304,9 +305,10 @@ class ServedShards(ShardTable):
             session = self._ownership.session
             if session is not None and session != metadata.session:
                 # The session was replaced while the shard was opening, so `renew` did not include this shard.
-                await shard_log.renew_session(session)
+                await shard_log.ownership.renew_session(session)
         except asyncio.CancelledError:
-            shard_log.abandon()  # The broker is stopping, and whatever blocked the opening would also block a close.
+            # The broker is stopping, and whatever blocked the opening would also block a close.
+            shard_log.ownership.abandon()
             raise
         except BaseException:
             await self._close_unserved(shard_log)
@@ -336,9 +338,9 @@ class ServedShards(ShardTable):
         """Closes a log whose shard could not be opened. If that fails, its next owner recovers it."""
         try:
             async with asyncio.timeout(CLOSE_S):
-                await shard_log.close()
+                await shard_log.ownership.close()
         except (*CLOSE_ERRORS, TimeoutError) as error:
-            shard_log.abandon()
+            shard_log.ownership.abandon()
             log.warning("log was not closed", shard=shard_log.shard_id, problem=str(error))
 
     def _released(self, shard: ServedShard, why: Released) -> None:
@@ -417,8 +419,8 @@ class ServedShards(ShardTable):
         """
 
         async def one(shard: ServedShard) -> None:
-            if await shard.log.ask_ownership() is LedgerOwnership.LOST and self._ownership.session is None:
-                shard.log.abandon("fenced")
+            if await shard.log.ownership.ask_bookies() is LedgerOwnership.LOST and self._ownership.session is None:
+                shard.log.ownership.abandon("fenced")
                 self._released(shard, Released(None, "the shard was taken over"))
 
         await self.for_each(one)
@@ -435,7 +437,7 @@ class ServedShards(ShardTable):
 
         async def one(shard: ServedShard) -> None:
             try:
-                await shard.log.renew_session(session)
+                await shard.log.ownership.renew_session(session)
             except (SessionEnded, LogReleased):
                 return  # Either the shard was released, or this session expired too and the next session will renew it.
 
@@ -488,7 +490,7 @@ class ServedShards(ShardTable):
 
     def release(self, shard: ServedShard, reason: str) -> None:
         """Stops serving the shard at once, as a crash would."""
-        shard.log.abandon()
+        shard.log.ownership.abandon()
         shard.release(reason)
         self.remove(shard)
 
@@ -535,7 +537,7 @@ class ServedShards(ShardTable):
         try:
             if shard is not None:
                 shard.release("the topic is being deleted")
-                await shard.log.delete()
+                await shard.log.ownership.delete()
             else:
                 await delete_shard(await self._ownership.claim(shard_id, preferred_or_not=True))
         except ShardNotFound:

@@ -55,7 +55,12 @@ class TrimSchedule:
         due = []
         for shard in shards:
             log, topic = shard.log, self._topic_of(shard.topic)
-            state = log.end_offset, log.record_revision, topic, [cursor.floor for cursor in log.cursors.values()]
+            state = (
+                log.end_offset,
+                log.ownership.record_revision,
+                topic,
+                [cursor.floor for cursor in log.cursors.values()],
+            )
             quiet = before.get(shard)
             if quiet is None or quiet.state != state or topic is None:
                 quiet = _Quiet(state, now, now)
@@ -71,4 +76,4 @@ def _may_wait(shard: ServedShard) -> bool:
     rules = shard.log.keeping
     if rules is not DEFAULT_RULES:
         rules = replace(rules, retention_us=0, retention_bytes=0, exact_retention=False)
-    return rules == DEFAULT_RULES and not shard.log.record.archive and not shard.log.awaited_cursors
+    return rules == DEFAULT_RULES and not shard.log.record.archive and not shard.log.trimmer.awaited_cursors

@@ -50,6 +50,7 @@ from magnetar.shard.limits.rates import Charge
 from magnetar.shard.metrics import BrokerMetrics
 from magnetar.shard.producers.budget import ByteBudget
 from magnetar.shard.producers.dedup import NO_SEQUENCE, PRODUCER_ID_BYTES, LastStored, Verdict
+from magnetar.shard.scheduling.scheduler_task import SchedulerTask
 from magnetar.shard.scheduling.senders import with_sender
 from magnetar.shard.shard import ServedShard, check_tag, fenced, superseded
 from magnetar.v1 import broker_pb2, common_pb2
@@ -464,7 +465,7 @@ class ProduceSession:
             if refused is not None:
                 self._refuse(producer, refused, header)
                 return
-            if shard.schedule is not None and SCHEDULE_SENDERS in self._broker.features:
+            if SchedulerTask in shard.work and SCHEDULE_SENDERS in self._broker.features:
                 data = with_sender(data, self._stream.caller.principal)
             producer.in_flight += 1
             producer.outstanding_bytes += len(data)
@@ -502,7 +503,8 @@ class ProduceSession:
             )
         if (over_quota := shard.quota.admit()) is not None:
             return over_quota
-        if shard.schedule is not None and (problem := shard.schedule.why_full(header.producer_id)):
+        scheduler = shard.work.get(SchedulerTask)
+        if isinstance(scheduler, SchedulerTask) and (problem := scheduler.why_full(header.producer_id)):
             return RpcError(common_pb2.ERROR_REASON_QUOTA_EXCEEDED, problem, retry_after_ms=QUOTA_RETRY_MS)
         limit = self._broker.max_message_bytes
         too_large = header.length > limit if header.count > 1 else header.body_size > limit + COLUMN_BYTES_MAX

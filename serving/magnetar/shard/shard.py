@@ -25,23 +25,21 @@ from magnetar.managed_log.log import ManagedLog
 from magnetar.managed_log.recovery import Inheritance
 from magnetar.managed_log.segments.gaps import TaggedEntry
 from magnetar.metadata.model.levels import TRANSACTIONS
-from magnetar.metadata.model.records import LedgerRecord, Owner, ShardState
+from magnetar.metadata.model.records import LedgerRecord, Owner, ShardState, TopicRecord
 from magnetar.node.rpc import RpcError, malformed, unavailable
 from magnetar.runtime.shielding import shield
 from magnetar.shard.exclusive_access import ExclusiveAccess
 from magnetar.shard.geo.incoming import ORIGINS_MAX, IncomingPieces, Piece
-from magnetar.shard.geo.link_task import LinkTask, PeerWork
 from magnetar.shard.geo.producer_gate import ProducerGate
 from magnetar.shard.metrics import BrokerMetrics
 from magnetar.shard.producers.budget import ByteBudget
 from magnetar.shard.producers.dedup import ChainLink, LastStored, PersistedBatch, ProducerTable, StaleOpening
 from magnetar.shard.producers.slot_sample import SlotSample
 from magnetar.shard.producers.snapshot import decode_frontiers, decode_states, encode_frontiers, encoded_chunks
-from magnetar.shard.scheduling.scheduler_task import SchedulerTask
 from magnetar.shard.subscriptions.shard_subscriptions import SubscribedShard
+from magnetar.shard.work import AttachedWork
 from magnetar.v1 import common_pb2
 from magnetar.wire.batch import parse_header, slots
-from magnetar.wire.names import LINK
 from magnetar.wire.replicated import is_replicated, source_of
 from magnetar.wire.tags import is_tag
 
@@ -109,6 +107,16 @@ class Pushed(NamedTuple):
     last_sequence: int
 
 
+class ShardFeature:
+    """A component of the broker that follows its shards. The broker calls its features in a fixed order."""
+
+    def shard_served(self, shard: ServedShard, topic: TopicRecord) -> None:
+        """Called before the shard gets its first request. The feature may attach work to `shard.work`."""
+
+    def closing_idle(self, shard: ServedShard) -> None:
+        """Called when an idle shard is being closed. Its work has stopped, but its log is still open."""
+
+
 class ServedShard(SubscribedShard):
     """A shard that this broker has open and serves to producers, consumers and readers.
 
@@ -121,9 +129,8 @@ class ServedShard(SubscribedShard):
         is_resharding: Whether a split or merge is in progress. The shard is not moved or closed during that time.
         taken_at: The event loop time at which this broker took over the shard. It is -inf if this broker already owned
             the shard and only reopened it after an idle period.
-        schedule: The task that publishes due messages, if this shard holds scheduled messages.
-        link: The task that sends the messages to the peer, if the topic is replicated.
-        peer_work: All tasks that send something to the peer, by name.
+        work: What features have attached to the shard.
+        incoming: The replicated batches that are being stored.
         on_settle: Callbacks that are called with a transaction's tag before its outcome is stored.
     """
 
@@ -156,13 +163,9 @@ class ServedShard(SubscribedShard):
         self.release_reason = ""
         self.owner = ""
         self.is_resharding = False
-        self.schedule: SchedulerTask | None = None
-        self.link: LinkTask | None = None
-        self.peer_work: dict[str, PeerWork] = {}
-        self._incoming = IncomingPieces()
+        self.work = AttachedWork()
+        self.incoming = IncomingPieces()
         self.on_settle: list[Callable[[bytes], None]] = []
-        self.transaction_time_left_s: Callable[[bytes], float | None] = lambda tag: None
-        """Returns the time until the coordinator aborts the transaction with this tag, or None if it is not known."""
         self._last_old_client = ""
         self._old_client_left_at = -math.inf
         self._takes_openings = asyncio.Event()
@@ -317,8 +320,8 @@ class ServedShard(SubscribedShard):
     def _batches_stored(self, group: list[PendingBatch]) -> None:
         persisted = []
         produced, messages, size_bytes = group, 0, 0
-        if self._incoming.in_flight:
-            produced, messages, size_bytes = self._incoming.stored(group, self.producers.frontiers)
+        if self.incoming.in_flight:
+            produced, messages, size_bytes = self.incoming.stored(group, self.producers.frontiers)
         for batch in produced:
             producer, first, last = batch.context
             persisted.append(PersistedBatch(producer.producer_id, producer.epoch, first, last, batch.first_offset))
@@ -376,7 +379,7 @@ class ServedShard(SubscribedShard):
         self.check_served()
         if self.is_sealed:
             raise shard_sealed(self.shard_id)
-        plan = self._incoming.plan(pieces, self.producers.frontiers)
+        plan = self.incoming.plan(pieces, self.producers.frontiers)
         if plan.new:
             check_new()
             if plan.has_too_many_origins:
@@ -388,7 +391,7 @@ class ServedShard(SubscribedShard):
             self._follow_layout()
             if (over_quota := self.quota.admit_replicated()) is not None:
                 raise over_quota
-            for batch in self._incoming.queue(plan):
+            for batch in self.incoming.queue(plan):
                 self.pending.take(len(batch.data))
                 self._budget.take(len(batch.data))
                 self.log.append(batch)
@@ -401,19 +404,6 @@ class ServedShard(SubscribedShard):
         self.pending.when_released(lambda: is_durable.set_result(not self.released.is_set()))
         if not await shield(is_durable):
             raise self.not_owner_error()
-
-    def set_link(self, link: LinkTask | None) -> None:
-        """Replaces the link. The shard stops it when the shard is closed or released."""
-        if self.peer_work.pop(LINK, None) is not None and self.link is not None:
-            self.link.stop()
-        self.link = link
-        if link is not None:
-            self.peer_work[LINK] = link
-            self._incoming.on_stored = link.received
-
-    def stop_peer_work(self) -> None:
-        for work in self.peer_work.values():
-            work.stop()
 
     # --- transactions ---
 
@@ -460,14 +450,13 @@ class ServedShard(SubscribedShard):
             self._open_producers
             or self.readers
             or self.is_resharding
-            or self.log.is_offloading
+            or self.log.archive.is_offloading
             or self.log.is_compacting
             or self.pending.used_bytes
             or self.unsettled_tags()
             or self._subscription_changes.locked()
             or any(subscription.consumers for subscription in self.subscriptions.values())
-            or (self.schedule is not None and self.schedule.is_needed)
-            or any(work.is_needed for work in self.peer_work.values())
+            or any(work.is_needed for work in self.work.values())
         )
 
     def begin_idle_close(self) -> None:
@@ -477,9 +466,9 @@ class ServedShard(SubscribedShard):
     async def close_idle(self) -> None:
         """Closes the log after `begin_idle_close`; this broker keeps the shard.
 
-        Raises the same errors as `ManagedLog.close_idle`.
+        Raises the same errors as `LogOwnership.close_idle`.
         """
-        await self.log.close_idle()
+        await self.log.ownership.close_idle()
         self.release(self.release_reason)
 
     def expect_no_consumers(self) -> None:
@@ -506,7 +495,7 @@ class ServedShard(SubscribedShard):
             MetadataUnavailable: The metadata store did not respond.
         """
         with suppress(LogReleased):
-            await self.log.check_owned()
+            await self.log.ownership.check_owned()
         self.check_served()
 
     def not_owner_error(self) -> RpcError:
@@ -516,7 +505,7 @@ class ServedShard(SubscribedShard):
     async def close(self) -> None:
         """Stops accepting batches, stores and confirms the accepted batches, closes the log and releases the shard."""
         self._stop_accepting("the broker is stopping", "")
-        await self.log.close()
+        await self.log.ownership.close()
         self.release(self.release_reason)
 
     async def hand_off(self, new_owner: Owner, address: str, ledger: LedgerRecord | None) -> Inheritance:
@@ -524,21 +513,19 @@ class ServedShard(SubscribedShard):
 
         Clients are redirected to the new owner's address immediately, except that producers first receive the responses
         to their accepted batches. Pending acknowledgements are stored and confirmed. Raises the same errors as
-        `ManagedLog.hand_off`; the shard is released in that case too.
+        `LogOwnership.hand_off`; the shard is released in that case too.
         """
         self._stop_accepting("the shard is moving to another broker", address)
         for subscription in self.subscriptions.values():
             subscription.close(self.not_owner_error())
-        inheritance = await self.log.hand_off(new_owner, ledger)
+        inheritance = await self.log.ownership.hand_off(new_owner, ledger)
         self.release(self.release_reason, address)
         return inheritance
 
     def _stop_accepting(self, reason: str, address: str) -> None:
         self.release_reason = reason
         self.owner = address
-        if self.schedule is not None:
-            self.schedule.stop()
-        self.stop_peer_work()
+        self.work.stop()
         self._fail_producers(self.not_owner_error())
         self._closing = True
 
@@ -557,9 +544,7 @@ class ServedShard(SubscribedShard):
             callback()
         self._takes_openings.set()
         self._drained.stop()
-        if self.schedule is not None:
-            self.schedule.stop()
-        self.stop_peer_work()
+        self.work.stop()
         refused = self.not_owner_error()
         producers, self._open_producers = self._open_producers, {}
         self._waiting_openings.clear()

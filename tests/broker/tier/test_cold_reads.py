@@ -92,7 +92,7 @@ async def test_a_frozen_store_delays_neither_a_takeover_nor_other_subscriptions(
     log = await tiered.evicted()
     tiered.bucket.running.clear()
     creation = asyncio.create_task(tiered.client.admin.subscriptions.create(TOPIC, "old", start=time))
-    await eventually(lambda: log.awaited_cursors)
+    await eventually(lambda: log.trimmer.awaited_cursors)
     creation.cancel()
     await tiered.new_broker(crash=True)
 
@@ -155,7 +155,7 @@ async def test_a_seek_into_the_archive_holds_no_lock_while_it_reads_the_store(ti
         assert shard.log.cursors["s"].floor == 3
     assert locked
     assert not any(locked)
-    assert not shard.log.awaited_cursors
+    assert not shard.log.trimmer.awaited_cursors
 
 
 @pytest.mark.parametrize("is_stale", [True, False])
@@ -167,7 +167,7 @@ async def test_a_descendant_that_asks_about_a_cold_start_causes_no_trim_or_delay
     await subscriptions.create(TOPIC, "tail", start=LATEST)
     tiered.bucket.running.clear()
     creation = asyncio.create_task(subscriptions.create(TOPIC, "old", start=time))
-    await eventually(lambda: log.awaited_cursors)
+    await eventually(lambda: log.trimmer.awaited_cursors)
     await tiered.policy(retention=0)
     await tiered.rounds()
     with monkeypatch.context() as patch:

@@ -57,7 +57,7 @@ async def test_uploads_and_evictions_wait_for_their_ages_and_sizes(tiered, monke
     tiered.ahead_us += DAY_US
     await eventually(lambda: log.record.archived_below == 6)
     await tiered.rounds()
-    assert not log.has_evicted
+    assert not log.archive.has_evicted
     await tiered.policy(local_bytes=25_000, offload_after="never")
     await eventually(lambda: log.record.start_offset == 3)
     await tiered.publish(1, 1)
@@ -122,7 +122,7 @@ async def test_a_segment_whose_object_is_damaged_stays_on_the_bookies_until_it_i
     await tiered.publish(2, 4)
     await tiered.client.admin.tier.offload(TOPIC, wait=True)
     objects, name, log = tiered.bucket.objects, tiered.bucket.names()[-1], await tiered.log()
-    await log._archive().reads.head(parse_name(name).number)  # The intact header is now in the cache.
+    await log.archive.offloader().reads.head(parse_name(name).number)  # The intact header is now in the cache.
     data, created_us = objects.pop(name)
     if damage == "swapped":
         objects[name] = objects[tiered.bucket.names()[-1]]
@@ -186,7 +186,7 @@ async def test_an_upload_on_request_includes_the_open_segment(tiered):
     async with tiered.client.producer(TOPIC) as producer:
         await producer.send(b"open")
         assert not (await tiered.client.admin.tier.offload(TOPIC, wait=True, dry_run=True)).done
-        assert not (await tiered.log()).is_offloading
+        assert not (await tiered.log()).archive.is_offloading
         assert (await tiered.client.admin.tier.offload(TOPIC, wait=True)).done
     [name] = tiered.bucket.names()
     assert decode_object(await tiered.bucket.read(name))[0].end_offset == 1
@@ -237,10 +237,10 @@ async def test_an_eviction_is_abandoned_if_the_policy_changes_while_the_objects_
     tiered.bucket.running.clear()
     reads = tiered.bucket.reads
     await tiered.policy(local_retention=0)
-    eviction = log._archive()._upkeep[0]
+    eviction = log.archive.offloader()._upkeep[0]
     await eventually(lambda: eviction.is_running and tiered.bucket.reads > reads)
     await tiered.policy(local_retention=3600)
     await eventually(lambda: log.keeping.local_retention_us)
     tiered.bucket.running.set()
     await eventually(lambda: not eviction.is_running)
-    assert not log.has_evicted
+    assert not log.archive.has_evicted

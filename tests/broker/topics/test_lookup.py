@@ -185,7 +185,7 @@ async def test_without_a_session_a_broker_sends_clients_elsewhere_and_serves_wha
         await eventually(lambda: served.log.record.owner == broker.ownership.session)
         await client.publish(batch(1, 0))
         await client.responses(1)
-        assert served.log.epoch == 1
+        assert served.log.record.epoch == 1
     assert broker.problems() == []
 
 

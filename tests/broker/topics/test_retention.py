@@ -94,15 +94,15 @@ async def test_acknowledged_messages_stay_where_a_policy_says_so_also_at_a_new_o
         for topic in ("kept", "plain"):
             await publish(client, topic)
             assert await consume(client, topic) == PAYLOADS
-        assert (await followed(broker, "plain")).log.end_acknowledged()
-        assert not (await followed(broker, "kept")).log.end_acknowledged()
+        assert (await followed(broker, "plain")).log.trimmer.end_acknowledged()
+        assert not (await followed(broker, "kept")).log.trimmer.end_acknowledged()
     await cluster.kill(broker)
     await cluster.end_session(broker)
     successor = await cluster.start_broker("broker1")
     async with connect(successor.address, timeout=PATIENCE_S) as client:
         async with client.reader("kept", start=EARLIEST) as reader:
             assert [(await reader.receive()).payload for _ in PAYLOADS] == PAYLOADS
-        assert not (await followed(successor, "kept")).log.end_acknowledged()
+        assert not (await followed(successor, "kept")).log.trimmer.end_acknowledged()
 
 
 async def test_nothing_is_deleted_while_the_policy_of_a_topic_is_not_known(

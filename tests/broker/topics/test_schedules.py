@@ -39,6 +39,7 @@ from magnetar.placement.shard_table import ServingState
 from magnetar.roles.schedule_client import schedule_client
 from magnetar.shard.scheduling import scheduler_task
 from magnetar.shard.scheduling.scheduler import ScheduledMessage
+from magnetar.shard.scheduling.scheduler_task import SchedulerTask
 from magnetar.wire.names import DUE_PROPERTY
 from testing.broker_world import KEYSPACE, PATIENCE_S, Calls, Cluster, ProduceClient, batch, eventually, sampled
 
@@ -368,7 +369,7 @@ async def test_a_message_that_its_topic_refuses_does_not_hold_up_others(
         broker.max_message_bytes = 1_000_000
         cluster.ahead_us += HOUR_US + 1
         assert [(await reader.receive()).payload for _ in range(2)] == [b"1", b"2"]
-        task = next(shard.schedule for shard in broker.served if shard.schedule is not None)
+        task = next(shard.work.find(SchedulerTask) for shard in broker.served if SchedulerTask in shard.work)
         await eventually(lambda: bool(task.refused()))
         [notice] = (await client.admin.cluster.health()).notices
         assert "1 message in public/default/orders.later cannot be published to the target topic" in notice
@@ -386,7 +387,7 @@ async def test_refused_messages_that_were_taken_back_leave_room_for_others(
     async with client.producer("orders") as producer:
         ids = [await producer.send(bytes(2_000_000), deliver_after=timedelta(hours=hours)) for hours in (1, 3)]
     broker.max_message_bytes = 1_000_000
-    task = next(shard.schedule for shard in broker.served if shard.schedule is not None)
+    task = next(shard.work.find(SchedulerTask) for shard in broker.served if SchedulerTask in shard.work)
     for id in ids:
         cluster.ahead_us += 2 * HOUR_US
         await eventually(lambda id=id: list(task.refused()) == [id.offset])  # type: ignore[misc]
@@ -707,6 +708,6 @@ async def test_a_batch_that_cannot_be_read_does_not_hold_up_others(
         await producer.send(b"2", deliver_after=timedelta(hours=1))
     shard = broker.served.get(shard_id)
     assert shard is not None
-    await eventually(lambda: bool(shard.schedule and shard.schedule.refused()))
+    await eventually(lambda: bool(shard.work.find(SchedulerTask) and shard.work.find(SchedulerTask).refused()))
     cluster.ahead_us += HOUR_US + 1
     assert [(await reader.receive()).payload for _ in range(2)] == [b"1", b"2"]

@@ -218,7 +218,7 @@ async def test_a_client_leaves_an_owner_that_fell_silent_as_soon_as_another_one_
         owner = busiest(cluster)
         (shard,) = owner.served
         # From now on the owner answers nothing, and notifies no client that it has stopped serving the shard.
-        shard.log.abandon()
+        shard.log.ownership.abandon()
         monkeypatch.setattr(owner.served, "release_fenced", asyncio.Event().wait)
         receipt = producer.send_nowait(b"1")
         await asyncio.sleep(0)

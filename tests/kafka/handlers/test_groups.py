@@ -17,7 +17,7 @@ from magnetar.kafka.handlers.groups import GROUP_LENGTH_MAX
 from magnetar.kafka.protocol.apis import ApiKey, KafkaConnection
 from magnetar.kafka.protocol.errors import ErrorCode
 from magnetar.ledger.client import LedgerOwnership
-from magnetar.managed_log.log import ManagedLog
+from magnetar.managed_log.ownership import LogOwnership
 from magnetar.metadata.store import Delete
 from magnetar.runtime.clock import wall_clock_us
 from magnetar.shard import state_table
@@ -101,7 +101,7 @@ async def test_a_group_that_moves_while_offsets_are_asked_for_does_not_seem_to_h
         return LedgerOwnership.MINE
 
     with monkeypatch.context() as moving:
-        moving.setattr(ManagedLog, "ask_ownership", lost_meanwhile)
+        moving.setattr(LogOwnership, "ask_bookies", lost_meanwhile)
         asked = [{"name": "orders", "partition_indexes": [0]}]
         response = await client.ask(ApiKey.OFFSET_FETCH, version=7, group_id=GROUP, topics=asked)
     assert response["error_code"] == ErrorCode.NOT_COORDINATOR
@@ -142,7 +142,7 @@ async def test_the_next_coordinator_knows_members_and_offsets(cluster, client, b
 def move_groups(broker):
     for shard in list(broker.served):
         if shard.topic == KAFKA_GROUPS:
-            shard.log.abandon("lost")
+            shard.log.ownership.abandon("lost")
             shard.release("lost")
 
 

@@ -190,7 +190,7 @@ async def test_a_shard_that_fails_to_open_again_and_again_holds_up_a_client_once
 async def test_what_was_under_way_at_a_lost_shard_is_perhaps_stored(cluster, client, shard):
     cluster.disk.clear()
     under_way = await client.request((0, numbered(0)))
-    shard.log.abandon("replaced")
+    shard.log.ownership.abandon("replaced")
     shard.release("another broker serves the shard")
     assert (await result(under_way))[0] == ErrorCode.NOT_ENOUGH_REPLICAS_AFTER_APPEND
 

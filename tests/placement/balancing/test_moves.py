@@ -149,7 +149,7 @@ async def test_the_next_elected_broker_continues_the_operation(
 ) -> None:
     name = (await cluster_of_three.begun()).operation
     await cluster_of_three.until_done(name, 2)
-    [leading] = [task for task in asyncio.all_tasks() if task.get_name() == "a balance"]
+    [leading] = [task for task in cluster_of_three.brokers["a"].tasks if task.get_name() == "balance"]
     leading.cancel()
     slow.undo()
     ended = await cluster_of_three.until_ended(name)

@@ -315,7 +315,7 @@ async def test_a_stopping_broker_hands_off_its_shards_at_once_and_names_the_next
         assert (error.reason, error.owner) == (NOT_OWNER, b.address)
         served = await served_by(b, shard)
         await stopping
-    assert served.log.epoch == before.epoch + 1
+    assert served.log.record.epoch == before.epoch + 1
     assert served.log.end_offset == 1
     # Nothing was recovered: its ledgers were closed by their owner.
     states = {
@@ -332,8 +332,8 @@ async def test_a_stopping_broker_claims_no_more_shards(
     a, b = pair.a, pair.b
     await a.shard(TOPIC, pair.of_a)
     served = await served_by(a, pair.of_a)
-    gate = Authorizer(served.log.hand_off)
-    monkeypatch.setattr(served.log, "hand_off", gate)
+    gate = Authorizer(served.log.ownership.hand_off)
+    monkeypatch.setattr(served.log.ownership, "hand_off", gate)
     stopping = asyncio.create_task(a.stop())
     pair.cluster.brokers.remove(a)
     await gate.reached.wait()
@@ -380,7 +380,7 @@ async def test_a_shard_that_is_being_opened_when_its_broker_stops_can_be_claimed
     assert refused.value.reason == UNAVAILABLE
     await stopping
     assert a.served.get(pair.of_a) is None
-    assert (await b.shard(TOPIC, pair.of_a)).log.epoch == 2
+    assert (await b.shard(TOPIC, pair.of_a)).log.record.epoch == 2
 
 
 # --- a lost session ---
@@ -463,7 +463,7 @@ async def test_without_a_session_the_end_of_a_log_is_reported_only_if_its_bookie
         async def unknown() -> LedgerOwnership:
             return LedgerOwnership.UNKNOWN
 
-        monkeypatch.setattr(served.log, "ask_ownership", unknown)
+        monkeypatch.setattr(served.log.ownership, "ask_bookies", unknown)
         await reader.send_reader(shard, handle=4, start=LATEST)
         assert (await reader.error()).error.reason == UNAVAILABLE
 
@@ -680,8 +680,8 @@ async def test_a_watch_at_a_stopping_broker_ends_before_its_shards_do(
     served = await pair.a.shard(TOPIC, pair.of_a)
     watch = LayoutWatch(connect(pair.a))
     await watch.next()
-    gate = Authorizer(served.log.close)
-    monkeypatch.setattr(served.log, "close", gate)
+    gate = Authorizer(served.log.ownership.close)
+    monkeypatch.setattr(served.log.ownership, "close", gate)
     stopping = asyncio.create_task(pair.a.stop())
     pair.cluster.brokers.remove(pair.a)
     async with asyncio.timeout(PATIENCE_S):

@@ -124,7 +124,7 @@ async def test_a_closed_shard_is_handed_off_by_one_transaction_and_stays_closed(
         monkeypatch.setattr(broker.placement.takeovers, "begin", lambda shards: None)
     shard = a.served.get(pair.shard)
     assert shard is not None
-    shard.log.abandon()
+    shard.log.ownership.abandon()
     a.served.remove(shard)
     before = await pair.record()
     sent = pair.cluster.store.sent
@@ -394,7 +394,7 @@ async def test_a_source_that_crashes_before_the_transaction_is_fenced_before_its
         await client.open(pair.shard)
         await client.publish(pair.batch(0))
         await client.responses(1)
-    monkeypatch.setattr(shard.log, "hand_off", hang)
+    monkeypatch.setattr(shard.log.ownership, "hand_off", hang)
     monkeypatch.setattr(b.placement.expected_shards, "ask_source", ask_when_dead)
     moving = asyncio.create_task(pair.move(b))
     await reached.wait()

@@ -545,7 +545,7 @@ async def test_a_seek_that_was_never_made_after_its_record_holds_nothing_back(
     await client.open(child, CHILD, kind=STREAM)
     await client.offsets(10, handle=CHILD)
     left, subscription_id = left_in(slots_of(sealed), 0), sealed.log.cursors["audit"].subscription_id
-    await topic.broker.topics.drained.write(sealed.log, subscription_id, left)
+    await topic.broker.topics.drained.write(sealed.log.ownership, subscription_id, left)
     assert await client.offsets(10, handle=CHILD) == list(range(10, 20)), "it has waited, and begins again"
 
 

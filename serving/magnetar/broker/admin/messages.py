@@ -19,6 +19,7 @@ from magnetar.node.declarations import Changes, rpc
 from magnetar.node.rpc import Context, invalid_argument, unavailable
 from magnetar.runtime.bounded import bounded_map
 from magnetar.shard.scheduling.scheduled_batch import due_time_in
+from magnetar.shard.scheduling.scheduler_task import SchedulerTask
 from magnetar.shard.scheduling.senders import was_sent_by
 from magnetar.shard.shard import ServedShard
 from magnetar.shard.subscriptions.unacknowledged import DeliveryState, Located, divide_by_backlog, end_of, located
@@ -255,7 +256,7 @@ async def _peek(
         if not present or not present[index]:
             continue
         due_us = returned.due_us(one.offset) if returned and one.state is DeliveryState.DELAYED else 0
-        if shard.schedule is not None and peeked.batch:
+        if SchedulerTask in shard.work and peeked.batch:
             due_us = due_time_in(peeked.batch, index)
         peeked.messages.add(
             index=index,

@@ -34,7 +34,7 @@ from magnetar.shard.geo.ack_report import Report
 from magnetar.shard.geo.outbound import Outbound
 from magnetar.shard.geo.peer import PeerConnections
 from magnetar.shard.geo.report_messages import report_from_messages
-from magnetar.shard.shard import ServedShard
+from magnetar.shard.shard import ServedShard, ShardFeature
 from magnetar.shard.subscriptions.shard_subscriptions import SubscribedShard
 from magnetar.v1 import geo_pb2 as pb
 from magnetar.v1.geo_admin_pb2 import ActOnShardRequest, ActOnShardResponse
@@ -64,7 +64,7 @@ class ShardAcks(NamedTuple):
     problem: str = ""
 
 
-class ReplicatedSubscriptions:
+class ReplicatedSubscriptions(ShardFeature):
     """The methods raise RpcError or MetadataError.
 
     Args:
@@ -100,7 +100,7 @@ class ReplicatedSubscriptions:
 
     # --- events ---
 
-    def shard_served(self, shard: ServedShard) -> None:
+    def shard_served(self, shard: ServedShard, topic: TopicRecord) -> None:
         shard.on_cursor.append(partial(self._cursor_changed, shard))
         if any(name == LINK or name.startswith(SHADOW_PREFIX) for name in shard.log.cursors):
             self._topic_of(shard)

@@ -107,7 +107,7 @@ class TopicSubscriptions:
     def _stop_reporter(self, shard: ServedShard) -> None:
         if (reporter := self.reporters.pop(shard.shard_id, None)) is not None:
             reporter.stop()
-            shard.peer_work.pop("acknowledgements", None)
+            shard.work.detach(AckReporter)
 
     async def read(self) -> TopicState:
         """Reads the records, and passes them on to the shards' reporters."""
@@ -125,7 +125,8 @@ class TopicSubscriptions:
                     continue
                 if shard_id not in self.reporters:
                     reporter = AckReporter(shard, self, topic_origin(instance, layout), partial(_received, shard))
-                    self.reporters[shard_id] = shard.peer_work["acknowledgements"] = reporter
+                    self.reporters[shard_id] = reporter
+                    shard.work.attach(reporter)
                 self.reporters[shard_id].wake()
         return state
 

@@ -11,7 +11,7 @@ from collections.abc import Iterable, Mapping
 
 from magnetar.node.wording import number_of
 from magnetar.placement.served_shards import ServedShards
-from magnetar.shard.shard import ServedShard
+from magnetar.shard.shard import ServedShard, ShardFeature
 from magnetar.shard.subscriptions.backlog_quota import NEAR_QUOTA
 from magnetar.wire.names import LINK, is_hidden
 
@@ -37,7 +37,7 @@ def _quota_notices(shard: ServedShard) -> QuotaNotices:
     return {(shard.topic, quota.slowest): _near(shard)} if is_near else {}
 
 
-class PolicyNotices:
+class PolicyNotices(ShardFeature):
     """Reports on a broker's open shards, and on idle shards whose backlog was near its quota when they were closed."""
 
     def __init__(self, served: ServedShards) -> None:

@@ -4,12 +4,14 @@ brokers.
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
 
 from magnetar.managed_log.errors import ReadFailed
 from magnetar.shard.dispatch.dispatcher import WaitReason
 from magnetar.shard.shard import ServedShard
 from magnetar.shard.subscriptions.explain import Blocker, Explanation
+from magnetar.shard.work import ShardWork
 from magnetar.v1 import admin_pb2 as pb
 from magnetar.wire.names import is_hidden
 from magnetar.wire.tags import split_tag
@@ -23,6 +25,14 @@ async def causes_in_shard(subscription: str, shard: ServedShard, blockers: Seque
     if lost := shard.expiry.lost.get(subscription):
         blockers = [*blockers, Blocker(WaitReason.EXPIRED.value, shard.shard_id, messages=lost)]
     return [encode_blocker(blocker) for blocker in blockers]
+
+
+@dataclass(frozen=True)
+class TransactionTimeouts(ShardWork):
+    """What a shard has learned from the coordinators of its transactions."""
+
+    time_left_s: Callable[[bytes], float | None]
+    """Returns the time until the transaction with this tag is aborted, or None if it is not known."""
 
 
 def transaction_blockers(shard: ServedShard, subscription: str) -> list[Blocker]:
@@ -45,8 +55,8 @@ def transaction_in_shard(shard: ServedShard) -> list[pb.Cause]:
 
 
 def _of_transaction(reason: WaitReason, shard: ServedShard, tag: bytes, messages: int) -> Blocker:
-    detail, left_s = f"transaction {split_tag(tag)[0].hex()}", shard.transaction_time_left_s(tag)
-    if left_s is None:
+    detail, timeouts = f"transaction {split_tag(tag)[0].hex()}", shard.work.find(TransactionTimeouts)
+    if timeouts is None or (left_s := timeouts.time_left_s(tag)) is None:
         return Blocker(reason.value, shard.shard_id, messages=messages, detail=f"{detail} has not ended yet")
     until_us = shard.log.time_us() + round(left_s * 1e6)
     detail = f"{detail} times out in {left_s:.0f} s"

@@ -15,6 +15,7 @@ from magnetar.metadata.cluster.shards import ShardMetadata
 from magnetar.metadata.model.codec import archive_to_message, encode_ledger
 from magnetar.metadata.model.records import LedgerRecord, LedgerState, Reshard, ReshardedShard, Segment
 from magnetar.shard.dispatch.dispatcher import WaitReason
+from magnetar.shard.scheduling.scheduler_task import SchedulerTask
 from magnetar.shard.shard import ServedShard
 from magnetar.shard.subscriptions.explain import Blocker, sentence
 from magnetar.v1 import admin_pb2, metadata_pb2
@@ -109,7 +110,7 @@ def describe_subscription(description: admin_pb2.SubscriptionDescription, shard:
         description.consumers.extend(facts.consumers)
         blockers = facts.blockers
     elif shown.backlog_messages:
-        reason = WaitReason.NO_CONSUMER if shard.schedule is None else WaitReason.SCHEDULED
+        reason = WaitReason.NO_CONSUMER if SchedulerTask not in shard.work else WaitReason.SCHEDULED
         blockers = [Blocker(reason.value, shard.shard_id, messages=shown.backlog_messages)]
     if shown.backlog_messages:
         blockers = [*blockers, *transaction_blockers(shard, description.subscription)]
@@ -145,7 +146,7 @@ async def _age_s(shard_log: ManagedLog, first: Callable[[], int], now_us: int) -
 
 async def _publish_time_us(shard_log: ManagedLog, offset: int) -> int:
     """Returns the publish time of a message, or an estimate if the object store does not return it quickly."""
-    if not shard_log.is_cold(offset):
+    if not shard_log.archive.is_cold(offset):
         return await shard_log.publish_time_of(offset)
     with suppress(TimeoutError, ReadFailed):
         async with asyncio.timeout(COLD_READ_S):

@@ -15,6 +15,7 @@ from itertools import islice
 from typing import TYPE_CHECKING
 
 from magnetar.catalog.internal_topics import is_internal
+from magnetar.shard.scheduling.scheduler_task import SchedulerTask
 from magnetar.wire.names import is_hidden
 
 if TYPE_CHECKING:
@@ -107,7 +108,7 @@ def lags_of(shard: ServedShard, now_us: int) -> Iterator[tuple[SubscriptionKey, 
     The subscription of a schedule topic does not count as lagging, because its messages are waiting until they are due.
     Neither does the subscription of an internal topic, which only retains the messages of a state table.
     """
-    if shard.schedule is not None or is_internal(shard.topic):
+    if SchedulerTask in shard.work or is_internal(shard.topic):
         return
     shard_log = shard.log
     for name, cursor in list(shard_log.cursors.items()):

@@ -14,7 +14,7 @@ from magnetar.node.rpc import Context
 from magnetar.placement.served_shards import ServedShards
 from magnetar.placement.shard_table import ServingState
 from magnetar.shard.metrics import BrokerMetrics
-from magnetar.shard.shard import ServedShard
+from magnetar.shard.shard import ServedShard, ShardFeature
 from magnetar.v1 import admin_pb2 as pb
 
 MEASURE_S = 5.0
@@ -36,7 +36,7 @@ NO_SHARD = 0
 CLOSED = (ServingState.CLOSING, ServingState.IDLE, ServingState.OPENING)
 
 
-class LagTask:
+class LagTask(ShardFeature):
     """Periodically measures consumer lag without calling bookies or the metadata store.
 
     An idle shard has no log in memory and does not change, so it counts with the lag that it had when it was closed.

@@ -215,7 +215,7 @@ class TierService:
             if done >= end:
                 return pb.OffloadShardResponse()
             waiting_bytes = max(0, shard.log.backlog_bytes(done) - shard.log.backlog_bytes(end))
-            problem = "" if request.dry_run else shard.log.offload_below(end)
+            problem = "" if request.dry_run else shard.log.archive.offload_below(end)
             return pb.OffloadShardResponse(end_offset=end, waiting_bytes=waiting_bytes, problem=problem)
 
         if request.passed_on:

@@ -28,14 +28,14 @@ from magnetar.placement.ownership import Ownership
 from magnetar.placement.served_shards import ServedShards
 from magnetar.placement.shard_table import ServingState
 from magnetar.shard.scheduling.scheduler_task import Permit, SchedulerTask, ScheduleTarget
-from magnetar.shard.shard import ServedShard
+from magnetar.shard.shard import ServedShard, ShardFeature
 from magnetar.v1 import admin_pb2 as pb
 from magnetar.wire.names import LINK
 
 CLOSED = (ServingState.CLOSING, ServingState.IDLE)
 
 
-class Schedules:
+class Schedules(ShardFeature):
     """Starts a scheduler for each schedule shard that this broker serves.
 
     Attributes:
@@ -58,7 +58,7 @@ class Schedules:
     def shard_served(self, shard: ServedShard, topic: TopicRecord) -> None:
         if topic.purpose is TopicPurpose.SCHEDULE and self.target is not None:
             task = SchedulerTask(shard.log, topic.source, self.target, self._now_us, partial(self._permit, shard))
-            shard.schedule = task
+            shard.work.attach(task)
             shard.on_cursor.append(lambda _name: task.follow_permit())
             task.start()
 
@@ -73,8 +73,8 @@ class Schedules:
     def role_changed(self, namespace: str) -> list[int]:
         """Applies a namespace's new record to its schedulers. Returns the closed shards that have to be reopened."""
         for shard in self._served:
-            if shard.schedule is not None and namespace_of(shard.topic) == namespace:
-                shard.schedule.follow_permit()
+            if (task := shard.work.find(SchedulerTask)) is not None and namespace_of(shard.topic) == namespace:
+                task.follow_permit()
         role = self._geo.namespaces[namespace].record
         if role.is_enabled and not role.is_primary:
             return []
@@ -107,11 +107,11 @@ class Schedules:
 
     def closing_idle(self, shard: ServedShard) -> None:
         """Called when a shard is closed as idle because none of its messages is due soon."""
-        if shard.schedule is not None:
-            self._idle[shard.shard_id] = shard.schedule.messages
+        if (task := shard.work.find(SchedulerTask)) is not None:
+            self._idle[shard.shard_id] = task.messages
 
     def _tasks(self) -> Iterator[SchedulerTask]:
-        return (shard.schedule for shard in self._served if shard.schedule is not None)
+        return (task for shard in self._served if (task := shard.work.find(SchedulerTask)) is not None)
 
     @property
     def messages(self) -> int:
@@ -128,7 +128,7 @@ class Schedules:
 def refused_messages(served: ServedShards) -> Iterator[pb.RefusedMessages]:
     """Yields reports of scheduled messages that are due but that their topic rejects."""
     for shard in served:
-        if shard.schedule is not None and (refused := shard.schedule.refused()):
+        if (task := shard.work.find(SchedulerTask)) is not None and (refused := task.refused()):
             offset, problem = next(iter(refused.items()))
             yield pb.RefusedMessages(
                 topic=shard.topic, messages=len(refused), problem=f"message {shard.shard_id}:{offset}: {problem}"

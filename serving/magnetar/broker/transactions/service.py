@@ -26,6 +26,7 @@ from prometheus_client import CollectorRegistry
 from pyroaring import BitMap64
 
 from magnetar.broker.server.features import EnabledFeatures
+from magnetar.broker.stats.blockers import TransactionTimeouts
 from magnetar.broker.transactions import requests
 from magnetar.broker.transactions.coordinator import Coordinator
 from magnetar.broker.transactions.id_shard import CoordinatorParts, IdShard
@@ -44,6 +45,7 @@ from magnetar.broker.transactions.settling import SERVICE, Settler
 from magnetar.catalog.errors import RETRY_AFTER_MS, operation_refused, topic_name
 from magnetar.catalog.topics import TopicCatalog
 from magnetar.metadata.model.keyspace import Keyspace
+from magnetar.metadata.model.records import TopicRecord
 from magnetar.metadata.store import MetadataStore
 from magnetar.node.authorization import Resource, Rule
 from magnetar.node.declarations import Changes, rpc
@@ -51,7 +53,7 @@ from magnetar.node.rpc import Context, RpcError, invalid_argument, malformed, un
 from magnetar.node.settings import BrokerSettings
 from magnetar.placement.cluster_view import ClusterView
 from magnetar.placement.peers import Peers
-from magnetar.shard.shard import ServedShard
+from magnetar.shard.shard import ServedShard, ShardFeature
 from magnetar.v1 import common_pb2
 from magnetar.v1 import transactions_pb2 as pb
 from magnetar.wire.slots import SLOTS, slot_of
@@ -79,7 +81,7 @@ class TransactionBroker(Protocol):
     async def shard(self, topic: str, shard_id: int) -> ServedShard: ...
 
 
-class Transactions:
+class Transactions(ShardFeature):
     """Implements TransactionService.
 
     Attributes:
@@ -105,10 +107,10 @@ class Transactions:
         self.metrics.open.set_function(lambda: self.coordinator.busy_count)
         self.metrics.oldest.set_function(self.participants.oldest_s)
 
-    def shard_served(self, shard: ServedShard) -> None:
+    def shard_served(self, shard: ServedShard, topic: TopicRecord) -> None:
         """Makes a shard ask coordinators for the outcomes of its recovered transactions, and of later transactions."""
         shard.log.on_unsettled = partial(self.participants.watch, shard)
-        shard.transaction_time_left_s = partial(self.participants.time_left_s, shard)
+        shard.work.attach(TransactionTimeouts(partial(self.participants.time_left_s, shard)))
         if shard.unsettled_tags():
             self.participants.watch(shard)
 

@@ -537,7 +537,7 @@ class GroupShard:
         open ledger, so the check first asks that ledger's bookies whether it was fenced. If no ledger is open or the
         bookies cannot tell, the check reads the owner from the metadata store. Raises RpcError or MetadataUnavailable.
         """
-        if await self.shard.log.ask_ownership() is not LedgerOwnership.MINE:
+        if await self.shard.log.ownership.ask_bookies() is not LedgerOwnership.MINE:
             await self.shard.check_owned()
         self.shard.check_served()
 

@@ -99,8 +99,8 @@ class PartitionRead:
                 return
             capacity_bytes = min(capacity_bytes, self._size_bytes_max - self.size_bytes)
             self._limit_bytes, self._needs_one = self.size_bytes + capacity_bytes, needs_one
-            if shard.log.is_cold(self.next_offset):
-                self.cold_read = shard.log.fetch_cold(self.next_offset)
+            if shard.log.archive.is_cold(self.next_offset):
+                self.cold_read = shard.log.archive.fetch(self.next_offset)
                 entries = self.cold_read.result() if self.cold_read.done() else []
             else:
                 entries = await shard.log.read(

@@ -68,7 +68,7 @@ class TimeSearch:
         published, end = await self._published_at(self._timestamp), shard_log.stable_offset
         offset = shard_log.kept_from
         unbounded: list[Segment] = []
-        while found is None and (offset := await shard_log.skip_archived(offset, self._timestamp)) < end:
+        while found is None and (offset := await shard_log.archive.skip_older(offset, self._timestamp)) < end:
             segment = await shard_log.segment_at(offset)
             if (bounds := segment.timestamps) is None:
                 if offset < published:

@@ -453,11 +453,11 @@ class ReshardTask:
             shard.pause_producers()
         try:
             async with asyncio.timeout(ACCEPTED_S):
-                await asyncio.gather(*(shard.log.finish_appends() for shard in prepared.parents))
+                await asyncio.gather(*(shard.log.ownership.finish_appends() for shard in prepared.parents))
         except TimeoutError:
             raise _TooSlow(f"bookies took more than {ACCEPTED_S:g} s to store the messages in flight") from None
         async with asyncio.timeout(PAUSE_S) as limit:
-            seals = [await held.enter_async_context(shard.log.sealing()) for shard in prepared.parents]
+            seals = [await held.enter_async_context(shard.log.ownership.sealing()) for shard in prepared.parents]
             ended = [await _ended(shard) for shard in prepared.parents]
             limit.reschedule(None)
         try:
@@ -533,7 +533,7 @@ class ReshardTask:
         for child in prepared.children:
             child.unborn()
         for shard in prepared.parents:
-            shard.log.abandon()
+            shard.log.ownership.abandon()
             shard.release("the shard could not be split or merged")
             self._served.remove(shard)
         self._open_again(_ids(prepared.parents))
@@ -622,7 +622,7 @@ async def _seal(shard: ServedShard, part: ShardTxn, revision: int) -> None:
     """Marks the shard as sealed. It continues to be served, without producers."""
     # If another broker has claimed the shard since, that broker finds it sealed in the record.
     with suppress(LogReleased):
-        await shard.log.sealed(part, revision)
+        await shard.log.ownership.sealed(part, revision)
         shard.end_producers()
 
 

@@ -69,7 +69,7 @@ class Retirement:
         stored = await self._topics.read(shard.topic)
         is_free = self._served.get(shard.shard_id) is shard and not self._is_handing_off(shard.shard_id)
         if is_free and may_retire(stored.record, shard.shard_id):
-            async with shard.log.retiring() as deletion:
+            async with shard.log.ownership.retiring() as deletion:
                 await self._transact(shard, stored, deletion)
 
     async def _transact(self, shard: ServedShard, stored: StoredTopic, deletion: ShardTxn) -> None:
@@ -89,6 +89,6 @@ class Retirement:
             log.info("shard retired", shard=shard.shard_id, topic=shard.topic)
 
     def _end(self, shard: ServedShard, reason: str) -> None:
-        shard.log.abandon(reason)
+        shard.log.ownership.abandon(reason)
         shard.release(reason)
         self._served.remove(shard)

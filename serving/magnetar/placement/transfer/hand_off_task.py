@@ -271,7 +271,7 @@ class HandOffTask:
             shard_id=shard.shard_id,
             passed_on=True,
             consumers=consumers_message(consumers),
-            epoch=shard.log.epoch + 1,
+            epoch=shard.log.record.epoch + 1,
         )
         try:
             inheritance = await self._transfer_open(shard, new_owner, target.address, ledger_of(ready))
@@ -316,7 +316,7 @@ class HandOffTask:
             ) from error
         finally:
             # This broker stops serving the shard in every case. The next owner, possibly this broker, opens it.
-            shard.log.abandon()
+            shard.log.ownership.abandon()
             shard.release("the shard could not be handed off")
             self._served.remove(shard)
         return inheritance

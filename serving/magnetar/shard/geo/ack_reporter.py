@@ -37,6 +37,7 @@ from magnetar.shard.geo import ack_report
 from magnetar.shard.geo.ack_report import OriginRange, Report
 from magnetar.shard.geo.origin_reads import OriginReads
 from magnetar.shard.subscriptions.shard_subscriptions import SubscribedShard
+from magnetar.shard.work import ShardWork
 from magnetar.wire.names import retains_messages
 
 REPORT_S = 1.0
@@ -108,7 +109,7 @@ class Progress:
         return is_reached and asyncio.get_running_loop().time() >= self.bounds_at
 
 
-class AckReporter:
+class AckReporter(ShardWork):
     """Reports the acknowledgements of one shard.
 
     Args:

@@ -18,7 +18,7 @@ import random
 from collections.abc import Awaitable, Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
-from typing import NamedTuple, Protocol
+from typing import NamedTuple
 
 import structlog
 
@@ -39,6 +39,7 @@ from magnetar.shard.producers.frontier import Frontiers, steps_within
 from magnetar.shard.producers.snapshot import step_from_message
 from magnetar.shard.subscriptions.hidden import HiddenCursor
 from magnetar.shard.subscriptions.shard_subscriptions import SubscribedShard
+from magnetar.shard.work import ShardWork
 from magnetar.v1 import common_pb2
 from magnetar.v1 import geo_pb2 as pb
 from magnetar.wire.names import LINK
@@ -63,20 +64,6 @@ REPORTED_FAILURES = 4
 """The number of failures in a row after which the status shows the error. A conflict is shown at once."""
 
 log = structlog.get_logger("magnetar.geo")
-
-
-class PeerWork(Protocol):
-    """A task that sends something from a shard to the peer."""
-
-    @property
-    def is_needed(self) -> bool:
-        """Whether the shard must stay open."""
-
-    @property
-    def is_waiting(self) -> bool:
-        """Whether something is unsent, so that a closed shard must be opened again when sending becomes possible."""
-
-    def stop(self) -> None: ...
 
 
 class LinkStatus(NamedTuple):
@@ -141,7 +128,7 @@ class _Pairing:
         """An offset that the link cannot pass without the peer."""
 
 
-class LinkTask:
+class LinkTask(ShardWork):
     """Runs the link of one shard. The task waits without a timer while there is nothing to send."""
 
     def __init__(self, shard: SubscribedShard, parts: LinkParts, outbound: Outbound) -> None:
@@ -180,6 +167,7 @@ class LinkTask:
 
     @property
     def is_waiting(self) -> bool:
+        """Whether something is unsent, so that a closed shard must be opened again when sending becomes possible."""
         return self.floor < self._log.end_offset
 
     @property
@@ -405,7 +393,7 @@ class LinkTask:
         A child of this shard, or a newer owner, may have sent them. Otherwise this cluster runs on an earlier copy of
         its disks that is too recent for the broker's own check to notice.
         """
-        await self._log.check_owned()
+        await self._log.ownership.check_owned()
         if not self._shard.is_sealed:
             await self._parts.topics.mark_diverged(self._topic)
             raise geo_conflict(why_stopped(await self._parts.topics.get(self._topic)))

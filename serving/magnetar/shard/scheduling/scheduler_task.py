@@ -40,6 +40,7 @@ from magnetar.shard.scheduling.scheduler import (
     look_at,
     within,
 )
+from magnetar.shard.work import ShardWork
 from magnetar.wire.columns import MalformedBatch
 from magnetar.wire.entry import EntryBatch
 
@@ -111,7 +112,7 @@ class ScheduleTarget(Protocol):
         """Stops publishing."""
 
 
-class SchedulerTask:
+class SchedulerTask(ShardWork):
     """A background task that publishes the due messages of one shard of a schedule topic.
 
     Attributes:
@@ -415,7 +416,7 @@ class SchedulerTask:
         """Checks ownership, retrying while the metadata store is unavailable. Raises LogReleased."""
         while True:
             try:
-                return await self._log.check_owned()
+                return await self._log.ownership.check_owned()
             except MetadataUnavailable:
                 await asyncio.sleep(RETRY_S)
 

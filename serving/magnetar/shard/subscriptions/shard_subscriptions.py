@@ -227,7 +227,7 @@ class SubscribedShard:
             # The listing must not be stale. A subscription that it missed would get no cursor, and its messages could
             # be trimmed.
             found = await self._topics.subscriptions.all(
-                self.topic, max(revision, self.log.record_revision), hidden=True
+                self.topic, max(revision, self.log.ownership.record_revision), hidden=True
             )
             records = {record.name: record for record in found}
             for name in [name for name in self.log.cursors if name not in records]:
@@ -235,11 +235,13 @@ class SubscribedShard:
             for record in records.values():
                 is_lost = self.log.has_lost_cursors and record.name not in self.log.cursors
                 if not is_lost and self._cold_start_us(record) is not None:
-                    self.log.awaited_cursors.add(record.name)  # Opening the shard must not wait for the object store.
+                    self.log.trimmer.awaited_cursors.add(
+                        record.name
+                    )  # Opening the shard must not wait for the object store.
                 else:
                     await self._ensure_cursor(record, was_lost=self.log.has_lost_cursors)
             await self.follow_policy()
-            self.log.hold_trimming(False)
+            self.log.trimmer.is_held = False
 
     async def follow_policy(self) -> None:
         """Loads the retention rules from the topic's policy into the log. Raises MetadataUnavailable."""
@@ -259,7 +261,7 @@ class SubscribedShard:
         if self.log.keeping is not DEFAULT_RULES or self.quota.is_reached or self._unused.has_notes:
             await self.expire()
             await self._delete_unused()
-        for name in sorted(self.log.awaited_cursors):
+        for name in sorted(self.log.trimmer.awaited_cursors):
             await self.subscription_changed(name)
 
     async def expire(self) -> None:
@@ -310,9 +312,9 @@ class SubscribedShard:
                 if record is None or time_us is None or time_us == looked_up_us:
                     yield record
                     if record is not None:
-                        self.log.awaited_cursors.discard(record.name)
+                        self.log.trimmer.awaited_cursors.discard(record.name)
                     return
-                self.log.awaited_cursors.add(record.name)
+                self.log.trimmer.awaited_cursors.add(record.name)
             await self.log.offset_at(time_us)
             looked_up_us = time_us
         raise unavailable(
@@ -330,14 +332,14 @@ class SubscribedShard:
             time_us = (record.begun_us or record.created_us) + int(LATEST_BEFORE_S * 1e6)
         else:
             return None
-        return time_us if self.log.is_cold_time(time_us) else None
+        return time_us if self.log.archive.is_cold_time(time_us) else None
 
     async def _follow(self, name: str, record: SubscriptionRecord | None) -> None:
         if record is None:
             await self._drop_subscription(name)
         else:
             await self._ensure_cursor(record)
-        self.log.awaited_cursors.discard(name)
+        self.log.trimmer.awaited_cursors.discard(name)
 
     async def position(self, start: StartPosition) -> int:
         """Resolves a position to its current offset in this shard, clamped to the start and end of the log."""
@@ -370,7 +372,7 @@ class SubscribedShard:
         Raises:
             RpcError: NOT_OWNER, or UNAVAILABLE if neither the bookies nor the store confirm ownership.
         """
-        if await self.log.ask_ownership() is LedgerOwnership.MINE:
+        if await self.log.ownership.ask_bookies() is LedgerOwnership.MINE:
             return
         # If this broker has no session, the metadata store is not responding, and asking it would block the caller.
         if self._has_session():
@@ -476,7 +478,7 @@ class SubscribedShard:
             RpcError: NOT_OWNER, SUBSCRIPTION_NOT_FOUND or UNAVAILABLE.
         """
         is_whole = bool(mark) and not isinstance(position, AtOffset)
-        if isinstance(position, AtTime) and self.log.is_cold_time(position.time_us):
+        if isinstance(position, AtTime) and self.log.archive.is_cold_time(position.time_us):
             await self.log.offset_at(position.time_us)  # The log remembers the result, so no lock waits for the store.
             _check_attached(subscription, consumer)
         if not is_whole and await self._was_resharded():
@@ -501,7 +503,7 @@ class SubscribedShard:
         if self.is_sealed and cursor is not None:
             self._drained.note(name)  # Recheck after the seek, because the shard may still be fully consumed then.
             left = left_in(slots_of(self), cursor.seeks)
-            await self._topics.drained.write(self.log, cursor.subscription_id, left, again=True)
+            await self._topics.drained.write(self.log.ownership, cursor.subscription_id, left, again=True)
 
     async def _move_cursor(
         self, name: str, floor: int, seeks: int = 0, by: ConsumerPort | None = None
@@ -758,7 +760,7 @@ class SubscribedShard:
                     return DrainProgress.LEFT if left else DrainProgress.UNREAD
             drained = left_in(left, cursor.seeks)
             await shield(self.log.ack(name))  # Wait until all earlier acknowledgements are durable.
-            await self._topics.drained.write(self.log, cursor.subscription_id, drained)
+            await self._topics.drained.write(self.log.ownership, cursor.subscription_id, drained)
             if subscription is not None and not left:
                 subscription.mark_consumed()
             return DrainProgress.LEFT if left else DrainProgress.SETTLED
@@ -774,7 +776,7 @@ class SubscribedShard:
             # The exception is a subscription whose start is being looked up in the object store. Trimming is suspended
             # during that lookup, and applying a stale record could resume it.
             record = await self._topics.subscriptions.get(self.topic, name)
-            is_cold = name in self.log.awaited_cursors or (record and self._cold_start_us(record) is not None)
+            is_cold = name in self.log.trimmer.awaited_cursors or (record and self._cold_start_us(record) is not None)
             if not is_cold:
                 await self._follow(name, record)
         if is_cold:

@@ -16,6 +16,7 @@ from magnetar.node.declarations import Changes, rpc
 from magnetar.node.rpc import Context
 from magnetar.placement.peers import GEO_ADMIN_SERVICE
 from magnetar.runtime.bounded import bounded_map
+from magnetar.shard.scheduling.scheduler_task import SchedulerTask
 from magnetar.shard.shard import ServedShard
 from magnetar.v1 import geo_admin_pb2 as pb
 
@@ -107,8 +108,8 @@ class Draining:
         record = self._parts.topics.geo.namespaces[namespace_of(shard.topic)].record
         if record.phase is not GeoPhase.DRAINING:
             return "no switch is in progress"
-        if shard.schedule is not None:
-            await shard.schedule.finish()
+        if (scheduler := shard.work.find(SchedulerTask)) is not None:
+            await scheduler.finish()
         await self._parts.subscriptions.stop_consumers(shard)
         return ""
 

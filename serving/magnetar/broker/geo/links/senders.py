@@ -16,9 +16,10 @@ from magnetar.broker.stats.shard_owners import OwningBroker
 from magnetar.catalog.geo_records import namespace_of
 from magnetar.metadata.cluster.cluster_records import ClusterRecords
 from magnetar.metadata.model.records import TopicRecord
+from magnetar.shard.geo.ack_reporter import AckReporter
 from magnetar.shard.geo.link_task import LinkParts, LinkStatus, LinkTask, unsent_in
 from magnetar.shard.geo.outbound import Outbound
-from magnetar.shard.shard import ServedShard
+from magnetar.shard.shard import ServedShard, ShardFeature
 from magnetar.wire.names import LINK
 
 MEASURE_S = 5.0
@@ -29,7 +30,7 @@ RETRY_S = 2.0
 """The shortest time between two passes over the closed shards, and that time after a pass that has failed."""
 
 
-class Senders:
+class Senders(ShardFeature):
     """The links of one broker. A shard has a link exactly while it has the cursor of the hidden subscription LINK.
 
     Attributes:
@@ -57,7 +58,8 @@ class Senders:
     def stop(self) -> None:
         self._is_stopped = True
         for shard in list(self._linked):
-            shard.stop_peer_work()
+            for work in _peer_work(shard):
+                work.stop()
         for outbound in self._outbound.values():
             outbound.stop()
 
@@ -74,11 +76,11 @@ class Senders:
 
     def status(self, shard: ServedShard) -> LinkStatus:
         """Returns the status of an open shard of a replicated topic, even if its link has not started yet."""
-        return unsent_in(shard.log, None) if shard.link is None else shard.link.status()
+        return unsent_in(shard.log, None) if (link := shard.work.find(LinkTask)) is None else link.status()
 
     # --- shards ---
 
-    def shard_served(self, shard: ServedShard) -> None:
+    def shard_served(self, shard: ServedShard, topic: TopicRecord) -> None:
         self.closed.opened(shard.shard_id)
         shard.on_cursor.append(partial(self._cursor_changed, shard))
         self._cursor_changed(shard, LINK)
@@ -86,7 +88,7 @@ class Senders:
     def closing_idle(self, shard: ServedShard) -> None:
         cursor = shard.log.cursors.get(LINK)
         if cursor is not None:
-            is_waiting = any(work.is_waiting for work in shard.peer_work.values())
+            is_waiting = any(work.is_waiting for work in _peer_work(shard))
             self.closed.closing_idle(shard.shard_id, IdleShard(cursor.subscription_id, is_waiting, self.status(shard)))
             self.closed.check([shard.shard_id])  # Sending may become possible while the shard is being closed.
 
@@ -94,13 +96,15 @@ class Senders:
         if name != LINK or self._is_stopped or shard.release_reason or shard.released.is_set():
             return
         if LINK not in shard.log.cursors:
-            shard.set_link(None)
+            shard.work.detach(LinkTask)
             self._linked.pop(shard, None)
-        elif shard.link is not None:
-            shard.link.wake()
+        elif (link := shard.work.find(LinkTask)) is not None:
+            link.wake()
         else:
             namespace = namespace_of(shard.topic)
-            shard.set_link(LinkTask(shard, self._parts, self.outbound(namespace)))
+            link = LinkTask(shard, self._parts, self.outbound(namespace))
+            shard.work.attach(link)
+            shard.incoming.on_stored = link.received
             shard.expiry.on_link_loss = self._metrics.dropped_messages.labels(namespace).inc
             shard.expiry.on_link_loss(shard.expiry.lost.get(LINK, 0))  # Opening an idle shard applies its TTL.
             shard.on_released.append(partial(self._released, shard))
@@ -115,15 +119,15 @@ class Senders:
     def _topic_changed(self, topic: str, record: TopicRecord | None) -> None:
         self.closed.topic_changed(topic, record)
         for shard in self._served.of_topic(topic) if self._linked else ():
-            if shard.link is not None:
-                shard.link.wake()
+            if (link := shard.work.find(LinkTask)) is not None:
+                link.wake()
 
     def _namespace_changed(self, namespace: str) -> None:
         self.closed.check_waiting()
         self._woken.set()
         for shard in self._linked:
-            if shard.link is not None and namespace_of(shard.topic) == namespace:
-                shard.link.wake()
+            if (link := shard.work.find(LinkTask)) is not None and namespace_of(shard.topic) == namespace:
+                link.wake()
 
     def _wake_all(self) -> None:
         for namespace in self._outbound:
@@ -163,3 +167,7 @@ class Senders:
         for topic, messages in self.ack_lags():
             ack_lags[namespace_of(topic)] += messages
         self._metrics.show(statuses, ack_lags, self._parts.now_us())
+
+
+def _peer_work(shard: ServedShard) -> list[LinkTask | AckReporter]:
+    return [work for work in shard.work.values() if isinstance(work, LinkTask | AckReporter)]
