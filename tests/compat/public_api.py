@@ -32,13 +32,16 @@ from magnetar.node import settings
 
 CLIENT = ("magnetar.client", "magnetar.client.sync", "magnetar.client.testing")
 PIPELINES = ("magnetar.pipelines", "magnetar.pipelines.testing", "magnetar.pipelines.dlt", "magnetar.pipelines.spark")
+LATER = ("magnetar.archive", "magnetar.integrations.taskiq", "magnetar.integrations.tracing")
 CONSTRUCTED = ("magnetar.pipelines.", "magnetar.client.testing.StandaloneServer")
 
 
 def public_modules() -> list[ModuleType]:
     # Only the signatures of the Spark helpers are needed, and pyspark is a download of 400 MB.
     sys.modules["pyspark"] = sys.modules["pyspark.sql"] = MagicMock()
-    return [importlib.import_module(name) for name in (*CLIENT, *(PIPELINES if find_spec(PIPELINES[0]) else ()))]
+    return [
+        importlib.import_module(name) for group in (CLIENT, PIPELINES, LATER) if find_spec(group[0]) for name in group
+    ]
 
 
 def exported() -> Iterator[tuple[str, Any]]:

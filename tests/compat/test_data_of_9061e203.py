@@ -6,66 +6,35 @@ import json
 import os
 import subprocess
 import sys
-import tarfile
 from datetime import UTC, datetime
 
 import pytest
+from compat.stored_data import ServerAt, stored, unpacked
 from kafka import KafkaConsumer, TopicPartition
 from kafka.admin import ConfigResource, ConfigResourceType, KafkaAdminClient
 from pydantic import BaseModel
 
 from magnetar.client import EARLIEST, LATEST
 from magnetar.client.sync import connect
-from magnetar.client.testing import StandaloneServer
-from testing.archives import unpack
-from testing.ports import free_ports
-from testing.released_version import COMPAT_DATA
 
 DAY_AFTER = datetime(2026, 12, 28, tzinfo=UTC)
 """The day after the data was written. Retention and expiry would delete parts of it by the real clock."""
 YEAR_AFTER = datetime(2027, 12, 28, tzinfo=UTC)
-
-WITH_CLOCK = """
-import sys, time
-real_ns, shift_ns = time.time_ns, int(float(sys.argv.pop(1)) * 1e9) - time.time_ns()
-time.time_ns = lambda: real_ns() + shift_ns
-from magnetar.cli.main import main
-main()
-"""
 
 
 class Order(BaseModel):
     id: int
 
 
-class ServerAt(StandaloneServer):
-    """A server with a Kafka port whose clock starts at the given time."""
-
-    def __init__(self, now, folder):
-        super().__init__(data_dir=folder / "data")
-        self.now, (self.kafka_port,) = now, free_ports(1)
-
-    def _command(self):
-        arguments = super()._command()
-        options = [*arguments[arguments.index("standalone") :], f"--kafka-port={self.kafka_port}"]
-        return [sys.executable, "-c", WITH_CLOCK, str(self.now.timestamp()), *options]
-
-
-def unpacked(folder):
-    with tarfile.open(COMPAT_DATA / "standalone-9061e203.tar.gz") as archive:
-        unpack(archive, folder)
-    return folder
-
-
 @pytest.fixture(scope="module")
 def folder(tmp_path_factory):
-    return unpacked(tmp_path_factory.mktemp("stored"))
+    return unpacked(tmp_path_factory.mktemp("stored"), "9061e203")
 
 
 @pytest.fixture(scope="module")
 def server(folder):
     """Each test uses other topics of it."""
-    with ServerAt(DAY_AFTER, folder) as server:
+    with ServerAt(DAY_AFTER, folder / "data") as server:
         yield server
 
 
@@ -73,11 +42,6 @@ def server(folder):
 def client(server):
     with connect(server.address) as client:
         yield client
-
-
-def stored(client, topic):
-    with client.reader(topic, stop=LATEST) as reader:
-        return list(reader)
 
 
 def test_a_split_topic_delivers_all_values_of_its_schema_with_each_key_in_order(client):
@@ -99,7 +63,7 @@ def test_the_scheduled_message_waits_and_is_delivered_when_it_is_due(client, tmp
     assert [message.payload for message in stored(client, "jobs.later")] == [b"next year"]
     assert b"next year" not in [message.payload for message in stored(client, "jobs")]
     with (
-        ServerAt(YEAR_AFTER, unpacked(tmp_path)) as later,
+        ServerAt(YEAR_AFTER, unpacked(tmp_path, "9061e203") / "data") as later,
         connect(later.address) as later_client,
         later_client.queue_consumer("jobs", subscription="work") as queue,
     ):

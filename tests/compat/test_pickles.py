@@ -11,16 +11,26 @@ import pytest
 from compat import pickles
 
 from magnetar.client import Backoff
-from testing.released_version import COMPAT_DATA, released_environment
-
-RELEASE = "9061e203"
-RECORDED = json.loads((COMPAT_DATA / f"pickles-{RELEASE}.json").read_text())
-DESCRIPTIONS = {name: one["description"] for name, one in RECORDED.items()}
+from testing.released_version import COMPAT_DATA, RELEASES, released_environment
 
 
-def test_pickles_of_the_release_load():
-    loaded = pickles.loaded(RECORDED)  # This reads every field, including those that were added since the release.
-    for name, expected in DESCRIPTIONS.items():
+@pytest.fixture(params=RELEASES[1:])
+def release(request):
+    return request.param
+
+
+@pytest.fixture
+def recorded(release):
+    return json.loads((COMPAT_DATA / f"pickles-{release}.json").read_text())
+
+
+def descriptions(recorded):
+    return {name: one["description"] for name, one in recorded.items()}
+
+
+def test_pickles_of_the_release_load(recorded):
+    loaded = pickles.loaded(recorded)  # This reads every field, including those that were added since the release.
+    for name, expected in descriptions(recorded).items():
         if isinstance(expected, dict):
             assert expected.items() <= loaded[name].items(), name
         else:
@@ -34,11 +44,11 @@ def test_fields_that_a_pickle_lacks_get_their_defaults():
 
 
 @pytest.mark.system
-def test_the_release_loads_current_pickles(tmp_path):
-    current = {name: one for name, one in pickles.written().items() if name in RECORDED}
+def test_the_release_loads_current_pickles(tmp_path, release, recorded):
+    current = {name: one for name, one in pickles.written().items() if name in recorded}
     ran = subprocess.run(
         [sys.executable, "-P", pickles.__file__, "read"],
-        input=json.dumps(current), env=os.environ | released_environment(tmp_path, RELEASE),
+        input=json.dumps(current), env=os.environ | released_environment(tmp_path, release),
         stdout=subprocess.PIPE, text=True, check=True,
     )  # fmt: skip
-    assert json.loads(ran.stdout) == DESCRIPTIONS
+    assert json.loads(ran.stdout) == descriptions(recorded)

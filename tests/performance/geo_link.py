@@ -283,7 +283,7 @@ def main() -> None:
     parser.add_argument("--kills", type=int, default=10, help="the number of kills, and of outages, of each cluster")
     parser.add_argument("--seed", type=int, default=1, help="determines the order of the faults")
     parser.add_argument("--size-mb", type=int, default=100, help="what each turn of `ratios` publishes")
-    parser.add_argument("--against", default=RELEASES[-1], help="the commit of the older version")
+    parser.add_argument("--against", default=RELEASES[1], help="the commit of the older version")
     parser.add_argument("--data-dir", type=Path, default=Path(), help="on the disk to measure")
     asked, began = parser.parse_args(), time.monotonic()
     with tempfile.TemporaryDirectory(prefix="magnetar-geo-", dir=asked.data_dir) as name:

@@ -76,7 +76,7 @@ def test_a_released_client_receives_only_committed_messages(tmp_path) -> None:
             await publish_aborted(client, producer, b"aborted", b"aborted")
             await producer.send(b"plain")
 
-    environment = os.environ | released_environment(tmp_path, RELEASES[-1])
+    environment = os.environ | released_environment(tmp_path, RELEASES[1])
     with standalone() as server:
         asyncio.run(publish(server))
         command = [sys.executable, "-P", "-c", CONSUME, server]

@@ -149,7 +149,7 @@ class Applications:
 class Run:
     def __init__(self, folder: Path, seed: int, stack: ExitStack) -> None:
         self.rng = random.Random(seed)
-        self.released: Mapping[str, str] = released_environment(folder / "released", RELEASES[-1])
+        self.released: Mapping[str, str] = released_environment(folder / "released", RELEASES[1])
         self.log = stack.enter_context((folder / "applications.log").open("w"))
         self.histories = {topic: History(topic) for topic in (*TOPICS, LEGACY)}
         self.primary, self.standby = Region(folder, "east", stack), Region(folder, "west", stack)

@@ -139,7 +139,7 @@ asyncio.run(main())
 
 @pytest.mark.system
 async def test_the_native_client_of_the_last_release_reads_across_gaps(gaps, broker, tmp_path):
-    environment = os.environ | released_environment(tmp_path, RELEASES[-1])
+    environment = os.environ | released_environment(tmp_path, RELEASES[1])
     process = await asyncio.create_subprocess_exec(
         sys.executable, "-c", RELEASED_CLIENT, broker.address, env=environment, stdout=asyncio.subprocess.PIPE
     )

@@ -103,7 +103,7 @@ class Servers:
             return [messages - await count(topic) for topic, messages in zip(topics, before, strict=True)]
 
 
-@pytest.fixture(params=["", RELEASES[-1]], ids=["current", "upgraded"])
+@pytest.fixture(params=["", RELEASES[1]], ids=["current", "upgraded"])
 def servers(request, tmp_path) -> Iterator[Servers]:
     made = Servers(tmp_path / "cluster", request.param)
     with made.cluster:

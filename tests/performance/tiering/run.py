@@ -30,7 +30,7 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("run", choices=RUNS)
     parser.add_argument("--size", type=parse_size, help="the bytes to archive; kills and durations shrink with it")
-    parser.add_argument("--against", default=RELEASES[-1], help="the commit of the older version")
+    parser.add_argument("--against", default=RELEASES[1], help="the commit of the older version")
     parser.add_argument("--data-dir", type=Path, default=Path(), help="on the disk to measure")
     asked, began = parser.parse_args(), time.monotonic()
     if not MINIO.exists():
