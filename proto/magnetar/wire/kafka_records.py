@@ -176,14 +176,28 @@ def seal_records(
 def gap_marker(offset: int, time_ms: int) -> bytes:
     """Builds a batch that moves clients past the offset of a removed message without delivering anything.
 
-    It is the commit marker of a transaction that has no records. Every client skips such a marker and advances its
-    position, whereas some clients stall at a batch without records.
+    It is the commit marker of a transaction that has no records. Only clients that know transactions skip it.
     """
     return _sealed(offset, (TRANSACTIONAL | CONTROL, 0, time_ms, time_ms), 1, (_COMMIT_RECORD,), (GAP_PRODUCER, 0))
 
 
+def extended(batches: bytes, end_offset: int) -> bytes:
+    """Returns the last of these record batches, changed to cover all offsets below `end_offset`.
+
+    Returns empty bytes if there is no batch, or if one batch cannot cover that many offsets.
+    """
+    start = 0
+    while start < len(batches):
+        first_offset, length, _ = _PLACE.unpack_from(batches, start)
+        if start + _LENGTH_FROM + length == len(batches) and end_offset - first_offset <= _DELTA_MAX:
+            attributes, _, first_ms, max_ms = _TIMES.unpack_from(batches, start + _CHECKED_FROM)
+            return _with_times(batches[start:], (attributes, end_offset - 1 - first_offset, first_ms, max_ms))
+        start += _LENGTH_FROM + length
+    return b""
+
+
 def no_records(first_offset: int, end_offset: int) -> bytes:
-    """Builds an empty record batch that moves clients from `first_offset` to `end_offset`, past lost messages."""
+    """Builds an empty record batch that moves clients from `first_offset` to `end_offset`."""
     first_offset = max(first_offset, end_offset - _DELTA_MAX)
     last_delta = end_offset - first_offset - 1
     return _sealed(first_offset, (0, last_delta, NO_TIMESTAMP, NO_TIMESTAMP), 0, ())

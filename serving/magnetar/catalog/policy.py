@@ -16,7 +16,7 @@ from typing import Any
 
 from magnetar.catalog.internal_topics import is_internal
 from magnetar.catalog.layout import OPEN_SHARDS_MAX
-from magnetar.managed_log.segments.compaction import MAX_LAG_BEYOND_LAG_US, CompactionRules
+from magnetar.managed_log.segments.compaction import MAX_LAG_BEYOND_LAG_US, CompactionRules, SegmentLimits
 from magnetar.managed_log.segments.retention import DEFAULT_RULES, LOCAL_RETENTION_US, RetentionRules
 from magnetar.metadata.model.records import (
     NEVER_OFFLOAD,
@@ -176,11 +176,22 @@ def is_automatic(applied: ScalingPolicy, record: TopicRecord) -> bool:
 
 def rules_of(record: TopicRecord, policies: Mapping[str, Policy]) -> RetentionRules:
     """Returns the retention rules for the topic's shards. `policies` is the same as in `policy_of`."""
-    return retention_rules(policy_of(record, policies), record.exact_retention)
+    applied = policy_of(record, policies)
+    active = _segment_limits(record, applied.keeping) if record.partitions and applied.keeping.compacts else None
+    return retention_rules(applied, record.exact_retention, active)
+
+
+def _segment_limits(record: TopicRecord, keeping: RetentionPolicy) -> SegmentLimits:
+    settings, default = dict(record.kafka_settings), SegmentLimits()
+    span_us = int(settings.get("segment.ms", 0)) * 1_000 or default.span_us
+    size_bytes = int(settings.get("segment.bytes", default.size_bytes))
+    return SegmentLimits(min(span_us, keeping.compaction_max_lag_us or TIME_MAX_US), size_bytes)
 
 
 @lru_cache(CACHED_MAX)
-def retention_rules(applied: Policy, exact_retention: bool = False) -> RetentionRules:
+def retention_rules(
+    applied: Policy, exact_retention: bool = False, active: SegmentLimits | None = None
+) -> RetentionRules:
     """Converts a policy to the retention rules used by a shard's log.
 
     If the policy sets no rule, returns the DEFAULT_RULES object itself.
@@ -199,15 +210,17 @@ def retention_rules(applied: Policy, exact_retention: bool = False) -> Retention
         local_bytes=tiering.local_bytes or 0,
     )
     if keeping.compacts:
-        rules = _with_compaction(rules, keeping)
+        rules = _with_compaction(rules, keeping, active)
     return DEFAULT_RULES if rules == DEFAULT_RULES else rules
 
 
-def _with_compaction(rules: RetentionRules, keeping: RetentionPolicy) -> RetentionRules:
+def _with_compaction(rules: RetentionRules, keeping: RetentionPolicy, active: SegmentLimits | None) -> RetentionRules:
     """Adds the compaction rules. A compacted topic keeps acknowledged messages unless retention limits them."""
     lag_us = keeping.compaction_lag_us or 0
     max_lag_us = keeping.compaction_max_lag_us or lag_us + MAX_LAG_BEYOND_LAG_US
-    compaction = CompactionRules(lag_us, max_lag_us, keeping.compaction_ratio or 0, keeping.tombstone_retention_us or 0)
+    compaction = CompactionRules(
+        lag_us, max_lag_us, keeping.compaction_ratio or 0, keeping.tombstone_retention_us or 0, active
+    )
     if keeping.cleanup is Cleanup.COMPACT or not rules.keeps_acknowledged:
         rules = replace(rules, retention_us=TIME_MAX_US, retention_bytes=0)
     return replace(rules, compaction=compaction)

@@ -3,6 +3,7 @@
 A round is due if enough of the log is dirty (not yet compacted), if a dirty message has reached the maximum lag, if
 tombstones have expired, or if an operator has requested it. A round is also due if retention cannot delete messages
 until they are compacted, and when all messages of a sealed shard can be compacted. A broker runs one round at a time.
+In a topic with partitions, only an operator's request extends a round into the active segment (`active_segment.py`).
 
 A sealed shard also removes the keys that the rounds of its descendants send. Such a removal is called a *drop*. A drop
 and the shard's own round never read or rewrite the segments at the same time.
@@ -18,6 +19,7 @@ from dataclasses import replace
 import structlog
 
 from magnetar.ledger.errors import LedgerError
+from magnetar.managed_log.active_segment import ActiveSegment
 from magnetar.managed_log.appender import Appender
 from magnetar.managed_log.compaction_round import WRITE_S, Round
 from magnetar.managed_log.cursor_ledger import CursorLedger
@@ -25,7 +27,7 @@ from magnetar.managed_log.errors import CompactionBlocked, CompactionWaits, Offs
 from magnetar.managed_log.owned_shard import OwnedShard
 from magnetar.managed_log.segment_reads import SegmentReads
 from magnetar.managed_log.segments.chain import Chain
-from magnetar.managed_log.segments.compaction import CompactionRules, exceeds_ratio, expired_below
+from magnetar.managed_log.segments.compaction import CompactionRules, exceeds_ratio, expired_below, purgeable_below
 from magnetar.managed_log.segments.key_map import DIGEST_BYTES, KeyMap
 from magnetar.managed_log.segments.retention import LOOK_AGAIN_LEAST_US
 from magnetar.managed_log.trimming import Trimmer
@@ -81,6 +83,7 @@ class Compactor:
         self._cursors = cursors
         self._reads = reads
         self._trimmer = trimmer
+        self._active = ActiveSegment(appender, reads, self._bytes_above)
         self._loop = asyncio.get_running_loop()
         self._task: asyncio.Task[None] | None = None
         self._began_s = -math.inf
@@ -119,6 +122,20 @@ class Compactor:
         return self._chain.bytes_above(offset, self._appender.open_bytes, self._appender.end_offset)
 
     @property
+    def _eligible_end(self) -> int:
+        """The end of the log, or the start of the active segment if that has to be left alone."""
+        rules = self._trimmer.rules.compaction
+        if rules is None or rules.active is None or self._is_sealed:
+            return self._appender.end_offset
+        return max(self._active.first_offset, self._requested_to)
+
+    @property
+    def _acknowledged_end(self) -> int:
+        """The end of the eligible messages that no subscription needs."""
+        floor = self._trimmer.floor
+        return self._eligible_end if floor is None else min(floor, self._eligible_end)
+
+    @property
     def dirty_bytes(self) -> int:
         """The approximate size of the messages that are not compacted yet."""
         return self._bytes_above(self._compacted_to)
@@ -132,9 +149,9 @@ class Compactor:
         return max(0, self._trimmer.time_us() - since_us - rules.max_lag_us) / 1e6
 
     def _dirty_since_us(self) -> int:
-        """Returns the publish time of the oldest dirty message or an estimate of it, or 0 if there is none."""
+        """Returns the publish time of the oldest dirty message or an estimate of it, or 0 if none is eligible."""
         offset = self._compacted_to
-        if offset >= self._appender.end_offset:
+        if offset >= self._eligible_end:
             return 0
         return self._dirty_since[1] if self._dirty_since[0] == offset else self._reads.published_about_us(offset)
 
@@ -143,7 +160,7 @@ class Compactor:
         state, rules = self._shard.record.compaction, self._trimmer.rules.compaction
         if state.is_emptied:
             return True
-        has_expired = rules is not None and expired_below(state, rules, self._trimmer.time_us()) > 0
+        has_expired = rules is not None and self._expired_below(rules) > 0
         return self._compacted_to >= offset and (not has_expired or state.purged_to >= offset)
 
     @property
@@ -159,6 +176,8 @@ class Compactor:
             return problem
         if self.is_due or rules is None:
             return ""
+        if self._eligible_end <= offset < self._appender.end_offset:
+            return "the remaining messages are in the active segment"
         if offset == self._trimmer.stable_offset < self._appender.end_offset:
             return "the remaining messages wait for an open transaction"
         if unacknowledged := self._unacknowledged():
@@ -190,10 +209,14 @@ class Compactor:
     def look_again_us(self, rules: CompactionRules) -> int | None:
         """Returns when a closed log should be reopened for a round, or None if no round will become due."""
         now_us, floor = self._shard.now_us(), self._trimmer.floor
-        times_us = [mark.time_us + rules.tombstone_retention_us for mark in self._shard.record.compaction.marks]
+        state, end = self._shard.record.compaction, self._appender.end_offset
+        marks = [mark for mark in state.marks if purgeable_below(mark.offset, state, rules, end)]
+        times_us = [mark.time_us + rules.tombstone_retention_us for mark in marks]
+        if self._may_have_rolled(rules):
+            times_us.append(now_us)
         if (since_us := self._dirty_since_us()) and (floor is None or floor > self._compacted_to):
             times_us.append(since_us + rules.max_lag_us)
-            if self._wants_round(rules, self._appender.end_offset if floor is None else floor):
+            if self._wants_round(rules, self._acknowledged_end):
                 times_us.append(self._appender.last_time_us + rules.lag_us)
         if not times_us or self._shard.record.archive:
             return None
@@ -219,14 +242,19 @@ class Compactor:
         interval_s = self._shard.settings.compaction_interval_s * min(2**self._unfinished, PAUSES_MAX)
         if self._loop.time() < self._began_s + interval_s and not is_requested:
             return
-        floor, end = self._trimmer.floor, self._appender.end_offset
-        if self._wants_round(rules, end if floor is None else floor) or self._wants_cleanup(rules):
+        wants_round = self._wants_round(rules, self._acknowledged_end)
+        if wants_round or self._wants_cleanup(rules) or self._may_have_rolled(rules):
             self._task = self._shard.spawn(self._run)
+
+    def _may_have_rolled(self, rules: CompactionRules) -> bool:
+        if rules.active is None or self._compacted_to >= self._appender.end_offset:
+            return False
+        return self._active.may_have_ended(rules.active, self._shard.now_us())
 
     def _exceeds_ratio(self, rules: CompactionRules, horizon: int) -> bool:
         dirty_bytes = self.dirty_bytes
         clean_bytes = self._bytes_above(self._chain.start_offset) - dirty_bytes + self._ancestor_bytes
-        limit = self._shard.settings.compaction_dirty_bytes
+        limit = 0 if rules.active else self._shard.settings.compaction_dirty_bytes
         return exceeds_ratio(dirty_bytes - self._bytes_above(horizon), clean_bytes, rules, limit)
 
     def _wants_round(self, rules: CompactionRules, horizon: int) -> bool:
@@ -316,12 +344,19 @@ class Compactor:
         """Returns the offset below which tombstones can be removed now, or 0."""
         if (floor := self._trimmer.floor) is not None and floor < self._compacted_to:
             return 0
-        return expired_below(self._shard.record.compaction, rules, self._trimmer.time_us())
+        return self._expired_below(rules)
+
+    def _expired_below(self, rules: CompactionRules) -> int:
+        state = self._shard.record.compaction
+        expired = expired_below(state, rules, self._trimmer.time_us())
+        return purgeable_below(expired, state, rules, self._appender.end_offset)
 
     async def _find_horizon(self, rules: CompactionRules) -> int:
-        """Returns the end of the last entry that the subscriptions and the lag allow to compact."""
-        end, floor, offset = self._appender.end_offset, self._trimmer.floor, self._compacted_to
-        horizon = min(end if floor is None else floor, self._trimmer.stable_offset)
+        """Returns the end of the last batch that the active segment, subscriptions and the lag allow to compact."""
+        if rules.active is not None:
+            await self._active.advance(rules.active, self._compacted_to)
+        end, offset = self._appender.end_offset, self._compacted_to
+        horizon = min(self._acknowledged_end, self._trimmer.stable_offset)
         if rules.lag_us and horizon > offset:
             horizon = min(horizon, await self._reads.offset_at(self._trimmer.time_us() - rules.lag_us))
         if offset < horizon < end:

@@ -19,7 +19,7 @@
    Nothing in this module waits for the object store (`archive_trimming.py`).
 7. In a compacted topic, a shard that was created by a split or merge deletes only compacted messages. An older value in
    an ancestor would otherwise become the last value of its key again. A sealed shard in which compaction has left no
-   message deletes all of its segments.
+   message deletes all of its segments. A partition has no ancestors left, so it does not wait for compaction.
 """
 
 from __future__ import annotations
@@ -171,7 +171,7 @@ class Trimmer:
         record, self.awaits_compaction = self._shard.record, False
         if record.compaction.is_emptied:
             return self._appender.end_offset if (floor := self.floor) is None else floor
-        if rules.compaction is None or not record.parents or record.archive:
+        if rules.compaction is None or rules.compaction.active or not record.parents or record.archive:
             return boundary
         limit = record.compaction.compacted_to
         self.awaits_compaction = trimmable_below(oldest, boundary) > trimmable_below(oldest, limit)

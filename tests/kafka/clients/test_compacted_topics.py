@@ -17,10 +17,13 @@ from confluent_kafka import Consumer, KafkaError, KafkaException, Producer
 from confluent_kafka import TopicPartition as ConfluentTopicPartition
 from confluent_kafka.admin import AdminClient, AlterConfigOpType, ConfigEntry, ConfigResource
 from kafka import KafkaConsumer, TopicPartition
+from kafka.record import MemoryRecords
 
 from magnetar.catalog.partitions import Partitions
 from magnetar.client import OrderRefused
+from magnetar.kafka.protocol.apis import ApiKey
 from testing.broker_world import PATIENCE_S, eventually
+from testing.kafka_client import RawKafkaClient
 from testing.released_version import RELEASES, released_environment
 
 TOPIC = "public/default/table"
@@ -37,7 +40,7 @@ def left_from(start: int) -> list[tuple[int, str, bytes]]:
 
 
 @pytest.fixture
-async def gaps(bootstrap, native, request) -> None:
+async def gaps(bootstrap, native, request, removes_last_tombstone) -> None:
     admin = AIOKafkaAdminClient(bootstrap_servers=bootstrap)
     await admin.start()
     settings = {"cleanup.policy": "compact", "delete.retention.ms": "0"}
@@ -113,6 +116,25 @@ async def test_aiokafka_reads_across_gaps_and_finds_no_removed_message_by_time(g
             assert all(one.timestamp == 1000 + one.offset for one in found if one.offset < 48)
         for time_ms, offset in ((1, 2), (1003, 4), (1007, 47), (1048, 49)):
             assert (await consumer.offsets_for_times({partition: time_ms}))[partition].offset == offset
+
+
+@pytest.mark.parametrize("version", [4, 10, 11])
+async def test_only_a_recent_client_gets_a_marker_and_only_for_a_gap_at_the_end(gaps, bootstrap, version):
+    async with RawKafkaClient(bootstrap) as client:
+        for start in (*STARTS, END - 1):
+            position, found = start, []
+            while position < END:
+                partitions = [{"partition": 0, "fetch_offset": position, "partition_max_bytes": 1}]
+                topics = [{"topic": "table", "partitions": partitions}]
+                options = {"max_wait_ms": 0, "min_bytes": 1, "forgotten_topics_data": []}
+                response = await client.ask(ApiKey.FETCH, version=version, topics=topics, **options)
+                batch = MemoryRecords(bytes(response["responses"][0]["partitions"][0]["records"])).next_batch()
+                assert batch.validate_crc()
+                records = list(batch)
+                assert records
+                found += [one.offset for one in records if one.offset >= position]
+                position = batch.base_offset + batch.last_offset_delta + 1
+            assert found == [offset for offset, *_ in left_from(start)] + [END - 1] * (version == 11)
 
 
 RELEASED_CLIENT = """

@@ -16,6 +16,7 @@ from aiokafka import AIOKafkaProducer
 from cluster.harness import Cluster
 
 from magnetar.client import LATEST, connect
+from magnetar.kafka.partitions.reader import PartitionRead
 from testing.connect_worker import OFFSETS_S, connect_worker, until
 from testing.programs import run
 from testing.released_version import RELEASES, released_environment
@@ -33,7 +34,7 @@ pytestmark = pytest.mark.skipif(bool(os.environ.get("REAL_KAFKA")), reason="thes
 
 
 @pytest.fixture
-async def gaps(bootstrap, native, topic) -> None:
+async def gaps(bootstrap, native, topic, removes_last_tombstone) -> None:
     await native.admin.topics.create(topic, partitions=1)
     await native.admin.topics.policy(topic, cleanup="compact", tombstone_retention=0)
     async with AIOKafkaProducer(bootstrap_servers=bootstrap, linger_ms=20) as producer:
@@ -55,6 +56,30 @@ async def test_kafkajs_reads_across_gaps_to_the_end(gaps, bootstrap, topic):
     packages = str(fetching.node_packages("kafkajs@2.2.4"))
     output = await run("node", PROGRAMS / "gaps.mjs", bootstrap, topic, len(KEYS), PACKAGES=packages)
     assert output.splitlines() == LEFT
+
+
+@pytest.mark.parametrize("left", ["some", "none"])
+@pytest.mark.parametrize("start", [0, len(KEYS) - 1])
+@pytest.mark.parametrize("library", ["kafka-go", "kafka-python"])
+async def test_clients_that_do_not_skip_markers_receive_only_published_messages(
+    gaps, bootstrap, native, topic, monkeypatch, library, start, left
+):
+    if library == "kafka-go":
+        program = [fetching.go_program(PROGRAMS / "segmentio.go", "github.com/segmentio/kafka-go@v0.4.51")]
+    else:
+        program = [fetching.python("kafka-python-2", ("kafka-python==2.0.2",)), PROGRAMS / "read_until_end.py"]
+    responses, build = asyncio.Semaphore(0), PartitionRead.build_response
+    monkeypatch.setattr(PartitionRead, "build_response", lambda read: responses.release() or build(read))
+    async with native.producer(topic) as producer, asyncio.TaskGroup() as tasks:
+        if left == "none":
+            for key in "abcdef":
+                await producer.delete(key)
+            await native.admin.topics.compact(topic, wait=True)
+        reading = tasks.create_task(run(*program, bootstrap, topic, start))
+        for _ in range(4):  # The client reaches the gap while it is at the end of the partition.
+            await responses.acquire()
+        await producer.send(b"", key="end")
+    assert reading.result().splitlines() == (LEFT if (start, left) == (0, "some") else [])
 
 
 class Servers:

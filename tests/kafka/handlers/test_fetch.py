@@ -388,9 +388,9 @@ def reads(shard, monkeypatch):
     """The offsets at which the shard was read. Each read returns a single entry, as if entries were large."""
     offsets, read = [], shard.log.read
 
-    async def read_one(offset):
+    async def read_one(offset, **options):
         offsets.append(offset)
-        return await read(offset, max_bytes=1)
+        return await read(offset, **options | {"max_bytes": 1})
 
     monkeypatch.setattr(shard.log, "read", read_one)
     return offsets

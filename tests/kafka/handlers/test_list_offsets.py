@@ -62,7 +62,7 @@ async def test_lookups_agree_with_a_scan_of_all_timestamps(cluster, broker, monk
             broker = await cluster.start_broker()
     assert shard.log.record.pages
     reads, read = [], shard.log.read
-    monkeypatch.setattr(shard.log, "read", lambda offset: reads.append(offset) or read(offset, max_bytes=1))
+    monkeypatch.setattr(shard.log, "read", lambda offset, **_: reads.append(offset) or read(offset, max_bytes=1))
     for start in (0, 20):
         await shard.log.delete_below(start)
         for wanted in [time + later for time in times for later in (0, 1)]:
@@ -87,7 +87,7 @@ async def test_the_highest_timestamp_is_found_without_reading_other_segments(bro
         await reader.publish(record_batch([KafkaRecord(b"x", timestamp=time) for time in times]))
         await end_segment(shard)
     reads, read = [], shard.log.read
-    monkeypatch.setattr(shard.log, "read", lambda offset: reads.append(offset) or read(offset, max_bytes=1))
+    monkeypatch.setattr(shard.log, "read", lambda offset, **_: reads.append(offset) or read(offset, max_bytes=1))
     assert await reader.offset_at(list_offsets.MAX_TIMESTAMP) == (0, 3, 9)
     assert reads == [2]
     await shard.log.delete_below(6)

@@ -172,6 +172,7 @@ class FetchRequests:
                 one["fetch_offset"],
                 one["partition_max_bytes"],
                 uncommitted=uncommitted,
+                version=request.version,
             )
             async for one in in_slices(asked, SLICE)
         ]

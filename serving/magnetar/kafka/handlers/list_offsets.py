@@ -1,7 +1,7 @@
 """Handles ListOffsets, which returns the offset for a timestamp, or a special offset such as a partition's end.
 
 For a timestamp, the result is the first message with that timestamp or a later one. See `partitions/time_search.py`.
-A search finds only committed messages. For a client that reads only those, a partition ends at its stable offset.
+A request sees the same messages as a Fetch request with its isolation level.
 """
 
 from __future__ import annotations
@@ -14,6 +14,7 @@ from magnetar.kafka.partitions.highest_timestamp import highest_timestamp
 from magnetar.kafka.partitions.lookup import ReadablePartitions
 from magnetar.kafka.partitions.time_index import TimeIndex
 from magnetar.kafka.partitions.time_search import FoundOffset, TimeSearch
+from magnetar.kafka.partitions.view import LogView
 from magnetar.kafka.protocol.apis import ApiKey, Handlers, KafkaRequest, Message, Response
 from magnetar.kafka.protocol.errors import ErrorCode
 from magnetar.managed_log.errors import LogError
@@ -60,7 +61,8 @@ class OffsetRequests:
 
     def __init__(self, partitions: ReadablePartitions) -> None:
         self._partitions = partitions
-        self._indexes: WeakKeyDictionary[ServedShard, TimeIndex] = WeakKeyDictionary()
+        self._indexes: WeakKeyDictionary[ServedShard, dict[bool, TimeIndex]] = WeakKeyDictionary()
+        """An index for each isolation level, because a range without a committed match can have an aborted one."""
 
     def handlers(self) -> Handlers:
         return {ApiKey.LIST_OFFSETS: self._list_offsets}
@@ -94,17 +96,16 @@ class OffsetRequests:
             return {"partition_index": number, "error_code": shard}
         try:
             async with asyncio.timeout_at(budget.began_s + SEARCH_S), budget.slots:
-                found = await self._find(shard, asked["timestamp"], budget)
+                found = await self._find(LogView(shard, uncommitted), asked["timestamp"], budget)
         except (LogError, RpcError, TimeoutError):
             return {"partition_index": number, "error_code": ErrorCode.NOT_LEADER_OR_FOLLOWER}
-        if asked["timestamp"] == LATEST and not uncommitted:
-            found = FoundOffset(max(shard.log.kept_from, min(found.offset, shard.log.stable_offset)))
         return {"partition_index": number, "offset": found.offset, "timestamp": found.timestamp}
 
-    async def _find(self, shard: ServedShard, timestamp: int, budget: _Budget) -> FoundOffset:
+    async def _find(self, view: LogView, timestamp: int, budget: _Budget) -> FoundOffset:
         """Returns the offset for a timestamp or a special value. Raises LogError or RpcError."""
+        shard = view.shard
         if timestamp == LATEST:
-            return FoundOffset(await shard.position(Anchor.LATEST))
+            return FoundOffset(min(await shard.position(Anchor.LATEST), view.end_offset))
         if timestamp == EARLIEST:
             return FoundOffset(shard.log.kept_from)
         if timestamp == EARLIEST_LOCAL:
@@ -112,8 +113,8 @@ class OffsetRequests:
         if timestamp == LATEST_TIERED:
             archive = shard.log.record.archive
             return FoundOffset(archive.end_offset - 1) if archive else FoundOffset()
-        index = self._indexes.setdefault(shard, TimeIndex())
+        index = self._indexes.setdefault(shard, {}).setdefault(view.uncommitted, TimeIndex())
         if timestamp == MAX_TIMESTAMP:
-            return await highest_timestamp(shard, index)
-        search = TimeSearch(shard, index, timestamp)
+            return await highest_timestamp(view, index)
+        search = TimeSearch(view, index, timestamp)
         return await search.find(UNBOUNDED_BYTES_MAX // budget.partitions, budget.began_s + EARLIER_S)

@@ -11,20 +11,21 @@ from math import inf
 
 from magnetar.kafka.partitions.time_index import TimeIndex
 from magnetar.kafka.partitions.time_search import FoundOffset, TimeSearch
+from magnetar.kafka.partitions.view import LogView
 from magnetar.managed_log.segments.timestamps import TIMESTAMP_MAX
 from magnetar.shard.shard import ServedShard
 
 
-async def highest_timestamp(shard: ServedShard, index: TimeIndex) -> FoundOffset:
+async def highest_timestamp(view: LogView, index: TimeIndex) -> FoundOffset:
     """Returns the message's offset and timestamp. Raises LogError or RpcError.
 
     Messages that are published during the search are ignored. Otherwise the search of a busy shard would never end.
     """
-    end = shard.log.stable_offset
+    end = view.end_offset
     best, too_late, step_ms = FoundOffset(), TIMESTAMP_MAX + 1, 1
-    timestamp = await _highest_bound(shard, end)
+    timestamp = await _highest_bound(view.shard, end)
     while best.timestamp + 1 < too_late:  # At most 64 steps double `step_ms`, and at most 64 halve the range.
-        found = await TimeSearch(shard, index, timestamp).find(0, inf)
+        found = await TimeSearch(view, index, timestamp).find(0, inf)
         if 0 <= found.offset < end:
             best = found
         else:

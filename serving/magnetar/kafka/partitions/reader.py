@@ -1,4 +1,17 @@
-"""Reads one partition for a Fetch request, returning whole record batches as references into the cache."""
+"""Reads one partition for a Fetch request, returning whole record batches as references into the cache.
+
+A *gap* is a range of offsets whose messages were compacted away, aborted or lost. The reader continues to the next
+batch, whose offset moves the client past the gap. If there is no such batch within reach, the client still has to learn
+that it has passed the gap, or it would never reach the end offset. No single form suits all clients:
+
+1. A client with a recent version of Fetch gets a transaction marker, which it skips. Nothing else advances the position
+   that librdkafka reports and commits.
+2. Among the older clients are kafka-go and kafka-python 2.0, which would hand a marker to the application. They get the
+   batch before the gap again, extended over the gap like a batch whose last records Kafka has compacted away. Clients
+   skip the records below the offset that they asked for.
+3. If that batch is out of reach too, they get a marker where Kafka would have one, and otherwise a batch without
+   records. kafka-python 2.0 fails at such a batch, so a client with its version of Fetch waits for the next message.
+"""
 
 from __future__ import annotations
 
@@ -8,16 +21,17 @@ import math
 import structlog
 
 from magnetar.kafka.partitions.conversion import ConvertedBatches
+from magnetar.kafka.partitions.view import LogView
 from magnetar.kafka.protocol.apis import Message
 from magnetar.kafka.protocol.errors import ErrorCode
 from magnetar.managed_log.errors import ArchiveDamaged, LogError, OffsetTrimmed, TierUnavailable
 from magnetar.managed_log.segments.cache import StoredEntry
-from magnetar.managed_log.segments.gaps import CompactedEntry
 from magnetar.metadata.store import MetadataError
 from magnetar.node.rpc import RpcError
 from magnetar.shard.shard import ServedShard
 from magnetar.wire.batch import MalformedBatch, kafka_records_of, only_subscription
-from magnetar.wire.kafka_records import gap_marker, no_records, placed
+from magnetar.wire.entry import EntryBatch
+from magnetar.wire.kafka_records import extended, gap_marker, no_records, placed
 
 NO_OFFSET = -1
 BATCHES_AT_ONCE = 50
@@ -25,6 +39,14 @@ BATCHES_AT_ONCE = 50
 
 Producers that send single messages can fill a response with tens of thousands of batches.
 """
+GAP_READS_MAX = 32
+"""The number of reads with which the reader looks for the batch after a gap, or for the batch before it."""
+GAP_READ_BYTES = 1 << 20
+GAP_S = 1.0
+"""The time after which such a search starts no further read."""
+MARKERS_FROM = 11
+EMPTY_BATCHES_FROM = 5
+"""The first versions of Fetch whose clients are known to skip markers, and batches without records."""
 
 log = structlog.get_logger("magnetar.kafka")
 
@@ -51,10 +73,14 @@ class PartitionRead:
         size_bytes_max: int,
         *,
         uncommitted: bool = False,
+        version: int = MARKERS_FROM,
     ) -> None:
-        self._uncommitted = uncommitted
+        self._version = version
         self.number = number
         self.next_offset = offset
+        self._sent_to = offset
+        """The client's position after the response. The offsets from here to `next_offset` are a gap."""
+        self._gap_time_us = 0
         self.size_bytes = 0
         self.messages = 0
         self.messages_max = math.inf
@@ -63,7 +89,7 @@ class PartitionRead:
         if isinstance(shard, ErrorCode):
             self.error = shard
         else:
-            self.shard = shard
+            self._view, self.shard = LogView(shard, uncommitted), shard
         self.is_full = False
         self.cold_read: asyncio.Future[list[StoredEntry]] | None = None
         self._size_bytes_max = size_bytes_max
@@ -81,7 +107,7 @@ class PartitionRead:
         shard_log = self.shard.log
         if self.shard.released.is_set() or self.next_offset > shard_log.end_offset:
             return True
-        return self.next_offset < (shard_log.end_offset if self._uncommitted else shard_log.stable_offset)
+        return self.next_offset < self._view.end_offset
 
     async def read(self, capacity_bytes: int, converted: ConvertedBatches, *, needs_one: bool) -> None:
         """Adds available batches, up to `capacity_bytes`. With `needs_one`, adds at least one batch of any size."""
@@ -99,17 +125,9 @@ class PartitionRead:
                 return
             capacity_bytes = min(capacity_bytes, self._size_bytes_max - self.size_bytes)
             self._limit_bytes, self._needs_one = self.size_bytes + capacity_bytes, needs_one
-            if shard.log.archive.is_cold(self.next_offset):
-                self.cold_read = shard.log.archive.fetch(self.next_offset)
-                entries = self.cold_read.result() if self.cold_read.done() else []
-            else:
-                entries = await shard.log.read(
-                    self.next_offset, max_bytes=max(capacity_bytes, 1), uncommitted=self._uncommitted
-                )
-            for entry in entries:
-                if not await self._add_entry(shard, entry, converted):
-                    self.is_full = True
-                    return
+            await self._add_batches(shard, max(capacity_bytes, 1), converted)
+            if self._sent_to < self.next_offset and not self.is_full:
+                await self._pass_gap(shard, converted)
         except OffsetTrimmed:
             self.fail(ErrorCode.OFFSET_OUT_OF_RANGE)
         except (TierUnavailable, ArchiveDamaged):
@@ -138,6 +156,24 @@ class PartitionRead:
             if self.next_offset > shard.log.end_offset:
                 self.fail(ErrorCode.OFFSET_OUT_OF_RANGE)
 
+    async def _add_batches(self, shard: ServedShard, read_bytes: int, converted: ConvertedBatches) -> None:
+        """Adds the batches of one read, or of the first read that gets past a gap."""
+        loop = asyncio.get_running_loop()
+        due_s = loop.time() + GAP_S
+        for _ in range(GAP_READS_MAX):
+            if shard.log.archive.is_cold(self.next_offset):
+                self.cold_read = shard.log.archive.fetch(self.next_offset)
+                entries = self.cold_read.result() if self.cold_read.done() else []
+            else:
+                entries = await self._view.read(self.next_offset, read_bytes)
+            for entry in entries:
+                if not await self._add_entry(shard, entry, converted):
+                    self.is_full = True
+                    return
+            if self._pieces or not entries or loop.time() >= due_s:
+                return
+            read_bytes = max(read_bytes, GAP_READ_BYTES)
+
     async def _add_entry(self, shard: ServedShard, entry: StoredEntry, converted: ConvertedBatches) -> bool:
         """Adds the batches of the entry. Returns False if a batch did not fit."""
         pieces: tuple[bytes | memoryview, ...]
@@ -148,8 +184,7 @@ class PartitionRead:
                 continue
             if self.messages >= self.messages_max:
                 return False
-            records = None if batch.selection or batch.present else kafka_records_of(batch.batch)
-            if records is not None:
+            if (records := _stored_records(batch)) is not None:
                 pieces = placed(records, batch.first_offset)
             else:
                 pieces = (await converted.records(shard.shard_id, batch, entry.publish_time_us),)
@@ -162,11 +197,39 @@ class PartitionRead:
                 self._joined = len(self._pieces)
                 await asyncio.sleep(0)
         if self.next_offset < entry.end_offset:
-            if entry.batches or isinstance(entry, CompactedEntry):
-                return self._add((gap_marker(entry.end_offset - 1, entry.publish_time_us // 1000),), entry.end_offset)
-            # The entry's messages are lost. Without a placeholder batch, consumers would refetch this offset forever.
-            return self._add((no_records(self.next_offset, entry.end_offset),), entry.end_offset)
+            self.next_offset, self._gap_time_us = entry.end_offset, entry.publish_time_us
         return True
+
+    async def _pass_gap(self, shard: ServedShard, converted: ConvertedBatches) -> None:
+        """Moves the client past the gap at which the read has ended, unless its next request can do that better."""
+        end, skips_markers = self.next_offset, self._version >= MARKERS_FROM
+        is_last = end >= self._view.end_offset
+        if self._pieces and not (is_last and skips_markers):
+            return
+        records = b"" if skips_markers else extended(await self._batch_before_gap(shard, converted), end)
+        if not records:
+            if skips_markers or end <= shard.log.transactions.covered_offset:
+                records = gap_marker(end - 1, self._gap_time_us // 1000)
+            elif self._version >= EMPTY_BATCHES_FROM or not is_last:
+                records = no_records(self._sent_to, end)
+        if records:
+            self.is_full = not self._add((records,), end)
+
+    async def _batch_before_gap(self, shard: ServedShard, converted: ConvertedBatches) -> bytes:
+        """Returns the records of the last batch before the gap, or empty bytes if there is none within reach."""
+        loop, is_compacted = asyncio.get_running_loop(), shard.log.keeping.compaction is not None
+        offset, due_s = self._sent_to, loop.time() + GAP_S
+        for _ in range(GAP_READS_MAX):
+            if offset <= shard.log.kept_from or shard.log.archive.is_cold(offset - 1) or loop.time() >= due_s:
+                break
+            entry = (await self._view.read(offset - 1, 1))[0]
+            for batch in reversed(entry.batches):
+                if batch.first_offset < offset and not (is_compacted and only_subscription(batch.batch, batch.count)):
+                    if (records := _stored_records(batch)) is not None:
+                        return b"".join(placed(records, batch.first_offset))
+                    return await converted.records(shard.shard_id, batch, entry.publish_time_us)
+            offset = entry.first_offset
+        return b""
 
     def _add(self, pieces: tuple[bytes | memoryview, ...], end_offset: int) -> bool:
         size = sum(map(len, pieces))
@@ -175,7 +238,7 @@ class PartitionRead:
         self._needs_one = False
         self._pieces += pieces
         self.size_bytes += size
-        self.next_offset = end_offset
+        self.next_offset = self._sent_to = end_offset
         return True
 
     def fail(self, error: ErrorCode) -> None:
@@ -204,7 +267,12 @@ class PartitionRead:
         return {
             "partition_index": self.number,
             "high_watermark": self.shard.log.end_offset,
-            "last_stable_offset": self.shard.log.stable_offset,
+            "last_stable_offset": max(self.shard.log.kept_from, self.shard.log.stable_offset),
             "log_start_offset": self.shard.log.kept_from,
             "records": self._pieces,
         }
+
+
+def _stored_records(batch: EntryBatch) -> memoryview | None:
+    """Returns the batch's records if Kafka clients can receive them without a conversion."""
+    return None if batch.selection or batch.present else kafka_records_of(batch.batch)

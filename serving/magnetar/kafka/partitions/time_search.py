@@ -24,10 +24,10 @@ from typing import NamedTuple
 import structlog
 
 from magnetar.kafka.partitions.time_index import TimeIndex, TimeSpan
+from magnetar.kafka.partitions.view import LogView
 from magnetar.managed_log.segments.cache import StoredEntry
 from magnetar.managed_log.segments.timestamps import batch_timestamps
 from magnetar.metadata.model.records import Segment
-from magnetar.shard.shard import ServedShard
 from magnetar.wire.kafka_records import NO_TIMESTAMP
 
 EARLIER_BYTES_MIN = 4 << 20
@@ -48,10 +48,11 @@ class FoundOffset(NamedTuple):
 
 
 class TimeSearch:
-    """One search in one shard. `timestamp` is in milliseconds UTC."""
+    """One search in one view of a shard, to which `index` must belong. `timestamp` is in milliseconds UTC."""
 
-    def __init__(self, shard: ServedShard, index: TimeIndex, timestamp: int) -> None:
-        self._shard = shard
+    def __init__(self, view: LogView, index: TimeIndex, timestamp: int) -> None:
+        self._view = view
+        self._shard = view.shard
         self._index = index
         self._timestamp = timestamp
         self._read_bytes = 0
@@ -65,7 +66,7 @@ class TimeSearch:
             earlier_due_s: The deadline for searching those segments if they are larger.
         """
         shard_log, found = self._shard.log, None
-        published, end = await self._published_at(self._timestamp), shard_log.stable_offset
+        published, end = await self._published_at(self._timestamp), self._view.end_offset
         offset = shard_log.kept_from
         unbounded: list[Segment] = []
         while found is None and (offset := await shard_log.archive.skip_older(offset, self._timestamp)) < end:
@@ -109,12 +110,12 @@ class TimeSearch:
 
     async def _first(self, segment: Segment, offset: int, end: int, due_s: float = inf) -> FoundOffset | None:
         """Returns the segment's first match from `offset` up to `end`, or None if none is found by the deadline."""
-        offset, end = max(offset, segment.first_offset), min(end, segment.end_offset, self._shard.log.stable_offset)
+        offset, end = max(offset, segment.first_offset), min(end, segment.end_offset, self._view.end_offset)
         while offset < end and (offset := self._index.skip(offset, self._timestamp)) < end:
             if self._read_bytes >= EARLIER_BYTES_MIN and asyncio.get_running_loop().time() >= due_s:
                 self._is_cut_short = True
                 return None
-            entries = [entry for entry in await self._shard.log.read(offset) if entry.first_offset < end]
+            entries = [entry for entry in await self._view.read(offset) if entry.first_offset < end]
             found, span = await asyncio.to_thread(_search, entries, offset, self._timestamp)
             self._index.add(span)
             if found is not None:

@@ -7,6 +7,9 @@ was split or merged). The messages from that offset on are *dirty*.
 A tombstone can be removed only after all older messages of its key are gone, or the key would return. A tombstone's
 retention therefore counts from the time at which `compacted_to` passed the tombstone. A *mark* records that time.
 
+A partition keeps its last message even if that is an expired tombstone. Programs such as Faust restore a table by
+reading until they receive the message before the end offset.
+
 Pure: this module does no I/O.
 """
 
@@ -28,13 +31,22 @@ JOINED_MAX = 8
 
 
 @dataclass(frozen=True, slots=True)
+class SegmentLimits:
+    """When the active segment of a partition ends (`active_segment.py`). The defaults are those of Kafka."""
+
+    span_us: int = 7 * DAY_US
+    size_bytes: int = 1 << 30
+
+
+@dataclass(frozen=True, slots=True)
 class CompactionRules:
-    """The compaction settings of a topic. See `RetentionPolicy`."""
+    """The compaction settings of a topic. See `RetentionPolicy`. `active` is None unless the topic has partitions."""
 
     lag_us: int = 0
     max_lag_us: int = MAX_LAG_BEYOND_LAG_US
     ratio: float = 0.5
     tombstone_retention_us: int = DAY_US
+    active: SegmentLimits | None = None
 
 
 def exceeds_ratio(dirty_bytes: int, clean_bytes: int, rules: CompactionRules, dirty_bytes_min: int) -> bool:
@@ -45,6 +57,13 @@ def exceeds_ratio(dirty_bytes: int, clean_bytes: int, rules: CompactionRules, di
 def expired_below(state: CompactionState, rules: CompactionRules, now_us: int) -> int:
     """Returns the offset below which the remaining tombstones have expired, or 0 if none has."""
     return max((mark.offset for mark in state.marks if mark.time_us + rules.tombstone_retention_us < now_us), default=0)
+
+
+def purgeable_below(offset: int, state: CompactionState, rules: CompactionRules, end_offset: int) -> int:
+    """Returns the offset below which a round removes tombstones once those below `offset` have expired, or 0."""
+    if rules.active is None or offset < end_offset:
+        return offset
+    return end_offset - 1 if state.purged_to < end_offset - 1 else 0
 
 
 def after_round(
@@ -63,6 +82,8 @@ def after_round(
         if marks and (marks[-1].time_us >= time_us or len(marks) == MARKS_MAX):
             time_us = max(time_us, marks.pop().time_us)
         marks.append(TombstoneMark(compacted_to, time_us))
+    if rules.active is not None:  # The mark of a partition's last message stays, and must not start further rounds.
+        state = replace(state, purged_to=max(state.purged_to, purged_to))
     return replace(state, compacted_to=compacted_to, marks=tuple(marks))
 
 

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 from hashlib import blake2b
-from itertools import repeat
+from itertools import chain, repeat
 
 from magnetar.wire import selection
 from magnetar.wire.batch import BatchBody, only_subscription, parse_header
@@ -66,7 +66,7 @@ class KeyMap:
         if only_subscription(batch.batch, batch.count):
             return bytes(batch.count)
         body, parts = _body_of(batch), self.parts
-        deleted = body.deleted if body.deleted and batch.end_offset <= purged_to else repeat(0)
+        deleted = chain((body.deleted or b"")[: max(0, purged_to - batch.first_offset)], repeat(0))
         mask = bytearray(before := selection.to_mask(batch.present, batch.count))
         for index, (key, has_expired) in enumerate(zip(self._short_keys(body), deleted, strict=False)):
             if key is not None and (has_expired or parts[hash(key) % PARTS].get(key, 0) > batch.first_offset + index):

@@ -1,0 +1,24 @@
+"""The part of a partition that a request sees at its isolation level. Fetch and ListOffsets share it."""
+
+from __future__ import annotations
+
+from typing import NamedTuple
+
+from magnetar.managed_log.segments.cache import StoredEntry
+from magnetar.shard.shard import ServedShard
+
+
+class LogView(NamedTuple):
+    """A shard's messages: all of them if `uncommitted` is true, or else the committed ones below the stable offset."""
+
+    shard: ServedShard
+    uncommitted: bool
+
+    @property
+    def end_offset(self) -> int:
+        log = self.shard.log
+        return log.end_offset if self.uncommitted else max(log.kept_from, log.stable_offset)
+
+    async def read(self, offset: int, max_bytes: int = 1 << 20) -> list[StoredEntry]:
+        """Returns entries, starting with the one that holds the offset, or [] at the end. Raises LogError."""
+        return await self.shard.log.read(offset, max_bytes=max_bytes, uncommitted=self.uncommitted)

@@ -1,0 +1,110 @@
+"""Background compaction leaves the active segment of a partition alone, and no round removes the last message."""
+
+from __future__ import annotations
+
+import math
+
+import pytest
+
+from magnetar.kafka.protocol.apis import ApiKey
+from testing.kafka_client import RawKafkaClient
+from testing.kafka_reader import KafkaReader
+from testing.record_batches import KafkaRecord, record_batch
+
+TOPIC = "public/default/orders"
+HOUR_US = 3_600_000_000
+
+
+class Partition:
+    def __init__(self, cluster, broker) -> None:
+        self.cluster, self.broker = cluster, broker
+
+    async def create(self, settings: dict[str, object]) -> None:
+        settings = {"cleanup.policy": "compact", **settings}
+        configs = [{"name": name, "value": str(value)} for name, value in settings.items()]
+        topic = {"name": "orders", "num_partitions": 1, "replication_factor": 1, "assignments": [], "configs": configs}
+        async with RawKafkaClient(f"127.0.0.1:{self.broker._kafka.port}") as client:
+            assert (await client.ask(ApiKey.CREATE_TOPICS, topics=[topic]))["topics"][0]["error_code"] == 0
+
+    async def publish(self, keys: str, size_bytes: int = 1, after_hours: float = 0) -> None:
+        """Publishes one batch. A capital letter deletes the key."""
+        self.cluster.ahead_us += int(after_hours * HOUR_US)
+        records = [KafkaRecord(bytes(size_bytes) if key.islower() else None, key.lower().encode()) for key in keys]
+        await KafkaReader(self.broker).publish(record_batch(records))
+
+    async def left(self, after_hours: float = 0) -> str:
+        """Lets background compaction finish, and returns the key at each offset, or a dot for a removed message."""
+        self.cluster.ahead_us += int(after_hours * HOUR_US)
+        self.log = (await self.broker.shard(TOPIC, (await self.broker.topics.get(TOPIC)).shards[0].shard_id)).log
+        self.log.compactor._trimmer.time_us = self.cluster.now_us  # An open log ignores jumps of the clock.
+        for _ in range(5):
+            self.log.compactor._began_s = -math.inf
+            self.log.compactor.tick()
+            if self.log.compactor._task is None:
+                break
+            await self.log.compactor._task
+        else:
+            pytest.fail("the rounds do not end")
+        keys = ""
+        while len(keys) < self.log.end_offset:
+            for offset, record in await KafkaReader(self.broker).read(len(keys)):
+                assert offset >= len(keys)
+                keys = keys.ljust(offset, ".") + (record.key if record.value else record.key.upper()).decode()
+        return keys
+
+
+@pytest.fixture
+def partition(cluster, broker) -> Partition:
+    return Partition(cluster, broker)
+
+
+@pytest.mark.parametrize(
+    ("settings", "hours"), [({}, 7 * 24), ({"segment.ms": 3_600_000}, 1), ({"max.compaction.lag.ms": 7_200_000}, 2)]
+)
+async def test_the_active_segment_ends_only_at_an_append_after_its_time(partition, settings, hours):
+    await partition.create(settings)
+    await partition.publish("aab", 400_000)
+    await partition.publish("b", after_hours=0.9 * hours)
+    assert await partition.left() == await partition.left(after_hours=30 * 24) == "aabb"
+    assert partition.log.compactor.overdue_s == 0
+    assert partition.log.compactor.look_again_us(partition.log.keeping.compaction) is None
+    await partition.publish("aaB")
+    assert await partition.left() == ".a.baaB"
+
+
+async def test_the_active_segment_ends_before_the_batch_that_makes_it_too_large(partition):
+    await partition.create({"segment.bytes": 50_000})
+    for expected in ("aa", "aaaa", "...aaa"):
+        await partition.publish("aa", 10_000)
+        assert await partition.left() == expected
+
+
+async def test_a_batch_that_exceeds_the_size_stays_while_it_is_the_last(partition):
+    await partition.create({"segment.bytes": 100})
+    for _ in range(20):
+        await partition.publish("aa", 1_000)
+    assert await partition.left() == "." * 37 + "aaa"
+
+
+async def test_the_next_owner_finds_the_same_active_segment(partition, cluster):
+    await partition.create({"segment.ms": 3_600_000, "min.cleanable.dirty.ratio": 0})
+    for _ in range(3):
+        await partition.publish("aa", after_hours=0.6)
+    assert await partition.left() == "...aaa"
+    await cluster.kill(partition.broker)
+    await cluster.end_session(partition.broker)
+    partition.broker = await cluster.start_broker("broker1", kafka_listen="127.0.0.1:0")
+    for expected in ("...aaaa", "......aa"):
+        await partition.publish("a", after_hours=0.6)
+        assert await partition.left() == expected
+
+
+async def test_an_operator_compacts_the_active_segment_but_the_last_tombstone_stays(partition, native):
+    await partition.create({})
+    await partition.publish("abcAB")
+    assert (await native.admin.topics.compact(TOPIC, wait=True)).done
+    assert await partition.left() == "..cAB"
+    assert await partition.left(after_hours=48) == "..c.B"
+    assert partition.log.compactor.look_again_us(partition.log.keeping.compaction) is None
+    await partition.publish("cc")
+    assert await partition.left() == "..c..cc"
