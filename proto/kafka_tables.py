@@ -68,6 +68,7 @@ OFFERED = {
     "UnregisterBroker": (0, 0),
     "DescribeTransactions": (0, 0),
     "ListTransactions": (0, 1),
+    "ShareGroupHeartbeat": (1, 1),
 }
 """The lowest and highest version of each API.
 

@@ -11,10 +11,10 @@ from __future__ import annotations
 
 from collections.abc import Generator
 
-from magnetar.wire.kafka_records import MalformedRecords
+from magnetar.wire.kafka_records import NO_TIMESTAMP, MalformedRecords
 
-KEYLESS_LISTED_MAX = 1_000
-"""The maximum number of records without a key that the error for a batch lists."""
+REJECTED_LISTED_MAX = 1_000
+"""The maximum number of rejected records that the error for a batch lists."""
 
 SLICE = 2_000
 """The number of records, or of headers, that `scan_records` checks between two yields."""
@@ -90,28 +90,46 @@ def timestamp_deltas(data: bytes, count: int) -> list[int]:
     return deltas
 
 
-class KeysMissing(MalformedRecords):
-    """Records for a compacted topic have no key. `indices` has the positions of the first ones in their batch."""
+class RecordsRejected(MalformedRecords):
+    """Records break a rule of their topic. `indices` has the positions of the first ones in their batch."""
 
-    def __init__(self, indices: list[int]) -> None:
-        super().__init__(f"a compacted topic accepts only records with a key (record=`{indices[0]}`)")
+    def __init__(self, problem: str, indices: list[int]) -> None:
+        super().__init__(f"{problem} (record=`{indices[0]}`)")
         self.indices = indices
 
 
-def check_keys(data: bytes, count: int) -> Generator[None, None, None]:
-    """Raises KeysMissing if a validated record has no key. It yields like `scan_records`."""
-    at, missing = 0, list[int]()
+class TimestampsRejected(RecordsRejected):
+    """At least one of the rejected records has a timestamp that the topic does not allow."""
+
+
+def check_records(
+    data: bytes, count: int, first_timestamp: int, needs_keys: bool, timestamps: range
+) -> Generator[None, None, None]:
+    """Raises RecordsRejected if a validated record lacks a key that it needs, or has a timestamp outside the range.
+
+    It yields like `scan_records`.
+    """
+    at, rejected, has_bad_time = 0, list[int](), False
     for index in range(count):
         size, at = _length(data, at)
-        _, offset_at = _varint(data, at + 1, _LONG_BITS)
+        delta, offset_at = _varint(data, at + 1, _LONG_BITS)
         _, key_at = _varint(data, offset_at, _INT_BITS)
-        if data[key_at] & 1 and len(missing) < KEYLESS_LISTED_MAX:
-            missing.append(index)
+        timestamp = first_timestamp + (delta >> 1 ^ -(delta & 1))
+        if needs_keys and data[key_at] & 1:
+            rejected.append(index)
+        elif not timestamps.start <= timestamp < timestamps.stop and timestamp != NO_TIMESTAMP:
+            rejected.append(index)
+            has_bad_time = True
+        if len(rejected) == REJECTED_LISTED_MAX:
+            break
         at += size
         if index % SLICE == SLICE - 1:
             yield
-    if missing:
-        raise KeysMissing(missing)
+    if has_bad_time:
+        problem = "a timestamp is too far from the broker's time: check the topic's message.timestamp settings"
+        raise TimestampsRejected(problem, rejected)
+    if rejected:
+        raise RecordsRejected("a compacted topic accepts only records with a key", rejected)
 
 
 def _scan_slice(data: bytes, at: int, first: int, count: int, largest: int) -> tuple[int, int, int, int, int]:

@@ -4,9 +4,10 @@ from __future__ import annotations
 
 import asyncio
 import time
+from contextlib import closing
 
 import pytest
-from confluent_kafka import Consumer, Producer, TopicPartition
+from confluent_kafka import Consumer, KafkaException, Producer, ShareConsumer, TopicPartition
 from confluent_kafka.admin import AdminClient, ConfigResource, NewTopic, OffsetSpec, ResourceType
 
 RECORDS = 1_000
@@ -105,3 +106,14 @@ async def test_a_time_is_the_first_record_of_that_time_or_a_later_one(bootstrap,
     found = await asyncio.to_thread(first_at, bootstrap, topic)
     for ahead, offset in found.items():
         assert offset == next((number for number, time in enumerate(AHEAD_MS) if time >= ahead), -1), ahead
+
+
+async def test_a_share_consumer_gets_an_error(bootstrap, topic):
+    def consume() -> None:
+        with closing(ShareConsumer({"bootstrap.servers": bootstrap, "group.id": topic})) as consumer:
+            consumer.subscribe([topic])
+            for _ in range(20):
+                consumer.poll(1)
+
+    with pytest.raises(KafkaException, match=r"ShareGroupHeartbeat.*not supported"):
+        await asyncio.to_thread(consume)

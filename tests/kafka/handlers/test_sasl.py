@@ -23,9 +23,9 @@ async def exchange(client, message):
     return await client._reader.readexactly(int.from_bytes(await client._reader.readexactly(4), "big"))
 
 
-async def log_in_with_scram(client, token, nonce_prefix):
+async def log_in_with_scram(client, token, nonce_prefix, header=b"n,,"):
     await client.ask(ApiKey.SASL_HANDSHAKE, version=0, mechanism="SCRAM-SHA-256")
-    messages = scram_exchange(user(token), token.encode(), nonce_prefix)
+    messages = scram_exchange(user(token), token.encode(), nonce_prefix, header)
     return await exchange(client, messages.send(await exchange(client, next(messages))))
 
 
@@ -63,3 +63,12 @@ async def test_the_authorized_operations_are_those_of_the_token(bootstrap, token
     # Kafka's codes: 3 to 8 are READ to DESCRIBE, 10 and 11 concern configs, and 12 is IDEMPOTENT_WRITE.
     assert found["topics"][0]["topic_authorized_operations"] == sum(1 << code for code in (3, 4, 5, 6, 7, 8, 10, 11))
     assert found["cluster_authorized_operations"] == sum(1 << code for code in (8, 10, 12))
+
+
+async def test_an_authorization_id_must_be_the_user_name(bootstrap, token):
+    async with RawKafkaClient(bootstrap) as client:
+        assert (await log_in_with_scram(client, token, b"", f"n,a={user(token)},".encode())).startswith(b"v=")
+    for header in (b"n,a=admin,", b"n,a=,", b"p=tls-unique,,"):
+        async with RawKafkaClient(bootstrap) as client:
+            with pytest.raises((asyncio.IncompleteReadError, ConnectionError)):
+                await log_in_with_scram(client, token, b"", header)

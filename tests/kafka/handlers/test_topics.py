@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import json
+import time
 
 import pytest
 from confluent_kafka import KafkaException, Producer
@@ -21,10 +22,13 @@ from structlog.testing import capture_logs
 from magnetar.catalog.policy import rules_of
 from magnetar.client import connect
 from magnetar.kafka.protocol.apis import ApiKey
+from magnetar.kafka.protocol.errors import ErrorCode
 from magnetar.managed_log.segments.retention import RetentionRules
 from magnetar.metadata.store import Delete
 from testing.broker_world import KEYSPACE, PATIENCE_S, eventually
 from testing.kafka_client import RawKafkaClient
+from testing.kafka_reader import KafkaReader
+from testing.record_batches import KafkaRecord, record_batch
 
 HOUR_US = 3_600_000_000
 
@@ -69,7 +73,7 @@ async def test_a_topic_is_created_described_and_deleted(broker, admin):
         (NewTopic(".a", 1), "TOPIC_EXCEPTION"),
         (NewTopic("a", 1, config={"retention": "1"}), "INVALID_CONFIG"),
         (NewTopic("a", 1, config={"retention.ms": "soon"}), "INVALID_CONFIG"),
-        (NewTopic("a", 1, config={"max.message.bytes": "10485760"}), "INVALID_CONFIG"),
+        (NewTopic("a", 1, config={"max.message.bytes": "2147483648"}), "INVALID_CONFIG"),
     ],
 )
 async def test_what_cannot_be_created_is_refused(broker, admin, topic, error):
@@ -163,10 +167,33 @@ async def test_a_record_that_is_too_large_for_its_topic_is_refused_until_the_set
     await outcome(admin.create_topics([NewTopic("a", 1, config={"max.message.bytes": "1000"})]))
     assert (await configs(admin, ResourceType.TOPIC, "a"))["max.message.bytes"].value == "1000"
     assert await asyncio.to_thread(publish) == ["MSG_SIZE_TOO_LARGE"]
-    assert await alter("10485760") == "INVALID_CONFIG"
+    assert await alter("10485760") is None
     assert await alter("2000") is None
     await eventually(lambda: broker.topics.known_layout("public/default/a").kafka_settings[0][1] == "2000")
     assert await asyncio.to_thread(publish) == [None]
+
+
+@pytest.mark.parametrize("codec", [0, 1])
+@pytest.mark.parametrize(
+    ("limit", "kind", "rejected"),
+    [
+        ("after", "CreateTime", [3]),
+        ("before", "CreateTime", [1]),
+        ("difference", "CreateTime", [1, 3]),
+        ("after", "LogAppendTime", []),
+    ],
+)
+async def test_a_batch_with_a_timestamp_beyond_the_limits_is_rejected(broker, admin, codec, limit, kind, rejected):
+    settings = {f"message.timestamp.{limit}.max.ms": "3600000", "message.timestamp.type": kind}
+    await outcome(admin.create_topics([NewTopic("orders", 1, config=settings)]))
+    now_ms, reader = int(time.time() * 1000), KafkaReader(broker)
+    records = [KafkaRecord(bytes(99), timestamp=ms) for ms in (now_ms, now_ms - 4_000_000, -1, now_ms + 4_000_000)]
+    data = [{"name": "orders", "partition_data": [{"index": 0, "records": record_batch(records, codec=codec)}]}]
+    response = await reader.call(ApiKey.PRODUCE, acks=-1, timeout_ms=30_000, topic_data=data)
+    [found] = response["responses"][0]["partition_responses"]
+    assert found["error_code"] == (ErrorCode.INVALID_TIMESTAMP if rejected else ErrorCode.NONE)
+    assert [one["batch_index"] for one in found.get("record_errors", [])] == rejected
+    assert await reader.publish(record_batch(records[::2], codec=codec)) == (0 if rejected else 4)
 
 
 async def test_older_clients_name_all_settings_that_a_topic_is_to_have(broker, bootstrap, admin):

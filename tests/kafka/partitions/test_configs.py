@@ -10,9 +10,8 @@ from magnetar.kafka.partitions.configs import (
     SettingChange,
     SettingSource,
     altered,
-    check_batch_size,
     checked,
-    is_compacted,
+    forbids_deletion,
     retention_after,
     retention_of,
     shown_topic,
@@ -63,7 +62,6 @@ def test_clients_see_what_they_have_set_letter_for_letter(settings):
         ("retention.ms", "-2", "-1 to"),
         ("min.cleanable.dirty.ratio", "nan", "0 to 1"),
         ("cleanup.policy", "keep", "compact or delete"),
-        ("cleanup.policy", "", "compact or delete"),
         ("preallocate", "yes", "true or false"),
         ("message.format.version", "x" * 5000, "at most 4096"),
     ],
@@ -77,6 +75,9 @@ def test_what_means_nothing_is_refused(name, value, why):
     ("settings", "kept_us", "kept_bytes"),
     [
         ({}, None, None),
+        ({"retention.bytes": "-2"}, None, 0),
+        ({"cleanup.policy": "", "retention.ms": "1"}, TIME_MAX_US, 0),
+        ({"cleanup.policy": "compact,compact"}, TIME_MAX_US, 0),
         ({"retention.ms": "0", "retention.bytes": "-1"}, 1000, 0),
         ({"retention.ms": "-1", "retention.bytes": "5"}, TIME_MAX_US, 5),
         ({"retention.ms": str((1 << 63) - 1)}, TIME_MAX_US, None),
@@ -85,8 +86,8 @@ def test_what_means_nothing_is_refused(name, value, why):
     ],
 )
 def test_retention_becomes_the_topic_s_policy(settings, kept_us, kept_bytes):
-    assert retention_of(settings) == RetentionPolicy(kept_us, kept_bytes)
-    assert is_compacted(settings) is (settings.get("cleanup.policy") == "compact")
+    assert retention_of(checked(settings.items())) == RetentionPolicy(kept_us, kept_bytes)
+    assert forbids_deletion(settings) is (settings.get("cleanup.policy") in ("", "compact", "compact,compact"))
 
 
 def test_a_policy_that_was_changed_without_kafka_is_shown():
@@ -117,8 +118,7 @@ def test_one_of_several_settings_is_altered():
     assert altered(settings, [("retention.ms", DELETE, None)]) == {"cleanup.policy": "compact"}
     assert altered(settings, [("cleanup.policy", APPEND, "delete")])["cleanup.policy"] == "compact,delete"
     assert altered({}, [("cleanup.policy", APPEND, "compact")]) == {"cleanup.policy": "delete,compact"}
-    with pytest.raises(InvalidSetting, match="compact or delete"):
-        altered(settings, [("cleanup.policy", SUBTRACT, "compact")])
+    assert altered(settings, [("cleanup.policy", SUBTRACT, "compact")])["cleanup.policy"] == ""
     with pytest.raises(InvalidSetting, match="not a list"):
         altered(settings, [("retention.ms", APPEND, "1")])
 
@@ -130,9 +130,7 @@ def test_the_size_of_a_batch_is_limited_by_the_topic_and_the_broker():
         for settings in ({}, {"max.message.bytes": "7"}, {"max.message.bytes": "6000000"})
     ]
     assert limits == ["5000000", "7", "5000000"]
-    check_batch_size({"max.message.bytes": "5000012"}, 5_000_000)
-    with pytest.raises(InvalidSetting, match="choose at most 5065536"):
-        check_batch_size({"max.message.bytes": "6000000"}, 5_000_000)
+    assert values(checked([("max.message.bytes", "5000012")])) == {"max.message.bytes": "5000012"}
 
 
 def test_settings_of_newer_kafka_releases_are_accepted_and_shown_once_they_are_set():

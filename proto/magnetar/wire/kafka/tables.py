@@ -2357,4 +2357,45 @@ MESSAGES = {
             ),
         ),
     ),
+    76: Messages(
+        "ShareGroupHeartbeat",
+        1,
+        1,
+        0,
+        (
+            Field("group_id", "string"),
+            Field("member_id", "string"),
+            Field("member_epoch", "int32"),
+            Field("rack_id", "string", nullable_from=0, default=None),
+            Field("subscribed_topic_names", "[]string", nullable_from=0, default=None),
+        ),
+        (
+            Field("throttle_time_ms", "int32", default=0),
+            Field("error_code", "int16", default=0),
+            Field("error_message", "string", nullable_from=0, default=None),
+            Field("member_id", "string", nullable_from=0, default=None),
+            Field("member_epoch", "int32"),
+            Field("heartbeat_interval_ms", "int32"),
+            Field(
+                "assignment",
+                "struct",
+                nullable_from=0,
+                default=None,
+                fields=(
+                    Field(
+                        "topic_partitions",
+                        "[]struct",
+                        fields=(
+                            Field(
+                                "topic_id",
+                                "uuid",
+                                default=b"\x00\x00\x00\x00\x00\x00\x00\x00\x00\x00\x00\x00\x00\x00\x00\x00",
+                            ),
+                            Field("partitions", "[]int32"),
+                        ),
+                    ),
+                ),
+            ),
+        ),
+    ),
 }

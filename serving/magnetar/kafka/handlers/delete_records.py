@@ -10,7 +10,7 @@ import asyncio
 from collections.abc import Mapping
 from typing import TYPE_CHECKING
 
-from magnetar.kafka.partitions.configs import is_compacted
+from magnetar.kafka.partitions.configs import forbids_deletion
 from magnetar.kafka.partitions.lookup import ReadablePartitions
 from magnetar.kafka.protocol.apis import ApiKey, Handlers, KafkaRequest, Message, Response
 from magnetar.kafka.protocol.errors import ErrorCode
@@ -82,4 +82,4 @@ class RecordDeletions:
 
 def _forbids_deletion(topic: TopicRecord) -> bool:
     cleanup = topic.policy.keeping.cleanup
-    return is_compacted(dict(topic.kafka_settings)) if cleanup is None else cleanup is Cleanup.COMPACT
+    return forbids_deletion(dict(topic.kafka_settings)) if cleanup is None else cleanup is Cleanup.COMPACT

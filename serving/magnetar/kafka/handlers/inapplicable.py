@@ -22,6 +22,11 @@ _NO_REPLICAS = {
 _NO_DELEGATION = {"error_code": ErrorCode.DELEGATION_TOKEN_AUTH_DISABLED, "expiry_timestamp_ms": -1}
 _UNSUPPORTED = {"error_code": ErrorCode.UNSUPPORTED_VERSION}
 _NO_CONTROLLERS = _UNSUPPORTED | {"error_message": "the cluster has no Kafka controllers: use `magnetar cluster`"}
+_NO_SHARE_GROUPS = _UNSUPPORTED | {
+    "error_message": "share groups are not supported: use a consumer group, or a queue of the native client",
+    "member_epoch": -1,
+    "heartbeat_interval_ms": 0,
+}
 
 
 def _reassign(body: Message) -> Message:
@@ -68,6 +73,8 @@ _ADVERTISED: Mapping[int, Callable[[Message], Message]] = {
     ApiKey.RENEW_DELEGATION_TOKEN: lambda _: _NO_DELEGATION,
     ApiKey.EXPIRE_DELEGATION_TOKEN: lambda _: _NO_DELEGATION,
     ApiKey.DESCRIBE_DELEGATION_TOKEN: lambda _: _NO_DELEGATION | {"tokens": []},
+    # If this were not advertised, librdkafka would look for another coordinator forever, without reporting an error.
+    ApiKey.SHARE_GROUP_HEARTBEAT: lambda _: _NO_SHARE_GROUPS,
 }
 UNADVERTISED: Mapping[int, Callable[[Message], Message]] = {
     ApiKey.OFFSET_FOR_LEADER_EPOCH: _each_partition,

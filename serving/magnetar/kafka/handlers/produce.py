@@ -159,9 +159,9 @@ class ProduceRequests:
             if producer.opening is not None and self.quotas.admit(connection, producer.opening.shard.topic) is None:
                 return None
             batch_bytes = len(batch.records)
+            needs_keys = self._follow_topic(producer)
             if batch_bytes <= self._broker.max_message_bytes + RECORDS_OVERHEAD_BYTES:
-                needs_keys = producer.opening is not None and producer.opening.shard.log.keeping.compaction is not None
-                await self._validator.validate(batch, connection.host, needs_keys=needs_keys)
+                await self._validator.validate(batch, connection.host, producer.rules, needs_keys=needs_keys)
             has_capacity = self._has_capacity(producer) or await self._wait_for_capacity(connection, producer, due_s)
             share = self._broker.fair_shares.publishing(self._tenant) if has_capacity else None
             if share is not None and share.is_full:
@@ -312,6 +312,15 @@ class ProduceRequests:
 
     # --- storing ---
 
+    def _follow_topic(self, producer: PartitionProducer) -> bool:
+        """Gives the producer its topic's latest known settings, and returns whether the topic is compacted."""
+        if producer.opening is None:
+            return False
+        shard = producer.opening.shard
+        if (topic := self._broker.topics.known_layout(shard.topic)) is not None:
+            producer.follow(topic.kafka_settings)
+        return shard.log.keeping.compaction is not None
+
     def _has_capacity(self, producer: PartitionProducer) -> bool:
         opening = producer.opening
         if opening is None:
@@ -349,9 +358,6 @@ class ProduceRequests:
         if batch.sender is not None and (problem := self._transactional.tag(connection, shard, batch)):
             producer.refuse(batch, *problem)
             return True
-        topic = self._broker.topics.known_layout(shard.topic)
-        if topic is not None:
-            producer.follow(topic.kafka_settings)
         append_time_ms = time.time_ns() // 1_000_000 if producer.rules.has_append_time else None
         size_bytes_max = min(producer.rules.size_bytes_max, self._broker.max_message_bytes + RECORDS_OVERHEAD_BYTES)
         verdict = producer.take(

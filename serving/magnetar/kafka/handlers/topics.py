@@ -23,7 +23,6 @@ from magnetar.kafka.partitions.configs import (
     SettingChange,
     ShownSetting,
     altered,
-    check_batch_size,
     checked,
     retention_after,
     retention_of,
@@ -103,7 +102,6 @@ class TopicRequests:
         topic = self._named(request, asked["name"])
         count = _partition_count(asked, self._settings.kafka_partitions)
         settings = checked((one["name"], one["value"]) for one in asked["configs"])
-        check_batch_size(settings, self._broker.max_message_bytes)
         keeping = retention_of(settings)
         if COMPACTION in self._broker.features:
             keeping = compaction_after(keeping, settings, settings)
@@ -211,8 +209,6 @@ class TopicRequests:
             record = await self._visible(self._named(request, asked["resource_name"]))
             change = with_changes if request.key == ApiKey.INCREMENTAL_ALTER_CONFIGS else with_settings
             after, named = change(record, asked["configs"]), {one["name"] for one in asked["configs"]}
-            changed = {name: value for name, value in after.kafka_settings if name in named}
-            check_batch_size(changed, self._broker.max_message_bytes)
             await self._topics.check_kafka_allowed(record.topic)
             named |= dict(record.kafka_settings).keys() - dict(after.kafka_settings).keys()
             self._compacted(after, named)

@@ -2,12 +2,13 @@
 
 1. Clients receive every setting that a Kafka 2.8 topic has, because some programs fail if a setting is missing.
    They receive the settings of later Kafka releases only for topics that have set them.
-2. Values that a client sets are validated, and are stored and returned verbatim.
+2. Values that Kafka accepts are stored and returned verbatim, even if the broker has a lower limit. If they were
+   rejected, MirrorMaker would go on to create the topic with none of its settings.
 3. `retention.ms`, `retention.bytes` and `cleanup.policy` are translated into the topic's policy, which is Magnetar's
    own form of these settings. If an operator changes the policy directly, Kafka clients see the policy's values.
-   `max.message.bytes` and `message.timestamp.type` take effect when messages are published. The settings for tiered
-   storage change the policy only if the cluster has an object store at the time when a client sets them. All other
-   settings have no effect.
+   `max.message.bytes` and the settings for timestamps take effect when messages are published. The settings for tiered
+   storage change the policy only if the cluster has an object store at the time when a client sets them. Apart from
+   those for compaction, all other settings have no effect.
 4. `catalog/compaction.py` translates the settings for compaction. Below the feature level for compaction, a topic with
    `cleanup.policy=compact` keeps all of its messages.
 
@@ -113,7 +114,7 @@ TOPIC_SETTINGS: Mapping[str, TopicSetting] = {
     "min.compaction.lag.ms": TopicSetting("0", _LONG, (0, LONG_MAX)),
     "min.insync.replicas": TopicSetting("1", _INT, (1, INT_MAX)),
     "preallocate": TopicSetting("false", *_BOOLEAN),
-    RETENTION_BYTES: TopicSetting(UNLIMITED, _LONG, (-1, LONG_MAX)),
+    RETENTION_BYTES: TopicSetting(UNLIMITED, _LONG, (-LONG_MAX - 1, LONG_MAX)),
     RETENTION_MS: TopicSetting("604800000", _LONG, (-1, LONG_MAX)),
     "segment.bytes": TopicSetting("1073741824", _INT, (14, INT_MAX)),
     "segment.index.bytes": TopicSetting("10485760", _INT, (0, INT_MAX)),
@@ -125,6 +126,7 @@ NEWER_SETTINGS: Mapping[str, TopicSetting] = {
     "compression.gzip.level": TopicSetting("-1", _INT, (-1, 9)),
     "compression.lz4.level": TopicSetting("9", _INT, (1, 17)),
     "compression.zstd.level": TopicSetting("3", _INT, (-131072, 22)),
+    "internal.segment.bytes": TopicSetting("1073741824", _INT, (-INT_MAX - 1, INT_MAX)),
     "local.retention.bytes": TopicSetting("-2", _LONG, (-2, LONG_MAX)),
     "local.retention.ms": TopicSetting("-2", _LONG, (-2, LONG_MAX)),
     "message.timestamp.after.max.ms": TopicSetting(str(LONG_MAX), _LONG, (0, LONG_MAX)),
@@ -165,8 +167,11 @@ def altered(settings: Mapping[str, str], changes: Iterable[tuple[str, int, str |
         elif kind in (SettingChange.APPEND, SettingChange.SUBTRACT) and known.type is ValueType.LIST:
             given = _words(_checked(name, value))
             words = _words(after.get(name, known.default))
-            kept = [word for word in words if word not in given]
-            after[name] = _checked(name, ",".join([*kept, *given] if kind == SettingChange.APPEND else kept))
+            if kind == SettingChange.APPEND:
+                words += [word for word in dict.fromkeys(given) if word not in words]
+            else:
+                words = [word for word in words if word not in given]
+            after[name] = _checked(name, ",".join(words))
         else:
             raise InvalidSetting(
                 f"cannot apply operation {kind} to {name} because the operation is unknown or the setting is not "
@@ -177,7 +182,7 @@ def altered(settings: Mapping[str, str], changes: Iterable[tuple[str, int, str |
 
 def retention_of(settings: Mapping[str, str]) -> RetentionPolicy:
     """Returns the retention policy that the settings imply. A field is None if the client has not set it."""
-    if is_compacted(settings):
+    if forbids_deletion(settings):
         return RetentionPolicy(TIME_MAX_US, 0)
     kept_ms, kept_bytes = settings.get(RETENTION_MS), settings.get(RETENTION_BYTES)
     return RetentionPolicy(
@@ -221,30 +226,28 @@ class BatchRules(NamedTuple):
     Attributes:
         has_append_time: Whether records are stamped with the time at which the broker appends them.
         size_bytes_max: The maximum size of a batch as sent, that is, after compression.
+        before_ms_max: How far a record's timestamp may be before the broker's time. LONG_MAX means no limit.
+        after_ms_max: How far it may be after that time.
     """
 
     has_append_time: bool = False
     size_bytes_max: int = INT_MAX
+    before_ms_max: int = LONG_MAX
+    after_ms_max: int = LONG_MAX
 
 
 def batch_rules(settings: Mapping[str, str]) -> BatchRules:
-    has_append_time = settings.get(TIMESTAMP_TYPE, "").strip() == "LogAppendTime"
-    return BatchRules(has_append_time, int(settings.get(MESSAGE_BYTES, INT_MAX)))
+    size_bytes_max = int(settings.get(MESSAGE_BYTES, INT_MAX))
+    if settings.get(TIMESTAMP_TYPE, "").strip() == "LogAppendTime":
+        return BatchRules(True, size_bytes_max)
+    either_ms = settings.get("message.timestamp.difference.max.ms", LONG_MAX)
+    before_ms = int(settings.get("message.timestamp.before.max.ms", either_ms))
+    return BatchRules(False, size_bytes_max, before_ms, int(settings.get("message.timestamp.after.max.ms", either_ms)))
 
 
-def check_batch_size(settings: Mapping[str, str], message_bytes_max: int) -> None:
-    """Raises InvalidSetting if the topic would allow larger batches than the brokers' `message_bytes_max` permits."""
-    limit = message_bytes_max + RECORDS_OVERHEAD_BYTES
-    if int(settings.get(MESSAGE_BYTES, 0)) > limit:
-        raise InvalidSetting(
-            f"{MESSAGE_BYTES} cannot be {settings[MESSAGE_BYTES]}: choose at most {limit}, the largest batch "
-            "that brokers store"
-        )
-
-
-def is_compacted(settings: Mapping[str, str]) -> bool:
-    """Returns whether the settings ask only for compaction, so that no message is deleted by age or on request."""
-    return _words(settings.get(CLEANUP, "")) == ["compact"]
+def forbids_deletion(settings: Mapping[str, str]) -> bool:
+    """Returns whether the cleanup policy is `compact` or empty, so that no message is deleted by age or on request."""
+    return "delete" not in _words(settings.get(CLEANUP, "delete"))
 
 
 def _known(name: str) -> TopicSetting:
@@ -286,7 +289,7 @@ def _is_word(text: str, allowed: Collection[int | str]) -> bool:
 
 def _is_list(text: str, allowed: Collection[int | str]) -> bool:
     words = _words(text)
-    return not allowed or (bool(words) and all(word in allowed for word in words))
+    return not allowed or all(word in allowed for word in words)
 
 
 _NUMBERS = (ValueType.INT, ValueType.LONG, ValueType.DOUBLE)
@@ -306,7 +309,7 @@ _IS_VALID: Mapping[ValueType, Callable[[str, Sequence[int | str]], bool]] = {
 def shown_topic(settings: Mapping[str, str], applied: RetentionPolicy, message_bytes_max: int) -> list[ShownSetting]:
     """Returns all settings of a topic. `applied` is the retention policy that is in effect for it."""
     policy = _decided_by_policy(retention_of(settings), applied) | _compaction_by_policy(settings, applied)
-    # The broker's limit may have been lowered below the topic's setting. Show the limit that applies.
+    # The broker's limit may be below the topic's setting. Show the limit that applies.
     if int(settings.get(MESSAGE_BYTES, 0)) > message_bytes_max + RECORDS_OVERHEAD_BYTES:
         policy[MESSAGE_BYTES] = str(message_bytes_max)
 

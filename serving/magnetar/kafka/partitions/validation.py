@@ -8,16 +8,20 @@ meet. A batch that exceeds the limit waits for one of the few permits for large 
 from __future__ import annotations
 
 import asyncio
+import time
+from collections.abc import Callable, Iterator
+from functools import partial
 
 import structlog
 
 from magnetar.kafka.network.fair_semaphore import FairSemaphore
+from magnetar.kafka.partitions.configs import LONG_MAX, BatchRules
 from magnetar.kafka.partitions.producer import ProducedBatch
 from magnetar.kafka.protocol.errors import ErrorCode
 from magnetar.wire.batch import BODY_BYTES_MAX, COUNT_MAX, MalformedBatch
 from magnetar.wire.kafka_compression import CodecMissing, RecordsTooLarge, decompress_records
 from magnetar.wire.kafka_records import RECORDS_HEADER_SIZE, MalformedRecords, with_max_timestamp
-from magnetar.wire.kafka_validation import KeysMissing, check_keys, scan_records
+from magnetar.wire.kafka_validation import RecordsRejected, TimestampsRejected, check_records, scan_records
 
 SMALL_BYTES_MAX = 2 << 20
 """The decompressed size up to which a batch counts as small. By default, clients send at most half of this."""
@@ -31,6 +35,9 @@ YIELD_BYTES = 16 << 10
 _TIMESTAMPS = range(-(1 << 63), 1 << 63)
 _TOO_LARGE = f"the batch is too large when it is decompressed: send smaller batches (max=`{BODY_BYTES_MAX}`)"
 
+_Check = Callable[[bytes, int], Iterator[None]] | None
+"""Checks a number of uncompressed records against the rules of their topic, if it has any."""
+
 log = structlog.get_logger("magnetar.kafka")
 
 
@@ -43,7 +50,7 @@ class BatchValidator:
         self._unyielded_bytes = 0
         self._has_warned = False
 
-    async def validate(self, batch: ProducedBatch, host: str, *, needs_keys: bool = False) -> None:
+    async def validate(self, batch: ProducedBatch, host: str, rules: BatchRules, *, needs_keys: bool = False) -> None:
         """Sets `batch.problem` if the records are invalid, and otherwise corrects the header's maximum timestamp.
 
         Some clients leave the maximum timestamp unset and rely on the broker to fill it in.
@@ -52,11 +59,15 @@ class BatchValidator:
         if header.count > COUNT_MAX:
             return  # `PartitionProducer.take` rejects this batch as too large.
         data = memoryview(batch.records)[RECORDS_HEADER_SIZE:]
+        check: _Check = None
+        if (allowed := _allowed_timestamps(rules)) is not _TIMESTAMPS or needs_keys:
+            first_ms = header.first_timestamp
+            check = partial(check_records, first_timestamp=first_ms, needs_keys=needs_keys, timestamps=allowed)
         try:
             if header.codec:
-                delta = await self._scan_compressed(header.codec, data, header.count, needs_keys, host)
+                delta = await self._scan_compressed(header.codec, data, header.count, check, host)
             else:
-                delta = await self._scan(bytes(data), header.count, needs_keys)
+                delta = await self._scan(bytes(data), header.count, check)
             max_timestamp = header.first_timestamp + delta
             if max_timestamp not in _TIMESTAMPS:
                 raise MalformedRecords("a record has a timestamp that does not fit in 64 bits")
@@ -69,34 +80,33 @@ class BatchValidator:
         except RecordsTooLarge:
             batch.problem = ErrorCode.MESSAGE_TOO_LARGE, _TOO_LARGE
         except MalformedBatch as error:
-            batch.problem = ErrorCode.INVALID_RECORD, str(error)
-            if isinstance(error, KeysMissing):  # Clients tell the application which of its records were at fault.
+            code = ErrorCode.INVALID_TIMESTAMP if isinstance(error, TimestampsRejected) else ErrorCode.INVALID_RECORD
+            batch.problem = code, str(error)
+            if isinstance(error, RecordsRejected):  # Clients tell the application which of its records were at fault.
                 batch.response["record_errors"] = [{"batch_index": index} for index in error.indices]
         if batch.problem is not None or self._unyielded_bytes >= YIELD_BYTES:
             self._unyielded_bytes = 0
             await asyncio.sleep(0)
 
-    async def _scan_compressed(self, codec: int, data: memoryview, count: int, needs_keys: bool, host: str) -> int:
+    async def _scan_compressed(self, codec: int, data: memoryview, count: int, check: _Check, host: str) -> int:
         async with self._small.permit(host):
             try:
                 if len(data) <= INLINE_BYTES_MAX:
-                    return await self._scan(
-                        decompress_records(codec, data, SMALL_BYTES_MAX, strict=True), count, needs_keys
-                    )
-                return await self._scan_in_thread(codec, data, count, needs_keys, SMALL_BYTES_MAX)
+                    return await self._scan(decompress_records(codec, data, SMALL_BYTES_MAX, strict=True), count, check)
+                return await self._scan_in_thread(codec, data, count, check, SMALL_BYTES_MAX)
             except RecordsTooLarge:
                 pass  # Leaving the except block frees the partial output before the wait below.
         async with self._large.permit(host):
-            return await self._scan_in_thread(codec, data, count, needs_keys, BODY_BYTES_MAX)
+            return await self._scan_in_thread(codec, data, count, check, BODY_BYTES_MAX)
 
     async def _scan_in_thread(
-        self, codec: int, data: memoryview, count: int, needs_keys: bool, size_bytes_max: int
+        self, codec: int, data: memoryview, count: int, check: _Check, size_bytes_max: int
     ) -> int:
         """Decompresses in a thread, then scans on the event loop, where the scan does not compete for the GIL."""
         records = await asyncio.to_thread(decompress_records, codec, data, size_bytes_max, strict=True)
-        return await self._scan(records, count, needs_keys)
+        return await self._scan(records, count, check)
 
-    async def _scan(self, records: bytes, count: int, needs_keys: bool) -> int:
+    async def _scan(self, records: bytes, count: int, check: _Check) -> int:
         """Returns the largest timestamp delta. Raises MalformedRecords."""
         self._unyielded_bytes += len(records)
         scan = scan_records(records, count)
@@ -106,7 +116,14 @@ class BatchValidator:
                 await asyncio.sleep(0)
         except StopIteration as done:
             largest_delta = int(done.value)
-        if needs_keys:
-            for _ in check_keys(records, count):
+        if check is not None:
+            for _ in check(records, count):
                 await asyncio.sleep(0)
         return largest_delta
+
+
+def _allowed_timestamps(rules: BatchRules) -> range:
+    if rules.before_ms_max == rules.after_ms_max == LONG_MAX:
+        return _TIMESTAMPS
+    now_ms = time.time_ns() // 1_000_000
+    return range(now_ms - rules.before_ms_max, now_ms + rules.after_ms_max + 1)

@@ -12,14 +12,15 @@ import base64
 import binascii
 import hashlib
 import hmac
+import re
 from enum import Enum
 
 from magnetar.auth.passwords import names_token, password_id
 from magnetar.auth.static_tokens import PREFIX
 from magnetar.metadata.model.access_records import ScramKeys, TokenRecord
 
-_NOT_BOUND = ("biws", "eSws")
-"""`n,,` and `y,,` in base64: the client uses no channel binding."""
+_SCRAM_HEADER = re.compile(rb"[ny],(?:a=([^,]+))?,")
+"""The start of a client's first message: no channel binding, and an optional authorization id."""
 
 
 class Mechanism(Enum):
@@ -74,10 +75,16 @@ class ScramServer:
 
     def __init__(self, mechanism: Mechanism, message: bytes, nonce: str) -> None:
         self.mechanism = mechanism
-        header, separator, bare = message.partition(b",,")
-        fields = _fields(mechanism, bare)
-        if not separator or header not in (b"n", b"y") or not fields.get("n") or not fields.get("r"):
+        if (header := _SCRAM_HEADER.match(message)) is None:
             raise _malformed(mechanism)
+        bare = message[header.end() :]
+        fields = _fields(mechanism, bare)
+        if not fields.get("n") or not fields.get("r"):
+            raise _malformed(mechanism)
+        if header[1] not in (None, fields["n"].encode()):
+            raise SaslError("the authorization id differs from the user name: omit it, or use the user name")
+        # The last message repeats the header. Kafka does not check that, so a constant `n,,` is accepted too.
+        self._bindings = base64.b64encode(header[0]).decode(), "biws"
         self.user = fields["n"].replace("=2C", ",").replace("=3D", "=")
         self._client_nonce = fields["r"]
         self._nonce = fields["r"] + nonce
@@ -104,7 +111,9 @@ class ScramServer:
         fields = _fields(self.mechanism, without_proof)
         # librdkafka before 2.6.1 puts its own nonce in front of the combined nonce. The proof still covers the server's
         # nonce, so this is safe.
-        if fields.get("r") not in (self._nonce, self._client_nonce + self._nonce) or fields.get("c") not in _NOT_BOUND:
+        if fields.get("r") not in (self._nonce, self._client_nonce + self._nonce):
+            raise _malformed(self.mechanism)
+        if fields.get("c") not in self._bindings:
             raise _malformed(self.mechanism)
         algorithm, exchanged = _HASHES[self.mechanism], self._exchanged + b"," + without_proof
         signature = hmac.digest(self._keys.stored_key, exchanged, algorithm)
