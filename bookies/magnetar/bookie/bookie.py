@@ -39,6 +39,7 @@ from magnetar.bookie.storage.entry_store import (
 )
 from magnetar.bookie.storage.rack import check_rack
 from magnetar.bookie.storage.rocksdb import MEMTABLE_SHARE, RocksEntryStore
+from magnetar.bookie.storage.wal_directory import WalUnusable
 from magnetar.metadata.model.codec import DamagedRecord, encode_bookie, encode_counter
 from magnetar.metadata.model.keyspace import Keyspace
 from magnetar.metadata.model.levels import BOOKIE_FEATURES
@@ -66,6 +67,8 @@ space.
 """
 DISK_REPORT_S = 60.0
 """How often the free space in the registration is refreshed if nothing else updates the registration."""
+DISK_REPORT_CHANGE = 0.005
+"""The registration is refreshed earlier if the free space has changed by this fraction of the disk."""
 QUEUE_SHARE = 4
 """The add queue gets the bookie's memory divided by this number. The store uses at most the remainder."""
 STOP_GRACE_S = 2.0
@@ -109,6 +112,7 @@ class Bookie:
         self._metadata = metadata
         self._keyspace = keyspace
         self._gauge = gauge
+        self._log_gauge = gauge_of(Path(settings.wal_dir)) if settings.wal_dir else lambda: None
         self._die = die
         self._crash = crash
         # The most that the store can write between two disk measurements: one commit group and the flush of one
@@ -164,7 +168,7 @@ class Bookie:
         now_us: Callable[[], int] = wall_clock_us,
         die: Callable[[str], object] = die,
         crash: Callable[[str], object] = crash,
-        open_store: OpenStore = RocksEntryStore.open,
+        open_store: OpenStore | None = None,
         lock: Callable[[Path], Lock] = DirectoryLock,
     ) -> Bookie:
         """Starts a bookie and returns it once it is registered.
@@ -179,6 +183,8 @@ class Bookie:
             MetadataUnavailable: The metadata store is unavailable.
         """
         stack = Stack()
+        wal_dir = Path(settings.wal_dir) if settings.wal_dir else None
+        open_store = open_store or partial(RocksEntryStore.open, wal_dir=wal_dir)
         try:
             store = await _open(settings, stack, open_store, lock)
             identity = await establish_identity(store, metadata, keyspace, settings.id)
@@ -257,6 +263,7 @@ class Bookie:
         return []
 
     def registration_record(self) -> BookieRegistration:
+        stored = self._store.usage()
         return BookieRegistration(
             bookie_id=self.settings.id,
             address=self._address,
@@ -264,6 +271,9 @@ class Bookie:
             state=self.state,
             disk_free_bytes=self._disk.usage.free_bytes,
             disk_total_bytes=self._disk.usage.total_bytes,
+            disk_stored_bytes=stored.stored_bytes + stored.log_bytes,
+            disk_reserve_bytes=self._disk.move_reserve_bytes,
+            disk_id=self._disk.usage.disk_id,
             ledger_floor=self.identity.incomplete_below,
             version=VERSION,
             features=BOOKIE_FEATURES,
@@ -277,6 +287,12 @@ class Bookie:
             unknown_copies=self.collector.unknown.copies,
             unknown_bytes=self.collector.unknown.size_bytes,
         )
+
+    def room_bytes(self) -> int:
+        """Returns how many bytes drains and rebalances may still copy to this bookie, as of its last write."""
+        if self._disk.state is _READ_ONLY:
+            return 0
+        return max(0, self._disk.usage.free_bytes - self._disk.move_reserve_bytes)
 
     def _disk_full_in_s(self) -> int:
         """Returns the forecast seconds until the disk is full, or 0 if it is full or not expected to fill up."""
@@ -412,14 +428,16 @@ class Bookie:
 
     async def _watch_disk(self) -> None:
         loop = self._loop
-        report_at = loop.time() + DISK_REPORT_S
+        report_at, reported = loop.time() + DISK_REPORT_S, self._disk.usage
         while True:
             with suppress(TimeoutError):
                 async with asyncio.timeout(DISK_CHECK_S):
                     await self._state_changed.wait()
             await self.check_disk()
-            if loop.time() >= report_at:
-                report_at = loop.time() + DISK_REPORT_S
+            usage = self._disk.usage
+            has_changed = abs(usage.free_bytes - reported.free_bytes) > DISK_REPORT_CHANGE * usage.total_bytes
+            if has_changed or loop.time() >= report_at:
+                report_at, reported = loop.time() + DISK_REPORT_S, usage
                 await self._report()
 
     async def _collect_periodically(self) -> None:
@@ -462,7 +480,7 @@ class Bookie:
         )
 
     def _measure(self) -> None:
-        self._disk.update(self._gauge())
+        self._disk.update(self._gauge(), self._log_gauge())
         self._measured_at = self._loop.time()
         self._unmeasured_bytes = 0
 
@@ -508,6 +526,8 @@ async def _open(
     stack.push("lock", unlock)
     try:
         store = await open_store(directory / "store", settings.memory_bytes)
+    except WalUnusable as error:
+        raise BookieStartError(str(error)) from None
     except StoreDamaged as damage:
         raise BookieStartError(
             f"the store is damaged: {damage}; move {directory} away and start with --repair-bookie {settings.id} "

@@ -264,6 +264,10 @@ class BookieSettings(Joining):
     """The settings of a bookie (a storage node). `memory_bytes` limits memtables, block cache and queues together."""
 
     data_dir: Directory
+    wal_dir: str = Field(
+        default="",
+        description="A directory on another disk for the write-ahead log. If empty, the log is in the data directory.",
+    )
     listen: PlainAddress = "127.0.0.1:7660"
     rack: str = ""
     memory_bytes: Size = Field(default=128 * MIB, ge=16 * MIB)

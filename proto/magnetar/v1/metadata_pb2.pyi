@@ -418,12 +418,14 @@ class CopyTask(_message.Message):
     def __init__(self, ledger_id: _Optional[int] = ..., place: _Optional[str] = ..., target: _Optional[str] = ..., reason: _Optional[_Union[CopyReason, str]] = ..., operation: _Optional[str] = ..., first_entry: _Optional[int] = ..., last_entry: _Optional[int] = ..., created_us: _Optional[int] = ..., problem: _Optional[str] = ...) -> None: ...
 
 class Drain(_message.Message):
-    __slots__ = ("bookie_id", "since_us")
+    __slots__ = ("bookie_id", "since_us", "operation")
     BOOKIE_ID_FIELD_NUMBER: _ClassVar[int]
     SINCE_US_FIELD_NUMBER: _ClassVar[int]
+    OPERATION_FIELD_NUMBER: _ClassVar[int]
     bookie_id: str
     since_us: int
-    def __init__(self, bookie_id: _Optional[str] = ..., since_us: _Optional[int] = ...) -> None: ...
+    operation: str
+    def __init__(self, bookie_id: _Optional[str] = ..., since_us: _Optional[int] = ..., operation: _Optional[str] = ...) -> None: ...
 
 class Loss(_message.Message):
     __slots__ = ("bookie_id", "since_us", "given_up")
@@ -446,7 +448,7 @@ class RepairSettings(_message.Message):
     def __init__(self, enabled: bool = ..., delay_s: _Optional[float] = ..., bytes_per_s: _Optional[int] = ...) -> None: ...
 
 class Operation(_message.Message):
-    __slots__ = ("operation_id", "goal", "state", "bytes_per_s", "revision", "moves", "size_bytes", "pages", "mark", "rollback_of", "created_us", "updated_us", "ended_us", "moves_done", "bytes_done", "moves_skipped", "bytes_skipped", "rate", "problems")
+    __slots__ = ("operation_id", "goal", "state", "bytes_per_s", "revision", "moves", "size_bytes", "pages", "mark", "rollback_of", "created_us", "updated_us", "ended_us", "moves_done", "bytes_done", "moves_skipped", "bytes_skipped", "rate", "problems", "trigger")
     OPERATION_ID_FIELD_NUMBER: _ClassVar[int]
     GOAL_FIELD_NUMBER: _ClassVar[int]
     STATE_FIELD_NUMBER: _ClassVar[int]
@@ -466,6 +468,7 @@ class Operation(_message.Message):
     BYTES_SKIPPED_FIELD_NUMBER: _ClassVar[int]
     RATE_FIELD_NUMBER: _ClassVar[int]
     PROBLEMS_FIELD_NUMBER: _ClassVar[int]
+    TRIGGER_FIELD_NUMBER: _ClassVar[int]
     operation_id: str
     goal: Goal
     state: OperationState
@@ -485,7 +488,8 @@ class Operation(_message.Message):
     bytes_skipped: int
     rate: int
     problems: _containers.RepeatedScalarFieldContainer[str]
-    def __init__(self, operation_id: _Optional[str] = ..., goal: _Optional[_Union[Goal, str]] = ..., state: _Optional[_Union[OperationState, str]] = ..., bytes_per_s: _Optional[int] = ..., revision: _Optional[int] = ..., moves: _Optional[int] = ..., size_bytes: _Optional[int] = ..., pages: _Optional[int] = ..., mark: _Optional[bytes] = ..., rollback_of: _Optional[str] = ..., created_us: _Optional[int] = ..., updated_us: _Optional[int] = ..., ended_us: _Optional[int] = ..., moves_done: _Optional[int] = ..., bytes_done: _Optional[int] = ..., moves_skipped: _Optional[int] = ..., bytes_skipped: _Optional[int] = ..., rate: _Optional[int] = ..., problems: _Optional[_Iterable[str]] = ...) -> None: ...
+    trigger: str
+    def __init__(self, operation_id: _Optional[str] = ..., goal: _Optional[_Union[Goal, str]] = ..., state: _Optional[_Union[OperationState, str]] = ..., bytes_per_s: _Optional[int] = ..., revision: _Optional[int] = ..., moves: _Optional[int] = ..., size_bytes: _Optional[int] = ..., pages: _Optional[int] = ..., mark: _Optional[bytes] = ..., rollback_of: _Optional[str] = ..., created_us: _Optional[int] = ..., updated_us: _Optional[int] = ..., ended_us: _Optional[int] = ..., moves_done: _Optional[int] = ..., bytes_done: _Optional[int] = ..., moves_skipped: _Optional[int] = ..., bytes_skipped: _Optional[int] = ..., rate: _Optional[int] = ..., problems: _Optional[_Iterable[str]] = ..., trigger: _Optional[str] = ...) -> None: ...
 
 class MovePage(_message.Message):
     __slots__ = ("bookies", "moves")
@@ -835,7 +839,7 @@ class ProducerRecord(_message.Message):
     def __init__(self, producer_id: _Optional[bytes] = ..., epoch: _Optional[int] = ...) -> None: ...
 
 class BookieRegistration(_message.Message):
-    __slots__ = ("bookie_id", "address", "rack", "state", "disk_free_bytes", "disk_total_bytes", "ledger_floor", "version", "http_address", "internal_address", "plain_metadata", "notices", "gaps_known", "unknown_copies", "unknown_bytes", "keep_deleted_s", "disk_full_in_s", "features")
+    __slots__ = ("bookie_id", "address", "rack", "state", "disk_free_bytes", "disk_total_bytes", "ledger_floor", "version", "http_address", "internal_address", "plain_metadata", "notices", "gaps_known", "unknown_copies", "unknown_bytes", "keep_deleted_s", "disk_full_in_s", "features", "disk_stored_bytes", "disk_reserve_bytes", "disk_id")
     BOOKIE_ID_FIELD_NUMBER: _ClassVar[int]
     ADDRESS_FIELD_NUMBER: _ClassVar[int]
     RACK_FIELD_NUMBER: _ClassVar[int]
@@ -854,6 +858,9 @@ class BookieRegistration(_message.Message):
     KEEP_DELETED_S_FIELD_NUMBER: _ClassVar[int]
     DISK_FULL_IN_S_FIELD_NUMBER: _ClassVar[int]
     FEATURES_FIELD_NUMBER: _ClassVar[int]
+    DISK_STORED_BYTES_FIELD_NUMBER: _ClassVar[int]
+    DISK_RESERVE_BYTES_FIELD_NUMBER: _ClassVar[int]
+    DISK_ID_FIELD_NUMBER: _ClassVar[int]
     bookie_id: str
     address: str
     rack: str
@@ -872,7 +879,10 @@ class BookieRegistration(_message.Message):
     keep_deleted_s: int
     disk_full_in_s: int
     features: _containers.RepeatedScalarFieldContainer[str]
-    def __init__(self, bookie_id: _Optional[str] = ..., address: _Optional[str] = ..., rack: _Optional[str] = ..., state: _Optional[_Union[BookieState, str]] = ..., disk_free_bytes: _Optional[int] = ..., disk_total_bytes: _Optional[int] = ..., ledger_floor: _Optional[int] = ..., version: _Optional[str] = ..., http_address: _Optional[str] = ..., internal_address: _Optional[str] = ..., plain_metadata: bool = ..., notices: _Optional[_Iterable[str]] = ..., gaps_known: bool = ..., unknown_copies: _Optional[int] = ..., unknown_bytes: _Optional[int] = ..., keep_deleted_s: _Optional[int] = ..., disk_full_in_s: _Optional[int] = ..., features: _Optional[_Iterable[str]] = ...) -> None: ...
+    disk_stored_bytes: int
+    disk_reserve_bytes: int
+    disk_id: str
+    def __init__(self, bookie_id: _Optional[str] = ..., address: _Optional[str] = ..., rack: _Optional[str] = ..., state: _Optional[_Union[BookieState, str]] = ..., disk_free_bytes: _Optional[int] = ..., disk_total_bytes: _Optional[int] = ..., ledger_floor: _Optional[int] = ..., version: _Optional[str] = ..., http_address: _Optional[str] = ..., internal_address: _Optional[str] = ..., plain_metadata: bool = ..., notices: _Optional[_Iterable[str]] = ..., gaps_known: bool = ..., unknown_copies: _Optional[int] = ..., unknown_bytes: _Optional[int] = ..., keep_deleted_s: _Optional[int] = ..., disk_full_in_s: _Optional[int] = ..., features: _Optional[_Iterable[str]] = ..., disk_stored_bytes: _Optional[int] = ..., disk_reserve_bytes: _Optional[int] = ..., disk_id: _Optional[str] = ...) -> None: ...
 
 class Restored(_message.Message):
     __slots__ = ("copied_us", "restored_us", "ledgers_below")

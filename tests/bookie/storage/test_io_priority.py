@@ -14,7 +14,7 @@ import pytest
 from magnetar.bookie.storage import io_priority
 from magnetar.bookie.storage.entry_store import GroupWrites, StoreStalled
 from magnetar.bookie.storage.io_priority import FULL_MEMTABLES_MAX, Flushes, flushing_threads
-from magnetar.bookie.storage.rocksdb import FLUSH_BYTES_PER_S, FLUSH_STEP_US, RocksEntryStore
+from magnetar.bookie.storage.rocksdb import FLUSH_BYTES_PER_S_MIN, FLUSH_STEP_US, RocksEntryStore
 
 IDLE, AS_ALL = psutil.IOPRIO_CLASS_IDLE, psutil.IOPRIO_CLASS_NONE
 
@@ -25,7 +25,7 @@ def io_classes() -> set[int]:
 
 def test_flushes_write_whole_pages_at_a_time() -> None:
     """A disk with pages of 4 KiB must read and rewrite a page that a write covers only in part."""
-    step_bytes, rest = divmod(FLUSH_BYTES_PER_S * FLUSH_STEP_US, 1_000_000)
+    step_bytes, rest = divmod(FLUSH_BYTES_PER_S_MIN * FLUSH_STEP_US, 1_000_000)
     assert rest == 0
     assert step_bytes % 4096 == 0
 

@@ -22,6 +22,7 @@ no segment is ever deleted.
 from __future__ import annotations
 
 import os
+import socket
 from collections.abc import Callable
 from dataclasses import dataclass
 from pathlib import Path
@@ -37,14 +38,23 @@ WRITABLE_UNITS = 5
 
 The store can hold up to four such units in memory that it has yet to write.
 """
+MOVE_MARGIN_SHARE = 0.01
+MOVE_MARGIN_UNITS = 2
+"""Drains and rebalances stop this far short of read-only, because their last entries are still in memory."""
+
+_BOOT_ID = Path("/proc/sys/kernel/random/boot_id")
 
 
 @dataclass(frozen=True, slots=True)
 class DiskUsage:
-    """A disk measurement. `total_bytes` is the space that this process could use if the disk were empty."""
+    """A disk measurement. `total_bytes` is the space that this process could use if the disk were empty.
+
+    `disk_id` is the same for all directories of one file system on one host, or "" if it is not known.
+    """
 
     free_bytes: int
     total_bytes: int
+    disk_id: str = ""
 
     @property
     def used_share(self) -> float:
@@ -55,12 +65,28 @@ DiskGauge = Callable[[], DiskUsage]
 
 
 def gauge_of(path: Path) -> DiskGauge:
+    disk_id = _disk_id(path)
+
     def measure() -> DiskUsage:
         status = os.statvfs(path)
         used_blocks = status.f_blocks - status.f_bfree
-        return DiskUsage(status.f_bavail * status.f_frsize, (used_blocks + status.f_bavail) * status.f_frsize)
+        return DiskUsage(status.f_bavail * status.f_frsize, (used_blocks + status.f_bavail) * status.f_frsize, disk_id)
 
     return measure
+
+
+def _disk_id(path: Path) -> str:
+    """Identifies the file system. Hosts made from one image have the same file system ids, but not the same boot id."""
+    try:
+        status, device = os.statvfs(path), path.stat().st_dev
+        host = _BOOT_ID.read_text().strip() if _BOOT_ID.exists() else socket.gethostname()
+    except OSError:
+        return ""
+    # Project quotas make the directories of one file system behave like disks of their own, and change `f_blocks`.
+    mount = next(folder for folder in (path.resolve(), *path.resolve().parents) if folder.is_mount())
+    if status.f_fsid is None or os.statvfs(mount).f_blocks != status.f_blocks:
+        return ""
+    return f"{host}/{device:x}/{status.f_blocks:x}"
 
 
 class DiskState:
@@ -88,12 +114,22 @@ class DiskState:
     @property
     def left_bytes(self) -> int:
         """The number of bytes that can still be used before the bookie stops accepting messages."""
-        reserve = max((1.0 - self._read_only_at) * self.usage.total_bytes, READ_ONLY_UNITS * self._unit_bytes)
-        return max(0, self.usage.free_bytes - int(reserve))
+        return max(0, self.usage.free_bytes - self._reserve_bytes)
 
-    def update(self, usage: DiskUsage) -> None:
-        """Applies a measurement."""
-        share, free, unit = usage.used_share, usage.free_bytes, self._unit_bytes
+    @property
+    def _reserve_bytes(self) -> int:
+        return int(max((1.0 - self._read_only_at) * self.usage.total_bytes, READ_ONLY_UNITS * self._unit_bytes))
+
+    @property
+    def move_reserve_bytes(self) -> int:
+        """The free space that drains and rebalances must leave, so that they never make the bookie read-only."""
+        margin = max(MOVE_MARGIN_SHARE * self.usage.total_bytes, MOVE_MARGIN_UNITS * self._unit_bytes)
+        return self._reserve_bytes + int(margin)
+
+    def update(self, usage: DiskUsage, log_usage: DiskUsage | None = None) -> None:
+        """Applies a measurement of the data disk, and one of the write-ahead log's disk if the log has its own."""
+        share, unit = usage.used_share, self._unit_bytes
+        free = min(usage.free_bytes, (log_usage or usage).free_bytes)
         self.full = share >= self._full_at or free < unit
         self.low = share >= self._low_at or free < LOW_UNITS * unit
         if share >= self._read_only_at or free < READ_ONLY_UNITS * unit:

@@ -162,10 +162,14 @@ class EntryRead:
 
 @dataclass(frozen=True, slots=True)
 class StoreUsage:
-    """Bytes on disk, and how many of them belong to deleted entries, as far as the store knows."""
+    """Bytes on disk, and how many of them belong to deleted entries, as far as the store knows.
+
+    `log_bytes` is the size of the write-ahead log in the data directory, which `stored_bytes` does not include.
+    """
 
     stored_bytes: int
     garbage_bytes: int
+    log_bytes: int = 0
 
 
 class EntryStore(Protocol):

@@ -30,7 +30,7 @@ import struct
 import time
 from collections.abc import Callable, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import suppress
+from contextlib import ExitStack, closing, suppress
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, TypeVar
@@ -57,6 +57,7 @@ from magnetar.bookie.storage.entry_store import (
 )
 from magnetar.bookie.storage.io_priority import Flushes
 from magnetar.bookie.storage.unchecked_blobs import ENTRY_BYTES_MIN, UncheckedBlobs
+from magnetar.bookie.storage.wal_directory import WalDirectory, log_bytes
 from magnetar.runtime.files import sync_directory
 from magnetar.wire.envelope import verify
 
@@ -71,15 +72,20 @@ LOGS_RECYCLED_MAX = 4
 
 An fsync is faster in a reused file, because overwriting existing blocks does not involve the file system's journal.
 """
+LOG_MEASURED_BELOW_BYTES = 4 << 30
+"""A larger store has too many files to list them regularly, and the size of its log hardly matters."""
 SIDE_SYNC_S = 1.0
-FLUSH_BYTES_PER_S = 125 << 20
-"""The rate limit for flushes and compactions.
+FLUSH_BYTES_PER_S_MIN = 125 << 20
+"""The lowest rate limit for flushes and compactions. There is no limit if the write-ahead log is on another disk.
 
-Without a limit, a memtable is written as fast as the disk allows, and fsyncs of the write-ahead log have to wait. The
-limit is above the rate at which a bookie on a shared disk receives data, so flushes still keep up.
+Without a limit, a memtable is written as fast as the disk allows, and fsyncs of the write-ahead log have to wait.
+RocksDB adjusts the limit to the load. Every 100 steps, it raises the limit by 5 % if more than 90 of them were used up,
+and lowers it if fewer than 50 were.
 """
+FLUSH_BYTES_PER_S_MAX = 20 * FLUSH_BYTES_PER_S_MIN
+"""RocksDB takes only the highest limit as an option, and never goes below a twentieth of it."""
 FLUSH_STEP_US = 1000
-"""The interval at which the rate limit lets a flush write its next step. Each step is then exactly 128 KiB.
+"""The interval at which the rate limit lets a flush write its next step. At the lowest limit, a step is 128 KiB.
 
 The write-ahead log's next fsync thus waits behind one small step instead of 1 MiB. A step must be a whole number of
 pages, or the disk would read pages back and write them a second time.
@@ -187,8 +193,10 @@ class _Opened:
 class RocksEntryStore:
     """An `EntryStore` that keeps a bookie's entries, marks and identity in RocksDB. Create it with `open`."""
 
-    def __init__(self, opened: _Opened, side_file: _SideFile) -> None:
-        self.incomplete = opened.incomplete
+    def __init__(self, opened: _Opened, side_file: _SideFile, wal: WalDirectory) -> None:
+        self.incomplete = "the write-ahead log was declared lost" if wal.is_lost else opened.incomplete
+        self._wal = wal
+        self._log_bytes = 0
         self._path = Path(opened.db.path())
         self._db = opened.db
         self._entries = opened.entries
@@ -211,28 +219,34 @@ class RocksEntryStore:
         self._compactor = ThreadPoolExecutor(1, thread_name_prefix="bookie-compact")
 
     @classmethod
-    async def open(cls, directory: Path, memory_bytes: int) -> RocksEntryStore:
+    async def open(cls, directory: Path, memory_bytes: int, wal_dir: Path | None = None) -> RocksEntryStore:
         """Opens or creates the store in `directory`. It uses at most three quarters of `memory_bytes`.
 
-        Raises StoreDamaged if the stored data is damaged, StoreUnopenable for other reasons.
+        The write-ahead log is kept in `wal_dir` if that is given, and is moved if it was somewhere else before.
+
+        Raises:
+            StoreDamaged: The stored data is damaged.
+            WalUnusable: The write-ahead log is missing, or `wal_dir` belongs to another store.
+            StoreUnopenable: The store cannot be opened for another reason.
         """
-        return await asyncio.to_thread(cls._open, directory, memory_bytes)
+        return await asyncio.to_thread(cls._open, directory, memory_bytes, wal_dir)
 
     @classmethod
-    def _open(cls, directory: Path, memory_bytes: int) -> RocksEntryStore:
-        try:
-            directory.mkdir(parents=True, exist_ok=True)
-            side_file = _SideFile.open(directory / "last-group")
-        except OSError as error:
-            raise StoreUnopenable(f"{error.strerror} path=`{error.filename}`") from error
-        try:
-            store = cls(_open_database(directory / "rocksdb", memory_bytes, side_file.number), side_file)
+    def _open(cls, directory: Path, memory_bytes: int, wal_dir: Path | None) -> RocksEntryStore:
+        path = directory / "rocksdb"
+        with ExitStack() as on_failure:
+            try:
+                directory.mkdir(parents=True, exist_ok=True)
+                side_file = on_failure.enter_context(closing(_SideFile.open(directory / "last-group")))
+                wal = on_failure.enter_context(closing(WalDirectory(path, wal_dir)))
+                wal.prepare(lambda old: _open_database(path, old, memory_bytes, None).db.close())
+            except OSError as error:
+                raise StoreUnopenable(f"{error.strerror} path=`{error.filename}`") from error
+            store = cls(_open_database(path, wal.path, memory_bytes, side_file.number), side_file, wal)
             for changed in (directory, directory.parent):
                 sync_directory(changed)
+            on_failure.pop_all()
             return store
-        except BaseException:
-            side_file.close()
-            raise
 
     @property
     def empty(self) -> bool:
@@ -255,7 +269,9 @@ class RocksEntryStore:
             await self._run(self._committer, self._commit, writes, number)
         self._group = number
         self._meta.update(writes.meta)
-        self.incomplete = ""
+        if self.incomplete:
+            self.incomplete = ""
+            self._wal.loss_recorded()
 
     def _commit(self, writes: GroupWrites, number: int) -> None:
         """Writes the batch, fsyncs it and then updates the side file.
@@ -433,7 +449,9 @@ class RocksEntryStore:
         blobs = self._entries.property_int_value("rocksdb.live-blob-file-size") or 0
         tables = self._entries.property_int_value("rocksdb.total-sst-files-size") or 0
         garbage = self._entries.property_int_value("rocksdb.live-blob-file-garbage-size") or 0
-        return StoreUsage(blobs + tables, garbage)
+        if blobs + tables < LOG_MEASURED_BELOW_BYTES:
+            self._log_bytes = log_bytes(self._path)
+        return StoreUsage(blobs + tables, garbage, self._log_bytes)
 
     async def close(self) -> None:
         """Waits for running calls, then closes. All committed groups are durable already."""
@@ -449,6 +467,7 @@ class RocksEntryStore:
         del self._db
         self._flushes.set_urgent(False)
         self._side_file.close()
+        self._wal.close()
 
     async def _run(self, executor: ThreadPoolExecutor, function: Callable[..., T], *arguments: object) -> T:
         return await asyncio.get_running_loop().run_in_executor(executor, function, *arguments)
@@ -493,7 +512,7 @@ class _SideFile:
         os.close(self._descriptor)
 
 
-def _open_database(path: Path, memory_bytes: int, side_number: int | None) -> _Opened:
+def _open_database(path: Path, wal_dir: Path, memory_bytes: int, side_number: int | None) -> _Opened:
     try:
         cache = rocksdict.Cache(memory_bytes // 8)
         families = {
@@ -501,7 +520,12 @@ def _open_database(path: Path, memory_bytes: int, side_number: int | None) -> _O
             "ledgers": _family_options(SMALL_FAMILY_BYTES, cache),
             "meta": _family_options(SMALL_FAMILY_BYTES, cache),
         }
-        db = rocksdict.Rdict(str(path), _database_options(path.parent, memory_bytes), column_families=families)
+        options = _database_options(path.parent, memory_bytes)
+        if wal_dir != path:
+            options.set_wal_dir(str(wal_dir))
+        if wal_dir == path or wal_dir.stat().st_dev == path.parent.stat().st_dev:
+            options.set_auto_tuned_ratelimiter(FLUSH_BYTES_PER_S_MAX, FLUSH_STEP_US, FLUSH_FAIRNESS)
+        db = rocksdict.Rdict(str(path), options, column_families=families)
         # Opening the database has created one compaction thread per background job, so reduce their number again. The
         # threads are shared by the whole process.
         rocksdict.Env().set_low_priority_background_threads(COMPACTION_THREADS)
@@ -586,7 +610,6 @@ def _database_options(path: Path, memory_bytes: int) -> Any:
     options.set_use_direct_io_for_flush_and_compaction(_has_direct_io(path))
     # Ledgers are read in order, so let the kernel read ahead.
     options.set_advise_random_on_open(False)
-    options.set_ratelimiter(FLUSH_BYTES_PER_S, FLUSH_STEP_US, FLUSH_FAIRNESS)
     # These two options smooth out flushes that go through the page cache. Without them, the log's next fsync waits for
     # the dirty pages of a whole memtable.
     options.set_bytes_per_sync(1 << 20)

@@ -365,13 +365,14 @@ def decode_copy(data: bytes) -> CopyTask:
 
 
 def encode_drain(drain: Drain) -> bytes:
-    return pb.Drain(bookie_id=drain.bookie_id, since_us=drain.since_us).SerializeToString(deterministic=True)
+    message = pb.Drain(bookie_id=drain.bookie_id, since_us=drain.since_us, operation=drain.operation)
+    return message.SerializeToString(deterministic=True)
 
 
 def decode_drain(data: bytes) -> Drain:
     message = parse_record(pb.Drain, data)
     _check(message.bookie_id != "", "Drain", "no bookie")
-    return Drain(message.bookie_id, message.since_us)
+    return Drain(message.bookie_id, message.since_us, message.operation)
 
 
 def encode_loss(loss: Loss) -> bytes:
@@ -425,6 +426,7 @@ def encode_operation(operation: Operation) -> bytes:
         message.bytes_done = operation.bytes_done
         message.bytes_skipped = operation.bytes_skipped
         message.rate = operation.copied_bytes_per_s
+        message.trigger = operation.trigger
     else:
         assert isinstance(operation, ShardOperation)
         message.goal = pb.GOAL_BROKERS
@@ -462,6 +464,7 @@ def decode_operation(data: bytes) -> Operation:
         bytes_done=message.bytes_done,
         bytes_skipped=message.bytes_skipped,
         copied_bytes_per_s=message.rate,
+        trigger=message.trigger,
     )
 
 
@@ -909,6 +912,9 @@ def encode_bookie(registration: BookieRegistration) -> bytes:
         unknown_bytes=registration.unknown_bytes,
         keep_deleted_s=registration.keep_deleted_s,
         disk_full_in_s=registration.disk_full_in_s,
+        disk_stored_bytes=registration.disk_stored_bytes,
+        disk_reserve_bytes=registration.disk_reserve_bytes,
+        disk_id=registration.disk_id,
         features=registration.features,
     ).SerializeToString(deterministic=True)
 
@@ -934,6 +940,9 @@ def decode_bookie(data: bytes) -> BookieRegistration:
         unknown_bytes=message.unknown_bytes,
         keep_deleted_s=message.keep_deleted_s,
         disk_full_in_s=message.disk_full_in_s,
+        disk_stored_bytes=message.disk_stored_bytes if message.HasField("disk_stored_bytes") else None,
+        disk_reserve_bytes=message.disk_reserve_bytes,
+        disk_id=message.disk_id,
         features=tuple(message.features),
     )
 

@@ -826,6 +826,9 @@ class BookieRegistration:
         keep_deleted_s: How long the bookie keeps ledgers that the metadata no longer needs.
         disk_full_in_s: The estimated time until the disk accepts no more messages, at the rate of the last few hours; 0
             if the disk is not expected to fill up.
+        disk_stored_bytes: The size of the bookie's own files; None if its version does not report that.
+        disk_reserve_bytes: The free space that drains and rebalances must leave; 0 if not reported.
+        disk_id: Bookies with the same id share a file system; "" if unknown.
     """
 
     bookie_id: str
@@ -846,6 +849,9 @@ class BookieRegistration:
     keep_deleted_s: int = 0
     disk_full_in_s: int = 0
     features: tuple[str, ...] = ()
+    disk_stored_bytes: int | None = None
+    disk_reserve_bytes: int = 0
+    disk_id: str = ""
 
     def has_unknown_gaps(self, ledger_id: int) -> bool:
         """Returns whether the bookie may lack entries of this ledger for which there is no copy task."""
@@ -931,10 +937,15 @@ class CopyTask:
 
 @dataclass(frozen=True, slots=True)
 class Drain:
-    """Records that an operator is draining a bookie. The bookie gets no new ledgers, and its copies are moved away."""
+    """Records that an operator is draining a bookie. The bookie gets no new ledgers, and its copies are moved away.
+
+    Attributes:
+        operation: The rebalance that started the drain; "" if none. The auditor moves no copies until it has ended.
+    """
 
     bookie_id: str
     since_us: int = 0
+    operation: str = ""
 
 
 @dataclass(frozen=True, slots=True)
@@ -1030,6 +1041,7 @@ class CopyOperation(Operation):
     Attributes:
         bytes_per_s: The combined rate limit for all copies of the operation.
         copied_bytes_per_s: The rate over the last few seconds, or over the whole operation once it has ended.
+        trigger: Why automatic balancing started the operation; "" if an operator started it.
     """
 
     goal: Goal
@@ -1038,6 +1050,7 @@ class CopyOperation(Operation):
     bytes_done: int = 0
     bytes_skipped: int = 0
     copied_bytes_per_s: int = 0
+    trigger: str = ""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

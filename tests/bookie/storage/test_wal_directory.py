@@ -1,0 +1,120 @@
+"""A write-ahead log in its own directory survives crashes and moves, and its loss is never overlooked."""
+
+from __future__ import annotations
+
+import shutil
+from pathlib import Path
+
+import pytest
+
+from magnetar.bookie.bookie import Bookie
+from magnetar.bookie.storage import wal_directory
+from magnetar.bookie.storage.cookies import BookieStartError
+from magnetar.bookie.storage.disk import DiskState, DiskUsage
+from magnetar.bookie.storage.entry_store import GroupWrites
+from magnetar.bookie.storage.rocksdb import RocksEntryStore
+from magnetar.bookie.storage.wal_directory import LOST_FILE, WalUnusable
+from magnetar.metadata.model.keyspace import Keyspace
+from magnetar.metadata.model.records import BookieState
+from magnetar.node.settings import BookieSettings
+from testing.memory_store import MemoryStore
+
+
+async def opened(host: Path, wal: str) -> RocksEntryStore:
+    return await RocksEntryStore.open(host / "data" / "store", 16 << 20, host / wal if wal else None)
+
+
+async def crashed(host: Path, wal: str) -> Path:
+    """Leaves the files as a killed process does: the entry is only in the log."""
+    store = await opened(host, wal)
+    await store.commit(GroupWrites(entries=[(1, 0, b"entry")]))
+    shutil.copytree(host, host.with_suffix(".crashed"))
+    await store.close()
+    shutil.rmtree(host)
+    return host.with_suffix(".crashed").rename(host)
+
+
+async def contents(host: Path, wal: str) -> tuple[object, bool]:
+    """Returns the entry, and whether the store reports itself as incomplete."""
+    store = await opened(host, wal)
+    found = (await store.lookup([(1, 0)]))[1, 0], bool(store.incomplete)
+    await store.close()
+    return found
+
+
+@pytest.mark.parametrize(("old", "new"), [("wal", "wal"), ("", "wal"), ("wal", ""), ("wal", "other")])
+async def test_the_log_is_replayed_after_a_crash_wherever_it_is_kept_next(tmp_path: Path, old: str, new: str) -> None:
+    host = await crashed(tmp_path / "host", old)
+    for wal in (new, old):
+        assert await contents(host, wal) == (b"entry", False)
+        assert {file.parent.name for file in host.rglob("*.log")} == {wal or "rocksdb"}
+
+
+@pytest.mark.parametrize("file_name", [wal_directory.ID_FILE, wal_directory.POINTER_FILE])
+async def test_an_interrupted_move_is_repeated(tmp_path: Path, file_name: str) -> None:
+    host, write = await crashed(tmp_path / "host", "wal"), wal_directory._write
+
+    def interrupted(file: Path, text: str) -> None:
+        if file.name == file_name:
+            raise EOFError
+        write(file, text)
+
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(wal_directory, "_write", interrupted)
+        with pytest.raises(EOFError):
+            await opened(host, "other")
+    assert await contents(host, "other") == (b"entry", False)
+
+
+@pytest.mark.parametrize("fault", ["missing", "empty", "foreign"])
+async def test_a_store_does_not_open_until_its_own_log_is_back(tmp_path: Path, fault: str) -> None:
+    host = await crashed(tmp_path / "host", "wal")
+    (host / "wal").rename(host / "remounted")
+    if fault == "empty":
+        (host / "wal").mkdir()
+    elif fault == "foreign":
+        (await crashed(tmp_path / "neighbour", "wal") / "wal").rename(host / "wal")
+    for wal in ("wal", ""):
+        with pytest.raises(WalUnusable, match="the write-ahead log is missing"):
+            await opened(host, wal)
+    assert await contents(host, "remounted") == (b"entry", False)
+
+
+async def test_deleted_log_files_make_the_store_incomplete(tmp_path: Path) -> None:
+    host = await crashed(tmp_path / "host", "wal")
+    for file in host.rglob("*.log"):
+        file.unlink()
+    assert await contents(host, "wal") == (None, True)
+
+
+async def test_a_new_store_leaves_the_log_of_another_store_alone(tmp_path: Path) -> None:
+    host = await crashed(tmp_path / "host", "wal")
+    with pytest.raises(WalUnusable, match="the write-ahead log of another data directory"):
+        await opened(tmp_path / "neighbour", "../host/wal")
+    with pytest.raises(WalUnusable, match="overlaps the data directory"):
+        await opened(host, "data")
+    assert await contents(host, "wal") == (b"entry", False)
+
+
+async def test_a_bookie_whose_log_was_declared_lost_starts_incomplete(tmp_path: Path) -> None:
+    settings = BookieSettings(id="a", data_dir=tmp_path / "data", wal_dir=str(tmp_path / "wal"))
+    async with MemoryStore() as metadata:
+
+        async def floor() -> int:
+            bookie = await Bookie.start(settings, metadata, Keyspace("test"), serve=False)
+            await bookie.stop()
+            return bookie.identity.incomplete_below
+
+        assert await floor() == await floor() == 0
+        for _ in range(2):
+            shutil.rmtree(tmp_path / "wal")
+            with pytest.raises(BookieStartError, match=LOST_FILE):
+                await floor()
+            (tmp_path / "data" / "store" / LOST_FILE).touch()
+            assert await floor() > 0
+
+
+def test_a_full_log_disk_makes_the_bookie_read_only() -> None:
+    disk = DiskState(0.95, 0.90, unit_bytes=10)
+    disk.update(DiskUsage(9_000, 10_000), DiskUsage(39, 200))
+    assert disk.state is BookieState.READ_ONLY
