@@ -11,14 +11,14 @@ from collections.abc import Callable
 from dataclasses import replace
 from typing import NamedTuple
 
-from magnetar.catalog.errors import operation_refused, too_many_changes
-from magnetar.catalog.topic_cache import CAS_ATTEMPTS, StoredTopic, TopicCache
+from magnetar.catalog.errors import operation_refused
+from magnetar.catalog.topic_cache import TopicCache
+from magnetar.catalog.updates import update_topic
 from magnetar.metadata.cluster.feature_level import feature_blocker
-from magnetar.metadata.model.codec import encode_topic
 from magnetar.metadata.model.keyspace import Keyspace
 from magnetar.metadata.model.levels import EXCLUSIVE
 from magnetar.metadata.model.records import Exclusivity, TopicRecord
-from magnetar.metadata.store import MetadataStore, Put
+from magnetar.metadata.store import MetadataStore
 from magnetar.node.rpc import unavailable
 
 
@@ -48,24 +48,11 @@ class ExclusivityRecords:
         Args:
             check_admin: Raises RpcError unless the caller may turn a shared topic into an exclusive one.
         """
-        for _ in range(CAS_ATTEMPTS):
-            stored = await self._topics.read_usable(topic)
-            if not stored.record.exclusivity.is_exclusive:
-                check_admin()
-                await self._check_claimable(stored.record)
-            if (change := await self._change(stored, newest_known, is_exclusive=True)) is not None:
-                return change
-        raise too_many_changes("topic", topic)
+        return await self._change(topic, newest_known, check_admin, is_exclusive=True)
 
     async def share(self, topic: str, newest_known: int) -> EpochChange:
         """Lets all producers publish to the topic again. Does nothing if the topic is shared."""
-        for _ in range(CAS_ATTEMPTS):
-            stored = await self._topics.read_usable(topic)
-            if not stored.record.exclusivity.is_exclusive:
-                return EpochChange(stored.record.exclusivity.epoch, is_outdated=False)
-            if (change := await self._change(stored, newest_known, is_exclusive=False)) is not None:
-                return change
-        raise too_many_changes("topic", topic)
+        return await self._change(topic, newest_known, lambda: None, is_exclusive=False)
 
     async def current(self, topic: str, producer_epoch: int) -> Exclusivity:
         """Returns the topic's exclusivity. A result that rejects the producer is never based on a stale read."""
@@ -74,17 +61,27 @@ class ExclusivityRecords:
             raise unavailable(f"the topic's record is being changed: try again (topic=`{topic}`)")
         return stored.record.exclusivity
 
-    async def _change(self, stored: StoredTopic, newest_known: int, *, is_exclusive: bool) -> EpochChange | None:
-        """Stores the next epoch. Returns None if the topic's record has changed since it was read."""
-        newest = stored.record.exclusivity.epoch
-        if newest != newest_known:
-            return EpochChange(newest, is_outdated=True)
-        # The epoch is based on the current time, so that epochs do not repeat after the topic is recreated or the
-        # metadata is restored from a backup.
-        after = replace(stored.record, exclusivity=Exclusivity(max(newest + 1, self._now_us()), is_exclusive))
-        put = Put(self._keyspace.topic(after.topic), encode_topic(after))
-        result = await self._store.txn([self._topics.is_unchanged(stored)], [put])
-        return EpochChange(after.exclusivity.epoch, is_outdated=False) if result.succeeded else None
+    async def _change(
+        self, topic: str, newest_known: int, check_admin: Callable[[], None], *, is_exclusive: bool
+    ) -> EpochChange:
+        is_outdated = False
+
+        async def next_epoch(record: TopicRecord) -> TopicRecord:
+            nonlocal is_outdated
+            before = record.exclusivity
+            if is_exclusive and not before.is_exclusive:
+                check_admin()
+                await self._check_claimable(record)
+            stays_shared = not (is_exclusive or before.is_exclusive)
+            is_outdated = not stays_shared and before.epoch != newest_known
+            if stays_shared or is_outdated:
+                return record
+            # The epoch is based on the current time, so that epochs do not repeat after the topic is recreated or the
+            # metadata is restored from a backup.
+            return replace(record, exclusivity=Exclusivity(max(before.epoch + 1, self._now_us()), is_exclusive))
+
+        stored = await update_topic(self._store, self._keyspace, topic, next_epoch)
+        return EpochChange(stored.record.exclusivity.epoch, is_outdated)
 
     async def _check_claimable(self, record: TopicRecord) -> None:
         if blocker := await feature_blocker(self._store, self._keyspace, EXCLUSIVE):

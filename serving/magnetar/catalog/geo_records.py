@@ -7,13 +7,14 @@ from dataclasses import dataclass
 
 from magnetar.catalog.errors import too_many_changes
 from magnetar.catalog.topic_cache import CAS_ATTEMPTS
+from magnetar.catalog.updates import RecordUpdater
 from magnetar.metadata import listing
 from magnetar.metadata.cluster.instance import cluster_instance
 from magnetar.metadata.cluster.linearizable import compare_with_present
 from magnetar.metadata.model.geo_codec import decode_namespace, decode_peer, encode_namespace
 from magnetar.metadata.model.geo_records import GeoNamespace, GeoPeer
 from magnetar.metadata.model.keyspace import Keyspace
-from magnetar.metadata.store import Change, Compare, KeyValue, MetadataStore, Put, unchanged
+from magnetar.metadata.store import Change, Compare, KeyValue, MetadataStore, unchanged
 
 
 def namespace_of(topic: str) -> str:
@@ -104,21 +105,12 @@ class GeoRecords:
 
         Raises RpcError, MetadataUnavailable, or any exception that `change` raises.
         """
-        for _ in range(CAS_ATTEMPTS):
-            stored = await self.read(namespace)
-            after = change(None if stored is None else stored.record)
-            condition = self.is_unchanged(namespace, stored)
-            if stored is not None and after == stored.record:
-                if (await compare_with_present(self._store, self._keyspace, condition)).succeeded:
-                    return stored
-                continue
-            put = Put(self._keyspace.geo_namespace(namespace), encode_namespace(after))
-            result = await self._store.txn([condition], [put])
-            if result.succeeded:
-                stored = StoredNamespace(after, result.revision)
-                self._keep(stored)
-                return stored
-        raise too_many_changes("namespace", namespace)
+        updater = RecordUpdater(self._store, self._keyspace, "namespace", decode_namespace, encode_namespace, None)
+        record, revision = await updater.update(self._keyspace.geo_namespace(namespace), namespace, change)
+        assert record is not None
+        stored = StoredNamespace(record, revision)
+        self._keep(stored)
+        return stored
 
     # --- the watch ---
 

@@ -5,12 +5,11 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping, Sequence
 from urllib.parse import quote, unquote
 
-from magnetar.catalog.errors import too_many_changes
-from magnetar.catalog.topic_cache import CAS_ATTEMPTS
+from magnetar.catalog.updates import RecordUpdater
 from magnetar.metadata import listing
 from magnetar.metadata.model.keyspace import Keyspace
 from magnetar.metadata.model.limits import NAMESPACE, PRINCIPAL, LimitPolicy, Scope, decode_limits, encode_limits
-from magnetar.metadata.store import Change, Delete, KeyValue, MetadataStore, Operation, Put, unchanged
+from magnetar.metadata.store import Change, KeyValue, MetadataStore
 from magnetar.node.authorization import Caller, PortKind
 
 
@@ -61,14 +60,10 @@ class LimitRecords:
 
     async def change(self, scope: Scope, change: Callable[[LimitPolicy], LimitPolicy]) -> LimitPolicy:
         """Applies `change` to a policy and returns the durable result. Raises RpcError or MetadataUnavailable."""
-        key = self.key(scope)
-        for _ in range(CAS_ATTEMPTS):
-            found = await self._store.get(key)
-            after = change({} if found is None else decode_limits(found.value))
-            write: Operation = Put(key, encode_limits(after)) if after else Delete(key)
-            if (await self._store.txn([unchanged(key, 0 if found is None else found.mod_revision)], [write])).succeeded:
-                return after
-        raise too_many_changes(scope.kind, scope.name)
+        empty: LimitPolicy = {}
+        updater = RecordUpdater(self._store, self._keyspace, scope.kind, decode_limits, encode_limits, empty)
+        policy, _ = await updater.update(self.key(scope), scope.name, change)
+        return policy
 
     def listed(self, found: Sequence[KeyValue]) -> None:
         self._adopt(self._decoded(found))

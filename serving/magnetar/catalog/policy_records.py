@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 
-from magnetar.catalog.updates import RecordUpdater
+from magnetar.catalog.updates import RecordChange, RecordUpdater
 from magnetar.metadata import listing
 from magnetar.metadata.model.codec import decode_policy, encode_policy
 from magnetar.metadata.model.keyspace import Keyspace
@@ -62,7 +62,7 @@ class PolicyRecords:
     def _name(self, key: str) -> str:
         return "/".join(str(part) for part in self._keyspace.parse(key)[1])
 
-    async def change(self, namespace: str, change: Callable[[Policy], Policy]) -> None:
+    async def change(self, namespace: str, change: RecordChange[Policy]) -> None:
         """Updates a policy by applying `change` to it. The update is durable on return.
 
         Raises RpcError, MetadataUnavailable, or any exception raised by `change`.

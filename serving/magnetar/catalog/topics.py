@@ -35,6 +35,7 @@ from magnetar.catalog.producer_names import ProducerNames
 from magnetar.catalog.subscription_records import FIRST_EPOCH, SubscriptionRecords
 from magnetar.catalog.topic_cache import CAS_ATTEMPTS, StoredTopic, TopicCache, usable
 from magnetar.catalog.topic_limits import Admission, TopicLimits
+from magnetar.catalog.updates import update_topic
 from magnetar.managed_log.segments.retention import RetentionRules
 from magnetar.metadata import listing
 from magnetar.metadata.cluster.feature_level import feature_blocker
@@ -262,16 +263,13 @@ class TopicCatalog:
         raise too_many_changes("topic", topic)
 
     async def _use_for_dead_letters(self, topic: str, role: Role) -> None:
-        """Converts the topic to a dead letter topic, unless another broker changes the topic concurrently."""
+        """Converts the topic to a dead letter topic, unless it has another role by now."""
         if blocker := await feature_blocker(self._store, self._keyspace, DELIVERY):
             raise operation_refused(f"{blocker} (topic=`{topic}`)")
-        stored = await self._cache.read_usable(topic)
-        after = companion_topics.with_dead_letters(stored.record, role)
-        if after is not None:
-            put = Put(self._keyspace.topic(topic), encode_topic(after))
-            result = await self._store.txn([self._cache.is_unchanged(stored)], [put])
-            if result.succeeded:
-                self._cache.changed(topic, after, result.revision)
+        stored = await update_topic(
+            self._store, self._keyspace, topic, lambda one: companion_topics.with_dead_letters(one, role) or one
+        )
+        self._cache.changed(topic, stored.record, stored.mod_revision)
 
     async def _create_by_use(self, topic: str, role: Role | None, caller: Caller | None) -> StoredTopic | None:
         """Creates a topic on first use.
@@ -495,17 +493,13 @@ class TopicCatalog:
 
         Raises RpcError(TOPIC_NOT_FOUND), MetadataUnavailable, or any exception raised by `change`.
         """
-        for _ in range(CAS_ATTEMPTS):
-            stored = await self._cache.read_usable(topic)
-            after = change(stored.record)
-            if after == stored.record:
-                return stored
-            self.check_change(stored.record, after)
-            put = Put(self._keyspace.topic(topic), encode_topic(after))
-            result = await self._store.txn([self._cache.is_unchanged(stored)], [put])
-            if result.succeeded:
-                return StoredTopic(after, result.revision)
-        raise too_many_changes("topic", topic)
+
+        def checked(before: TopicRecord) -> TopicRecord:
+            if (after := change(before)) != before:
+                self.check_change(before, after)
+            return after
+
+        return await update_topic(self._store, self._keyspace, topic, checked)
 
     async def page(self, prefix: str, after: str, limit: int) -> tuple[list[str], bool]:
         """Returns up to `limit` topic names that follow `after`, and whether there may be more.
@@ -553,16 +547,16 @@ class TopicCatalog:
         Returns the topic's record, even if the topic was already marked. Raises RpcError(TOPIC_NOT_FOUND) and the
         errors of `check_deletable`.
         """
-        for _ in range(CAS_ATTEMPTS):
-            stored = await self._cache.read(topic)
-            if stored is None:
-                raise topic_not_found(topic)
-            if stored.record.deleting:
-                return stored.record
-            await self.check_deletable(stored.record)
-            put = Put(self._keyspace.topic(topic), encode_topic(layout.deleting(stored.record)))
-            await self._store.txn([self._cache.is_unchanged(stored)], [put])
-        raise too_many_changes("topic", topic)
+
+        async def mark(record: TopicRecord) -> TopicRecord:
+            if record.deleting:
+                return record
+            await self.check_deletable(record)
+            return layout.deleting(record)
+
+        stored = await update_topic(self._store, self._keyspace, topic, mark, only_usable=False)
+        self._cache.changed(topic, stored.record, stored.mod_revision)
+        return stored.record
 
     async def mark_schedule(self, topic: str) -> TopicRecord | None:
         """Like `mark_deleting`, but marks the schedule topic of a topic that is already marked.

@@ -11,15 +11,18 @@ from dataclasses import dataclass
 from inspect import isawaitable
 from typing import Generic, TypeVar, cast
 
-from magnetar.catalog.errors import too_many_changes
-from magnetar.catalog.topic_cache import CAS_ATTEMPTS
+from magnetar.catalog.errors import too_many_changes, topic_not_found
+from magnetar.catalog.topic_cache import CAS_ATTEMPTS, StoredTopic, usable
 from magnetar.metadata.cluster.linearizable import compare_with_present
+from magnetar.metadata.model.codec import decode_topic, encode_topic
 from magnetar.metadata.model.keyspace import Keyspace
+from magnetar.metadata.model.records import TopicRecord
 from magnetar.metadata.store import Compare, Delete, MetadataStore, Put, unchanged
 from magnetar.node.rpc import RpcError
 
 T = TypeVar("T")
 Missing = TypeVar("Missing")
+RecordChange = Callable[[T], T | Awaitable[T]]
 
 
 @dataclass(frozen=True, slots=True)
@@ -42,7 +45,7 @@ class RecordUpdater(Generic[T, Missing]):
         self,
         key: str,
         name: str,
-        change: Callable[[T | Missing], T | Missing | Awaitable[T | Missing]],
+        change: RecordChange[T | Missing],
         *,
         also: Sequence[Compare] = (),
         dry_run: bool = False,
@@ -69,8 +72,7 @@ class RecordUpdater(Generic[T, Missing]):
             revision = 0 if found is None else found.mod_revision
             is_current = unchanged(key, revision)
             try:
-                changed = change(before)
-                after = cast("T | Missing", await changed if isawaitable(changed) else changed)
+                after: T | Missing = await _result(change(before))
             except RpcError:
                 if dry_run or await self._holds(is_current):
                     raise
@@ -87,3 +89,28 @@ class RecordUpdater(Generic[T, Missing]):
 
     async def _holds(self, *conditions: Compare) -> bool:
         return (await compare_with_present(self.store, self.keyspace, *conditions)).succeeded
+
+
+async def update_topic(
+    store: MetadataStore, keyspace: Keyspace, topic: str, change: RecordChange[TopicRecord], *, only_usable: bool = True
+) -> StoredTopic:
+    """Updates the record of a topic as `RecordUpdater.update` does.
+
+    Raises RpcError(TOPIC_NOT_FOUND) if the topic does not exist, or with `only_usable` is being deleted or restored.
+    """
+
+    async def existing(record: TopicRecord | None) -> TopicRecord:
+        if record is None:
+            raise topic_not_found(topic)
+        if only_usable:
+            usable(topic, StoredTopic(record, 0))
+        return await _result(change(record))
+
+    updater = RecordUpdater(store, keyspace, "topic", decode_topic, encode_topic, None)
+    record, revision = await updater.update(keyspace.topic(topic), topic, existing)
+    assert record is not None
+    return StoredTopic(record, revision)
+
+
+async def _result(value: T | Awaitable[T]) -> T:
+    return cast("T", await value if isawaitable(value) else value)

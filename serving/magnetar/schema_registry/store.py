@@ -10,8 +10,8 @@ from __future__ import annotations
 from collections.abc import AsyncIterator, Iterable, Mapping
 from dataclasses import dataclass, field, replace
 
-from magnetar.catalog.errors import operation_refused, too_many_changes
-from magnetar.catalog.topic_cache import CAS_ATTEMPTS
+from magnetar.catalog.errors import operation_refused
+from magnetar.catalog.updates import RecordUpdater
 from magnetar.metadata import listing
 from magnetar.metadata.cluster.feature_level import feature_blocker
 from magnetar.metadata.model.codec import decode_counter, encode_counter
@@ -246,10 +246,7 @@ class SchemaStore:
         """Copies the named settings from `values`, and keeps all others."""
         key = self._keyspace.schema_settings(to_key(subject))
         changed = {name: getattr(values, name) for name in names}
-        for _ in range(CAS_ATTEMPTS):
-            found = await self._store.get(key)
-            settings = replace(decode_subject_settings(found.value) if found else SubjectSettings(), **changed)
-            write = Delete(key) if settings == SubjectSettings() else Put(key, encode_subject_settings(settings))
-            if (await self._store.txn([unchanged(key, found.mod_revision if found else 0)], [write])).succeeded:
-                return
-        raise too_many_changes("subject", subject)
+        updater = RecordUpdater(
+            self._store, self._keyspace, "subject", decode_subject_settings, encode_subject_settings, SubjectSettings()
+        )
+        await updater.update(key, subject, lambda settings: replace(settings, **changed))

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterable, Sequence
 from dataclasses import replace
+from functools import partial
 from urllib.parse import quote
 
 from magnetar.auth.authorizer import AccessView
@@ -24,9 +25,10 @@ from magnetar.auth.static_tokens import PREFIX, new_token
 from magnetar.broker.health.plaintext import read_plain_links
 from magnetar.broker.server.limits import page_size
 from magnetar.catalog.errors import checked_name, operation_refused, too_many_changes, topic_name
-from magnetar.catalog.topic_cache import CAS_ATTEMPTS
+from magnetar.catalog.updates import RecordUpdater
 from magnetar.metadata import listing
 from magnetar.metadata.cluster.feature_level import feature_blocker
+from magnetar.metadata.cluster.linearizable import compare_with_present
 from magnetar.metadata.deletion import deleting
 from magnetar.metadata.model.access_codec import (
     action_from_message,
@@ -53,7 +55,6 @@ from magnetar.metadata.store import (
     KeyValue,
     MetadataStore,
     MetadataUnavailable,
-    Operation,
     Put,
     absent,
     unchanged,
@@ -130,7 +131,8 @@ class AccessAdmin:
         A revocation then also covers a grant that another broker has just stored.
         """
         prefix = self._keyspace.grants_prefix(_encoded(principal))
-        return [decode_grant(item.value) async for item in listing.items(self._store, prefix)]
+        present = (await compare_with_present(self._store, self._keyspace)).revision
+        return [decode_grant(item.value) async for item in listing.items(self._store, prefix, at_least=present)]
 
     async def manageable_grants(self, context: Context) -> list[GrantRecord]:
         """Reads all grants that the caller may manage from the store. Raises MetadataUnavailable."""
@@ -150,23 +152,15 @@ class AccessAdmin:
         dry_run: bool,
     ) -> GrantRecord | None:
         """Applies `change` to the stored grant and returns the result. Raises RpcError or MetadataUnavailable."""
-        key = self._key(grant)
-        for _ in range(CAS_ATTEMPTS):
-            found = await self._store.get(key)
-            before = None if found is None else decode_grant(found.value)
-            after = change(before)
-            if dry_run or after == before:
-                return after
-            write: Operation = Delete(key) if after is None else Put(key, encode_grant(after))
-            still = unchanged(key, 0 if found is None else found.mod_revision)
-            try:
-                result = await self._store.txn([still, *compares], [write])
-            except MetadataUnavailable:
-                continue  # The write may have taken effect, so read the grant again.
-            if result.succeeded:
-                await self._view.applied(result.revision)
-                return after
-        raise too_many_changes("grant", grant.principal)
+        updater = RecordUpdater(self._store, self._keyspace, "grant", decode_grant, encode_grant, None)
+        update = partial(updater.update, self._key(grant), grant.principal, change, also=compares, dry_run=dry_run)
+        try:
+            after, revision = await update()
+        except MetadataUnavailable:
+            # A revocation may have taken effect, and the client's retry would then fail with "no such grant".
+            after, revision = await update()
+        await self._view.applied(revision)
+        return after
 
     @rpc("ListGrants", needs=Rule.GRANTS, changes=Changes.NOTHING)
     async def list_grants(self, request: pb.ListGrantsRequest, context: Context) -> pb.ListGrantsResponse:

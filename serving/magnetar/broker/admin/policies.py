@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Sequence
 from dataclasses import replace
 
 from magnetar.broker.tier.service import TierService
@@ -11,6 +11,7 @@ from magnetar.catalog.errors import namespace_name, operation_refused, topic_nam
 from magnetar.catalog.placement import bookies_needed, check_placement
 from magnetar.catalog.policy import DEFAULT, InvalidPolicy, changed, check, default_of, resolved, why_never_offloaded
 from magnetar.catalog.topics import TopicCatalog
+from magnetar.catalog.updates import update_topic
 from magnetar.ledger.ensemble import members_possible
 from magnetar.ledger.replication import Replication
 from magnetar.ledger.transport.bookie_rpc import Bookies
@@ -75,10 +76,6 @@ class PolicyAdmin:
             raise invalid_argument("a policy belongs to either a topic or a namespace: specify exactly one of them")
         topic = topic_name(request.topic) if request.topic else ""
         namespace = topic.rpartition("/")[0] or namespace_name(request.namespace)
-        record = (await self._topics.read(topic)).record if topic else None
-        scopes = await self._scopes(record, namespace)
-        default = DEFAULT if record is None else default_of(record)
-        scope = next(iter(scopes))
         try:
             values = Policy(
                 scaling_policy_from_message(request.scaling),
@@ -87,28 +84,8 @@ class PolicyAdmin:
                 tiering_policy_from_message(request.tiering),
                 geo_policy_from_message(request.geo),
             )
-            before, scopes[scope] = scopes[scope], changed(scopes[scope], values, request.unset)
-            applied, sources = resolved(scopes, default)
-            if scopes[scope] != before:
-                applied_before, _ = resolved({**scopes, scope: before}, default)
-                check(applied, applied_before)
-                if before.placement != scopes[scope].placement:
-                    await self._check_placement(applied.placement, applied_before.placement)
-                if record is not None and record.partitions and values.scaling.auto is AutoScaling.ON:
-                    raise operation_refused(f"the topic has partitions, which never split or merge (topic=`{topic}`)")
-                if before.keeping != scopes[scope].keeping:
-                    await self._check_level()
-                    await self._check_compaction(record, scopes[scope], values.keeping, applied.keeping)
-                if before.tiering != scopes[scope].tiering:
-                    await self._check_tiering(values.tiering, record, request.dry_run)
-                if before.geo != scopes[scope].geo:
-                    await self._check_geo()
-                if scope == "namespace" and before.geo.geo_subscriptions != scopes[scope].geo.geo_subscriptions:
-                    self._check_primary(namespace)
-                if record is not None:
-                    self._topics.check_change(record, replace(record, policy=scopes[scope]))
-                if not request.dry_run:
-                    await self._change(topic, namespace, values, request.unset)
+            record, scopes = await self._change(topic, namespace, values, request.unset, request.dry_run)
+            applied, sources = resolved(scopes, DEFAULT if record is None else default_of(record))
         except (DamagedRecord, InvalidPolicy) as error:
             raise invalid_argument(str(error)) from None
         replicas = Replication.of_policy(applied.placement, self._replicas).replicas
@@ -120,6 +97,62 @@ class PolicyAdmin:
             geo=geo_policy_to_message(applied.geo),
             sources=sources,
         )
+
+    async def _change(
+        self, topic: str, namespace: str, values: Policy, unset: Sequence[str], dry_run: bool
+    ) -> tuple[TopicRecord | None, dict[str, Policy]]:
+        """Checks and stores a change. Returns the topic's record, if any, and the resulting policy of each scope."""
+        record = (await self._topics.read(topic)).record if topic else None
+        scopes = await self._scopes(record, namespace)
+        scope = next(iter(scopes))
+
+        async def change(before: Policy, record: TopicRecord | None = None) -> Policy:
+            scopes[scope] = changed(before, values, unset)
+            if scopes[scope] != before:
+                await self._check(record, namespace, scopes, before, values, dry_run)
+            return scopes[scope]
+
+        async def change_topic(current: TopicRecord) -> TopicRecord:
+            return replace(current, policy=await change(current.policy, current))
+
+        if dry_run or (values == Policy() and not unset):
+            await change(scopes[scope], record)
+        elif topic:
+            record = (await update_topic(self._store, self._keyspace, topic, change_topic)).record
+        else:
+            await self._policies.change(namespace, change)
+        return record, scopes
+
+    async def _check(
+        self,
+        record: TopicRecord | None,
+        namespace: str,
+        scopes: dict[str, Policy],
+        before: Policy,
+        values: Policy,
+        dry_run: bool,
+    ) -> None:
+        """Checks the new policy of the first scope, which replaces `before`. Raises InvalidPolicy or RpcError."""
+        scope, after = next(iter(scopes.items()))
+        default = DEFAULT if record is None else default_of(record)
+        applied, _ = resolved(scopes, default)
+        applied_before, _ = resolved({**scopes, scope: before}, default)
+        check(applied, applied_before)
+        if before.placement != after.placement:
+            await self._check_placement(applied.placement, applied_before.placement)
+        if record is not None and record.partitions and values.scaling.auto is AutoScaling.ON:
+            raise operation_refused(f"the topic has partitions, which never split or merge (topic=`{record.topic}`)")
+        if before.keeping != after.keeping:
+            await self._check_level()
+            await self._check_compaction(record, after, values.keeping, applied.keeping)
+        if before.tiering != after.tiering:
+            await self._check_tiering(values.tiering, record, dry_run)
+        if before.geo != after.geo:
+            await self._check_geo()
+        if scope == "namespace" and before.geo.geo_subscriptions != after.geo.geo_subscriptions:
+            self._check_primary(namespace)
+        if record is not None:
+            self._topics.check_change(record, replace(record, policy=after))
 
     async def _check_level(self) -> None:
         """Checks the feature level. Older brokers would drop the retention fields and then delete messages early."""
@@ -198,12 +231,3 @@ class PolicyAdmin:
         if namespace:
             scopes["namespace"] = await self._policies.read(namespace)
         return {**scopes, "cluster": await self._policies.read("")}
-
-    async def _change(self, topic: str, namespace: str, values: Policy, unset: Iterable[str]) -> None:
-        def change(policy: Policy) -> Policy:
-            return changed(policy, values, unset)
-
-        if topic:
-            await self._topics.change_policy(topic, change)
-        else:
-            await self._policies.change(namespace, change)

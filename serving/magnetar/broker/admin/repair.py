@@ -7,17 +7,17 @@ from collections import Counter
 from dataclasses import replace
 
 from magnetar.broker.health.checks import unknown_copies
-from magnetar.catalog.errors import RETRY_AFTER_MS
+from magnetar.catalog.updates import RecordUpdater
 from magnetar.managed_log.tier_access import TierAccess
 from magnetar.metadata.cluster.backup_archives import unknown_archives
 from magnetar.metadata.cluster.cluster_records import ClusterRecords
 from magnetar.metadata.model.codec import decode_bookie, decode_copy, decode_loss, decode_repair, encode_repair
 from magnetar.metadata.model.keyspace import Keyspace
 from magnetar.metadata.model.records import CopyTask, RepairSettings
-from magnetar.metadata.store import Delete, MetadataStore, Put, unchanged
+from magnetar.metadata.store import Delete, MetadataStore
 from magnetar.node.authorization import Rule
 from magnetar.node.declarations import rpc
-from magnetar.node.rpc import Context, invalid_argument, unavailable
+from magnetar.node.rpc import Context, invalid_argument
 from magnetar.tier.location import InvalidLocation, open_store
 from magnetar.tier.store import StoreError
 from magnetar.v1 import metadata_pb2
@@ -44,17 +44,11 @@ class RepairAdmin:
     async def configure_repair(
         self, request: pb.ConfigureRepairRequest, _context: Context
     ) -> pb.ConfigureRepairResponse:
-        key = self._keyspace.repair()
-        found = await self._store.get(key)
-        before = RepairSettings() if found is None else decode_repair(found.value)
-        after = _configured(before, request)
-        if after != before and not request.dry_run:
-            still = unchanged(key, 0 if found is None else found.mod_revision)
-            if not (await self._store.txn([still], [Put(key, encode_repair(after))])).succeeded:
-                raise unavailable(
-                    "another request changed the repair settings at the same time: try again",
-                    retry_after_ms=RETRY_AFTER_MS,
-                )
+        updater = RecordUpdater(self._store, self._keyspace, "setting", decode_repair, encode_repair, RepairSettings())
+        only_reads = request.dry_run or not any(map(request.HasField, ("enabled", "delay_s", "bytes_per_s")))
+        after, _ = await updater.update(
+            self._keyspace.repair(), "repair", lambda before: _configured(before, request), dry_run=only_reads
+        )
         if request.forget_unknown and not request.dry_run:
             await self._store.txn([], [Delete(self._keyspace.restored())])
         bookies = [decode_bookie(item.value) async for item in self._records.under(self._keyspace.bookies_prefix())]

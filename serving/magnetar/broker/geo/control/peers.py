@@ -10,11 +10,12 @@ from magnetar.broker.geo.control.parts import ControlParts
 from magnetar.broker.geo.control.schema_ids import chosen_residue, id_conflict
 from magnetar.catalog.errors import checked_name, operation_refused, too_many_changes
 from magnetar.catalog.topic_cache import CAS_ATTEMPTS
+from magnetar.catalog.updates import RecordUpdater
 from magnetar.metadata.cluster.feature_level import feature_blocker
 from magnetar.metadata.model.geo_codec import decode_peer, encode_peer, peer_to_message
 from magnetar.metadata.model.geo_records import GeoPeer
 from magnetar.metadata.model.levels import GEO
-from magnetar.metadata.store import Delete, Put, absent, unchanged
+from magnetar.metadata.store import Delete, unchanged
 from magnetar.node.authorization import Rule
 from magnetar.node.declarations import Changes, rpc
 from magnetar.node.rpc import Context, RpcError, invalid_argument
@@ -135,21 +136,19 @@ class PeerAdmin:
         raise too_many_changes("schema", "next")
 
     async def _store(self, peer: GeoPeer, *, is_known: bool) -> None:
-        store, key = self._parts.store, self._parts.keyspace.geo_peer(peer.name)
-        for _ in range(CAS_ATTEMPTS):
-            found = await store.get(key)
-            if found is not None and decode_peer(found.value).instance != peer.instance:
+        async def replaced(before: GeoPeer | None) -> GeoPeer:
+            if before is not None and before.instance != peer.instance:
                 raise another_cluster(peer.name)
-            if found is not None and decode_peer(found.value).is_restored:
+            if before is not None and before.is_restored:
                 await self._definitions.markers.supersede(peer)
                 if is_known:
                     # The peer learns of the restore from the marker, and then copies all of its definitions again.
                     await self._definitions.markers.renew(peer)
-            condition = absent(key) if found is None else unchanged(key, found.mod_revision)
-            if (await store.txn([condition], [Put(key, encode_peer(peer))])).succeeded:
-                self._records.peers[peer.name] = peer  # The operator's next command may be faster than the watch.
-                return
-        raise too_many_changes("peer", peer.name)
+            return peer
+
+        updater = RecordUpdater(self._parts.store, self._parts.keyspace, "peer", decode_peer, encode_peer, None)
+        await updater.update(self._parts.keyspace.geo_peer(peer.name), peer.name, replaced)
+        self._records.peers[peer.name] = peer  # The operator's next command may be faster than the watch.
 
     @rpc("RemovePeer", needs=Rule.OPERATE, changes=Changes.AUDITED)
     async def remove(self, request: pb.RemovePeerRequest, _context: Context) -> pb.RemovePeerResponse:

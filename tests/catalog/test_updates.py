@@ -1,0 +1,123 @@
+"""A change that succeeds is stored, even if the metadata store first returns an older record."""
+
+from __future__ import annotations
+
+import asyncio
+from contextlib import asynccontextmanager
+from datetime import timedelta
+
+import pytest
+
+from magnetar.catalog.errors import operation_refused
+from magnetar.catalog.updates import RecordUpdater
+from magnetar.client import connect
+from magnetar.metadata.cluster.instance import cluster_instance
+from magnetar.metadata.store import exists
+from magnetar.node.rpc import RpcError
+from testing.broker_world import KEYSPACE, PATIENCE_S, Cluster
+
+KEY = KEYSPACE.root + "counter"
+TOPIC = "public/default/orders"
+
+
+@pytest.fixture
+async def cluster(tmp_path):
+    async with Cluster(tmp_path) as started:
+        await cluster_instance(started.store, KEYSPACE)
+        yield started
+
+
+@pytest.fixture
+def counters(cluster):
+    return RecordUpdater(cluster.store, KEYSPACE, "counter", int, lambda number: b"%d" % number, 0)
+
+
+@pytest.fixture
+async def admin(cluster):
+    async with connect((await cluster.start_broker()).address, timeout=PATIENCE_S) as client:
+        yield client.admin
+
+
+@asynccontextmanager
+async def unseen(cluster, prefix, change):
+    """Makes a change, and hides it from reads until the next transaction."""
+    store = cluster.store
+    past, txn = store.inner.snapshot(), store.txn
+    await change
+    store.past[prefix] = past
+
+    async def healing(*arguments):
+        try:
+            return await txn(*arguments)
+        finally:
+            store.past.clear()
+
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(store, "txn", healing)
+        yield
+    store.past.clear()
+
+
+async def test_concurrent_updates_are_all_applied(counters):
+    async def increment(number):
+        await asyncio.sleep(0)
+        return number + 1
+
+    results = await asyncio.gather(*(counters.update(KEY, "c", increment) for _ in range(8)))
+    assert sorted(number for number, _ in results) == list(range(1, 9))
+
+
+async def test_an_unchanged_record_and_a_dry_run_are_not_written(counters):
+    stored = await counters.update(KEY, "c", lambda _: 1)
+    assert (await counters.update(KEY, "c", lambda _: 2, dry_run=True))[0] == 2
+    assert await counters.update(KEY, "c", lambda number: number) == stored
+
+
+async def test_a_stale_read_causes_no_refusal(cluster, counters):
+    def decrement(number):
+        if not number:
+            raise operation_refused("nothing is left")
+        return number - 1
+
+    async with unseen(cluster, KEY, counters.update(KEY, "c", lambda _: 1)):
+        await counters.update(KEY, "c", decrement)
+    assert await cluster.store.get(KEY) is None
+    with pytest.raises(RpcError, match="nothing is left"):
+        await counters.update(KEY, "c", decrement)
+
+
+@pytest.mark.parametrize("value", [0, 1])
+async def test_an_update_gives_up_if_a_condition_never_holds(counters, value):
+    with pytest.raises(RpcError, match="too many concurrent changes to this counter"):
+        await counters.update(KEY, "c", lambda _: value, also=[exists(KEY + "2")])
+
+
+async def test_a_ttl_is_removed_after_a_stale_read(cluster, admin):
+    await admin.topics.create(TOPIC)
+    for policy, name, prefix in (
+        (admin.namespaces.policy, "public/default", KEYSPACE.policies_prefix()),
+        (admin.topics.policy, TOPIC, KEYSPACE.topic(TOPIC)),
+    ):
+        async with unseen(cluster, prefix, policy(name, ttl=timedelta(seconds=1))):
+            await policy(name, unset=["ttl"])
+        assert not (await policy(name)).ttl
+
+
+async def test_repair_is_enabled_after_a_stale_read(cluster, admin):
+    async with unseen(cluster, KEYSPACE.repair(), admin.cluster.repair(enabled=False)):
+        await admin.cluster.repair(enabled=True)
+    assert (await admin.cluster.repair()).enabled
+
+
+async def test_all_grants_are_revoked_after_a_stale_listing(cluster, admin):
+    async with unseen(cluster, KEYSPACE.grants_prefix(), admin.access.grant("token:app", TOPIC, "consume")):
+        await admin.access.revoke("token:app")
+    assert not (await admin.access.check("token:app", "consume", TOPIC)).allowed
+
+
+async def test_a_topic_does_not_seem_shared_after_a_stale_read(cluster):
+    topics = (await cluster.start_broker()).topics
+    await topics.get_or_create(TOPIC)
+    async with unseen(cluster, KEYSPACE.topic(TOPIC), topics.exclusivity.claim(TOPIC, 0, lambda: None)):
+        topics._cache.forget(TOPIC)
+        assert (await topics.exclusivity.share(TOPIC, 0)).is_outdated
