@@ -41,6 +41,7 @@ class Supervisor:
     """Owns background tasks. Iterating over it yields those that are running.
 
     A task's name says what it does, such as "trim logs". It becomes a metric label, so it must not contain an id.
+    Pass ids as further keyword arguments, which are logged with each failure.
 
     Args:
         uniform: Returns a random number between 0 and 1, for the delays between restarts.
@@ -74,12 +75,12 @@ class Supervisor:
         return group
 
     def spawn(
-        self, work: Work, name: str, *, on_failure: Callable[[Exception], object] | None = None
+        self, work: Work, name: str, *, on_failure: Callable[[Exception], object] | None = None, **ids: object
     ) -> asyncio.Task[None]:
         """Runs the work once. If it fails, `on_failure` can shut down whatever depends on it."""
 
         async def once() -> None:
-            if (error := await self.attempt(work, name)) is not None and on_failure is not None:
+            if (error := await self.attempt(work, name, **ids)) is not None and on_failure is not None:
                 on_failure(error)
 
         return self._tasks.spawn(once(), name)
@@ -88,54 +89,63 @@ class Supervisor:
         """Repeats the work with a pause between rounds, even after a failure. `at_once` skips the first pause."""
 
         async def repeat(cancellations: int) -> None:
-            task, pauses = asyncio.current_task(), not at_once
-            while cancellations == self._cancellations:
-                if pauses:
-                    await asyncio.sleep(interval_s)
-                pauses = True
-                if (error := await self.attempt(work, name)) is None:
-                    self._forget(task)
-                else:
-                    self._remember(task, name, error)
+            if not at_once:
+                await asyncio.sleep(interval_s)
+            while True:
+                await self.attempt_round(work, name, asyncio.current_task())
+                if cancellations != self._cancellations:
+                    return
+                await asyncio.sleep(interval_s)
 
         return self._start_loop(repeat(self._cancellations), name)
 
     def keep_running(
-        self, work: Work, name: str, *, retry_if: Callable[[Exception], bool] = lambda _error: True
+        self, work: Work, name: str, *, retry_if: Callable[[Exception], bool] = lambda _error: True, **ids: object
     ) -> asyncio.Task[None]:
         """Runs the work until it returns, and restarts it with backoff after a failure. It must be safe to repeat."""
 
         async def restart(cancellations: int) -> None:
             task, backoff = asyncio.current_task(), ExponentialBackoff(self._uniform)
-            error = await self.attempt(work, name)
+            error = await self.attempt(work, name, **ids)
             while error is not None and retry_if(error) and cancellations == self._cancellations:
                 if task not in self._failures:
                     backoff.reset()
                 self._remember(task, name, error)
                 await asyncio.sleep(backoff.next_s())
-                recovery = asyncio.get_running_loop().call_later(RECOVERED_S, self._forget, task)
+                recovery = asyncio.get_running_loop().call_later(RECOVERED_S, self.forget, task)
                 try:
-                    error = await self.attempt(work, name)
+                    error = await self.attempt(work, name, **ids)
                 finally:
                     recovery.cancel()
 
         return self._start_loop(restart(self._cancellations), name)
 
-    async def attempt(self, work: Work, name: str) -> Exception | None:
+    async def attempt(self, work: Work, name: str, **ids: object) -> Exception | None:
         """Runs the work in the current task. If it fails, the error is logged, counted and returned."""
         try:
             await work()
         except asyncio.CancelledError:
             if is_cancelled():
                 raise
-            return self._report(name, ConnectionAbortedError("an awaited call was cancelled"), is_bug=False)
+            return self._report(name, ConnectionAbortedError("an awaited call was cancelled"), ids, is_bug=False)
         except Exception as error:
-            return self._report(name, error, is_bug=not self._is_operational(error))
+            return self._report(name, error, ids, is_bug=not self._is_operational(error))
         return None
+
+    async def attempt_round(self, work: Work, name: str, key: object, **ids: object) -> None:
+        """Like `attempt`, for one round of work that the caller repeats. Rounds with the same key count as one task."""
+        if (error := await self.attempt(work, name, **ids)) is None:
+            self.forget(key)
+        else:
+            self._remember(key, name, error)
+
+    def forget(self, key: object) -> None:
+        """Stops reporting the failures of work that is no longer repeated."""
+        self._failures.pop(key, None)
 
     def problems(self) -> dict[str, str]:
         """Returns the latest error of each task that keeps failing, by name. This covers all groups."""
-        return {failures.name: failures.problem for failures in self._failures.values() if failures.problem}
+        return {failures.name: failures.problem for failures in list(self._failures.values()) if failures.problem}
 
     def __iter__(self) -> Iterator[asyncio.Task[Any]]:
         return iter(list(self._tasks))
@@ -153,23 +163,20 @@ class Supervisor:
 
     def _start_loop(self, loop: Coroutine[Any, Any, None], name: str) -> asyncio.Task[None]:
         task = self._tasks.spawn(loop, name)
-        task.add_done_callback(self._forget)
+        task.add_done_callback(self.forget)
         return task
 
-    def _report(self, name: str, error: Exception, *, is_bug: bool) -> Exception:
+    def _report(self, name: str, error: Exception, ids: dict[str, object], *, is_bug: bool) -> Exception:
         self._count_failure(name)
         if is_bug:
-            self._log.exception("background work failed", work=name)
+            self._log.exception("background work failed", work=name, **ids)
         else:
-            self._log.warning("background work failed", work=name, problem=str(error))
+            self._log.warning("background work failed", work=name, problem=str(error), **ids)
         return error
 
-    def _remember(self, task: object, name: str, error: Exception) -> None:
+    def _remember(self, key: object, name: str, error: Exception) -> None:
         now = asyncio.get_running_loop().time()
-        failures = self._failures.setdefault(task, _Failures(name, now))
+        failures = self._failures.setdefault(key, _Failures(name, now))
         failures.count += 1
         if failures.count >= FAILURES_MIN and (now - failures.since >= OUTAGE_S or not self._is_operational(error)):
             failures.problem = f"{type(error).__name__}: {error}"
-
-    def _forget(self, task: object) -> None:
-        self._failures.pop(task, None)

@@ -987,16 +987,25 @@ class ReportUnattendedRequest(_message.Message):
     def __init__(self) -> None: ...
 
 class ReportUnattendedResponse(_message.Message):
-    __slots__ = ("subscriptions", "refused", "notices", "behind")
+    __slots__ = ("subscriptions", "refused", "notices", "behind", "failing_tasks")
+    class FailingTasksEntry(_message.Message):
+        __slots__ = ("key", "value")
+        KEY_FIELD_NUMBER: _ClassVar[int]
+        VALUE_FIELD_NUMBER: _ClassVar[int]
+        key: str
+        value: str
+        def __init__(self, key: _Optional[str] = ..., value: _Optional[str] = ...) -> None: ...
     SUBSCRIPTIONS_FIELD_NUMBER: _ClassVar[int]
     REFUSED_FIELD_NUMBER: _ClassVar[int]
     NOTICES_FIELD_NUMBER: _ClassVar[int]
     BEHIND_FIELD_NUMBER: _ClassVar[int]
+    FAILING_TASKS_FIELD_NUMBER: _ClassVar[int]
     subscriptions: _containers.RepeatedCompositeFieldContainer[UnattendedSubscription]
     refused: _containers.RepeatedCompositeFieldContainer[RefusedMessages]
     notices: _containers.RepeatedScalarFieldContainer[str]
     behind: _containers.RepeatedCompositeFieldContainer[SubscriptionBehind]
-    def __init__(self, subscriptions: _Optional[_Iterable[_Union[UnattendedSubscription, _Mapping]]] = ..., refused: _Optional[_Iterable[_Union[RefusedMessages, _Mapping]]] = ..., notices: _Optional[_Iterable[str]] = ..., behind: _Optional[_Iterable[_Union[SubscriptionBehind, _Mapping]]] = ...) -> None: ...
+    failing_tasks: _containers.ScalarMap[str, str]
+    def __init__(self, subscriptions: _Optional[_Iterable[_Union[UnattendedSubscription, _Mapping]]] = ..., refused: _Optional[_Iterable[_Union[RefusedMessages, _Mapping]]] = ..., notices: _Optional[_Iterable[str]] = ..., behind: _Optional[_Iterable[_Union[SubscriptionBehind, _Mapping]]] = ..., failing_tasks: _Optional[_Mapping[str, str]] = ...) -> None: ...
 
 class RefusedMessages(_message.Message):
     __slots__ = ("topic", "messages", "problem")

@@ -97,15 +97,13 @@ class AccessView:
     async def close(self) -> None:
         await self._follower.close()
 
-    async def watch_streams(self) -> None:
-        """Closes streams whose token has expired or been revoked. Runs until it is cancelled."""
-        while True:
-            await asyncio.sleep(STREAMS_CHECKED_S)
-            streams = list(self.authorizer.streams)
-            self.anonymous_streams = sum(stream.caller.principal == ANONYMOUS for stream in streams)
-            if self.mode is AccessMode.ENFORCE:
-                self._end_unproven(streams)
-            self._audit.write_repeated()
+    async def check_streams(self) -> None:
+        """Closes streams whose token has expired or been revoked."""
+        streams = list(self.authorizer.streams)
+        self.anonymous_streams = sum(stream.caller.principal == ANONYMOUS for stream in streams)
+        if self.mode is AccessMode.ENFORCE:
+            self._end_unproven(streams)
+        self._audit.write_repeated()
 
     async def applied(self, revision: int) -> None:
         """Waits until this broker has applied the change with the given revision, for at most APPLIED_S."""

@@ -21,7 +21,7 @@ from typing import Protocol, Self
 import structlog
 from prometheus_client import CollectorRegistry
 
-from magnetar.auth.authorizer import AccessView
+from magnetar.auth.authorizer import STREAMS_CHECKED_S, AccessView
 from magnetar.broker.admin.access import AccessAdmin
 from magnetar.broker.admin.archives import ArchiveAdmin
 from magnetar.broker.admin.reshard import ReshardAdmin
@@ -30,6 +30,7 @@ from magnetar.broker.admin.service import admin_parts
 from magnetar.broker.changes import ChangeFanOut
 from magnetar.broker.compaction.service import CompactionService
 from magnetar.broker.geo.service import GeoParts, GeoReplication
+from magnetar.broker.health import clock_task, stall_watch
 from magnetar.broker.health.clock_task import ClockTask
 from magnetar.broker.health.policy_notices import PolicyNotices
 from magnetar.broker.health.stall_watch import StallWatch
@@ -38,6 +39,7 @@ from magnetar.broker.server.handshake import handshake
 from magnetar.broker.server.interceptor import CallGuard
 from magnetar.broker.server.listeners import Listeners
 from magnetar.broker.server.similar_names import SimilarNames
+from magnetar.broker.stats import lag_task, stored_lags
 from magnetar.broker.stats.group_reports import GroupReports
 from magnetar.broker.stats.lag_task import LagTask
 from magnetar.broker.stats.rate_shares import RateShares
@@ -76,6 +78,7 @@ from magnetar.node.declarations import Changes, rpc, services_of
 from magnetar.node.rpc import Serve, ServerStream, Service
 from magnetar.node.server import PortCertificate, serve
 from magnetar.node.settings import BrokerSettings
+from magnetar.placement.balancing.balance_task import SAMPLE_S
 from magnetar.placement.broker_links import BrokerLinks
 from magnetar.placement.cluster_view import ClusterView
 from magnetar.placement.draining_bookies import LeavingBookies
@@ -228,7 +231,7 @@ class Broker:
         self.view = ClusterView(store, keyspace)
         self.ports = Listeners(settings, self.view, serve, encrypted)
         self.peers = peers or Peers(self.ports.links.connect, self.ports.links.route)
-        self.tasks = Supervisor(log, rng.random, is_operational)
+        self.tasks = Supervisor(log, rng.random, is_operational, self.metrics.tasks.count_failure)
         self._owners = ShardOwners(self, ClusterRecords(store, keyspace), bookies, now_us, rng)
         self.ids = IdBlocks(store, keyspace, rng=rng)
         self.topics = TopicCatalog(store, keyspace, self.ids, now_us, ask_owner=self._owners.ask_ancestor)
@@ -308,6 +311,7 @@ class Broker:
             lambda: TIMESTAMP_BOUNDS in self.features,
             self.tier.parts,
             self._compaction.parts,
+            self.tasks.group(),
         )
 
     def _served_shards(self) -> ServedShards:
@@ -391,6 +395,7 @@ class Broker:
             topics=self.topics,
             peers=self.peers,
             metrics=self.metrics,
+            tasks=self.tasks,
             may_reshard=lambda: ELASTIC in self.features,
             reshard=lambda request: reshards.execute(request),
             now_us=now_us,
@@ -437,6 +442,7 @@ class Broker:
         await self.clock.start()
         await self.access.start()
         self.lag_task.is_served_by_peer = self.geo.subscriptions.is_served_by_peer
+        self.lag_task.failing_tasks = self.tasks.problems
         self._watch_sizes()
         self.served.features = (
             self.schedules,
@@ -470,25 +476,7 @@ class Broker:
         self._serving = True
         if self._kafka is not None:
             await self._kafka.serve()
-        for work, name in (
-            (self.clock.run, "check the clock"),
-            (self._trim_loop, "trim"),
-            (self._forget_loop, "forget producers"),
-            (self._replaced_loop, "check for replacement"),
-            (self.features.follow, "follow the feature level"),
-            (self.access.watch_streams, "end streams without a valid token"),
-            (self.lag_task.run, "measure consumer lag"),
-            (self.lag_task.stored.run, "read the lag of closed shards"),
-            (StallWatch(self.served, self.metrics.returned.stalled_seconds).run, "notice stalled subscriptions"),
-            (self._rate_shares.run, "share rate limits"),
-            (self.changes.sweep_regularly, "sweep"),
-            (self.placement.drainer.run, "drain"),
-            (self.placement.balance_task.measure, "measure loads"),
-            (self.placement.balance_task.lead, "balance"),
-            (self.tier.run, "manage the object store"),
-            (self.geo.senders.run, "open shards with unsent messages"),
-        ):
-            self.tasks.keep_running(work, name)
+        self._start_tasks()
         self.geo.start()
         log.info("broker is ready", broker=self.settings.id, address=self.address)
         if self.tls_address and self.access.mode is AccessMode.OFF:
@@ -558,6 +546,7 @@ class Broker:
         self.metrics.returned.watch(
             lambda: sum(shard.delayed_messages for shard in self.served if SchedulerTask not in shard.work)
         )
+        self.metrics.tasks.failing.set_function(lambda: len(self.tasks.problems()))
         self.metrics.schedules.watch(lambda: self.schedules.messages, lambda: self.schedules.late_s)
         self.metrics.cuts.watch(
             sealed_shards=lambda: sum(shard.is_sealed for shard in self.served),
@@ -662,29 +651,43 @@ class Broker:
 
     # --- in the background ---
 
-    async def _trim_loop(self) -> None:
-        while True:
-            await asyncio.sleep(self.settings.trim_interval_s)
-            self.delay_limit.check()
-            await self.served.trim(self._leaving.bookies(), skip_quiet=True)
-            await self.placement.retirement.retire_empty()
-            await self.idle_shards.close_unused(self.settings.rest_after_s, self.placement.hand_off_task.is_handing_off)
-            await self.idle_shards.open_due()
-            self.served.free_closed()
+    def _start_tasks(self) -> None:
+        tasks, balance = self.tasks, self.placement.balance_task
+        stalls = StallWatch(self.served, self.metrics.returned.stalled_seconds)
+        tasks.every(clock_task.CHECK_S, self.clock.round, "check the clock")
+        tasks.every(self.settings.trim_interval_s, self._trim_round, "trim")
+        tasks.every(FORGET_INTERVAL_S, self._forget_producers, "forget producers")
+        tasks.every(REPLACED_INTERVAL_S, self._check_replaced, "check for replacement")
+        tasks.every(STREAMS_CHECKED_S, self.access.check_streams, "end streams without a valid token")
+        tasks.every(lag_task.MEASURE_S, self.lag_task.measure, "measure consumer lag", at_once=True)
+        tasks.every(stored_lags.REFRESH_S, self.lag_task.stored.refresh, "read the lag of closed shards")
+        tasks.every(stall_watch.CHECK_S, stalls.check, "notice stalled subscriptions")
+        tasks.every(SAMPLE_S, balance.measure, "measure loads", at_once=True)
+        tasks.keep_running(self.features.follow, "follow the feature level")
+        tasks.keep_running(self._rate_shares.run, "share rate limits")
+        tasks.keep_running(self.changes.sweep_regularly, "sweep")
+        tasks.keep_running(self.placement.drainer.run, "drain")
+        tasks.keep_running(balance.lead, "balance")
+        tasks.keep_running(lambda: self.tier.start_when_used(tasks), "wait for an object store")
+        tasks.keep_running(self.geo.senders.run, "open shards with unsent messages")
 
-    async def _replaced_loop(self) -> None:
+    async def _trim_round(self) -> None:
+        self.delay_limit.check()
+        await self.served.trim(self._leaving.bookies(), skip_quiet=True)
+        await self.placement.retirement.retire_empty()
+        await self.idle_shards.close_unused(self.settings.rest_after_s, self.placement.hand_off_task.is_handing_off)
+        await self.idle_shards.open_due()
+        self.served.free_closed()
+
+    async def _check_replaced(self) -> None:
         """Polls the bookies for fenced shards while there is no session, since no watch reports takeovers then."""
-        while True:
-            await asyncio.sleep(REPLACED_INTERVAL_S)
-            if self.ownership.session is None:
-                await self.served.release_fenced()
+        if self.ownership.session is None:
+            await self.served.release_fenced()
 
-    async def _forget_loop(self) -> None:
-        while True:
-            await asyncio.sleep(FORGET_INTERVAL_S)
-            for shard in self.served:
-                shard.forget_producers()
-                await asyncio.sleep(0)  # A large producer table takes a while, so yield after each shard.
+    async def _forget_producers(self) -> None:
+        for shard in self.served:
+            shard.forget_producers()
+            await asyncio.sleep(0)  # A large producer table takes a while, so yield after each shard.
 
 
 def _ledger_settings(settings: BrokerSettings) -> LedgerSettings:

@@ -234,7 +234,7 @@ class ChangeFanOut:
                 async with asyncio.timeout(SWEEP_INTERVAL_S):
                     await self._sweep_wanted.wait()
             self._sweep_wanted.clear()
-            await self._background.attempt(self.sweep, "sweep")
+            await self._background.attempt_round(self.sweep, "sweep", self)
 
     async def _read_topics(self) -> None:
         """Reads all topic records to find schedules and unfinished deletions."""

@@ -65,6 +65,7 @@ class ManagedLog:
 
     Attributes:
         ownership: Confirms that this broker owns the shard, and closes, hands off, seals or deletes the log.
+        tasks: Runs the tasks that serve the shard. All shards share it, so each caller cancels its own task.
         archive: The part of the log that is in the object store.
         trimmer: Deletes old segments. It is initially held, because a subscription may not have a cursor here yet.
         on_appended: Called once for each confirmed group of batches, in order, after `end_offset` has advanced. The
@@ -83,6 +84,7 @@ class ManagedLog:
     def __init__(self, shard: OwnedShard, cache: ReadCache, taken: TakenOver) -> None:
         self._shard = shard
         self.shard_id = shard.shard_id
+        self.tasks = shard.supervisor
         self._cache = cache
         self._chain = Chain(shard.record)
         self.on_appended: Callable[[list[PendingBatch]], None] = lambda batches: None

@@ -44,6 +44,7 @@ from magnetar.metadata.model.records import (
 from magnetar.metadata.store import MetadataUnavailable
 from magnetar.metadata.txns.shards import ShardTxn
 from magnetar.runtime.shielding import shield
+from magnetar.runtime.supervisor import Supervisor
 from magnetar.runtime.tasks import is_cancelled
 from magnetar.tier.names import TopicFolder
 
@@ -99,6 +100,7 @@ class LogParts:
     stores_timestamps: Callable[[], bool] = lambda: True
     tier: TierParts | None = None
     compaction: CompactionParts | None = None
+    tasks: Supervisor = field(default_factory=lambda: Supervisor(log))
 
 
 class Retry:
@@ -130,6 +132,7 @@ class OwnedShard:
         self.settings = parts.settings
         self.now_us = parts.now_us
         self.tier = parts.tier
+        self.supervisor = parts.tasks
         self.compaction = parts.compaction
         self.trusts_clock = parts.trusts_clock
         self.stores_timestamps = parts.stores_timestamps

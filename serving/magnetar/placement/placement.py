@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-import asyncio
 import random
 from collections.abc import Awaitable, Callable
+from functools import partial
 
 import structlog
 
@@ -31,6 +31,7 @@ from magnetar.placement.transfer.drainer import Drainer
 from magnetar.placement.transfer.failover import Takeovers
 from magnetar.placement.transfer.hand_off_task import HandOffTask
 from magnetar.placement.transfer.incoming import ExpectedShards
+from magnetar.runtime.supervisor import Supervisor
 from magnetar.shard.metrics import BrokerMetrics
 from magnetar.shard.shard import ServedShard
 
@@ -59,12 +60,13 @@ class Placement:
         topics: TopicCatalog,
         peers: Peers,
         metrics: BrokerMetrics,
+        tasks: Supervisor,
         may_reshard: Callable[[], bool],
         reshard: Callable[[SplitOrMergeRequest], Awaitable[object]],
         now_us: Callable[[], int],
         rng: random.Random,
     ) -> None:
-        self._ownership, self._served = ownership, served
+        self._ownership, self._served, self._tasks = ownership, served, tasks.group()
         broker_id, records = settings.id, ClusterRecords(store, keyspace)
         self.takeovers = Takeovers(ownership, served, idle_shards, metrics, rng)
         take_over = self.takeovers.begin
@@ -81,7 +83,7 @@ class Placement:
         election = Election(store, keyspace, ELECTION, broker_id, lease_s=settings.lease_s, rng=rng)
         moves = ShardMovesTask(store, keyspace, view, hand_offs, metrics, now_us)
         interval_s = settings.balance_interval_s if settings.balance else None
-        self.balance_task = BalanceTask(election, view, served, peers, metrics, hand_offs, moves, interval_s)
+        self.balance_task = BalanceTask(election, view, served, peers, metrics, hand_offs, moves, interval_s, tasks)
         self.autoscale_task = AutoscaleTask(
             broker_id=broker_id,
             view=view,
@@ -99,7 +101,10 @@ class Placement:
         )
         share_after_s = settings.share_after_s if settings.balance else None
         joining_task = JoiningTask(view, peers, hand_offs, metrics, lambda: moves.is_busy, share_after_s)
-        self.balance_task.duties += [self.autoscale_task.run, joining_task.run]
+        self.balance_task.duties |= {
+            "scale topics": partial(self.autoscale_task.run, tasks),
+            "give shards to new brokers": joining_task.run,
+        }
 
     async def hand_off_all(self) -> None:
         """Stops serving, and hands off or closes every shard. Call this after the broker has announced that it
@@ -107,10 +112,9 @@ class Placement:
         self._served.begin_stop()
         await self.reshard_task.stop()
         self.expected_shards.stop()
-        idle = asyncio.create_task(self.drainer.hand_off_idle(), name="hand off idle shards")
+        self._tasks.spawn(self.drainer.hand_off_idle, "hand off idle shards")
         await self._served.close(self._hand_off)
-        idle.cancel()
-        await asyncio.gather(idle, return_exceptions=True)
+        await self._tasks.stop()
         await self.hand_off_task.stop()
 
     async def _hand_off(self, shard: ServedShard) -> bool:

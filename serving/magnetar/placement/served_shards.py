@@ -13,10 +13,11 @@ import gc
 from collections.abc import Awaitable, Callable, Collection, Coroutine, Iterable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
+from functools import partial
 
 import structlog
 
-from magnetar.catalog.errors import RETRY_AFTER_MS, rpc_error_of
+from magnetar.catalog.errors import RETRY_AFTER_MS, is_operational, rpc_error_of
 from magnetar.catalog.layout import shard_of
 from magnetar.catalog.policy import policy_of
 from magnetar.catalog.topics import TopicCatalog
@@ -96,6 +97,8 @@ also keep retaining messages for a deleted subscription.
 
 SHARD_SHARE = 4
 """One shard may use at most 1/SHARD_SHARE of the broker's budget for bytes that are not stored yet."""
+
+TRIM, APPLY_POLICY = "trim a shard", "apply a shard's policy"
 
 log = structlog.get_logger("magnetar.served")
 
@@ -255,6 +258,7 @@ class ServedShards(ShardTable):
             raise unavailable(
                 f"the shard cannot be opened: try again (cause=`{error}`)", retry_after_ms=RETRY_AFTER_MS
             ) from error
+        shard.on_released += [partial(self._parts.tasks.forget, (shard, name)) for name in (TRIM, APPLY_POLICY)]
         for feature in self.features:
             feature.shard_served(shard, topic)
         return shard
@@ -377,14 +381,30 @@ class ServedShards(ShardTable):
                 self._metrics.keeping.trim_failures.inc()
                 log.warning("trimming failed", shard=shard.shard_id, problem=str(error))
 
-        await self.for_each(one, None if leaving else due)
+        await self.for_each(partial(self._supervised, TRIM, one), None if leaving else due)
+
+    async def _supervised(self, name: str, act: Callable[[ServedShard], Awaitable[None]], shard: ServedShard) -> None:
+        """Does one round of a shard's periodic work. Only bugs count as failures, since outages affect every shard."""
+        tasks, key = self._parts.tasks, (shard, name)
+
+        async def work() -> None:
+            try:
+                await act(shard)
+            except Exception as error:
+                if not is_operational(error):
+                    raise
+
+        await tasks.attempt_round(work, name, key, shard=shard.shard_id)
+        if shard.released.is_set():
+            tasks.forget(key)
 
     def _apply_in_background(self, shard: ServedShard) -> None:
         """Applies a shard's policy in a background task, so that a wait for the object store does not delay other
         shards.
         """
         if shard not in self._applying:
-            task = self._applying[shard] = asyncio.create_task(self.for_each(ServedShard.apply_policy, [shard]))
+            work = partial(self._supervised, APPLY_POLICY, ServedShard.apply_policy, shard)
+            task = self._applying[shard] = self._parts.tasks.spawn(work, APPLY_POLICY)
             task.add_done_callback(lambda _: self._applying.pop(shard))
 
     async def _read_topics(self) -> None:

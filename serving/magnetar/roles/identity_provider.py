@@ -2,9 +2,7 @@
 
 from __future__ import annotations
 
-import asyncio
-from contextlib import suppress
-
+import structlog
 from prometheus_client import CollectorRegistry
 
 from magnetar.node.authorization import Authenticate
@@ -12,6 +10,7 @@ from magnetar.node.lifecycle import Stack
 from magnetar.node.settings import BrokerSettings
 from magnetar.roles.process import RoleError
 from magnetar.runtime.clock import wall_clock_us
+from magnetar.runtime.supervisor import Supervisor
 
 
 async def identity_provider(settings: BrokerSettings, registry: CollectorRegistry, parts: Stack) -> Authenticate | None:
@@ -34,12 +33,7 @@ async def identity_provider(settings: BrokerSettings, registry: CollectorRegistr
             await tokens.read()
         except KeysUnreadable as problem:
             raise RoleError(str(problem)) from None
-    following = asyncio.create_task(tokens.run(), name="follow the identity provider's keys")
-
-    async def stop() -> None:
-        following.cancel()
-        with suppress(asyncio.CancelledError):
-            await following
-
-    parts.push("identity provider", stop)
+    tasks = Supervisor(structlog.get_logger(__name__))
+    tasks.keep_running(tokens.run, "follow the identity provider's keys")
+    parts.push("identity provider", tasks.stop)
     return tokens.identified

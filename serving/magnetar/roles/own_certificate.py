@@ -2,16 +2,16 @@
 
 from __future__ import annotations
 
-import asyncio
-from contextlib import suppress
 from pathlib import Path
 from typing import TYPE_CHECKING
 
+import structlog
 from prometheus_client import CollectorRegistry
 
 from magnetar.node.lifecycle import Stack
 from magnetar.node.settings import BrokerSettings, Joining, Listening
 from magnetar.roles.process import RoleError
+from magnetar.runtime.supervisor import Supervisor
 
 if TYPE_CHECKING:
     from magnetar.node.tls import ServerCertificate
@@ -32,14 +32,9 @@ async def own_certificate(
         certificate.check(certificate)
     except TlsError as refused:
         raise RoleError(str(refused)) from None
-    following = asyncio.create_task(certificate.follow(), name="follow the certificate")
-
-    async def stop() -> None:
-        following.cancel()
-        with suppress(asyncio.CancelledError):
-            await following
-
-    parts.push("certificate", stop)
+    tasks = Supervisor(structlog.get_logger(__name__))
+    tasks.keep_running(certificate.follow, "follow the certificate")
+    parts.push("certificate", tasks.stop)
     return certificate
 
 

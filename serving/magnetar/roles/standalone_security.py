@@ -13,9 +13,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Sequence
-from contextlib import suppress
 from datetime import UTC, datetime, timedelta
-from functools import partial
 from pathlib import Path
 
 import structlog
@@ -39,6 +37,7 @@ from magnetar.roles.certificates import (
 )
 from magnetar.roles.errors import StandaloneError
 from magnetar.runtime.clock import wall_clock_us
+from magnetar.runtime.supervisor import Supervisor
 
 TOKEN_FILE = "admin.token"
 CONTEXT_FILE = "client.toml"
@@ -83,9 +82,10 @@ class StandaloneSecurity:
             await self._renew_token()
         except (CertificatesError, TlsError) as refused:
             raise StandaloneError(str(refused)) from None
-        for work in (self.certificate.follow, self._keep_valid):
-            task = asyncio.create_task(work(), name=f"certificate: {work.__name__}")
-            parts.push("certificate", partial(_end, task))
+        tasks = Supervisor(log, is_operational=lambda error: isinstance(error, CertificatesError | MetadataError))
+        tasks.keep_running(self.certificate.follow, "follow the certificate")
+        tasks.every(CHECKED_S, self._keep_valid, "renew the certificate and the token")
+        parts.push("certificate", tasks.stop)
 
     def _renew_certificate(self) -> None:
         """Creates the CA if it is missing, and issues a new certificate if needed. Raises CertificatesError."""
@@ -147,16 +147,5 @@ class StandaloneSecurity:
         return self._folder / CONTEXT_FILE
 
     async def _keep_valid(self) -> None:
-        while True:
-            await asyncio.sleep(CHECKED_S)
-            try:
-                await asyncio.to_thread(self._renew_certificate)
-                await self._renew_token()
-            except (CertificatesError, MetadataError) as problem:
-                log.warning("certificate or token cannot be renewed yet", problem=str(problem))
-
-
-async def _end(task: asyncio.Task[None]) -> None:
-    task.cancel()
-    with suppress(asyncio.CancelledError):
-        await task
+        await asyncio.to_thread(self._renew_certificate)
+        await self._renew_token()

@@ -153,6 +153,21 @@ class ScheduleMetrics:
         self._late.set_function(late_s)
 
 
+class TaskMetrics:
+    """The failures of a broker's background tasks."""
+
+    def __init__(self, registry: CollectorRegistry) -> None:
+        self.failing = Gauge(
+            "magnetar_broker_failing_tasks", "Kinds of background tasks that keep failing", registry=registry
+        )
+        self._failures = Counter(
+            "magnetar_broker_task_failures", "Failures of background tasks", ("task",), registry=registry
+        )
+
+    def count_failure(self, task: str) -> None:
+        self._failures.labels(task).inc()
+
+
 class RetentionMetrics:
     """Metrics for the data that shards drop or reject because of topic policies."""
 
@@ -248,6 +263,7 @@ class BrokerMetrics:
             "forgotten_producers", "Idle producers removed from the deduplication tables of shards"
         )
         self.assignment_moves = counter("assignment_moves", "Stream shards that moved to another consumer")
+        self.tasks = TaskMetrics(registry)
         self.keeping = RetentionMetrics(registry)
         self.schema_requests = schema_requests(registry)
         self.hand_offs = _by_outcome(registry, "hand_offs", "Shard hand-offs by outcome")

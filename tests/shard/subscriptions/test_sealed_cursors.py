@@ -6,7 +6,9 @@ import asyncio
 from collections.abc import Callable
 
 import pytest
+import structlog
 
+from magnetar.runtime.supervisor import Supervisor
 from magnetar.shard.subscriptions.sealed_cursors import SLOTS_FIRST_S, SLOTS_MAX_S, DrainedRecorder, DrainProgress
 
 
@@ -30,7 +32,7 @@ async def test_slots_that_are_left_are_recorded_with_growing_pauses(monkeypatch:
             return DrainProgress.SETTLED
         return DrainProgress.LEFT
 
-    recorder = DrainedRecorder(1, record)
+    recorder = DrainedRecorder(1, record, Supervisor(structlog.get_logger()))
     monkeypatch.setattr(loop, "call_later", call_later)
     recorder.note("audit")
     await done.wait()

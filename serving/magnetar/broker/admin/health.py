@@ -152,6 +152,7 @@ class HealthAdmin:
                 for held in report.subscriptions:
                     findings.held_bytes[held.topic, held.subscription] += held.bytes
                 findings.of_brokers += [f"broker {broker}: {notice}" for notice in report.notices]
+                findings.failing_tasks += [(broker, *failing) for failing in report.failing_tasks.items()]
                 findings.refused_messages += [_refused(refused) for refused in report.refused]
 
 

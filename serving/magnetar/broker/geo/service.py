@@ -113,6 +113,7 @@ class GeoReplication:
     def _control_parts(self) -> ControlParts:
         parts = self._parts
         return ControlParts(
+            tasks=parts.background,
             settings=parts.settings,
             store=parts.store,
             keyspace=parts.keyspace,
@@ -132,7 +133,7 @@ class GeoReplication:
 
     def start(self) -> None:
         """Starts the background work, which stays idle until a namespace is replicated."""
-        self._parts.background.spawn(self.control.leader.run, "copy definitions to the peers")
+        self._parts.background.keep_running(self.control.leader.run, "copy definitions to the peers")
 
     def rpc_components(self) -> tuple[object, ...]:
         """Returns the components that declare RPC handlers."""

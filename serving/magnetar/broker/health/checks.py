@@ -133,6 +133,8 @@ class Findings:
     of_bookies: list[str] = field(default_factory=list)
     of_brokers: list[str] = field(default_factory=list)
     """Notices that brokers report about themselves."""
+    failing_tasks: list[tuple[str, str, str]] = field(default_factory=list)
+    """The broker, the name and the latest error of each background task that keeps failing."""
     of_tier: list[Finding] = field(default_factory=list)
     """Problems of tiered storage."""
     geo_problems: list[Finding] = field(default_factory=list)
@@ -226,6 +228,7 @@ class Findings:
             *self._bookie_problems(ensemble_size),
             *_limited(_about("cluster", self._rack_findings.problems()), "scope"),
             *_limited(sorted(self.wrong_clocks), "broker"),
+            *_limited([_failing_task(*one) for one in sorted(self.failing_tasks)], "task"),
             *_limited(self.of_tier, "object"),
             *_limited(self.geo_problems, "topic"),
             *_limited([_cut_off(*names, why) for names, why in sorted(self.cut_off.items())], "bookie"),
@@ -466,6 +469,11 @@ def _unreadable(shard_id: int, ledgers: Collection[int]) -> Finding:
     return Finding(
         f"shard {shard_id} has {unreadable} without a reachable copy: start the bookies again", "shard", str(shard_id)
     )
+
+
+def _failing_task(broker: str, task: str, error: str) -> Finding:
+    text = f'the background task "{task}" of broker {broker} keeps failing: read that broker\'s log ({error[:300]})'
+    return Finding(text, "broker", broker)
 
 
 def _unattended(topic: str, subscription: str, size_bytes: int) -> Finding:

@@ -92,12 +92,9 @@ class ClockTask:
         await self.check()
         await self._store_checkpoint()
 
-    async def run(self) -> None:
-        """Checks periodically until cancelled."""
-        while True:
-            await asyncio.sleep(CHECK_S)
-            await self.check()
-            await self._store_checkpoint()
+    async def round(self) -> None:
+        await self.check()
+        await self._store_checkpoint()
 
     async def check(self) -> None:
         """Compares the clock with its witnesses now."""

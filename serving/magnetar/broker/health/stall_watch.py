@@ -40,12 +40,6 @@ class StallWatch:
         """The state of each subscription that should be delivering, and how many consecutive checks found that state.
         """
 
-    async def run(self) -> None:
-        """Checks periodically until cancelled."""
-        while True:
-            await asyncio.sleep(CHECK_S)
-            await self.check()
-
     async def check(self) -> None:
         seen = {}
         for number, subscription in enumerate(self._subscriptions()):

@@ -57,6 +57,7 @@ class LagTask(ShardFeature):
         self._notices = notices
         self.kafka_notices: Callable[[], list[str]] = list
         """Returns the notices about the Kafka port. The Kafka server sets it."""
+        self.failing_tasks: Callable[[], dict[str, str]] = dict
         self._served = served
         self.stored = stored
         self._metrics = metrics
@@ -67,12 +68,6 @@ class LagTask(ShardFeature):
         """The lags of Kafka clients' consumer groups, which are measured elsewhere."""
         self.is_served_by_peer: Callable[[str, str], Awaitable[bool]] | None = None
         """Returns whether a topic's subscription is replicated, and its consumers are in the other cluster."""
-
-    async def run(self) -> None:
-        """Measures periodically until cancelled."""
-        while True:
-            await self.measure()
-            await asyncio.sleep(MEASURE_S)
 
     async def measure(self) -> None:
         time = asyncio.get_running_loop().time
@@ -137,6 +132,7 @@ class LagTask(ShardFeature):
                 )
                 for (topic, name), lag in self._latest.behind_most.items()
             ],
+            failing_tasks=self.failing_tasks(),
             refused=refused_messages(self._served),
             notices=[*self._notices(), *self.kafka_notices()],
         )

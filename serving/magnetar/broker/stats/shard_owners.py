@@ -33,6 +33,7 @@ from magnetar.placement.ownership import Ownership
 from magnetar.placement.peers import ADMIN_SERVICE, Peers
 from magnetar.placement.served_shards import ServedShards
 from magnetar.runtime.backoff import ExponentialBackoff
+from magnetar.runtime.supervisor import Supervisor
 from magnetar.shard.shard import ServedShard
 from magnetar.v1 import admin_pb2 as pb
 from magnetar.v1 import common_pb2, compaction_pb2, geo_groups_pb2, tier_pb2
@@ -67,6 +68,7 @@ class OwningBroker(Protocol):
     peers: Peers
     ownership: Ownership
     served: ServedShards
+    tasks: Supervisor
     view: ClusterView
 
     async def shard(self, topic: str, shard_id: int) -> ServedShard: ...

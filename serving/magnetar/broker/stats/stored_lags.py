@@ -82,13 +82,6 @@ class StoredLags:
         topics.on_gap.append(self._rescan)
         topics.on_topic.append(self._topic_changed)
 
-    async def run(self) -> None:
-        """Refreshes periodically until cancelled."""
-        while True:
-            await asyncio.sleep(REFRESH_S)
-            with suppress(MetadataError):  # The next refresh does the remaining work.
-                await self.refresh()
-
     async def refresh(self) -> None:
         """Reads the records that may have changed. Raises MetadataError."""
         if self._ownership.session is None:

@@ -13,6 +13,7 @@ import random
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from copy import copy
+from functools import partial
 from pathlib import Path
 
 import structlog
@@ -36,6 +37,7 @@ from magnetar.node.rpc import RpcError
 from magnetar.node.settings import BrokerSettings
 from magnetar.placement.cluster_view import ClusterView
 from magnetar.runtime.bounded import bounded_map
+from magnetar.runtime.supervisor import Supervisor
 from magnetar.shard.shard import ServedShard
 from magnetar.tier.descriptions import encode_cluster
 from magnetar.tier.names import cluster_name
@@ -135,22 +137,19 @@ class TierService:
 
     # --- in the background ---
 
-    async def run(self) -> None:
-        """Runs until it is cancelled. Without a store, it only reads one key in each claim interval."""
+    async def start_when_used(self, tasks: Supervisor) -> None:
+        """Starts the periodic work once there is a store. Until then, it only reads one key in each claim interval."""
         while not self.access.wanted.is_set():
             with suppress(TimeoutError):
                 async with asyncio.timeout(self._limits.claim_s):
                     await self.access.wanted.wait()
             await self._attempt("reading the tier record", self.access.refresh)
-        async with asyncio.TaskGroup() as group:
-            group.create_task(self._repeat("the claim", self._renew_claim, self._limits.poll_s))
-            group.create_task(self._repeat("the survey", self._wake_due, self._limits.survey_s))
-            group.create_task(self._repeat("the sweep", self._sweep_if_due, self._limits.survey_s))
-
-    async def _repeat(self, name: str, work: Callable[[], Awaitable[None]], interval_s: float) -> None:
-        while True:
-            await self._attempt(name, work)
-            await asyncio.sleep(interval_s)
+        for name, work, interval_s in (
+            ("the claim", self._renew_claim, self._limits.poll_s),
+            ("the survey", self._wake_due, self._limits.survey_s),
+            ("the sweep", self._sweep_if_due, self._limits.survey_s),
+        ):
+            tasks.every(interval_s, partial(self._attempt, name, work), f"{name} of the object store", at_once=True)
 
     async def _attempt(self, name: str, work: Callable[[], Awaitable[None]]) -> None:
         try:
@@ -160,8 +159,6 @@ class TierService:
             if name not in self._errors:
                 log.warning(f"{name} failed and will be retried", problem=str(error))
             self._errors[name] = f"{name} failed: {error}"
-        except Exception:
-            log.exception(f"{name} failed and will be retried")
 
     async def _renew_claim(self) -> None:
         access = self.access

@@ -20,7 +20,7 @@ import asyncio
 import math
 import random
 from collections import Counter
-from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Mapping
+from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
 from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass, replace
 from functools import partial
@@ -40,6 +40,7 @@ from magnetar.broker.transactions.records import (
 )
 from magnetar.node.rpc import RpcError
 from magnetar.runtime.shielding import shield
+from magnetar.runtime.supervisor import Work
 from magnetar.shard.shard import ServedShard
 from magnetar.shard.state_table import KEYS_MAX, StateLog
 from magnetar.v1 import transactions_pb2 as pb
@@ -259,26 +260,25 @@ class IdShard:
         elif record.is_decided and before is not None:
             self._start_settling(record, record.participants - before.participants)
 
-    def _spawn(self, transaction_id: bytes, work: Coroutine[None, None, None]) -> None:
+    def _spawn(self, transaction_id: bytes, work: Work, name: str) -> None:
         def ended(task: asyncio.Task[None]) -> None:
             self.shard.readers -= 1
             if self._tasks.get(transaction_id) is task:
                 del self._tasks[transaction_id]
 
         if self._has_ended:
-            work.close()
             return
         self.shard.readers += 1
-        self._tasks[transaction_id] = asyncio.create_task(work, name=f"transaction {transaction_id.hex()}")
+        self._tasks[transaction_id] = self.shard.log.tasks.keep_running(work, name, transaction=transaction_id.hex())
         self._tasks[transaction_id].add_done_callback(ended)
 
     def _start_timeout(self, record: TransactionRecord, wait_s: float) -> None:
         self._deadlines[record.id] = self._loop.time() + wait_s
-        self._spawn(record.id, self._time_out(record.id, wait_s))
+        self._spawn(record.id, partial(self._time_out, record.id), "time out a transaction")
 
-    async def _time_out(self, transaction_id: bytes, wait_s: float) -> None:
-        """Aborts the transaction after the wait. Any decision cancels this task."""
-        await asyncio.sleep(wait_s)
+    async def _time_out(self, transaction_id: bytes) -> None:
+        """Aborts the transaction at its deadline. Any decision cancels this task."""
+        await asyncio.sleep(self._deadlines[transaction_id] - self._loop.time())
         while True:
             with suppress(RpcError):
                 async with self.locked(transaction_id) as record:
@@ -291,7 +291,7 @@ class IdShard:
             self._unsettled[record.id] |= participants
         elif participants:
             self._unsettled[record.id] = set(participants)
-            self._spawn(record.id, self._settle(record))
+            self._spawn(record.id, partial(self._settle, record), "settle a transaction")
 
     async def _settle(self, record: TransactionRecord) -> None:
         began, is_committed = self._loop.time(), record.state is State.COMMITTED

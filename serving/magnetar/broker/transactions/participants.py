@@ -12,6 +12,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable, Collection
 from dataclasses import dataclass
+from functools import partial
 from typing import Protocol
 
 import structlog
@@ -20,7 +21,7 @@ from magnetar.broker.transactions.records import Participant, State
 from magnetar.catalog.errors import RETRY_AFTER_MS, rpc_error_of
 from magnetar.catalog.internal_topics import is_internal
 from magnetar.node.rpc import unavailable
-from magnetar.runtime.tasks import TaskSet
+from magnetar.runtime.supervisor import Supervisor
 from magnetar.v1 import transactions_pb2 as pb
 from magnetar.wire.tags import split_tag
 
@@ -79,12 +80,13 @@ class Participants:
         self,
         open_shard: Callable[[str, int], Awaitable[ParticipantPort]],
         join: Callable[[pb.JoinTransactionRequest], Awaitable[pb.JoinTransactionResponse]],
+        tasks: Supervisor,
     ) -> None:
         self._open_shard = open_shard
         self._join = join
         self._internal: dict[str, Callable[[int], Awaitable[ParticipantPort]]] = {}
         self._questions: dict[ParticipantPort, dict[bytes, Question]] = {}
-        self._tasks = TaskSet()
+        self._tasks = tasks
         self._loop = asyncio.get_running_loop()
         self._is_stopped = False
 
@@ -107,19 +109,17 @@ class Participants:
         """Asks about the participant's unsettled transactions until none is left."""
         if port not in self._questions and not self._is_stopped:
             self._questions[port] = {}
-            self._tasks.spawn(self._watch(port), name=f"ask about the transactions of shard {port.shard_id}")
+            self._tasks.keep_running(partial(self._watch, port), "ask about transactions", shard=port.shard_id)
 
     async def _watch(self, port: ParticipantPort) -> None:
-        try:
-            while tags := port.unsettled_tags():
-                now, known = self._loop.time(), self._questions[port]
-                questions = {tag: known.get(tag) or Question(now, now + ASK_AFTER_S, now) for tag in tags}
-                self._questions[port] = questions
-                due = sorted((one.ask_at, tag) for tag, one in questions.items() if one.ask_at <= now)
-                await asyncio.gather(*(self._ask(port, tag, questions[tag]) for _, tag in due[:QUESTIONS_AT_ONCE]))
-                await asyncio.sleep(CHECK_S)
-        finally:
-            del self._questions[port]
+        while tags := port.unsettled_tags():
+            now, known = self._loop.time(), self._questions[port]
+            questions = {tag: known.get(tag) or Question(now, now + ASK_AFTER_S, now) for tag in tags}
+            self._questions[port] = questions
+            due = sorted((one.ask_at, tag) for tag, one in questions.items() if one.ask_at <= now)
+            await asyncio.gather(*(self._ask(port, tag, questions[tag]) for _, tag in due[:QUESTIONS_AT_ONCE]))
+            await asyncio.sleep(CHECK_S)
+        del self._questions[port]
 
     async def _ask(self, port: ParticipantPort, tag: bytes, question: Question) -> None:
         participant = pb.TransactionParticipant(topic=port.topic, shard_id=port.shard_id)
@@ -169,6 +169,4 @@ class Participants:
 
     async def stop(self) -> None:
         self._is_stopped = True
-        for task in self._tasks:
-            task.cancel()
-        await asyncio.gather(*self._tasks, return_exceptions=True)
+        await self._tasks.stop()

@@ -53,6 +53,7 @@ from magnetar.node.rpc import Context, RpcError, invalid_argument, malformed, un
 from magnetar.node.settings import BrokerSettings
 from magnetar.placement.cluster_view import ClusterView
 from magnetar.placement.peers import Peers
+from magnetar.runtime.supervisor import Supervisor
 from magnetar.shard.shard import ServedShard, ShardFeature
 from magnetar.v1 import common_pb2
 from magnetar.v1 import transactions_pb2 as pb
@@ -76,6 +77,7 @@ class TransactionBroker(Protocol):
     features: EnabledFeatures
     view: ClusterView
     peers: Peers
+    tasks: Supervisor
 
     def next_opening(self) -> int: ...
     async def shard(self, topic: str, shard_id: int) -> ServedShard: ...
@@ -99,7 +101,7 @@ class Transactions(ShardFeature):
     ) -> None:
         self._broker = broker
         self.metrics = TransactionMetrics(registry)
-        self.participants = Participants(broker.shard, self.join)
+        self.participants = Participants(broker.shard, self.join, broker.tasks.group())
         self._settler = Settler(broker.settings.id, self.participants, broker.view, broker.peers, store, keyspace, rng)
         parts = CoordinatorParts(self._settler.settle, broker.next_opening, now_us, rng, self.metrics)
         self.coordinator = Coordinator(broker.topics, broker.features, broker.shard, parts)

@@ -15,8 +15,6 @@ from itertools import islice
 from typing import TYPE_CHECKING
 from weakref import WeakKeyDictionary
 
-import structlog
-
 from magnetar.broker.geo.groups import group_of
 from magnetar.catalog.errors import RETRY_AFTER_MS, rpc_error_of
 from magnetar.kafka.groups.authorization import CHECKED_MAX
@@ -44,8 +42,6 @@ SWITCH_S = 3.0
 
 DRAIN_S = 5.0
 DRAIN_PAUSE_S = 0.02
-
-log = structlog.get_logger("magnetar.kafka")
 
 
 class GroupFailover:
@@ -100,7 +96,9 @@ class GroupFailover:
         if record is None or not record.is_primary:
             self._stop_work()
         elif self._task is None:
-            self._task = asyncio.create_task(self._run(), name="prepare consumer groups for a failover")
+            self._task = self._broker.tasks.every(
+                REVIEW_S, self._review, "prepare consumer groups for a failover", at_once=True
+            )
 
     async def _mirror(self, groups: GroupShard) -> GroupMirror:
         if groups not in self._mirrors:
@@ -209,17 +207,10 @@ class GroupFailover:
 
     # --- in the background, and for a switch ---
 
-    async def _run(self) -> None:
-        while True:
-            try:
-                for groups in await self._coordinator.all_here():
-                    await (await self._mirror(groups)).review()
-                await self._adopt_all()
-            except Exception as error:
-                if (refused := rpc_error_of(error)) is None:
-                    raise
-                log.warning("cannot prepare consumer groups for a failover yet", problem=refused.message)
-            await asyncio.sleep(REVIEW_S)
+    async def _review(self) -> None:
+        for groups in await self._coordinator.all_here():
+            await (await self._mirror(groups)).review()
+        await self._adopt_all()
 
     async def _adopt_all(self) -> None:
         """Adopts the groups that no client has used in this term, so that tools list them and unused ones expire."""

@@ -607,7 +607,7 @@ class GroupShard:
             with suppress(RpcError):
                 self._state.put({SERVED_TIME_KEY: encode_served_time(self._now_us())})
         self._forget()
-        self._forgets_deleted = asyncio.create_task(self._forget_deleted(), name="forget offsets in deleted topics")
+        self._forgets_deleted = self.shard.log.tasks.spawn(self._forget_deleted, "forget offsets in deleted topics")
 
     async def _forget_deleted(self) -> None:
         named: dict[str, set[int]] = defaultdict(set)

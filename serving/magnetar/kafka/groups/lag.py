@@ -11,10 +11,7 @@ from collections import defaultdict
 from collections.abc import Sequence
 from typing import TYPE_CHECKING
 
-import structlog
-
 from magnetar.broker.stats.lag import SubscriptionKey, SubscriptionLag
-from magnetar.catalog.errors import rpc_error_of
 from magnetar.catalog.partitions import partition_shards
 from magnetar.kafka.groups.consumer_protocol import assigned_partitions
 from magnetar.kafka.groups.coordinator import Coordinator
@@ -36,8 +33,6 @@ LEFT_US = 6 * 3600 * 1_000_000
 The lag still matters if the consumers have crashed, but not if they have left for good.
 """
 
-log = structlog.get_logger("magnetar.kafka")
-
 
 class GroupLag:
     """Describes consumer groups for operators, and periodically measures their lag."""
@@ -50,7 +45,7 @@ class GroupLag:
         broker.group_reports.own_names = self.names
 
     def start(self) -> None:
-        self._task = asyncio.create_task(self._run(), name="measure the lag of consumer groups")
+        self._task = self._broker.tasks.every(MEASURE_S, self.measure, "measure the lag of consumer groups")
 
     def stop(self) -> None:
         if self._task is not None:
@@ -85,16 +80,6 @@ class GroupLag:
             async for name, group in in_slices(list(shard.groups.items()))
             for topic in {offset.topic for offset in group.offsets.values()}
         ]
-
-    async def _run(self) -> None:
-        while True:
-            await asyncio.sleep(MEASURE_S)
-            try:
-                await self.measure()
-            except Exception as error:
-                if (refused := rpc_error_of(error)) is None:
-                    raise
-                log.warning("cannot measure the lag of consumer groups", problem=refused.message)
 
     async def measure(self) -> None:
         """Measures the lag of the groups that have members or recently had members."""

@@ -175,24 +175,22 @@ class GroupMirror:
     def _mark(self, key: Key, shard_ids: Iterable[int]) -> None:
         self._changed.setdefault(key, set()).update(shard_ids)
         if self._task is None:
-            self._task = asyncio.create_task(self._run(), name="mirror the offsets of consumer groups")
+            self._task = self._groups.shard.log.tasks.keep_running(self._run, "mirror the offsets of consumer groups")
 
     async def _run(self) -> None:
-        try:
-            while self._changed:
-                await asyncio.sleep(COLLECT_S)
-                try:
-                    await self.flush()
-                    self._has_warned = False
-                except Exception as error:
-                    if (refused := rpc_error_of(error)) is None:
-                        raise
-                    if not self._has_warned:
-                        self._has_warned = True
-                        log.warning("cannot prepare consumer groups for a failover yet", problem=refused.message)
-                    await asyncio.sleep(RETRY_S)
-        finally:
-            self._task = None
+        while self._changed:
+            await asyncio.sleep(COLLECT_S)
+            try:
+                await self.flush()
+                self._has_warned = False
+            except Exception as error:
+                if (refused := rpc_error_of(error)) is None:
+                    raise
+                if not self._has_warned:
+                    self._has_warned = True
+                    log.warning("cannot prepare consumer groups for a failover yet", problem=refused.message)
+                await asyncio.sleep(RETRY_S)
+        self._task = None
 
     def unmirrored(self) -> list[Key]:
         """Returns the groups and topics whose offsets are waiting to be mirrored, or are being mirrored."""

@@ -12,10 +12,9 @@ balancing is suspended, and it splits and merges shards (`resharding/autoscale_t
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Coroutine
 from contextlib import suppress
 from dataclasses import replace
-from typing import Any
+from functools import partial
 
 import structlog
 
@@ -32,6 +31,7 @@ from magnetar.placement.cluster_view import ClusterView, LiveBroker
 from magnetar.placement.peers import ADMIN_SERVICE, Peers
 from magnetar.placement.served_shards import ServedShards
 from magnetar.placement.transfer.hand_off_task import HandOffTask
+from magnetar.runtime.supervisor import Supervisor, Work
 from magnetar.shard.metrics import BrokerMetrics
 from magnetar.shard.shard import ServedShard
 from magnetar.v1 import admin_pb2 as pb
@@ -59,6 +59,7 @@ class BalanceTask:
         hand_off_task: HandOffTask,
         shard_moves_task: ShardMovesTask,
         interval_s: float | None,
+        tasks: Supervisor,
     ) -> None:
         """Creates the task. An `interval_s` of None turns automatic balancing off."""
         self._election = election
@@ -71,8 +72,9 @@ class BalanceTask:
         self._interval_s = interval_s
         self.loads = Loads()
         self._recent = RecentLoads()
-        self.duties: list[Callable[[], Coroutine[Any, Any, None]]] = []
-        """The leader's other tasks. Each runs until it is cancelled."""
+        self._leading = tasks.group()
+        self.duties: dict[str, Work] = {}
+        """The leader's other tasks by name. Each runs until it is cancelled."""
         self._balancer = Balancer()
 
     @property
@@ -104,10 +106,7 @@ class BalanceTask:
         return [replace(load, topic=s.topic) for load in loads if (s := self._served.get(load.shard_id)) is not None]
 
     async def measure(self) -> None:
-        """Samples the loads periodically until cancelled."""
-        while True:
-            self._sample()
-            await asyncio.sleep(SAMPLE_S)
+        self._sample()
 
     def _sample(self) -> None:
         """Takes a sample. Also called for each load request, to include shards that arrived since the last sample."""
@@ -121,35 +120,26 @@ class BalanceTask:
             while True:
                 await self._election.campaign()
                 log.info("this broker balances the cluster")
-                duties = [
-                    asyncio.create_task(
-                        self._shard_moves_task.run(self._election.still_leader()), name="rebalance brokers"
-                    ),
-                    asyncio.create_task(self._balance(), name="balance"),
-                    *(asyncio.create_task(duty(), name="lead") for duty in self.duties),
-                ]
+                self._leading.keep_running(
+                    partial(self._shard_moves_task.run, self._election.still_leader()), "rebalance brokers"
+                )
+                self._balancer = Balancer()
+                if self._interval_s is not None:
+                    self._leading.every(self._interval_s, self._balance, "balance")
+                for name, duty in self.duties.items():
+                    self._leading.keep_running(duty, name)
                 try:
                     await self._election.wait_lost()
                 finally:
-                    for duty in duties:
-                        duty.cancel()
-                    await asyncio.gather(*duties, return_exceptions=True)
+                    await self._leading.stop()
         finally:
             with suppress(MetadataError, TimeoutError):
                 async with asyncio.timeout(RESIGN_S):
                     await self._election.resign()
 
     async def _balance(self) -> None:
-        """Runs a balancing round at each interval until cancelled."""
-        self._balancer = Balancer()
-        while self._interval_s is not None:
-            await asyncio.sleep(self._interval_s)
-            if self._shard_moves_task.is_busy:
-                continue
-            try:
-                await self.round()
-            except Exception:
-                log.exception("balancing failed")
+        if not self._shard_moves_task.is_busy:
+            await self.round()
 
     async def round(self) -> None:
         """Measures the loads, plans moves, and makes the moves one after another."""

@@ -19,7 +19,6 @@ from magnetar.catalog.policy import DEFAULT, is_automatic, policy_of
 from magnetar.catalog.policy_records import PolicyRecords
 from magnetar.catalog.topics import TopicCatalog
 from magnetar.metadata.model.records import Policy, ScalingPolicy, ShardState, TopicRecord
-from magnetar.metadata.store import MetadataUnavailable
 from magnetar.node.rpc import RpcError
 from magnetar.placement.balancing.balance import BrokerLoad
 from magnetar.placement.balancing.balance_task import reported_loads
@@ -39,6 +38,7 @@ from magnetar.placement.resharding.autoscale import (
     load_of,
     refused_split,
 )
+from magnetar.runtime.supervisor import Supervisor
 from magnetar.shard.metrics import BrokerMetrics
 from magnetar.v1 import admin_pb2 as pb
 
@@ -103,21 +103,11 @@ class AutoscaleTask:
         topics.on_topic.append(self._topic_changed)
         topics.on_gap.append(self._forget_topics)
 
-    async def run(self) -> None:
+    async def run(self, tasks: Supervisor) -> None:
         """Runs a round at each interval until cancelled."""
         self._quiet = QuietShards()
         try:
-            while True:
-                await asyncio.sleep(self._interval_s)
-                try:
-                    await self.round()
-                except (RpcError, MetadataUnavailable) as error:
-                    log.info(
-                        "loads or policies are unknown, so no shard is split or merged in this round",
-                        problem=str(error),
-                    )
-                except Exception:
-                    log.exception("scaling failed")
+            await tasks.every(self._interval_s, self.round, "scale topics")
         finally:
             self.notices = []
             self._forget_topics()

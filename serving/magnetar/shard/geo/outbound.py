@@ -14,6 +14,7 @@ from magnetar.catalog.geo_records import GeoRecords
 from magnetar.metadata.model.geo_records import GeoNamespace
 from magnetar.repair.throttle import Throttle
 from magnetar.runtime.backoff import ExponentialBackoff
+from magnetar.runtime.supervisor import Supervisor
 from magnetar.shard.geo.peer import PeerConnections
 from magnetar.shard.producers.budget import ByteBudget
 from magnetar.v1 import geo_pb2
@@ -51,7 +52,9 @@ class Outbound:
         connections: PeerConnections,
         rng: random.Random,
         on_reachable: Callable[[], None],
+        tasks: Supervisor,
     ) -> None:
+        self._tasks = tasks
         self.namespace = namespace
         self.problem = ""
         self._records = records
@@ -74,16 +77,12 @@ class Outbound:
         record = self.record
         return record is not None and not record.is_paused and not self.problem
 
-    def stop(self) -> None:
-        if self._probe is not None:
-            self._probe.cancel()
-
     # --- availability ---
 
     def check_peer(self) -> None:
         """Finds out in the background whether the peer responds. Call this after a call has failed."""
         if self._probe is None or self._probe.done():
-            self._probe = asyncio.create_task(self._call_until_reachable(), name=f"probe the peer of {self.namespace}")
+            self._probe = self._tasks.keep_running(self._call_until_reachable, "probe a peer", namespace=self.namespace)
 
     async def _call_until_reachable(self) -> None:
         backoff = ExponentialBackoff(self._rng.random, first_s=PROBE_FIRST_S, max_s=PROBE_S_MAX)

@@ -144,7 +144,7 @@ class SchedulerTask(ShardWork):
 
     def start(self) -> None:
         self._log.on_end.append(self._woken.set)
-        self._task = asyncio.create_task(self._run(), name=f"schedule shard {self._log.shard_id}")
+        self._task = self._log.tasks.keep_running(self._run, "publish scheduled messages", shard=self._log.shard_id)
 
     def stop(self) -> None:
         """Stops the task when the shard is released. The next owner continues the work."""
@@ -182,18 +182,12 @@ class SchedulerTask(ShardWork):
             self._is_paused.clear()
 
     async def _run(self) -> None:
-        while True:
-            try:
+        """Runs until the shard is released. After a failure, a new run rebuilds its state from the cursor."""
+        with suppress(LogReleased):
+            while True:
                 if self._permit() is not Permit.NOTHING:
                     await self._schedule()
                 await self._pause()
-                continue
-            except LogReleased:
-                return
-            except Exception:
-                log.exception("scheduling failed", shard=self._log.shard_id)
-            # The in-memory state may be wrong, so it is rebuilt from the cursor, which is reliable.
-            await asyncio.sleep(RETRY_S)
 
     # --- facts ---
 

@@ -42,7 +42,7 @@ class HiddenCursor:
         self._note_consumed = note_consumed
         self._lineage: LineageTask | None = None
         if shard_log.record.parents:
-            self._lineage = LineageTask(topics, shard_log.shard_id, record, self.cursor, self._blocked, lambda: True)
+            self._lineage = LineageTask(topics, shard_log, record, self.cursor, self._blocked, lambda: True)
         open_cursors.append(self)
 
     @property

@@ -27,6 +27,7 @@ import structlog
 from magnetar.catalog.drained_records import AncestorState, FollowedSubscription
 from magnetar.catalog.errors import rpc_error_of
 from magnetar.catalog.topics import TopicCatalog
+from magnetar.managed_log.log import ManagedLog
 from magnetar.metadata.model.records import Drained, SubscriptionRecord, TopicRecord
 from magnetar.shard.dispatch.dispatcher import CursorView
 from magnetar.shard.subscriptions import lineage
@@ -64,7 +65,7 @@ class LineageTask:
     def __init__(
         self,
         topics: TopicCatalog,
-        shard_id: int,
+        shard_log: ManagedLog,
         subscription: SubscriptionRecord,
         cursor: CursorView,
         on_blocked: Callable[[int], None],
@@ -73,7 +74,8 @@ class LineageTask:
         self.subscription = subscription
         self.unconsumed: dict[int, int] | None = None
         self._topics = topics
-        self._shard_id = shard_id
+        self._shard_id = shard_log.shard_id
+        self._tasks = shard_log.tasks
         self._cursor = cursor
         self._on_blocked = on_blocked
         self._holds_back = holds_back
@@ -99,7 +101,7 @@ class LineageTask:
         """Starts or wakes the task. Called when a consumer attaches."""
         if self._task is None:
             self._followed = self._topics.drained.follow(self.subscription.subscription_id, self)
-            self._task = asyncio.create_task(self._run(), name=f"lineage shard {self._shard_id}")
+            self._task = self._tasks.keep_running(self._run, "follow parent shards", shard=self._shard_id)
         self._woken.set()
 
     def stop(self) -> None:
@@ -189,7 +191,7 @@ class LineageTask:
                 pause_s = await self._check()
             except Exception as error:
                 if rpc_error_of(error) is None:
-                    log.exception("tracking the progress of parent shards failed", shard=self._shard_id)
+                    raise
                 pause_s = RETRY_S
             with suppress(TimeoutError):
                 async with asyncio.timeout(pause_s):

@@ -15,10 +15,9 @@ import asyncio
 from collections.abc import Awaitable, Callable
 from enum import Enum
 
-import structlog
-
-from magnetar.catalog.errors import rpc_error_of
+from magnetar.catalog.errors import is_operational
 from magnetar.managed_log.errors import LogReleased
+from magnetar.runtime.supervisor import Supervisor
 
 RETRY_S = 1.0
 
@@ -28,8 +27,6 @@ UNREAD_S = 0.5
 SLOTS_FIRST_S = 0.1
 SLOTS_MAX_S = 10.0
 """First and maximum delay after recording the remaining slots. The delay doubles each time."""
-
-log = structlog.get_logger("magnetar.drained")
 
 
 class DrainProgress(Enum):
@@ -48,7 +45,10 @@ class DrainedRecorder:
             slots.
     """
 
-    def __init__(self, shard_id: int, record: Callable[[str, bool], Awaitable[DrainProgress]]) -> None:
+    def __init__(
+        self, shard_id: int, record: Callable[[str, bool], Awaitable[DrainProgress]], tasks: Supervisor
+    ) -> None:
+        self._tasks = tasks
         self._shard_id = shard_id
         self._record = record
         self._waiting: dict[str, bool] = {}
@@ -60,7 +60,7 @@ class DrainedRecorder:
         """Schedules a check of a subscription that may have fully consumed the shard or become key-ordered."""
         self._waiting[subscription] = with_slots or self._waiting.get(subscription, False)
         if self._task is None:
-            self._task = asyncio.create_task(self._run(), name=f"drained shard {self._shard_id}")
+            self._task = self._tasks.keep_running(self._run, "record progress in a sealed shard", shard=self._shard_id)
 
     def stop(self) -> None:
         for look in self._checks.values():
@@ -79,13 +79,9 @@ class DrainedRecorder:
             except LogReleased:
                 return  # The shard's next owner checks again.
             except Exception as error:
-                if rpc_error_of(error) is None:
-                    log.exception(
-                        "recording that a subscription has fully consumed the shard failed",
-                        shard=self._shard_id,
-                        subscription=name,
-                    )
                 self._waiting[name] = with_slots
+                if not is_operational(error):
+                    raise
                 await asyncio.sleep(RETRY_S)
         self._task = None
 

@@ -128,7 +128,7 @@ class SubscribedShard:
         # whose record says that nothing is left. Always acquired after `_subscription_changes`.
         self._cursor_moves = asyncio.Lock()
         self._seek_marks = deque[bytes](maxlen=MARKS_KEPT)
-        self._drained = DrainedRecorder(self.shard_id, self._record_consumed)
+        self._drained = DrainedRecorder(self.shard_id, self._record_consumed, shard_log.tasks)
         self.expiry = Expiry(shard_log, self.subscriptions, metrics.keeping)
         self.quota = Quota(shard_log, self.expiry, metrics.keeping)
         self._unused = UnusedSubscriptions(record.topic, shard_log.shard_id, topics)

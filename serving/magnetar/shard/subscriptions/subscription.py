@@ -526,7 +526,7 @@ class Subscription(ABC):
 
         Called if a split or merge created the shard.
         """
-        self._lineage = LineageTask(topics, self._log.shard_id, record, self._cursor, self._bar, self._holds_back)
+        self._lineage = LineageTask(topics, self._log, record, self._cursor, self._bar, self._holds_back)
         self._core.bar(ALL_SLOTS)
         layout = topics.known_layout(record.topic)
         if layout is not None:

@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable, Coroutine, Iterator, Sequence
 from contextlib import AsyncExitStack, contextmanager, suppress
+from functools import partial
 from typing import Any
 
 import structlog
@@ -24,7 +25,6 @@ from magnetar.metadata.store import MetadataError
 from magnetar.metadata.watch_prefix import Follower
 from magnetar.node.rpc import RpcError
 from magnetar.runtime.backoff import ExponentialBackoff
-from magnetar.runtime.tasks import TaskSet
 from magnetar.v1 import common_pb2
 
 ELECTION = "geo"
@@ -176,7 +176,7 @@ class Leader:
         self._is_needed = asyncio.Event()
         self._work: dict[str, NamespaceWork] = {}
         self._switches: dict[str, asyncio.Task[None]] = {}
-        self._tasks = TaskSet()
+        self._tasks = parts.tasks.group()
         self.is_elected = False
         parts.topics.geo.on_namespace.append(self._namespace_changed)
 
@@ -227,10 +227,7 @@ class Leader:
         self.is_elected = False
         self._work.clear()
         self._switches.clear()
-        tasks = list(self._tasks)
-        for task in tasks:
-            task.cancel()
-        await asyncio.gather(*tasks, return_exceptions=True)
+        await self._tasks.stop()
 
     def _namespace_changed(self, namespace: str) -> None:
         self._is_needed.set()
@@ -238,12 +235,14 @@ class Leader:
             return
         if namespace not in self._work:
             self._work[namespace] = NamespaceWork(self._parts, self._definitions, namespace)
-            self._tasks.spawn(self._work[namespace].run(), name=f"copy definitions of {namespace}")
+            self._tasks.keep_running(self._work[namespace].run, "copy definitions", namespace=namespace)
         self._work[namespace].everything_changed()
         running = self._switches.get(namespace)
         is_draining = self._parts.topics.geo.namespaces[namespace].record.phase is GeoPhase.DRAINING
         if is_draining and (running is None or running.done()):
-            self._switches[namespace] = self._tasks.spawn(self._run_switch(namespace), name=f"switch {namespace}")
+            self._switches[namespace] = self._tasks.keep_running(
+                partial(self._run_switch, namespace), "switch the primary", namespace=namespace
+            )
 
     def _topic_changed(self, topic: str, *_record: object) -> None:
         if (work := self._work.get(namespace_of(topic))) is not None:

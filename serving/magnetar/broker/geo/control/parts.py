@@ -17,6 +17,7 @@ from magnetar.metadata.model.keyspace import Keyspace
 from magnetar.metadata.store import MetadataStore
 from magnetar.node.settings import BrokerSettings
 from magnetar.placement.peers import Peers
+from magnetar.runtime.supervisor import Supervisor
 from magnetar.shard.geo.peer import PeerConnections
 
 
@@ -34,6 +35,7 @@ class ControlParts:
     brokers: Peers
     senders: Senders
     subscriptions: ReplicatedSubscriptions
+    tasks: Supervisor
     finish_deletion: Callable[[str], Awaitable[None]]
     now_us: Callable[[], int]
     rng: random.Random

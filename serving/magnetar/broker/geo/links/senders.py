@@ -42,6 +42,7 @@ class Senders(ShardFeature):
         self, broker: OwningBroker, parts: LinkParts, records: ClusterRecords, registry: CollectorRegistry
     ) -> None:
         self._served = broker.served
+        self._tasks = broker.tasks.group()
         self._parts = parts
         self._topics = parts.topics
         self._metrics = LinkMetrics(registry)
@@ -60,14 +61,13 @@ class Senders(ShardFeature):
         for shard in list(self._linked):
             for work in _peer_work(shard):
                 work.stop()
-        for outbound in self._outbound.values():
-            outbound.stop()
+        self._tasks.cancel()
 
     def outbound(self, namespace: str) -> Outbound:
         found = self._outbound.get(namespace)
         if found is None:
             parts, on_reachable = self._parts, partial(self._namespace_changed, namespace)
-            found = Outbound(namespace, parts.topics.geo, parts.connections, parts.rng, on_reachable)
+            found = Outbound(namespace, parts.topics.geo, parts.connections, parts.rng, on_reachable, self._tasks)
             self._outbound[namespace] = found
         return found
 
