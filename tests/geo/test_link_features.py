@@ -147,6 +147,8 @@ async def test_messages_that_expire_before_they_are_sent_are_counted(regions: Re
         await east.broker.idle_shards.open_due()
     else:
         await days_later(east, 2, registry)
+    await east.broker.served.trim()
+    await drained(east)
     assert registry.get_sample_value("magnetar_geo_dropped_messages_total", {"namespace": NAMESPACE}) == 5
     assert "geo-replication of topic shop/eu/orders lost 5 messages" in east.broker.policy_notices.notices()[0]
     await publish(east, [5])

@@ -170,7 +170,7 @@ async def test_added_partitions_with_equal_slots_and_offsets_are_told_apart(regi
     assert [shard.log.cursors[BILLING].floor for shard in open_shards(regions.west)] == [0, 1]
 
 
-async def test_messages_that_the_ttl_drops_at_the_primary_stay_at_the_standby(regions: Regions) -> None:
+async def test_messages_that_the_ttl_drops_at_the_primary_are_dropped_at_the_standby_too(regions: Regions) -> None:
     await link_topic(regions)
     await subscribe(regions.east)
     await publish(regions.east, range(4))
@@ -185,7 +185,7 @@ async def test_messages_that_the_ttl_drops_at_the_primary_stay_at_the_standby(re
     await regions.east.start_broker()
     assert await backlog(regions.east) == [2]
     await reported(regions.east)
-    assert await backlog(regions.west) == [0, 1, 2]
+    assert await backlog(regions.west) == [2]
 
 
 async def test_acknowledgements_from_an_outage_are_counted_and_reported_although_the_shard_became_idle(

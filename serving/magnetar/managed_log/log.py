@@ -692,6 +692,15 @@ class ManagedLog:
     def keeping(self, rules: RetentionRules) -> None:
         self.trimmer.rules, self.trimmer.knows_rules = rules, True
 
+    @property
+    def hidden_floor(self) -> int:
+        """The offset below which hidden subscriptions do not prevent trimming."""
+        return self._cursors.table.hidden_floor
+
+    @hidden_floor.setter
+    def hidden_floor(self, offset: int) -> None:
+        self._cursors.table.hidden_floor = offset
+
     def look_again_us(self) -> int:
         """Returns the time at which the log, once closed, should be reopened for a retention check."""
         floor = self._cursors.table.safe_floor()

@@ -40,7 +40,8 @@ from magnetar.shard.subscriptions.shard_subscriptions import SubscribedShard
 from magnetar.shard.work import AttachedWork
 from magnetar.v1 import common_pb2
 from magnetar.wire.batch import parse_header, slots
-from magnetar.wire.replicated import is_replicated, source_of
+from magnetar.wire.names import LINK
+from magnetar.wire.replicated import Source, is_replicated, source_of
 from magnetar.wire.tags import is_tag
 
 RETURN_S = 300.0
@@ -164,7 +165,9 @@ class ServedShard(SubscribedShard):
         self.owner = ""
         self.is_resharding = False
         self.work = AttachedWork()
-        self.incoming = IncomingPieces()
+        self.incoming = IncomingPieces(self._piece_stored)
+        if producers.frontiers.steps() or (self.is_sealed and LINK in shard_log.cursors):
+            self.expiry.copies_end = shard_log.end_offset
         self.on_settle: list[Callable[[bytes], None]] = []
         self._last_old_client = ""
         self._old_client_left_at = -math.inf
@@ -389,6 +392,8 @@ class ServedShard(SubscribedShard):
                 )
             self._access.check(0)
             self._follow_layout()
+            if (rules := self._topics.known_retention(self.topic)) is not None:
+                self.log.keeping = rules
             if (over_quota := self.quota.admit_replicated()) is not None:
                 raise over_quota
             for batch in self.incoming.queue(plan):
@@ -397,6 +402,9 @@ class ServedShard(SubscribedShard):
                 self.log.append(batch)
         await self._wait_for_pending()
         return plan.is_complete
+
+    def _piece_stored(self, batch: PendingBatch, source: Source) -> None:
+        self.expiry.copy_stored(batch.first_offset, batch.first_offset + batch.count, source.publish_time_us)
 
     async def _wait_for_pending(self) -> None:
         """Waits until the accepted batches are durable. Raises RpcError(NOT_OWNER) if the shard is released first."""

@@ -11,7 +11,8 @@ from collections.abc import Iterable, Iterator
 from magnetar.broker.stats.group_reports import GroupReports
 from magnetar.broker.stats.shard_owners import ShardOwners
 from magnetar.catalog.companion_topics import SCHEDULE_SUBSCRIPTION
-from magnetar.catalog.errors import RETRY_AFTER_MS, checked_name, topic_name
+from magnetar.catalog.errors import RETRY_AFTER_MS, checked_name, operation_refused, topic_name
+from magnetar.catalog.replicated_subscriptions import shadow_of
 from magnetar.catalog.topics import TopicCatalog
 from magnetar.metadata.model.records import SubscriptionRecord, SubscriptionType, TopicPurpose
 from magnetar.node.authorization import Resource, Rule
@@ -24,7 +25,7 @@ from magnetar.shard.scheduling.senders import was_sent_by
 from magnetar.shard.shard import ServedShard
 from magnetar.shard.subscriptions.unacknowledged import DeliveryState, Located, divide_by_backlog, end_of, located
 from magnetar.v1 import admin_pb2 as pb
-from magnetar.wire.names import LINK, SCHEDULE_SUFFIX
+from magnetar.wire.names import LINK, SCHEDULE_SUFFIX, retains_messages
 from magnetar.wire.selection import to_mask
 
 PEEKED_MAX = 1_000
@@ -358,5 +359,19 @@ async def _range(shard: ServedShard, name: str, request: pb.SkipMessagesRequest)
     if name == LINK and shard.log.start_offset <= request.offset < shard.log.stable_offset:
         # The link sends whole batches, so skipping one message would have no effect.
         found, batch_end, _ = await _batch(shard, request.offset)
+        if found.batch:
+            _check_not_needed(shard, found.first_offset, batch_end)
         return (found.first_offset, batch_end) if found.batch else (request.offset, request.offset + 1)
     return request.offset, request.offset + 1
+
+
+def _check_not_needed(shard: ServedShard, first: int, end: int) -> None:
+    """Refuses to keep messages from the peer that a replicated subscription would miss after a switch."""
+    cursors = shard.log.cursors
+    for name, cursor in cursors.items() if cursors[LINK].next_unacked(first) < end else ():
+        if shadow_of(name) in cursors and retains_messages(name) and (offset := cursor.next_unacked(first)) < end:
+            raise operation_refused(
+                "a replicated subscription still needs the batch: consume its messages first, or drop them with "
+                f"`magnetar subscriptions skip {shard.topic} {name} --id {shard.shard_id}:{offset}` "
+                f"(offsets=`{first}-{end - 1}`)"
+            )

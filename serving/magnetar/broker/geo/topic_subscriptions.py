@@ -32,7 +32,7 @@ from magnetar.shard.geo.ack_report import OriginRange, Report
 from magnetar.shard.geo.ack_reporter import AckReporter
 from magnetar.shard.geo.report_messages import report_to_messages
 from magnetar.shard.shard import ServedShard
-from magnetar.shard.subscriptions.lineage import ancestors, is_born_later
+from magnetar.shard.subscriptions.lineage import ancestors
 from magnetar.shard.subscriptions.shard_subscriptions import SubscribedShard
 from magnetar.v1 import common_pb2
 from magnetar.v1 import geo_pb2 as pb
@@ -242,14 +242,9 @@ class TopicSubscriptions:
             self._passed.add(mark)
             self.changed()
 
-    def may_bound(self, shard: SubscribedShard, subscription: Replicated) -> bool:
-        if subscription.geo.is_copy:
-            return False  # The peer has had the subscription for longer, and may have messages that this cluster lacks.
-        # The bounds of a new shard cover its ancestors, so they would report what the TTL or quota dropped there.
-        assert self._layout is not None
-        rules, own = rules_of(self._layout, self._topics.policies.known), shard_of(self._layout, shard.shard_id)
-        drops = bool(rules.ttl_us or (rules.quota_bytes and rules.drops_oldest))
-        return not (drops and (own is None or is_born_later(own, subscription.shadow)))
+    @property
+    def drops_backlog(self) -> bool:
+        return self._layout is not None and rules_of(self._layout, self._topics.policies.known).drops_backlog
 
     async def flush_ancestors(self, shard_id: int, subscription: Replicated) -> bool:
         layout, number = await self._layout_with(shard_id), subscription.geo.replication_id

@@ -463,6 +463,8 @@ class CursorTable:
         self._waiting_acks: dict[str, _WaitingAck] = {}
         self._touched: set[str] = set()
         self._stored_floors: dict[str, int] = {}
+        self.hidden_floor = 0
+        """The offset below which the cursors of hidden subscriptions retain no messages. It is not stored."""
         self.stores_returned: Callable[[], bool] = lambda: True
         """Returns whether all brokers support stored delivery counts and delays.
 
@@ -603,9 +605,9 @@ class CursorTable:
 
         Returns None if no cursor retains messages.
         """
-        floors = [floor for name, floor in self._stored_floors.items() if retains_messages(name)]
-        floors += [cursor.floor for name, cursor in self.cursors.items() if retains_messages(name)]
-        return min(floors) if floors else None
+        floors = [*self._stored_floors.items(), *((name, cursor.floor) for name, cursor in self.cursors.items())]
+        retaining = [(name, floor) for name, floor in floors if retains_messages(name)]
+        return min((max(at, self.hidden_floor) if is_hidden(name) else at for name, at in retaining), default=None)
 
     @property
     def is_only_hidden(self) -> bool:

@@ -9,7 +9,7 @@
 4. Messages that were deleted by request (Kafka's DeleteRecords) are dropped regardless of the retention rules.
 5. Only whole segments are dropped, so up to one extra segment is retained.
 6. A hidden subscription counts for rule 1, but not for rule 3. Otherwise, a topic without subscriptions would lose its
-   messages as soon as geo-replication has copied them.
+   messages as soon as geo-replication has copied them. The TTL and the quota limit what it retains.
 
 Pure: this module does no I/O.
 """
@@ -66,6 +66,11 @@ class RetentionRules:
     @property
     def keeps_acknowledged(self) -> bool:
         return bool(self.retention_us or self.retention_bytes)
+
+    @property
+    def drops_backlog(self) -> bool:
+        """Whether subscriptions can lose messages that they have not acknowledged."""
+        return bool(self.ttl_us or (self.quota_bytes and self.drops_oldest))
 
     def kept_us(self, unsubscribed_us: int, *, subscribed: bool) -> int | None:
         """Returns how long messages that no subscription needs are retained, or None if only the size is limited."""

@@ -7,7 +7,7 @@ every split and merge, so these three values identify a message in any layout.
 1. Each replicated subscription has a *shadow*: a hidden cursor with the acknowledgements that the peer has confirmed.
    A report contains what the subscription has acknowledged and its shadow has not.
 2. A report names only messages that the link has passed. The peer could not acknowledge a message that it lacks.
-3. Messages that were deleted before the subscription was replicated cannot be listed. A *bound* covers them: it
+3. Messages that were deleted before they were reported cannot be listed. A *bound* covers them: it
    says that every message of an origin and a range of slots is acknowledged below some position.
 
 Pure: this module does no I/O.

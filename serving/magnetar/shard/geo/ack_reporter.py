@@ -8,7 +8,7 @@ A subscription reports at most once in REPORT_S, and only if it has something to
    has a key's newer message acknowledged before an older one that the primary acknowledged first.
 3. Wait until the peer has the messages that the subscription's output topics have now. A failover could otherwise find
    a message acknowledged, but not the dead letter or the scheduled message that it became.
-4. Once for each subscription, send the bounds that cover the messages that were deleted before it was replicated.
+4. If messages may have been deleted before they were reported, send the bounds that cover them.
 5. Send the offsets, and add them to the shadow when the peer has confirmed them.
 
 A standby can have unreported acknowledgements from its time as the primary. It skips steps 2 to 4, because the primary
@@ -71,8 +71,8 @@ class ReportRoutes(Protocol):
     async def send(self, shard_id: int, namespace: GeoNamespace, subscription: Replicated, report: Report) -> bool:
         """Returns whether the peer has confirmed the report."""
 
-    def may_bound(self, shard: SubscribedShard, subscription: Replicated) -> bool:
-        """Returns whether the shard has to send bounds for a subscription, if it has not done so yet."""
+    @property
+    def drops_backlog(self) -> bool: ...
 
     def passed(self, shard_id: int, subscription: Replicated) -> None:
         """Notes that the subscription no longer needs a message of this shard that the peer may lack."""
@@ -199,9 +199,21 @@ class AckReporter(ShardWork):
     def _progress_of(self, subscription: Replicated, cursors: Cursors) -> Progress:
         progress = self._progress.get(subscription.geo.replication_id)
         if progress is None:
-            owes_bounds = not cursors.shadow.positions and self._routes.may_bound(self._shard, subscription)
-            progress = self._progress[subscription.geo.replication_id] = Progress(0 if owes_bounds else None)
+            progress = self._progress[subscription.geo.replication_id] = Progress(None)
+            geo = subscription.geo
+            is_first = not cursors.shadow.positions and not geo.is_copy
+            # Because of the TTL or the quota, an ancestor may have been deleted before it has reported everything. An
+            # unprotected copy sends no bounds, because the peer may have messages that this cluster never had.
+            if is_first or (self._routes.drops_backlog and (geo.is_protected or not geo.is_copy)):
+                progress.bounds_from = 0
+        if progress.bounds_from is None and self._needs_bounds_first(cursors):
+            progress.bounds_from = 0
         return progress
+
+    def _needs_bounds_first(self, cursors: Cursors) -> bool:
+        """Returns whether messages of other origins may have been deleted before they were reported."""
+        is_behind = cursors.shadow.floor < self._shard.log.start_offset and retains_messages(cursors.own.name)
+        return is_behind and self._is_primary and self._received() != {}
 
     # --- starting reports ---
 
@@ -333,6 +345,8 @@ class AckReporter(ShardWork):
             if with_bounds and not await self._send_bounds(namespace, subscription, cursors.shadow, floor, progress):
                 return False
             offsets.remove_range(0, cursors.shadow.floor)
+            if self._needs_bounds_first(cursors):
+                offsets.remove_range(floor if with_bounds else 0, self._shard.log.start_offset)
             while offsets:
                 part = ack_report.take_first(offsets)
                 report = Report(await self._positions_of(part, progress), {})
@@ -363,8 +377,7 @@ class AckReporter(ShardWork):
         if bounds and not await self._routes.send(shard.shard_id, namespace, subscription, Report({}, bounds)):
             return False
         if shard.log.cursors.get(shadow.name) is shadow:
-            # The shadow counts its seeks, so a later owner knows that the bounds were sent. If that owner sent them
-            # again, they would also cover the messages that this cluster's TTL or quota has dropped since.
+            # The shadow counts its seeks, so a later owner knows that the bounds were sent.
             await shard.log.seek(shadow.name, shadow.floor if received is None else max(floor, shadow.floor))
             shard.note_consumed([shadow.name])
         progress.bounds_from = None

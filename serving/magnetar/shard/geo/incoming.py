@@ -60,7 +60,8 @@ class IncomingPieces:
         on_stored: Called with each range of offsets that has become durable, and with the origin of its messages.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, piece_stored: Callable[[PendingBatch, Source], None] = lambda batch, source: None) -> None:
+        self._piece_stored = piece_stored
         self.in_flight = 0
         self.on_stored: Callable[[bytes, int, int], None] = lambda origin, first_offset, end_offset: None
         self._queued: Frontiers | None = None
@@ -98,6 +99,7 @@ class IncomingPieces:
                 others.append(batch)
                 continue
             durable.add(source)
+            self._piece_stored(batch, source)
             messages += batch.count
             size_bytes += len(batch.data)
             continues = runs and runs[-1][0] == source.origin and runs[-1][2] == batch.first_offset

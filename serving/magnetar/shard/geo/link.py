@@ -53,7 +53,7 @@ class Round:
     def add(self, entries: Sequence[StoredEntry], ends: Ends, next_unacked: Callable[[int], int]) -> None:
         """Adds batches until the round is full. The entries must continue the round.
 
-        A batch is left out only if all its messages are acknowledged, which means that they were dropped or skipped.
+        A batch is left out only if all its messages are acknowledged, which means that an operator has skipped them.
         The round ends before a batch that cannot be sent. Raises CannotSend if the round would then be empty.
         """
         for entry in entries:

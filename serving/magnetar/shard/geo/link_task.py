@@ -148,6 +148,7 @@ class LinkTask(ShardWork):
         self._has_messages = asyncio.Event()
         self._changed = asyncio.Event()
         self._log.on_end.append(self._log_grew)
+        shard.expiry.wake_link = self.wake
         self._task = asyncio.create_task(self._run(), name=f"geo link shard {shard.shard_id}")
 
     def stop(self) -> None:
@@ -161,7 +162,7 @@ class LinkTask(ShardWork):
 
     @property
     def floor(self) -> int:
-        """The offset below which all messages were confirmed by the peer, came from the peer, or were dropped."""
+        """The offset below which all messages were confirmed by the peer, came from the peer, or were deleted."""
         cursor = self._log.cursors.get(LINK)
         return self._log.start_offset if cursor is None else cursor.floor
 
@@ -233,6 +234,9 @@ class LinkTask(ShardWork):
 
     async def _step(self) -> None:
         """Sends one round, or waits until that may be possible."""
+        # This happens only between rounds, because a report must not reach the peer before the messages that it names.
+        if self._shard.expiry.pass_deleted():
+            self._shard.note_consumed([LINK])
         self._was_caught_up = not self.is_waiting
         if self._was_caught_up:
             self._refused = None

@@ -17,10 +17,12 @@ from contextlib import suppress
 
 from pyroaring import BitMap64
 
+from magnetar.managed_log.cursors.cursor import Cursor
 from magnetar.managed_log.errors import OffsetTrimmed, ReadFailed
 from magnetar.managed_log.log import ManagedLog
 from magnetar.managed_log.segments.cache import StoredEntry
 from magnetar.managed_log.segments.retention import DEFAULT_RULES, is_full
+from magnetar.metadata.model.records import SubscriptionType
 from magnetar.node.rpc import RpcError
 from magnetar.shard.metrics import RetentionMetrics
 from magnetar.shard.subscriptions.backlog_size import (
@@ -33,7 +35,7 @@ from magnetar.shard.subscriptions.backlog_size import (
 )
 from magnetar.shard.subscriptions.ttl import Expiry
 from magnetar.v1 import common_pb2
-from magnetar.wire.names import is_hidden, retains_messages
+from magnetar.wire.names import LINK, is_hidden
 
 RETRY_AFTER_MS = 250
 
@@ -75,6 +77,7 @@ class Quota:
         self._appended_bytes = 0
         self._span_bytes = 0
         self._checks = 0
+        self._retained: Cursor | None = None
 
     async def check(self) -> set[str]:
         """Enforces the quota and returns the subscriptions that lost messages.
@@ -105,9 +108,7 @@ class Quota:
         known = self._backlogs if rules.quota_bytes == self._rules.quota_bytes else {}
         self._rules, self._span_bytes, self._backlogs = rules, rules.quota_bytes // SPANS_PER_QUOTA, {}
         shard_log.on_entry = self._entry_stored if rules.quota_bytes else None
-        for name, cursor in shard_log.cursors.items() if rules.quota_bytes else ():
-            if not retains_messages(name):
-                continue
+        for name, cursor in self._limited().items() if rules.quota_bytes else ():
             backlog = known.get(name)
             if backlog is not None and backlog.describes(cursor):
                 backlog.update(self._appended)
@@ -122,13 +123,33 @@ class Quota:
         may_wait = bool(self._backlogs) and not rules.drops_oldest
         self.is_reached = may_wait and is_full(self.held_bytes + self.pending_bytes(), rules, was_full=self.is_reached)
 
+    def _limited(self) -> dict[str, Cursor]:
+        """Returns the cursors whose backlogs count, by name.
+
+        Hidden subscriptions count only with the messages that they still retain (see `ttl.py`). For those that have
+        fallen behind `hidden_floor`, a cursor at that offset stands in, which is not stored.
+        """
+        expiry, rules, floor = self._expiry, self._rules, self._expiry.hidden_floor
+        found = {
+            name: cursor
+            for name, cursor in self._log.cursors.items()
+            if (expiry.may_drop(name) if rules.drops_oldest else not is_hidden(name))
+        }
+        for cursor in () if rules.drops_oldest and rules.compaction is not None else expiry.hidden_cursors():
+            if cursor.floor >= floor:
+                found.setdefault(cursor.name, cursor)
+            elif cursor.name == LINK or rules.drops_oldest:
+                self._retained = found[LINK] = self._retained or Cursor(LINK, 0, SubscriptionType.STREAM, floor)
+                self._retained.floor = floor
+        return found
+
     def _entry_stored(self, entry: StoredEntry) -> None:
         span = entry_span(entry)
         self._appended_bytes += span.size_bytes
         append_span(self._appended, span, self._span_bytes)
 
     def _is_current(self, backlog: BacklogSize) -> bool:
-        return backlog.describes(self._log.cursors.get(backlog.cursor.name))
+        return backlog.cursor is self._retained or backlog.describes(self._log.cursors.get(backlog.cursor.name))
 
     async def _measure(self, backlog: BacklogSize, reads_max: int) -> int:
         """Replaces estimates with exact sizes, and returns the number of reads.
@@ -210,14 +231,15 @@ class Quota:
         return RpcError(common_pb2.ERROR_REASON_QUOTA_EXCEEDED, self.problem, retry_after_ms=RETRY_AFTER_MS)
 
     def admit_replicated(self) -> RpcError | None:
-        """Like `admit`, for messages from the peer, which never wait for a hidden subscription.
+        """Like `admit`, for messages from the peer, which wait only for subscriptions that are served here.
 
         Two clusters whose links have both reached the quota would otherwise wait for each other forever.
+        The primary has already applied the quota to the replicated subscriptions.
         """
         refused = self.admit() if self._log.keeping.quota_bytes else None
-        if refused is None or not is_hidden(self.slowest):
+        if refused is None or self._expiry.may_drop(self.slowest):
             return refused
-        sizes = [backlog.size_bytes for name, backlog in self._backlogs.items() if not is_hidden(name)]
+        sizes = [backlog.size_bytes for name, backlog in self._backlogs.items() if self._expiry.may_drop(name)]
         return refused if max(sizes, default=0) > self._rules.quota_bytes else None
 
     def _may_be_full(self) -> bool:

@@ -129,7 +129,7 @@ class SubscribedShard:
         self._cursor_moves = asyncio.Lock()
         self._seek_marks = deque[bytes](maxlen=MARKS_KEPT)
         self._drained = DrainedRecorder(self.shard_id, self._record_consumed, shard_log.tasks)
-        self.expiry = Expiry(shard_log, self.subscriptions, metrics.keeping)
+        self.expiry = Expiry(shard_log, self.subscriptions, metrics.keeping, self._is_served)
         self.quota = Quota(shard_log, self.expiry, metrics.keeping)
         self._unused = UnusedSubscriptions(record.topic, shard_log.shard_id, topics)
 
@@ -176,6 +176,8 @@ class SubscribedShard:
             raise invalid_argument(
                 f"the start position lists more shards than a topic can have (subscription=`{name}`)"
             )
+        if self.log.keeping.ttl_us and self._is_replicated(name) and not self.log.archive.has_evicted:
+            await self.expire()  # Nothing has expired here while this cluster was the standby.
         load = partial(self._open_record, name, kind, start if create else None, former, is_local=is_local)
         async with self._subscription_changes:
             known = self.subscriptions.get(name)
@@ -266,6 +268,8 @@ class SubscribedShard:
 
     async def expire(self) -> None:
         """Drops the messages that exceed the policy's TTL or quota from all subscriptions. Raises LogReleased."""
+        if self.expiry.deleted_unsent:
+            self.expiry.wake_link()
         self.note_consumed(await self.quota.check())
         if self._expected != {} and asyncio.get_running_loop().time() < self.grace_ends_at:
             return  # The former owner's consumers may still reconnect with messages that they hold.
@@ -673,6 +677,9 @@ class SubscribedShard:
 
     def _is_replicated(self, name: str) -> bool:
         return name in self._replicated or shadow_of(name) in self.log.cursors
+
+    def _is_served(self, name: str) -> bool:
+        return self.consumer_refusal(name) is None
 
     def consumer_refusal(self, name: str) -> RpcError | None:
         """Returns the error for the consumers of a replicated subscription at the standby or during a switch."""

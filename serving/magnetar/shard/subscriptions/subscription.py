@@ -503,15 +503,15 @@ class Subscription(ABC):
             self._core.acked(None, ranges)
             self._notice_consumed()
 
-    def pass_below(self, offset: int, *, spares_pending: bool) -> None:
-        """Skips all messages below the offset.
+    def pass_below(self, offset: int, *, spares_pending: bool, first: int = 0) -> None:
+        """Skips the messages from `first` up to the offset.
 
         With `spares_pending`, messages that queue consumers hold are not skipped.
         """
         if self._seeks:
             return
-        pending = self._spared_below(offset) if spares_pending else ()
-        starts = [self._cursor.floor, *(held + 1 for held in pending)]
+        pending = [held for held in self._spared_below(offset) if held >= first] if spares_pending else []
+        starts = [max(first, self._cursor.floor), *(held + 1 for held in pending)]
         self._pass_over([(start, end) for start, end in zip(starts, [*pending, offset], strict=True) if start < end])
         self._task.wake()
 

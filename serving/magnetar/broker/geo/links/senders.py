@@ -106,7 +106,6 @@ class Senders(ShardFeature):
             shard.work.attach(link)
             shard.incoming.on_stored = link.received
             shard.expiry.on_link_loss = self._metrics.dropped_messages.labels(namespace).inc
-            shard.expiry.on_link_loss(shard.expiry.lost.get(LINK, 0))  # Opening an idle shard applies its TTL.
             shard.on_released.append(partial(self._released, shard))
             self._linked[shard] = None
 
