@@ -14,6 +14,8 @@ from contextlib import suppress
 import pytest
 from hypothesis import settings
 
+import magnetar.wire.grpc_environment  # noqa: F401  Servers run in this process, and need the settings of a command.
+
 settings.register_profile("magnetar", derandomize=True, deadline=None)
 settings.load_profile("magnetar")
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from importlib.metadata import version
 
-from magnetar.wire.grpc_environment import grpcio_version
+from magnetar.wire.grpc_experiments import grpcio_version
 
 
 def test_the_version_of_grpcio_is_the_installed_one() -> None:

@@ -11,7 +11,6 @@ async with connect("localhost:7650") as client:
 
 import sys as _sys  # noqa: I001
 
-from magnetar.wire import grpc_environment as _grpc_environment  # noqa: F401  first: see there
 from magnetar.client import _compat
 from magnetar.client._admin.access import (
     AccessDecision,

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import inspect
+import os
 import subprocess
 import sys
 import threading
@@ -434,9 +435,13 @@ async def test_a_forked_child_can_connect_if_its_parent_had_closed_every_client(
 ) -> None:
     """Closed objects and errors may still be referenced. With a client open, the child gets an error with the remedy,
     and the parent continues."""
-    # In a process of its own: the client prepares gRPC for forks when it is the first to import it.
     process = await asyncio.create_subprocess_exec(
-        sys.executable, "-c", IN_A_CHILD + parent, broker.address, stdout=asyncio.subprocess.PIPE
+        sys.executable,
+        "-c",
+        IN_A_CHILD + parent,
+        broker.address,
+        stdout=asyncio.subprocess.PIPE,
+        env=without_grpc_settings(),
     )
     output, _ = await process.communicate()
     first, in_child, used, connected, in_parent = output.decode().splitlines()
@@ -446,6 +451,72 @@ async def test_a_forked_child_can_connect_if_its_parent_had_closed_every_client(
     assert connected.startswith("ClientClosed no client can connect in this process: gRPC was in use")
     assert "close all clients before the fork and connect after it" in connected
     assert "`spawn` or `forkserver`" in connected
+
+
+def without_grpc_settings() -> dict[str, str]:
+    return {name: value for name, value in os.environ.items() if not name.startswith("GRPC_")}
+
+
+BESIDE_ANOTHER_LIBRARY = """
+import os, signal, sys, threading, time
+environment = dict(os.environ)
+from magnetar.client.sync import connect
+import grpc
+
+def other_call():
+    try:
+        channel.unary_unary("/shop.Stock/Count")(b"", timeout=20)
+    except grpc.RpcError as error:
+        assert error.code() is grpc.StatusCode.UNIMPLEMENTED
+
+def publish():
+    with connect(sys.argv[1]) as client, client.producer("clicks") as producer:
+        producer.send(b"x")
+
+def threads():
+    for _ in range(8):
+        threading.Thread(target=time.sleep, args=(0.05,)).start()
+
+channel = grpc.insecure_channel(sys.argv[1], [("grpc.enable_http_proxy", 0)])
+time.sleep(0.5)  # gRPC skips its fork handlers while its threads are starting.
+for work in (other_call, publish, threads):
+    if os.fork() == 0:
+        signal.alarm(30)
+        work()
+        sys.exit() if work is threads else os._exit(0)
+    assert os.wait()[1] == 0, work
+publish()
+assert dict(os.environ) == environment
+"""
+
+PROCESS_POOLS = """
+import asyncio, os, sys, time
+from concurrent.futures import ProcessPoolExecutor
+from multiprocessing import get_context
+environment = dict(os.environ)
+from magnetar.client import connect
+
+async def main():
+    async with connect(sys.argv[1]) as client, client.producer("clicks") as producer:
+        for _ in range(10):
+            await producer.send(b"x")
+            with ProcessPoolExecutor(4, get_context("fork")) as pool:
+                list(pool.map(time.sleep, [0.03] * 4))
+
+asyncio.run(main())
+assert dict(os.environ) == environment
+"""
+
+
+@pytest.mark.process
+@pytest.mark.parametrize("program", [BESIDE_ANOTHER_LIBRARY, PROCESS_POOLS], ids=["another library", "process pools"])
+async def test_the_client_harms_neither_forked_workers_nor_the_environment(
+    broker: ScriptedBroker, program: str
+) -> None:
+    process = await asyncio.create_subprocess_exec(
+        sys.executable, "-c", program, broker.address, env=without_grpc_settings()
+    )
+    assert await process.wait() == 0
 
 
 FORK_BESIDE_A_THREAD = """
@@ -479,7 +550,8 @@ else:
 def test_a_fork_waits_for_threads_of_grpc_that_are_ending(lives_s: str, printed: list[str]) -> None:
     """In the child gRPC would wait for them without end. If they live on, gRPC is in use."""
     command = [sys.executable, "-c", FORK_BESIDE_A_THREAD, lives_s]
-    ran = subprocess.run(command, stdout=subprocess.PIPE, text=True, timeout=60)
+    environment = os.environ | {"GRPC_ENABLE_FORK_SUPPORT": "0"}
+    ran = subprocess.run(command, stdout=subprocess.PIPE, text=True, timeout=60, env=environment)
     assert sorted(ran.stdout.split()) == sorted(printed)
 
 

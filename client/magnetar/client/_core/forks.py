@@ -1,9 +1,9 @@
 """Detects whether gRPC works in this process. A fork or gevent can break it.
 
-gRPC's threads exist only in the process that started them. A forked child can use gRPC if gRPC was not in use at the
-time of the fork, because gRPC then starts new threads in the child. If gRPC was in use, every call would hang beyond
-its timeout or crash the child. Closing a client therefore frees all its gRPC objects, and a child that was forked while
-gRPC was in use gets an error that says what to do.
+gRPC's threads exist only in the process that started them. Its fork handlers restart its native threads in a child,
+unless GRPC_ENABLE_FORK_SUPPORT turns them off, but never the thread that serves asyncio. If a child lacks a thread that
+gRPC expects, every call hangs beyond its timeout or crashes the child. Closing a client therefore frees all its gRPC
+objects, which ends the threads, and a child that lacks a thread gets an error that says what to do.
 
 If gevent has patched threads or `select`, gRPC's thread and the event loop would deadlock.
 """
@@ -40,6 +40,9 @@ CHECK_S = 0.001
 _connected: weakref.WeakSet[object] = weakref.WeakSet()
 """The clients' RPC objects that have open gRPC channels."""
 
+_has_connected = False
+"""Whether a client may have left gRPC threads behind. A fork does not wait for the threads of other libraries."""
+
 _at_fork: list[object] = []
 """The objects that were using gRPC when this process last forked."""
 
@@ -51,6 +54,8 @@ freeing the last gRPC object would wait for a thread that the child does not hav
 
 def connects(owner: object) -> None:
     """Records that `owner` has open channels."""
+    global _has_connected
+    _has_connected = True
     _connected.add(owner)
 
 
@@ -82,14 +87,18 @@ def remedy() -> str:
     return f"connect again in this process (pid=`{os.getpid()}`)"
 
 
-def _grpc_runs() -> bool:
-    """Returns whether gRPC threads remain. Waits briefly, in case the last gRPC object was only just freed."""
+def _has_poller() -> bool:
+    return any(POLLER in thread.name for thread in threading.enumerate())
+
+
+def _grpc_ends() -> bool:
+    """Returns whether all gRPC threads end. Waits briefly, in case the last gRPC object was only just freed."""
     deadline = time.monotonic() + ENDS_S
-    while any(POLLER in thread.name for thread in threading.enumerate()) or _native_threads():
+    while _has_poller() or _native_threads():
         if time.monotonic() >= deadline:
-            return True
+            return False
         time.sleep(CHECK_S)
-    return False
+    return True
 
 
 def _native_threads() -> list[str]:
@@ -102,10 +111,17 @@ def _native_threads() -> list[str]:
 
 
 def _before_fork() -> None:
-    if not _connected and _grpc_runs():
-        # All clients are closed, but reference cycles may still keep their gRPC objects alive.
-        gc.collect()
-        _at_fork.extend([POLLER] if _grpc_runs() else [])
+    global _has_connected
+    has_handlers = os.environ.get("GRPC_ENABLE_FORK_SUPPORT", "1").lower() in ("1", "t", "true", "y", "yes")
+    if not _connected:
+        if (_has_connected or not has_handlers) and not _grpc_ends():
+            # All clients are closed, but reference cycles may still keep their gRPC objects alive.
+            gc.collect()
+            _grpc_ends()
+        if _has_poller() or (not has_handlers and _native_threads()):
+            _at_fork.append(POLLER)
+        else:
+            _has_connected = False
     _at_fork.extend(_connected)
 
 

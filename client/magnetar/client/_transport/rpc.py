@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable
-from contextlib import AsyncExitStack, suppress
+from contextlib import AsyncExitStack, nullcontext, suppress
 from typing import Any, Protocol, TypeAlias
 
 import grpc
@@ -26,6 +26,7 @@ from magnetar.rpc.channel import Channel, error_of, open_channel, other_protocol
 from magnetar.rpc.version import VERSION
 from magnetar.runtime.tasks import is_cancelled
 from magnetar.v1 import common_pb2
+from magnetar.wire.grpc_experiments import older_engine
 
 CLOSE_S_MAX = 1.0
 """How long to wait for gRPC to finish a call that the client has cancelled."""
@@ -79,6 +80,8 @@ class GrpcRpc:
 
     All connections are encrypted, or none.
     """
+
+    _has_started_grpc = False
 
     def __init__(self, credentials: Credentials = Credentials()) -> None:
         forks.check()
@@ -173,7 +176,9 @@ class GrpcRpc:
         return channel
 
     def _open(self, address: str) -> Channel:
-        channel: Channel = open_channel(address, tls=self._credentials.tls)
+        with nullcontext() if GrpcRpc._has_started_grpc else older_engine():
+            channel: Channel = open_channel(address, tls=self._credentials.tls)
+        GrpcRpc._has_started_grpc = True
         return channel
 
 
