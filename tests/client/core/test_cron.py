@@ -61,7 +61,7 @@ def test_the_last_second_of_several_days_is_found() -> None:
     assert Cron("* * * * * *", "UTC").last_between(BACK - 144 * HOUR, BACK + timedelta(seconds=0.9)) == BACK
 
 
-@pytest.mark.parametrize("expression", ["", "* * * *", "61 * * * *", "0 0 31 2 *", "*/0 * * * *", "@daily", None])
+@pytest.mark.parametrize("expression", ["", "* * * *", "61 * * * *", "0 0 31 2 *", "*/0 * * * *", "@reboot", None])
 def test_an_invalid_expression_is_refused(expression: str) -> None:
     with pytest.raises(InvalidArgument, match="cron expression is invalid"):
         Cron(expression, "UTC")
@@ -71,3 +71,33 @@ def test_an_invalid_expression_is_refused(expression: str) -> None:
 def test_an_unknown_time_zone_is_refused(zone: str) -> None:
     with pytest.raises(InvalidArgument, match="time zone is unknown"):
         Cron("* * * * *", zone)
+
+
+@pytest.mark.parametrize(
+    ("nickname", "expected"),
+    [
+        ("@hourly", "2026-03-29T02Z"),
+        ("@daily", "2026-03-30T00Z"),
+        ("@weekly", "2026-04-05T00Z"),
+        ("@monthly", "2026-04-01T00Z"),
+        ("@yearly", "2027-01-01T00Z"),
+    ],
+)
+def test_a_nickname_matches_the_start_of_its_period(nickname: str, expected: str) -> None:
+    assert Cron(nickname, "UTC").after(FORWARD) == datetime.fromisoformat(expected)
+
+
+@pytest.mark.process
+@pytest.mark.parametrize("expression", ["30 6 * * *", "30 2 * * *", "*/20 * * * *"])
+@pytest.mark.parametrize("change", [FORWARD, BACK])
+def test_zones_of_other_libraries_give_the_same_times_as_their_name(expression: str, change: datetime) -> None:
+    import pytz
+    from dateutil import tz
+
+    def in_zone(zone):
+        return times(Cron(expression, zone), change - 30 * HOUR, change + 30 * HOUR)
+
+    berlin = pytz.timezone("Europe/Berlin")
+    for zone in (berlin, change.astimezone(berlin).tzinfo, tz.gettz("Europe/Berlin")):
+        assert in_zone(zone) == in_zone("Europe/Berlin"), zone
+    assert in_zone(pytz.FixedOffset(60)) == in_zone("Etc/GMT-1")

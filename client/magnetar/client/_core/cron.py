@@ -11,6 +11,15 @@ from zoneinfo import ZoneInfo
 from magnetar.client.errors import InvalidArgument, MagnetarError
 
 _SECOND = timedelta(seconds=1)
+_NICKNAMES = {
+    "@hourly": "0 * * * *",
+    "@daily": "0 0 * * *",
+    "@midnight": "0 0 * * *",
+    "@weekly": "0 0 * * 0",
+    "@monthly": "0 0 1 * *",
+    "@yearly": "0 0 1 1 *",
+    "@annually": "0 0 1 1 *",
+}
 
 
 class Cron:
@@ -23,10 +32,10 @@ class Cron:
         except ImportError:
             raise MagnetarError("periodic messages need the package cronsim: install magnetar[cron]") from None
         self._iterate = CronSim
-        self._expression = expression
+        self._expression = _NICKNAMES.get(expression.strip().lower(), expression) if isinstance(expression, str) else ""
         self._zone = _zone_of(timezone)
         try:
-            CronSim(expression if isinstance(expression, str) else "", datetime.now(UTC))
+            CronSim(self._expression, datetime.now(UTC))
         except CronSimError as error:
             raise InvalidArgument(
                 f"the cron expression is invalid ({str(error).lower()}): write minute, hour, day of month, month and "
@@ -59,7 +68,11 @@ class Cron:
 
 def _zone_of(timezone: str | tzinfo) -> tzinfo:
     if isinstance(timezone, tzinfo):
-        return timezone
+        # A pytz zone keeps one UTC offset during date arithmetic, so times would be wrong after a clock change.
+        name = getattr(timezone, "zone", None)
+        if not isinstance(name, str):
+            return timezone
+        timezone = name
     try:
         return UTC if timezone == "UTC" else ZoneInfo(timezone)
     except (KeyError, ValueError, TypeError, OSError):
