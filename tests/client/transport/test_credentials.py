@@ -152,3 +152,8 @@ async def test_a_function_that_fails_is_named_at_once_and_waited_for_later() -> 
     with pytest.raises(BrokerError, match="ZeroDivisionError") as at_once:
         await TokenSource(lambda: 1 // 0).current()
     assert at_once.value.reason == UNAUTHENTICATED
+
+
+@pytest.mark.parametrize("token", [f"{SECRET}\n", f" {SECRET}\r\n", lambda: f"{SECRET}\n"])
+async def test_a_token_may_end_with_the_line_break_that_a_command_printed(token) -> None:
+    assert await TokenSource(token).current() == SECRET

@@ -107,12 +107,12 @@ def _read_token(file: NamedFile) -> str:
 
 def _checked(token: object, source: str) -> str:
     """Validates a token's format. Raises InvalidArgument, whose message does not include the token."""
-    if not isinstance(token, str) or not _TOKEN.fullmatch(token):
+    if not isinstance(token, str) or not _TOKEN.fullmatch(token.strip()):
         raise InvalidArgument(
             f"this is not a token: a token has at most {TOKEN_BYTES_MAX} characters, all of them letters, digits or . "
             f"_ - ({source})"
         )
-    return token
+    return token.strip()
 
 
 @dataclass(frozen=True, slots=True)
