@@ -13,12 +13,14 @@ from contextlib import suppress
 from pathlib import Path
 
 import pytest
+from taskiq import SmartRetryMiddleware, TaskiqResult
 from taskiq.exceptions import SendTaskError
 from taskiq.kicker import AsyncKicker
 
-from magnetar.client import Client, connect
+from magnetar.client import LATEST, Client, connect
 from magnetar.client.testing import wait_until_empty
 from magnetar.integrations.taskiq import MagnetarBroker
+from magnetar.wire.names import DUE_PROPERTY
 from testing.broker_world import PATIENCE_S
 from testing.forked_standalone import standalone
 
@@ -165,3 +167,24 @@ async def test_mistakes_are_named(app: App, server: str) -> None:
     with pytest.raises(SendTaskError) as raised:
         await AsyncKicker("gated", MagnetarBroker(server), {}).kiq(1)
     assert "broker.startup()" in str(raised.value.__cause__)
+
+
+@pytest.mark.parametrize(
+    ("of_task", "of_call", "delays"),
+    [
+        ({"retry_on_error": True, "delay": 600}, {}, [600]),
+        ({"retry_on_error": True, "delay": 600}, {"deliver_after": 900}, [900, 600]),
+        ({"retry_on_error": True}, {"deliver_after": 900}, [900, 300]),
+        ({"retry_on_error": True}, {"delay": 900}, [900, 900]),
+        ({"delay": 600}, {}, [600]),
+    ],
+)
+async def test_a_postponement_and_the_pause_before_a_retry_are_separate(app: App, of_task, of_call, delays) -> None:
+    app.broker.add_middlewares(retrying := SmartRetryMiddleware(default_delay=300))
+    kicker = app.broker.register_task(lambda: None, "mail", **of_task).kicker().with_labels(**of_call)
+    sent = time.time()
+    await kicker.kiq()
+    failed = TaskiqResult(is_err=True, return_value=None, execution_time=0)
+    await retrying.on_error(kicker._prepare_message(), failed, ValueError())
+    async with app.client.reader(f"{app.topic}.later", stop=LATEST) as reader:
+        assert [round(int(one.properties[DUE_PROPERTY]) / 1e6 - sent, -2) async for one in reader] == delays

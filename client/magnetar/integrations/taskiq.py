@@ -14,7 +14,7 @@ Start the workers with `taskiq worker MODULE:broker`.
 from __future__ import annotations
 
 import logging
-from collections.abc import AsyncGenerator
+from collections.abc import AsyncGenerator, Mapping
 from contextlib import AsyncExitStack, suppress
 from functools import partial
 from typing import Any
@@ -29,7 +29,7 @@ from magnetar.client.positions import EARLIEST
 from magnetar.client.producer import Producer
 
 try:
-    from taskiq import AckableMessage, AsyncBroker, BrokerMessage
+    from taskiq import AckableMessage, AsyncBroker, BrokerMessage, SmartRetryMiddleware
 except ImportError as error:
     raise ImportError("MagnetarBroker needs the package taskiq: install magnetar[taskiq]") from error
 
@@ -42,7 +42,7 @@ class MagnetarBroker(AsyncBroker):
     """A Taskiq broker whose workers share a queue subscription.
 
     A task is durable when `kiq` returns, and goes to another worker if its worker is lost before acknowledging it. The
-    label `delay` postpones a task by that many seconds.
+    label `deliver_after` postpones the first run of a task by that many seconds.
 
     Args:
         servers: The addresses of the cluster, as for `connect`.
@@ -109,7 +109,26 @@ class MagnetarBroker(AsyncBroker):
             MagnetarError: Any error that `Producer.send` raises.
         """
         _, producer = self._opened()
-        await producer.send(message.message, deliver_after=_delay_s(message.labels.get("delay")))
+        await producer.send(message.message, deliver_after=self._delay_s(message))
+
+    def _delay_s(self, message: BrokerMessage) -> float | None:
+        """Returns how long to postpone this run of a task.
+
+        The label `delay` has two meanings in Taskiq. Brokers use it to postpone a task, and `SmartRetryMiddleware`
+        reads it as the pause before a retry. The middleware copies all labels to the retry.
+        """
+        labels = message.labels
+        retrying = next((one for one in self.middlewares if isinstance(one, SmartRetryMiddleware)), None)
+        if "_retries" in labels:
+            has_waited = retrying is not None and retrying.schedule_source is not None
+            return None if has_waited else _seconds(labels, "delay")
+        if "deliver_after" in labels:
+            return _seconds(labels, "deliver_after")
+        delay_s, task = _seconds(labels, "delay"), self.find_task(message.task_name)
+        if retrying is None or task is None or delay_s != _seconds(task.labels, "delay"):
+            return delay_s
+        is_retried = str(labels.get("retry_on_error", retrying.default_retry_label)).lower() in ("true", "1")
+        return None if is_retried else delay_s
 
     async def listen(self) -> AsyncGenerator[AckableMessage, None]:
         """Yields tasks to a worker. It keeps waiting while the cluster is unavailable."""
@@ -142,8 +161,9 @@ async def _ack(queue: QueueConsumer, message: Message) -> None:
         log.warning("a task may run again: %s", error)
 
 
-def _delay_s(label: Any) -> float | None:
+def _seconds(labels: Mapping[str, Any], name: str) -> float | None:
+    label = labels.get(name)
     try:
         return None if label is None else float(label)
     except (TypeError, ValueError):
-        raise InvalidArgument(f"the label delay must be a number of seconds (delay=`{label}`)") from None
+        raise InvalidArgument(f"the label {name} must be a number of seconds ({name}=`{label}`)") from None
