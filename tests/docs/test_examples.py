@@ -36,6 +36,8 @@ RUN_HERE = [
     for page in PAGES
     if page not in RUN_ELSEWHERE and any(block.is_run and block.language for block in blocks_of(page))
 ]
+READ_BEFORE = {ROOT / "docs/start/tutorial.md": [ROOT / "README.md"]}
+"""The pages that a reader of a page has already followed on the same server."""
 IN_THE_CHECKOUT = {"contributing.md"}
 AS_INSTALLED = {"README.md", "geo-tutorial.md"}
 """The pages whose commands are not forked. The tutorial sends SIGKILL, which a stand-in could not pass on."""
@@ -142,10 +144,15 @@ def case_of(page: Path) -> object:
 def test_a_page_runs_and_prints_what_it_shows(
     page: Path, server: dict[str, str], tmp_path: Path, tmp_path_factory: pytest.TempPathFactory
 ) -> None:
+    for earlier in READ_BEFORE.get(page, ()):
+        run_page(earlier, server, tmp_path_factory.mktemp("earlier"), tmp_path_factory.mktemp("bin"))
+    run_page(page, server, tmp_path, tmp_path_factory.mktemp("bin"))
+
+
+def run_page(page: Path, server: dict[str, str], tmp_path: Path, commands: Path) -> None:
     blocks = blocks_of(page)
     script = tmp_path / "session.sh"
     script.write_text(session(blocks, tmp_path, server))
-    commands = tmp_path_factory.mktemp("bin")
     inherited = () if page.name in AS_INSTALLED else (commands_for_shells(commands),)
     environment = {
         "PATH": f"{commands}:{BIN}:{os.environ['PATH']}",
