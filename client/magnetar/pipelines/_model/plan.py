@@ -254,6 +254,7 @@ def _source(node: _Node, scope: Mapping[str, bool], is_stream: Callable[[str], b
             node["alias"] = node["alias"] or "_rows"
             return str(node["alias"])
         case "JOIN":
+            _check_subqueries(node["condition"], scope, is_stream)
             left, right = _source(node["left"], scope, is_stream), _source(node["right"], scope, is_stream)
             if left is None and right is None:
                 return None

@@ -4,7 +4,8 @@ A *running query* has no windows and combines several rows, or reads only tables
 
 - *Static*: it reads no topic.
 - *Append-only*: its rows never change once they exist. Streams are append-only, and so are inner joins of streams.
-- *Changing*: its rows may be replaced or deleted. Tables, aggregates, rankings and outer joins are changing.
+- *Changing*: its rows may be replaced or deleted. Tables, aggregates, rankings and outer joins are changing, and so
+  is a query that has a subquery of a stream in an expression.
 
 A join of an append-only part with tables is a *lookup*, as in a query that runs row by row: each row sees the tables as
 they are when it arrives. Every other join of topics is *two-sided*, and reacts to the rows of both sides.
@@ -18,6 +19,7 @@ from collections.abc import Collection
 from typing import Any
 
 from magnetar.client.errors import InvalidArgument
+from magnetar.pipelines._model.columns import OWN
 from magnetar.pipelines._model.plan import WINDOW_REMEDY, NeedsRows, row_by_row, syntax_tree
 from magnetar.pipelines._model.sql.syntax import (
     Node,
@@ -27,6 +29,7 @@ from magnetar.pipelines._model.sql.syntax import (
     integer,
     is_aggregate,
     is_window,
+    leaves,
     nodes,
 )
 
@@ -35,6 +38,9 @@ AGGREGATES = frozenset({
     "any_value", "arg_min", "arg_max", "argmin", "argmax", "min_by", "max_by",
 })  # fmt: skip
 """The aggregates that need only a few values for each group, however many rows the group has."""
+
+PARAMETERS = f"{OWN}parameters"
+"""The alias of the values that a subquery receives from its enclosing query. A join with them is never a lookup."""
 
 _CLOCKS = frozenset({
     "now", "today", "current_date", "current_time", "current_timestamp", "localtime", "localtimestamp",
@@ -81,6 +87,7 @@ class RunningForms:
                 return not part["setop_all"] or any(map(self.is_changing, part["children"]))
             case "SELECT_NODE":
                 combines = part["modifiers"] or is_grouped(part) or has_windows(part)
+                combines = combines or self.reads_stream({**part, "from_table": None})
                 return bool(combines) or self.is_changing(part["from_table"])
             case "SUBQUERY":
                 return self.is_changing(part["subquery"]["node"])
@@ -94,6 +101,8 @@ class RunningForms:
         """Returns `left` or `right` if only the rows of that side produce results, and None for a two-sided join."""
         for side, other, types in (("left", "right", ("LEFT", "SEMI", "ANTI")), ("right", "left", ("RIGHT",))):
             if self.is_static(join[side]) or join["join_type"] not in ("INNER", *types):
+                continue
+            if any(one["alias"] == PARAMETERS for one in leaves(join[other])):
                 continue
             if self.is_static(join[other]) or not (self.reads_stream(join[other]) or self.is_changing(join[side])):
                 return side
@@ -114,9 +123,10 @@ class RunningForms:
                 raise unsupported(
                     "COLLATE if the query combines rows or reads only tables", "compare lower(text) instead"
                 )
-        self._check_query(self.tree)
+        self.check_query(self.tree)
 
-    def _check_query(self, query: Node) -> None:
+    def check_query(self, query: Node) -> None:
+        """Checks a part of the query. The planner checks the subqueries in expressions when it rewrites them."""
         if is_distinct(query) and query["modifiers"][0]["distinct_on_targets"]:
             raise unsupported("DISTINCT ON", _RANKING)
         if len(query["modifiers"]) > is_distinct(query) and not _is_top_list(query):
@@ -131,7 +141,7 @@ class RunningForms:
             for one in query["children"]:
                 if self.is_static(one):
                     raise unsupported("UNION ALL with constant rows", "publish those rows to a topic")
-                self._check_query(one)
+                self.check_query(one)
             return
         self._check_select(query)
         self._check_source(query["from_table"])
@@ -142,27 +152,33 @@ class RunningForms:
             raise unsupported("SAMPLE")
         if len(query["group_sets"]) > 1 or any(one["type"] == "GROUPING_FUNCTION" for one in own):
             raise unsupported("ROLLUP, CUBE or GROUPING SETS", "write a query for each grouping")
-        for one in own:
-            if one["class"] == "SUBQUERY" and self.reads_stream(one["subquery"]):
-                raise unsupported("a subquery of a stream in an expression", "join the subquery in FROM instead")
-            if is_aggregate(one) and one["function_name"] not in AGGREGATES:
-                raise unsupported(
-                    f"the aggregate {one['function_name']}()",
-                    f"use count, sum, avg, min, max, arg_min, arg_max, bool_and or bool_or; or {WINDOW_REMEDY}",
-                )
-            if is_aggregate(one) and len(one["arguments"]) > 2:
-                raise unsupported(
-                    f"{one['function_name']}() with a number of rows",
-                    "use QUALIFY row_number() OVER (PARTITION BY key ORDER BY value DESC) <= 3 to keep the top rows",
-                )
+        for one in filter(is_aggregate, own):
+            self.check_aggregate(one)
+
+    @staticmethod
+    def check_aggregate(call: Node) -> None:
+        """Raises InvalidArgument if an aggregate cannot be kept up to date."""
+        if call["function_name"] not in AGGREGATES:
+            raise unsupported(
+                f"the aggregate {call['function_name']}()",
+                f"use count, sum, avg, min, max, arg_min, arg_max, bool_and or bool_or; or {WINDOW_REMEDY}",
+            )
+        if len(call["arguments"]) > 2:
+            raise unsupported(
+                f"{call['function_name']}() with a number of rows",
+                "use QUALIFY row_number() OVER (PARTITION BY key ORDER BY value DESC) <= 3 to keep the top rows",
+            )
 
     def _check_source(self, source: Node) -> None:
         if source["sample"]:
             raise unsupported("TABLESAMPLE")
         if source["type"] == "SUBQUERY":
-            self._check_query(source["subquery"]["node"])
+            self.check_query(source["subquery"]["node"])
         elif source["type"] == "JOIN":
             side = self.driving_side(source)
+            is_lookup = side is not None and not self.is_changing(source[side])
+            if self.reads_stream(source["condition"]) or not (is_lookup or self.is_static(source["condition"])):
+                raise unsupported("this subquery in the condition of a join", "move the subquery to WHERE")
             if source["ref_type"] == "POSITIONAL" or (source["ref_type"] == "ASOF" and side != "left"):
                 raise unsupported(f"this {source['ref_type']} JOIN")
             if side is None and (self.is_static(source["left"]) or self.is_static(source["right"])):
@@ -213,6 +229,15 @@ def is_grouped(query: Node) -> bool:
     is_all = query["aggregate_handling"] == "FORCE_AGGREGATES"
     is_plain = not (is_all or query["group_expressions"] or query["having"])
     return not is_plain or contains([query["select_list"], query["qualify"]], is_aggregate)
+
+
+def is_single_row(query: Node) -> bool:
+    """Returns whether a query never has more than one result, because it aggregates all its rows or has LIMIT 1."""
+    if query["type"] != "SELECT_NODE" or contains(query["select_list"], is_unnest):
+        return False
+    if _is_top_list(query) and integer(query["modifiers"][1]["limit"]) == 1:
+        return True
+    return is_grouped(query) and not query["group_expressions"] and query["aggregate_handling"] != "FORCE_AGGREGATES"
 
 
 def has_windows(query: Node) -> bool:

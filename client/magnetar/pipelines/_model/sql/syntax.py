@@ -86,6 +86,12 @@ def subquery(query: Node, alias: str, columns: Sequence[str] = ()) -> Node:
     return {**found, "subquery": {**found["subquery"], "node": query}, "alias": alias, "column_name_alias": [*columns]}
 
 
+def joined(left: Node, type: str, right: Node, conditions: Iterable[Node]) -> Node:
+    """Returns the FROM clause that joins two others. `type` is INNER or LEFT."""
+    found = _template(f"FROM a {type} JOIN b ON true")["from_table"]
+    return {**found, "left": left, "right": right, "condition": all_of(conditions) or found["condition"]}
+
+
 def leaves(source: Node) -> Iterator[Node]:
     """Yields the tables, subqueries and table functions of a FROM clause whose columns a query can read."""
     if source["type"] != "JOIN":
@@ -140,6 +146,11 @@ def all_of(conditions: Iterable[Node]) -> Node | None:
 
 def is_aggregate(node: Node) -> bool:
     return node.get("class") == "FUNCTION" and node["function_name"] in aggregate_names()
+
+
+def is_subquery(node: Node) -> bool:
+    """Returns whether a node is a subquery in an expression, as opposed to one in FROM."""
+    return node.get("class") == "SUBQUERY"
 
 
 def is_window(node: Node) -> bool:

@@ -19,7 +19,9 @@ from magnetar.pipelines._model.value_types import DOUBLE, JSON, NULL, arrow_type
 FORMAT = 1
 
 
-def definition_of(step: SqlStep, key: Sequence[str], columns: Mapping[str, TopicColumns]) -> str:
+def definition_of(
+    step: SqlStep, key: Sequence[str], columns: Mapping[str, TopicColumns], correlations: Sequence[str] = ()
+) -> str:
     """Returns what the state of a step depends on, as JSON."""
     is_whole, text = reads_whole_rows(step.query) or step.session, step.query.lower()
     types = {
@@ -30,6 +32,8 @@ def definition_of(step: SqlStep, key: Sequence[str], columns: Mapping[str, Topic
     }
     inputs = sorted([one.topic, getattr(one, "key", "stream") or ""] for one in step.inputs)
     facts = {"query": step.query, "inputs": inputs, "target": step.target, "key": list(key), "types": types}
+    if correlations:
+        facts["correlations"] = sorted(correlations)
     return json.dumps({"format": FORMAT, "expires": step.ttl_us is not None, **facts})
 
 
@@ -41,6 +45,12 @@ def check_unchanged(step: str, stored: str, current: str) -> None:
         raise _changed("query", step)
     if before["target"] != now["target"]:
         raise _changed("target", step)
+    if before.get("correlations") != now.get("correlations"):
+        raise InvalidArgument(
+            "a name in a subquery now refers to a new field of another topic: write each column of the subquery as "
+            "topic.column, and compute the results again with `magnetar pipelines reset` "
+            f"(step=`{step}` columns=`{', '.join(before.get('correlations', ()))}`)"
+        )
 
 
 def check_readable(step: str, stored: str, current: str) -> None:

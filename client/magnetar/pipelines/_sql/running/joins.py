@@ -35,10 +35,14 @@ class _Side:
     Args:
         key: The SQL of the join key, which is NULL if the row can have no partner.
         is_outer: Whether a row without a partner is a result too.
+
+    Attributes:
+        skips_unchanged: Whether a row that is replaced by an equal row counts as no change.
     """
 
     def __init__(self, context: Context, name: str, feed: Feed, key: str, *, is_outer: bool) -> None:
         self.feed, self.is_outer, self._context, self._name = feed, is_outer, context, name
+        self.skips_unchanged = False
         self.rows = Lists(context.state, name, removes=feed.is_changing)
         self._read = feed.statement([key], feed.columns)
 
@@ -54,6 +58,10 @@ class _Side:
             for (key, text), id in zip(read, ids, strict=True)
             if key is not None or self.is_outer
         ]
+        if self.skips_unchanged and (same := {*new} & {*gone}):
+            for member in sorted(same):
+                self.rows.add(member)
+            new, gone = ([one for one in some if one not in same] for some in (new, gone))
         return _Delta(new, gone, dict.fromkeys(one.key for one in chain(gone, new)))
 
     def stored(self, own: _Delta, other: _Delta, *, other_is_outer: bool) -> list[Member]:
@@ -72,7 +80,10 @@ class Join(KeyedOperator):
     Args:
         type: INNER, LEFT, RIGHT or FULL.
         condition: The SQL of the join condition.
-        pairs: The SQL of the left and the right operand of each equality in the condition.
+        pairs: The SQL of the left and the right operand of each equality in the condition. Without any, all
+            rows have the same key.
+        is_subquery: Whether the right side has the values of a subquery. Most rows of a subquery do not change these
+            values, and then the rows of the left side are not read.
     """
 
     def __init__(
@@ -83,8 +94,11 @@ class Join(KeyedOperator):
         type: str,
         condition: str,
         pairs: Sequence[tuple[str, str]],
+        *,
+        is_subquery: bool = False,
     ) -> None:
         left, right = feeds
+        pairs = pairs or [("0", "0")]
         columns = {**left.columns, **right.columns}
         is_changing = type != "INNER" or left.is_changing or right.is_changing
         expires = not (left.is_changing and right.is_changing)
@@ -93,6 +107,7 @@ class Join(KeyedOperator):
         left_key, right_key = (_key([pair[at] for pair in pairs], types) for at in (0, 1))
         self._left = _Side(context, f"{name} left", left, left_key, is_outer=type in ("LEFT", "FULL"))
         self._right = _Side(context, f"{name} right", right, right_key, is_outer=type in ("RIGHT", "FULL"))
+        self._right.skips_unchanged = is_subquery
         self._join = (
             f"SELECT l.{INDEX}, r.{INDEX}, {encoded(columns)} FROM {decoded(left.columns, '_left')} l {type} JOIN "
             f"{decoded(right.columns, '_right')} r ON l.{KEY} = r.{KEY} AND {condition} "
@@ -140,13 +155,17 @@ class Join(KeyedOperator):
 def _common_type(context: Context, feeds: tuple[Feed, Feed], pair: tuple[str, str]) -> Any:
     """Returns the type in which two operands are compared. Raises InvalidArgument if one is text and the other not."""
     source = f"FROM ({feeds[0].query}), ({feeds[1].query})"
-    types = context.connection.sql(f"SELECT {pair[0]}, {pair[1]} {source}").types
+    check_comparable(context.connection.sql(f"SELECT {pair[0]}, {pair[1]} {source}").types, pair)
+    return context.connection.sql(f"SELECT coalesce({pair[0]}, {pair[1]}) {source}").types[0]
+
+
+def check_comparable(types: Sequence[Any], pair: tuple[str, str]) -> None:
+    """Raises InvalidArgument if one operand of an equality is text and the other is not."""
     if str(types[0]) != str(types[1]) and "varchar" in (ids := {one.id for one in types}) and "null" not in ids:
         raise InvalidArgument(
             f"the join compares {types[0]} with {types[1]}: cast one side to the type of the other "
             f"(condition=`{pair[0]} = {pair[1]}`)".replace('"', "")
         )
-    return context.connection.sql(f"SELECT coalesce({pair[0]}, {pair[1]}) {source}").types[0]
 
 
 def _key(operands: Sequence[str], types: Sequence[Any]) -> str:

@@ -40,10 +40,7 @@ def resolved(query: Node, names_of: NamesOf, *, is_plain: bool) -> Node:
     """
     names = names_of(query)
     scope = _Scope(_with_aliases(query["from_table"], "from"), names_of)
-    items: list[Node] = []
-    for item in query["select_list"]:
-        items += scope.expanded(item) if item["class"] == "STAR" else [scope.qualified(item)]
-        scope.define(items[-1])
+    items = scope.selected(query)
     if len(items) != len(names) or contains(items, lambda one: one.get("class") == "STAR"):
         if is_plain:
             return {**query, "from_table": scope.source}
@@ -59,6 +56,24 @@ def resolved(query: Node, names_of: NamesOf, *, is_plain: bool) -> Node:
         "having": scope.qualified(scope.with_aliases_first(query["having"], grouped)),
         "qualify": scope.qualified(query["qualify"]),
         **({} if is_distinct(query) or not query["modifiers"] else _as_ranking(query, items, scope)),
+    }
+
+
+def resolved_inside(query: Node, enclosing: Node, names_of: NamesOf, parameter: Callable[[Node], Node]) -> Node:
+    """Resolves the names of a correlated subquery without GROUP BY. Raises InvalidArgument.
+
+    Args:
+        enclosing: The resolved FROM clause of the enclosing query.
+        parameter: Returns the replacement for a column of that clause.
+    """
+    scope, outer = _Scope(_with_aliases(query["from_table"], "from"), names_of), _Scope(enclosing, names_of)
+    scope.outer = lambda path: (found := outer.column(path)) and parameter(found)
+    return {
+        **query,
+        "select_list": scope.selected(query),
+        "from_table": scope.source,
+        "where_clause": scope.qualified(query["where_clause"]),
+        "having": scope.qualified(scope.with_aliases_first(query["having"], ())),
     }
 
 
@@ -90,6 +105,8 @@ class _Scope:
         self._aliases: dict[str, Node] = {}
         self._columns: list[_Named] = []
         """The columns of `*`. A column of USING occurs once."""
+        self.outer: Callable[[Sequence[str]], Node | None] = lambda _path: None
+        """Resolves the names that this SELECT does not define."""
         self._tables: dict[str, set[str]] = {}
         self.source, self._columns = self._entered(source, source)
 
@@ -119,10 +136,14 @@ class _Scope:
         star = {**expression("t.*"), "relation_name": relation}
         return [name for name in self._names_of(select([star], source)) if not name.startswith(OWN)]
 
-    def define(self, item: Node) -> None:
-        """Makes the alias of a result column known to the expressions that follow."""
-        if item["alias"]:
-            self._aliases[item["alias"].lower()] = item
+    def selected(self, query: Node) -> list[Node]:
+        """Resolves a select list, and makes each alias known to the expressions that follow it."""
+        items: list[Node] = []
+        for item in query["select_list"]:
+            items += self.expanded(item) if item["class"] == "STAR" else [self.qualified(item)]
+            if items[-1]["alias"]:
+                self._aliases[items[-1]["alias"].lower()] = items[-1]
+        return items
 
     def expanded(self, star: Node) -> list[Node]:
         """Returns the result columns that a `*` stands for."""
@@ -153,18 +174,18 @@ class _Scope:
             if node["class"] == "LAMBDA" and node["syntax_type"] == "LAMBDA_KEYWORD":
                 own = [name for one in nodes(node["lhs"]) for name in column_path(one)]
                 return {**node, "expr": self.qualified(node["expr"], [*parameters, *own])}
-            if node["class"] == "FUNCTION" and (receiver := self._column(node["qualified_name"]["path"][:-1])):
+            if node["class"] == "FUNCTION" and (receiver := self.column(node["qualified_name"]["path"][:-1])):
                 called = {"schema": "", "catalog": "", "qualified_name": {"path": [node["function_name"]]}}
                 listed = [{"name": "", "expression": receiver}, *self.qualified(node["arguments"], parameters)]
                 return {**node, **called, "arguments": listed}  # The call was written as `name.upper()`.
             path = column_path(node)
             if not path or path[0] in parameters:
                 return None
-            return self._column(node["column_names"]) or self._aliases.get(".".join(path))
+            return self.column(names := node["column_names"]) or self._aliases.get(".".join(path)) or self.outer(names)
 
         return rewritten(tree, replace)
 
-    def _column(self, path: Sequence[str]) -> Node | None:
+    def column(self, path: Sequence[str]) -> Node | None:
         """Returns the expression for a column of the FROM clause or one of its fields, or None if there is none."""
         if not path:
             return None

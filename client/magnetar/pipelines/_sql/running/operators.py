@@ -18,6 +18,8 @@ import pyarrow as pa
 import pyarrow.compute as pc
 
 from magnetar.pipelines._model.columns import INDEX, OWN
+from magnetar.pipelines._model.plan import query_text
+from magnetar.pipelines._model.sql.syntax import Node
 from magnetar.pipelines._model.value_types import quoted
 from magnetar.pipelines._sql.running.keyed_state import Expiry, StepState
 from magnetar.pipelines._sql.running.stored_form import ROW, Columns, decoded, encoded
@@ -63,6 +65,9 @@ class Context(NamedTuple):
     def columns(self, query: str) -> Columns:
         found = self.connection.sql(query)
         return dict(zip(found.columns, found.types, strict=True))
+
+    def names_of(self, query: Node) -> Sequence[str]:
+        return self.connection.sql(query_text(query)).columns
 
     def run(self, query: str, **tables: pa.Table) -> list[list[Any]]:
         """Runs a query on these tables, and returns the values of each of its columns."""

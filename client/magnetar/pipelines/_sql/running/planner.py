@@ -10,6 +10,9 @@ Each part of the query that combines rows is divided into three:
 For example, `SELECT k, avg(x) FROM s WHERE x > 0 GROUP BY k` has the feed `SELECT k, x FROM s WHERE x > 0`, a grouping
 that keeps a sum and a count for each k, and the rest `SELECT k, sum / count FROM grouping`.
 
+Before a SELECT is divided, `join_order.py` moves equalities from WHERE into its joins, and `subqueries.py` turns its
+subqueries into joins.
+
 Operators are numbered in the order in which they are planned. Their state is stored under these numbers, so a change
 of that order is a change of the stored format.
 """
@@ -39,10 +42,12 @@ from magnetar.pipelines._model.sql.syntax import (
     column_path,
     conjuncts,
     contains,
+    expression,
     expression_text,
     fingerprint,
     integer,
     is_aggregate,
+    is_subquery,
     is_window,
     leaves,
     named,
@@ -55,10 +60,12 @@ from magnetar.pipelines._model.sql.syntax import (
 from magnetar.pipelines._model.steps import SqlStep, TableInput
 from magnetar.pipelines._sql.running.aggregates import Aggregates
 from magnetar.pipelines._sql.running.grouping import Grouping
+from magnetar.pipelines._sql.running.join_order import equalities, has_single_row, with_ordered_joins
 from magnetar.pipelines._sql.running.joins import Join
 from magnetar.pipelines._sql.running.names import resolved
 from magnetar.pipelines._sql.running.operators import KEY, Context, Feed, KeyedOperator, Operator, Source
 from magnetar.pipelines._sql.running.partitions import Partitions
+from magnetar.pipelines._sql.running.subqueries import SubqueryJoins, is_self_contained, is_subquery_join
 
 _RANKS = ("row_number", "rank", "dense_rank", "rank_dense")
 
@@ -78,12 +85,14 @@ class Plan(NamedTuple):
 
     Attributes:
         key: The result columns that identify a result, or None if the query does not show which they are.
+        correlations: The columns of enclosing queries that subqueries read.
     """
 
     feed: Feed
     key: Sequence[str] | None
     operators: Sequence[KeyedOperator]
     sources: Sequence[Source]
+    correlations: Sequence[str]
 
     def follows(self, topic: str) -> bool:
         """Returns whether the rows of a topic change the results. They do not if the query only looks them up."""
@@ -108,7 +117,7 @@ def plan(context: Context, step: SqlStep, empty: Mapping[str, pa.Table]) -> Plan
     key = None if part.key is None else [one["column_names"][-1] for one in part.key]
     operators = [one for one in planner.operators.values() if isinstance(one, KeyedOperator)]
     sources = [one for one in planner.operators.values() if isinstance(one, Source)]
-    return Plan(planner.feed(part.tree), key, operators, sources)
+    return Plan(planner.feed(part.tree), key, operators, sources, planner.correlations)
 
 
 class _Planner:
@@ -119,7 +128,8 @@ class _Planner:
         self.operators: dict[str, Operator] = {}
         self._keys: dict[str, Sequence[Node] | None] = {}
         """The expressions that identify an output row of each operator."""
-        self._numbers = count()
+        self._numbers, self._subquery_numbers = count(), count()
+        self.correlations: list[str] = []
 
     def _name(self) -> str:
         return f"{OWN}{next(self._numbers)}"
@@ -130,9 +140,6 @@ class _Planner:
         if not operator.is_changing:
             self.forms.streams.add(operator.name)
         return table(operator.name, operator.name)
-
-    def _names_of(self, query: Node) -> Sequence[str]:
-        return self._context.connection.sql(query_text(query)).columns
 
     def feed(self, query: Node) -> Feed:
         """Returns the feed for a planned query."""
@@ -148,21 +155,20 @@ class _Planner:
         if has_star and (is_distinct(query) or is_grouped(query)):
             raise unsupported("* with DISTINCT or GROUP BY", "name the columns, because new fields would split groups")
         is_plain = not self.forms.is_changing(query) and self._two_sided(query["from_table"]) is None
-        query = resolved(query, self._names_of, is_plain=is_plain)
+        query = resolved(query, self._context.names_of, is_plain=is_plain)
         if is_distinct(query):
             return self.query(_as_groups(query), {})
         if is_grouped(query):
             return self.query(self._grouped(query), limits)
+        query = with_ordered_joins(query, self.forms)
+        if subqueries := self._joined_subqueries(query):
+            joins = SubqueryJoins(self._context, self.forms, query, self._subquery_numbers)
+            query = joins.without(subqueries)
+            self.correlations += joins.correlations
+            return self.query(query, limits)
         if has_windows(query):
             return self.query(self._partitioned(query, limits), {})
-        join = self._two_sided(query["from_table"])
-        subqueries = [one for one in nodes({**query, "from_table": None}) if one.get("class") == "SUBQUERY"]
-        if (join or self.forms.is_changing(query["from_table"])) and not self.forms.is_static(subqueries):
-            raise unsupported(
-                "a subquery of a table if the query combines rows or reads only tables",
-                "join the table in FROM instead",
-            )
-        if join is not None:
+        if (join := self._two_sided(query["from_table"])) is not None:
             return self.query(self._joined(query, join), {})
         source = self._source(query["from_table"], _limits(query["where_clause"]))
         is_one_to_one = not contains(query["select_list"], is_unnest)
@@ -177,7 +183,9 @@ class _Planner:
         alias, is_renamed = source["alias"], bool(source["column_name_alias"])
         if source["type"] == "SUBQUERY":
             inner = source["subquery"]["node"]
-            prints = {} if is_renamed else {name: fingerprint(column(alias, name)) for name in self._names_of(inner)}
+            prints = (
+                {} if is_renamed else {name: fingerprint(column(alias, name)) for name in self._context.names_of(inner)}
+            )
             part = self.query(inner, {name: limits[one] for name, one in prints.items() if one in limits})
             key = None if part.key is None or is_renamed else [column(alias, *one["column_names"]) for one in part.key]
             return _Part(subquery(part.tree, alias, source["column_name_alias"]), key)
@@ -188,6 +196,22 @@ class _Planner:
         found = self._add(Source(self._context, self._name(), of.topic, self._empty[of.topic], is_table=is_table), None)
         key = [column(alias, of.key)] if isinstance(of, TableInput) and of.key and not is_renamed else None
         return _Part({**found, "alias": alias, "column_name_alias": source["column_name_alias"]}, key)
+
+    def _joined_subqueries(self, query: Node) -> list[Node]:
+        """Returns the subqueries of a SELECT that must become joins. A feed can only look up tables for a stream."""
+        source, selected = query["from_table"], [query["select_list"], query["qualify"]]
+        is_changing = self.forms.is_changing(source)
+        if has_windows(query):  # WHERE is planned with the feed, and a comparison with OVER with the rest.
+            calls = [one for one in nodes(selected, subqueries=False) if is_window(one)]
+            lookups = [one for one in self._subqueries(calls) if not is_changing and not self.forms.reads_stream(one)]
+            return [one for one in self._subqueries(selected) if one not in lookups and not contains(one, is_window)]
+        found = self._subqueries([selected, query["where_clause"]])
+        return found if is_changing or self._two_sided(source) or self.forms.reads_stream(found) else []
+
+    def _subqueries(self, tree: Any) -> list[Node]:
+        """Returns the subqueries of topics in some expressions."""
+        found = filter(is_subquery, nodes(tree, subqueries=False))
+        return [one for one in found if not self.forms.is_static(one["subquery"])]
 
     # --- GROUP BY ---
 
@@ -209,6 +233,9 @@ class _Planner:
             return aggregates.final(node) if is_aggregate(node) else None
 
         items, having, qualify = rewritten([query["select_list"], query["having"], query["qualify"]], replace)
+        for one in self._subqueries([items, having, qualify]):
+            if not is_self_contained(self._context, one["subquery"]["node"]):
+                raise unsupported("a subquery that reads the columns of GROUP BY", "group the rows in a WITH clause")
         inputs = [*(named(one, keys[print]) for print, one in by_print.items()), *aggregates.inputs]
         feed = self.feed(self.query(select(inputs, query["from_table"], query["where_clause"]), {}).tree)
         grouping = Grouping(self._context, name, feed, [*keys.values()], aggregates.partials, aggregates.distinct)
@@ -262,21 +289,28 @@ class _Planner:
         name, left, right = self._name(), _Lifted(join["left"]), _Lifted(join["right"])
         rest = {**query, "from_table": _without(query["from_table"], join, table(name, name))}
         rest = right.rewrite(left.rewrite(rest, name), name)
-        pairs = []
-        for one in conjuncts(join["condition"]):
-            for first, second in (("left", "right"), ("right", "left")) if one["type"] == "COMPARE_EQUAL" else ():
-                if left.has_all(one[first]) and right.has_all(one[second]):
-                    pairs.append(
-                        (expression_text(left.rewrite(one[first])), expression_text(right.rewrite(one[second])))
-                    )
-        if not pairs or contains(join["condition"], lambda one: one.get("class") == "SUBQUERY"):
+        pairs = [
+            (expression_text(left.rewrite(first)), expression_text(right.rewrite(second)))
+            for first, second in equalities(left.source, right.source, conjuncts(join["condition"]))
+        ]
+        is_keyed = pairs or has_single_row(left.source) or has_single_row(right.source)
+        if not is_keyed or contains(join["condition"], is_subquery):
             raise unsupported(
-                "a join of two topics without an equality, or with a subquery in its condition",
-                "write it as `a JOIN b ON a.id = b.id AND ...`, so that rows can be found by key",
+                "a join of two topics or a correlated subquery without an equality, or a subquery in ON",
+                "add a condition such as `a.id = b.id`, so that rows can be found by key",
             )
-        condition = expression_text(right.rewrite(left.rewrite(join["condition"])))
-        feeds = [self.feed(self.query(select(side.items, side.source), {}).tree) for side in (left, right)]
-        self._add(Join(self._context, name, (feeds[0], feeds[1]), join["join_type"], condition, pairs), None)
+        condition = expression_text(right.rewrite(left.rewrite(join["condition"] or expression("true"))))
+        parts = [self.query(select(side.items, side.source), {}) for side in (left, right)]
+        feeds = self.feed(parts[0].tree), self.feed(parts[1].tree)
+        if not pairs and self._context.ttl_us is not None and not all(one.is_changing for one in feeds):
+            raise unsupported(
+                "ttl= if it compares every row of a stream with one value",
+                "these rows have no key that could expire; group them first, or leave out ttl=",
+            )
+        is_one_to_one = is_subquery_join(join)
+        operator = Join(self._context, name, feeds, join["join_type"], condition, pairs, is_subquery=is_one_to_one)
+        key = parts[0].key if is_one_to_one else None
+        self._add(operator, None if key is None else [column(name, *one["column_names"]) for one in key])
         return dict(rest)
 
 
@@ -294,11 +328,6 @@ class _Lifted:
 
     def _owns(self, node: Node) -> bool:
         return len(path := column_path(node)) > 1 and path[0] in self._aliases
-
-    def has_all(self, tree: Node) -> bool:
-        """Returns whether an expression reads columns, and only columns of this FROM clause."""
-        references = [one for one in nodes(tree) if len(column_path(one)) > 1]
-        return bool(references) and all(map(self._owns, references))
 
     def reference(self, node: Node, *operator: str) -> Node | None:
         """Stores the column that a node refers to, and returns the reference to the stored column."""

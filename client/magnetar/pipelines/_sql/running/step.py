@@ -89,7 +89,7 @@ class RunningStep:
                 key = self._key_of(found)
             except InvalidArgument as error:
                 raise InvalidArgument(f"{error} (step=`{self.step.name}`)") from None
-            self._definition = definition_of(self.step, key, self._columns)
+            self._definition = definition_of(self.step, key, self._columns, found.correlations)
             if stored := self._context.state.facts.get("definition"):
                 check_unchanged(self.step.name, stored, self._definition)
             # The JSON values 1 and "1" differ for SQL, but have the same message key.
