@@ -97,6 +97,21 @@ def test_values_stay_exact_when_later_rows_have_other_types(client, topic):
         read_sql(f"SELECT mixed FROM {topic}", client=client)
 
 
+def test_a_column_that_a_late_row_makes_json_is_never_ordered_as_text_or_rounded(client, topic, tmp_path):
+    send(client, topic, [*[{"price": 9}] * 50, {"price": 100.4}, {"price": 9.0}, {"price": "7"}])
+    (tmp_path / "a.csv").write_text("a\n1\n")
+    for source in (topic, f"{topic}, read_csv('{tmp_path}/a.csv')"):
+        with pytest.raises(InvalidArgument, match=r"price has the type JSON.*TRY_CAST"):
+            read_sql(f"SELECT max(price) FROM {source}", client=client)
+    with pytest.raises(MagnetarError, match="would round it"):
+        read_sql(f"FROM {topic} WHERE price > 100", client=client)
+    with pytest.warns(UserWarning, match="type JSON"):
+        found = read_sql(f"SELECT max(price::DOUBLE) AS most, count(DISTINCT price) AS n FROM {topic}", client=client)
+    assert found.to_pylist() == [{"most": 100.4, "n": 3}]
+    with pytest.warns(UserWarning, match="those of their text"):
+        read_sql(f"SUMMARIZE {topic}", client=client)
+
+
 def test_schemas_give_the_types_and_the_defaults_of_older_rows(client, topic):
     price = {"name": "price", "type": {"type": "bytes", "logicalType": "decimal", "precision": 30, "scale": 2}}
     day = {"name": "day", "type": {"type": "int", "logicalType": "date"}, "default": 1}

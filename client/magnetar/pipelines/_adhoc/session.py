@@ -30,6 +30,7 @@ from magnetar.pipelines._adhoc.statement import Statement
 from magnetar.pipelines._adhoc.topic_rows import DELETED, KEY, OFFSET, TopicInput, TopicRows
 from magnetar.pipelines._model.columns import OWN, check_type
 from magnetar.pipelines._model.value_types import quoted
+from magnetar.pipelines._sql.opaque_fields import checked_guards, opaque_names
 from magnetar.pipelines._sql.queries import SETTINGS
 
 RESULT = f"{OWN}result"
@@ -78,6 +79,22 @@ class QuerySession:
         self._streams = {scan: _Stream(scan) for scan in scans}
         self._reported: set[str] = set()
         stack.callback(self._close_streams)
+        self._planner = stack.enter_context(self.connection.cursor())
+        """Columns can change while `connection` runs the query, so the query is checked on another connection."""
+        for scan in scans:
+            scan.rows.on_change = self._guard
+        self._guard()
+
+    @property
+    def _query(self) -> str:
+        return self.statement.hiding({scan.rows.of.name.lower(): scan.rows.hidden for scan in self.scans})
+
+    def _guard(self) -> None:
+        """Raises InvalidArgument if the query would treat a value as its text. SUMMARIZE gets a remark instead."""
+        if not self.statement.summarizes:
+            guards = checked_guards(self._planner, self._query, [scan.rows.input for scan in self.scans])
+            for scan in self.scans:
+                scan.rows.guard(guards[scan.rows.of.topic])
 
     def run(self) -> duckdb.DuckDBPyRelation:
         """Returns the result for the stored messages. Raises MagnetarError."""
@@ -137,10 +154,9 @@ class QuerySession:
 
     def execute(self) -> duckdb.DuckDBPyRelation:
         """Runs the query on the topics' current tables. Raises ColumnsChanged, duckdb.Error or MagnetarError."""
-        query = self.statement.hiding({scan.rows.of.name.lower(): scan.rows.hidden for scan in self.scans})
         try:
             self.connection.execute(f"DROP TABLE IF EXISTS {RESULT}")
-            self.connection.sql(query).create_view(f"{OWN}query")
+            self.connection.sql(self._query).create_view(f"{OWN}query")
             self.connection.execute(f"CREATE TEMP TABLE {RESULT} AS FROM {OWN}query")
         except (duckdb.Error, RuntimeError) as error:
             # DuckDB reports an exception of a stream, and Ctrl-C, as errors of its own.
@@ -168,6 +184,8 @@ class QuerySession:
                 "the query does not see some fields, because their names are not valid in SQL or differ from a column "
                 f"only in case (topic=`{rows.of.topic}` fields=`{', '.join(map(repr, hidden))}`)"
             )
+        if self.statement.summarizes and (names := opaque_names(rows.input)):
+            yield f"min and max of these columns are those of their text, not of their values: {', '.join(names)}"
         for name in self._mixed(rows):
             yield f"{name} has values of the type JSON: convert them with TRY_CAST before you compare or sort them"
 

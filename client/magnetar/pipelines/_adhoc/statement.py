@@ -26,6 +26,7 @@ class Statement:
         tables: The names of the tables that the query reads.
         names: The lowercase column names that occur in the query.
         describes: Whether the query asks for columns instead of rows, as DESCRIBE does.
+        summarizes: Whether the query has SUMMARIZE.
     """
 
     def __init__(self, query: str) -> None:
@@ -48,6 +49,7 @@ class Statement:
         listed = (node.get("column_names") or node.get("using_columns") or () for node in _nodes(tree))
         self.names = frozenset(name.lower() for names in listed for name in names)
         self.describes = any(node.get("show_type") == "DESCRIBE" for node in _nodes(tree))
+        self.summarizes = any(node.get("show_type") == "SUMMARY" for node in _nodes(tree))
 
     def hiding(self, hidden: Mapping[str, Collection[str]]) -> str:
         """Returns the query with these columns left out of each `*`. `hidden` is keyed by lowercase table name."""

@@ -23,8 +23,10 @@ from magnetar.pipelines._model.functions import InputRow
 from magnetar.pipelines._model.inference import Inference
 from magnetar.pipelines._model.json_values import DELETIONS, object_of
 from magnetar.pipelines._model.row_group import RowGroup
+from magnetar.pipelines._model.sql.guards import Guard
 from magnetar.pipelines._model.topic_schema import NO_SCHEMA, TopicSchema
-from magnetar.pipelines._model.value_types import BIGINT, BLOB, BOOLEAN, TIMESTAMPTZ, VARCHAR, ValueType
+from magnetar.pipelines._model.value_types import BIGINT, BLOB, BOOLEAN, TIMESTAMPTZ, VARCHAR, ValueType, type_name
+from magnetar.pipelines._sql.opaque_fields import QueryInput
 
 _Values = Callable[[RowGroup], Sequence[Any]]
 
@@ -78,6 +80,7 @@ class TopicRows:
 
     Attributes:
         version: Increases whenever the columns change, which makes the tables converted so far obsolete.
+        on_change: Is called when the columns have changed, before any row is converted with them.
         skipped: The number of messages that were left out, and `first_skipped` the reason for the first of them.
     """
 
@@ -90,6 +93,7 @@ class TopicRows:
         """The message columns that are BLOB, because one of their values is not UTF-8."""
         self.version = self.skipped = 0
         self.first_skipped = ""
+        self.on_change: Callable[[], None] = lambda: None
 
     def learn(self, sample: Iterable[InputRow], registered: TopicSchema = NO_SCHEMA) -> None:
         """Infers the first columns. Raises InvalidArgument."""
@@ -101,8 +105,23 @@ class TopicRows:
         self._use(self.columns.with_schema(registered))
 
     def _use(self, columns: TopicColumns) -> None:
-        self.version += (columns.types, columns.shape) != (self.columns.types, self.columns.shape)
-        self.columns = columns
+        former, self.columns = self.columns, columns
+        if (columns.types, columns.shape) != (former.types, former.shape):
+            self.version += 1
+            self.on_change()
+
+    def guard(self, guards: set[Guard]) -> None:
+        """Applies these guards to the rows that are converted from now on."""
+        if not guards <= self.columns.guarded:
+            self.version += 1
+            self.columns = replace(self.columns, guarded=self.columns.guarded | guards)
+
+    @property
+    def input(self) -> QueryInput:
+        own = {name: type_name(MESSAGE_COLUMNS[kind][0]) for name, kind in self.message_columns.items()}
+        own |= {name: "BLOB" for name, kind in self.message_columns.items() if kind in self._binary}
+        visible = {name: type for name, type in own.items() if name not in self.internal}
+        return QueryInput(self.of.name, self.of.topic, self.columns, {**self.columns.types, **visible})
 
     @property
     def message_columns(self) -> dict[str, str]:
@@ -128,7 +147,7 @@ class TopicRows:
         # An integer column that becomes DOUBLE may no longer hold a large integer, and then becomes JSON.
         while unfit and (wider := self._widened([rows[at] for at, _ in unfit])) != self.columns:
             self._use(wider)
-            table, unfit = to_rows(wider, with_tags(wider, rows))
+            table, unfit = to_rows(self.columns, with_tags(wider, rows))
         kinds = self.message_columns
         without_fields = self._without_fields(rows, unfit, kinds.values())
         if without_fields:

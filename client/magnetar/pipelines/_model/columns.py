@@ -28,6 +28,7 @@ from magnetar.pipelines._model.inference import Inference, large_fields
 from magnetar.pipelines._model.json_table import columns_of
 from magnetar.pipelines._model.json_values import DELETIONS, from_json, json_text, object_of
 from magnetar.pipelines._model.row_group import RowGroup
+from magnetar.pipelines._model.sql.guards import Guard
 from magnetar.pipelines._model.topic_schema import NO_RULES, NO_SCHEMA, Shape, TopicSchema, completed
 from magnetar.pipelines._model.value_types import (
     COLUMNS_MAX,
@@ -88,7 +89,7 @@ class TopicColumns:
     fixed: frozenset[str] = field(default=frozenset(), compare=False)
     hidden: frozenset[str] = frozenset()
     shape: Shape = NO_RULES
-    guarded: frozenset[str] = frozenset()
+    guarded: frozenset[str | Guard] = frozenset()
 
     def encode(self) -> bytes:
         stored = {"types": dict(self.types), "time": self.time, "units": dict(self.units), "large": sorted(self.large)}

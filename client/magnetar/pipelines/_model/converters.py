@@ -19,6 +19,7 @@ import pyarrow as pa
 
 from magnetar.pipelines._model.event_time import SECOND_US, time_of
 from magnetar.pipelines._model.json_values import DECIMAL_TEXT, NOT_FINITE, LongNumber, from_json, json_text
+from magnetar.pipelines._model.sql.guards import Guard, is_rounded, normalized
 from magnetar.pipelines._model.value_types import (
     BIGINT,
     BLOB,
@@ -54,14 +55,17 @@ class Rules(NamedTuple):
         is_event_time: Whether digits below a microsecond are cut off.
         numbers_as_text: Whether a text field accepts numbers and booleans.
         guarded: The paths of the fields that reject the values that a query would change. Such a struct rejects
-            other fields despite `skips_fields`, unless they are null. Such a JSON field rejects fractional numbers.
+            other fields despite `skips_fields`, unless they are null. A field with JSON has a `Guard` instead.
     """
 
     units: Mapping[str, int] | None = None
     skips_fields: bool = False
     is_event_time: bool = False
     numbers_as_text: bool = False
-    guarded: frozenset[str] = frozenset()
+    guarded: frozenset[str | Guard] = frozenset()
+
+    def guards(self, path: str) -> list[Guard]:
+        return [one for one in self.guarded if isinstance(one, Guard) and one.path == path]
 
     @property
     def parses_any_decimal(self) -> bool:
@@ -79,7 +83,7 @@ def to_array(
     type: ValueType, values: Sequence[Any], path: str, rules: Rules = EXACT
 ) -> tuple[pa.Array, list[tuple[int, str]]]:
     """Returns the values as an array, and the index and reason for each value that does not fit and was left NULL."""
-    if (classes := _PLAIN.get(type.id)) and {*map(_class_of, values)} <= classes:
+    if (classes := _PLAIN.get(type.id)) and {*map(_class_of, values)} <= classes and not rules.guards(path):
         try:
             return pa.array(values, type), []
         except (pa.ArrowException, OverflowError, UnicodeError):
@@ -199,10 +203,10 @@ def _scalar(type: ValueType, path: str, rules: Rules) -> Convert:
         return _decimal(type.precision, type.scale, rules)
     if pa.types.is_timestamp(type):
         return _timestamp(type.unit, path, rules)
+    if type in (JSON, VARCHAR) and (guards := rules.guards(path)):
+        return _guarded_json(guards, is_text=type == VARCHAR)
     if type == VARCHAR and rules.numbers_as_text:
         return lambda value: json_text(value) if _class_of(value) in (int, float, bool, LongNumber) else _text(value)
-    if type == JSON and path in rules.guarded:
-        return _json_without_fraction
     return next(convert for one, convert in _SIMPLE if one == type)
 
 
@@ -210,11 +214,17 @@ def _json(value: Any) -> bytes:
     return json_text(value, spaces=True).encode()
 
 
-def _json_without_fraction(value: Any) -> bytes:
-    """Converts a JSON value that a query compares with an integer. DuckDB would round 1.5 to 2."""
-    if _class_of(value) in (float, LongNumber) and Decimal(value) != Decimal(value).to_integral_value():
-        raise _WithRemedy("a query would round it to an integer, so cast the field to DOUBLE in that query")
-    return _json(value)
+def _guarded_json(guards: Sequence[Guard], *, is_text: bool) -> Convert:
+    """Returns the converter for a JSON value that a query compares, or for text that holds such a value."""
+    is_compared = any(one.places is None for one in guards)
+
+    def convert(value: Any) -> bytes:
+        parsed = from_json(value) if is_text else value
+        if any(one.places is not None and is_rounded(parsed, one.keys, one.places) for one in guards):
+            raise _WithRemedy("a query would round it for a comparison, so cast the value to DOUBLE in that query")
+        return _text(value) if is_text else _json(normalized(value) if is_compared else value)
+
+    return convert
 
 
 def _integer(first: int, end: int) -> Convert:

@@ -90,7 +90,7 @@ class ProtobufTypes:
         if message.full_name in WRAPPERS:
             return self._value(message.fields_by_name["value"], depth)
         if message.full_name in _KNOWN:
-            return _KNOWN[message.full_name], NO_RULES
+            return _KNOWN[message.full_name], Shape(source_type="duration" if message.name == "Duration" else "")
         found = self._fields(message, depth)
         return struct_of(found.types), found.shape
 

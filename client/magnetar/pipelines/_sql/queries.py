@@ -19,12 +19,15 @@ from magnetar.pipelines._model.columns import INDEX, OWN, TIME, TopicColumns, ch
 from magnetar.pipelines._model.functions import InputRow, StepFailed, StepResult
 from magnetar.pipelines._model.json_values import DELETIONS
 from magnetar.pipelines._model.row_group import RowGroup
+from magnetar.pipelines._model.sql.guards import Guard
 from magnetar.pipelines._model.steps import SqlStep, TableInput
-from magnetar.pipelines._model.topic_schema import NO_SCHEMA, TopicSchema
+from magnetar.pipelines._model.topic_schema import NO_SCHEMA, Shape, TopicSchema
 from magnetar.pipelines._model.value_types import NULL, ValueType, merged
-from magnetar.pipelines._sql.field_uses import check_order, guarded_fields
+from magnetar.pipelines._sql.field_uses import guarded_fields
 from magnetar.pipelines._sql.growing_columns import GrowingColumns, Part
 from magnetar.pipelines._sql.number_types import RowNumbers, SharedNumbers
+from magnetar.pipelines._sql.opaque_fields import source_types
+from magnetar.pipelines._sql.query_plans import inputs_of
 from magnetar.pipelines._sql.query_results import target_type
 from magnetar.pipelines._sql.row_queries import RowQuery, check_columns, explained
 from magnetar.pipelines._sql.running.step import RunningStep
@@ -154,7 +157,15 @@ class Queries:
             for name, type in self._result_types(one) if one.step.target == topic else ():
                 with suppress(KeyError):  # `check_columns` reports a type that results cannot have.
                     types[name] = merged(types.get(name, NULL), target_type(type))
-        return TopicSchema(types)
+        return TopicSchema(types, Shape(self._shapes_of(topic)))
+
+    def _shapes_of(self, topic: str) -> dict[str, Shape]:
+        """Returns the original types of the results, or their items, that queries pass on to a topic as text."""
+        return {
+            name: Shape(items=Shape(source_type=type), source_type=type)
+            for step in (one.step for one in self._with_columns if one.step.target == topic)
+            for name, type in source_types(self._connection, step.query, list(inputs_of(step, self._columns))).items()
+        }
 
     def columns(self) -> dict[str, Mapping[str, str]]:
         """Returns the DuckDB type of each column, for each topic whose columns are known."""
@@ -254,6 +265,8 @@ class Queries:
             if one in self._with_columns and one.fits_columns():
                 if not one.has_begun:
                     self._check_query(one, strict=True)
+                    for topic in self._unchecked.intersection(one.step.topics):
+                        self._check_fields(topic, with_stored_rows=False)
                 self._load_tables()
                 found.append((one.step.target, one.begin(self._stored_rows) + one.expire(now_us)))
         return found
@@ -289,9 +302,15 @@ class Queries:
             self._row_numbers[step.name, topic] = RowNumbers(self._connection, step, self._columns, topic)
         return self._row_numbers[step.name, topic]
 
-    def _guarded_fields(self, topic: str, columns: Mapping[str, TopicColumns]) -> frozenset[str]:
-        steps = self._readers(topic, columns)
-        return frozenset(path for step in steps for path in guarded_fields(self._connection, step, columns, topic))
+    def _guarded_fields(self, topic: str, columns: Mapping[str, TopicColumns]) -> frozenset[str | Guard]:
+        """Returns the guards that the queries need. Raises InvalidArgument if one would treat a value as its text."""
+        steps, of = self._readers(topic, columns), self._inputs[topic]
+        found = {step.name: guarded_fields(self._connection, step, columns, topic) for step in steps}
+        # New values are not normalised if they must match keys that were stored as they were written.
+        stored = {guard for one in self._running if one.keeps_spellings for guard in found.get(one.step.name, ())}
+        kept = {one for one in stored if isinstance(one, Guard) and one.places is None}
+        kept |= {Guard(of.key)} if isinstance(of, TableInput) and of.key else set()
+        return frozenset(guard for some in found.values() for guard in some - kept)
 
     def _check_first(self, topic: str, rows: Sequence[InputRow]) -> None:
         """Checks the queries against the stored columns. If they fail, retries with the fields of the next rows."""
@@ -357,7 +376,7 @@ class Queries:
                 f"in case, or would make a query ambiguous (topic=`{topic}` fields=`{', '.join(map(repr, hidden))}`)"
             )
         self._use(topic, columns)
-        if columns.types != known.types and topic not in self._unchecked:
+        if (columns.types, columns.shape) != (known.types, known.shape) and topic not in self._unchecked:
             self._check(topic, strict=False)
 
     def _use(self, topic: str, columns: TopicColumns) -> None:
@@ -415,8 +434,6 @@ class Queries:
 
         A query can be analysed only when the columns of all its topics are known. A table may have rows by then.
         """
-        for step in self._readers(topic, self._columns):
-            check_order(self._connection, step, self._columns, topic)
         if (guarded := self._guarded_fields(topic, self._columns)) != self._columns[topic].guarded:
             self._columns[topic] = replace(self._columns[topic], guarded=guarded)
             if topic in self._tables:

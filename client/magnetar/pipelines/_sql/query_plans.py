@@ -19,6 +19,7 @@ from magnetar.pipelines._model.columns import TopicColumns
 from magnetar.pipelines._model.field_paths import FieldPath, with_types
 from magnetar.pipelines._model.steps import SqlStep, TableInput
 from magnetar.pipelines._model.value_types import ValueType, quoted
+from magnetar.pipelines._sql.opaque_fields import QueryInput
 
 _UNKNOWN = "unknown"
 """Stands for the calls of a query whose plan is not available."""
@@ -29,15 +30,7 @@ _TYPE_DEPENDENT = {"//", "divide", "hash", "create_sort_key", _UNKNOWN}
 _SELECTING = re.compile(r"(struct|array|list|map)_(extract\w*|element|transform|apply|keys)|element_at|arg_?m(in|ax).*")
 """Functions that return a part of an argument, and do not format the other parts."""
 
-_JSON = '"alias": "JSON"'
 _COMPARISONS = {"=", "!=", "<>", "<", "<=", ">", ">=", "IS DISTINCT FROM", "IS NOT DISTINCT FROM", "__between"}
-_ROUNDING = "implicit cast to an integer"
-"""DuckDB converts JSON to the type of the other operand, so that the JSON number 100.4 is not greater than 100."""
-
-_ORDERING = re.compile(
-    rf"[<>]=?|__between|ORDER BY|(arg_?)?m(in|ax).*|least|greatest|median|quantile.*|list_\w*sort|{_ROUNDING}"
-)
-_EXPLICIT_CAST = re.compile(rb"::|(try_)?cast\b", re.IGNORECASE)
 _PLACEHOLDERS = {"printf": re.compile(r"%[^%a-zA-Z]*[a-zA-Z]"), "format": re.compile(r"\{(?::[^{}]*)?\}")}
 
 
@@ -86,18 +79,6 @@ class Difference(NamedTuple):
         names = {call.name for call in self.first} - _COMPARISONS - {"__cast"}
         return bool(self.revealing) or not all(map(_SELECTING.fullmatch, names))
 
-    @property
-    def rounds(self) -> bool:
-        """Whether the first plan implicitly converts the field from JSON to an integer."""
-        return any(call.name == _ROUNDING for call in self.first)
-
-    @property
-    def orders(self) -> bool:
-        """Whether the first plan sorts by the field as JSON, or compares it with operators such as `<`."""
-        ordering = [call for call in self.first if _ORDERING.fullmatch(call.name)]
-        keys = [call.arguments[1:] if call.name.startswith("arg") else call.arguments for call in ordering]
-        return _JSON in str(keys)
-
 
 class QueryPlans:
     """Compares the plans of one query for different types of one topic's fields.
@@ -138,7 +119,7 @@ class QueryPlans:
         columns = {**self._columns, self._topic: replace(known, types=with_types(known.types, types))}
         with self._connection.cursor() as cursor:
             try:
-                for name, listed in _inputs(self._step, columns):
+                for name, _, _, listed in inputs_of(self._step, columns):
                     nulls = ", ".join(f"NULL::{type} AS {quoted(column)}" for column, type in listed.items())
                     cursor.execute(f"CREATE TEMP VIEW {quoted(name)} AS SELECT {nulls}")
                 results = list(map(str, cursor.sql(self._step.query).types))
@@ -148,33 +129,33 @@ class QueryPlans:
         if (plans := json.loads(text).get("plans")) is None:  # Some table functions cannot be serialised.
             named = [str(type) for path, type in types.items() if path[0].lower() in self._step.query.lower()]
             return Plan(results, Counter([Call(_UNKNOWN, tuple(named), "", follows_aggregate=True)]))
-        return Plan(results, Counter(call for plan in plans for call in _calls(plan, self._step.query.encode())[0]))
+        return Plan(results, Counter(call for plan in plans for call in _calls(plan)[0]))
 
 
-def _inputs(step: SqlStep, columns: Mapping[str, TopicColumns]) -> Iterator[tuple[str, Mapping[str, str]]]:
+def inputs_of(step: SqlStep, columns: Mapping[str, TopicColumns]) -> Iterator[QueryInput]:
     """Yields the name and the columns of each table that a query can read."""
     for one in step.inputs:
         types = columns[one.topic].types
         bounds = step.window_columns(one.name)
         types = {name: type for name, type in types.items() if name.lower() not in bounds} | bounds
-        yield one.name, types
+        yield QueryInput(one.name, one.topic, columns[one.topic], types)
         if isinstance(one, TableInput) and one in step.histories:
-            yield one.history, types
+            yield QueryInput(one.history, one.topic, columns[one.topic], types)
 
 
-def _calls(operator: Mapping[str, Any], query: bytes) -> tuple[list[Call], bool]:
+def _calls(operator: Mapping[str, Any]) -> tuple[list[Call], bool]:
     """Returns the calls of an operator and its inputs, and whether one of these operators aggregates rows."""
-    inputs = [_calls(one, query) for one in operator.get("children", ())]
+    inputs = [_calls(one) for one in operator.get("children", ())]
     follows = any(aggregates for _, aggregates in inputs)
-    own = _expressions([value for key, value in operator.items() if key != "children"], query)
+    own = _expressions([value for key, value in operator.items() if key != "children"])
     calls = [Call(*call, follows) for call in own] + [call for some, _ in inputs for call in some]
     return calls, follows or operator["type"] == "LOGICAL_AGGREGATE_AND_GROUP_BY"
 
 
-def _expressions(node: Any, query: bytes) -> Iterator[tuple[str, tuple[str, ...], str]]:
+def _expressions(node: Any) -> Iterator[tuple[str, tuple[str, ...], str]]:
     """Yields the name, the argument types and the return type of each call in a part of a plan."""
     for one in node.values() if isinstance(node, dict) else node if isinstance(node, list) else ():
-        yield from _expressions(one, query)
+        yield from _expressions(one)
     if not isinstance(node, dict):
         return
     if "null_order" in node and "expression" in node:
@@ -183,10 +164,6 @@ def _expressions(node: Any, query: bytes) -> Iterator[tuple[str, tuple[str, ...]
         yield "constant", (text,), _type_of(node)  # DuckDB replaces typeof() by a constant.
     elif "expression_class" in node and (name := "".join(node.get("qname", {}).get("path", ())[-1:])):
         arguments = tuple(map(_type_of, _formatted(name, node.get("children") or ())))
-        if name == "__cast" and _JSON in arguments[0] and "INT" in node["return_type"]["id"]:
-            # A cast without a place in the query, as in a join with USING, has the location 2**64 - 1.
-            location = min(node.get("query_location", len(query)), len(query))
-            name = name if _EXPLICIT_CAST.match(query, location) else _ROUNDING
         if not all(one.startswith('{"id": "NULL"') for one in arguments):  # The views consist of casts of NULL.
             yield name, arguments, _type_of(node)
 

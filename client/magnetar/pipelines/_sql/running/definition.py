@@ -20,7 +20,12 @@ FORMAT = 1
 
 
 def definition_of(
-    step: SqlStep, key: Sequence[str], columns: Mapping[str, TopicColumns], correlations: Sequence[str] = ()
+    step: SqlStep,
+    key: Sequence[str],
+    columns: Mapping[str, TopicColumns],
+    correlations: Sequence[str] = (),
+    *,
+    normalizes: bool = False,
 ) -> str:
     """Returns what the state of a step depends on, as JSON."""
     is_whole, text = reads_whole_rows(step.query) or step.session, step.query.lower()
@@ -32,6 +37,8 @@ def definition_of(
     }
     inputs = sorted([one.topic, getattr(one, "key", "stream") or ""] for one in step.inputs)
     facts = {"query": step.query, "inputs": inputs, "target": step.target, "key": list(key), "types": types}
+    if normalizes:
+        facts["normalizes"] = "JSON"
     if correlations:
         facts["correlations"] = sorted(correlations)
     return json.dumps({"format": FORMAT, "expires": step.ttl_us is not None, **facts})

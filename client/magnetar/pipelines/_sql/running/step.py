@@ -76,6 +76,12 @@ class RunningStep:
     def has_begun(self) -> bool:
         return self._context.state.facts.get("definition") is not None
 
+    @property
+    def keeps_spellings(self) -> bool:
+        """Whether the step was started by a release that stored JSON keys as they were written, such as 1 and 1.0."""
+        stored = self._context.state.facts.get("definition")
+        return stored is not None and "normalizes" not in json.loads(stored)
+
     def _plan(self) -> tuple[Plan, Upserts]:
         if self._planned is None:
             empty = {topic: to_rows(self._columns[topic], [])[0].drop_columns([TIME]) for topic in self.step.topics}
@@ -89,7 +95,9 @@ class RunningStep:
                 key = self._key_of(found)
             except InvalidArgument as error:
                 raise InvalidArgument(f"{error} (step=`{self.step.name}`)") from None
-            self._definition = definition_of(self.step, key, self._columns, found.correlations)
+            self._definition = definition_of(
+                self.step, key, self._columns, found.correlations, normalizes=not self.keeps_spellings
+            )
             if stored := self._context.state.facts.get("definition"):
                 check_unchanged(self.step.name, stored, self._definition)
             # The JSON values 1 and "1" differ for SQL, but have the same message key.

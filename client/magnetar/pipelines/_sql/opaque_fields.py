@@ -1,0 +1,223 @@
+"""Decides what a query may do with the fields that DuckDB holds as text although they are not text.
+
+Such a field is *opaque*. It has the type JSON, or it is a VARCHAR whose schema names another original type, such as an
+interval. A query may pass it on, extract from it and cast it. Any other operation is refused unless it gives the same
+result for the text as for the value. A `Guard` ensures that for the remaining operations.
+"""
+
+from __future__ import annotations
+
+import json
+import re
+from collections import defaultdict
+from collections.abc import Mapping, Sequence
+from contextlib import suppress
+from typing import NamedTuple
+
+import duckdb
+
+from magnetar.client.errors import InvalidArgument
+from magnetar.pipelines._model.columns import OWN, TopicColumns
+from magnetar.pipelines._model.field_paths import Field, path_text, with_types
+from magnetar.pipelines._model.json_values import from_json, json_text
+from magnetar.pipelines._model.plan import function_names, query_text, syntax_tree
+from magnetar.pipelines._model.sql.guards import Guard, normalized
+from magnetar.pipelines._model.sql.lineage import Origin, Use, Value, uses_in, with_marked_casts
+from magnetar.pipelines._model.sql.syntax import Node, expression, nodes, select, table
+from magnetar.pipelines._model.value_types import JSON, OPEN_DECIMAL, VARCHAR, quoted
+
+_NUMBERS = re.compile(r"(numeric|decimal|money)\b")
+"""The original types in which a value has one text, which is not the text that a user would write."""
+
+_SPELLED = re.compile(r"(interval|duration|(\w+\.)?citext)\b")
+"""The original types in which equal values can have different texts."""
+
+_DIGESTS = re.compile(r"md5\w*|sha\d+|hash")
+
+
+class QueryInput(NamedTuple):
+    """A table of a query. `types` also has the columns that are not fields of the topic, such as `window_start`."""
+
+    name: str
+    topic: str
+    columns: TopicColumns
+    types: Mapping[str, str]
+
+
+class _Opaque(NamedTuple):
+    input: QueryInput
+    field: Field
+
+    @property
+    def is_declared(self) -> bool:
+        return self.field.path[0] in self.input.columns.fixed
+
+    @property
+    def may_be_decimal(self) -> bool:
+        return not self.is_declared and (self.field.shape.may_be_decimal or self.field.shape.text == "decimal")
+
+
+def checked_guards(
+    connection: duckdb.DuckDBPyConnection, query: str, inputs: Sequence[QueryInput], step: str | None = None
+) -> Mapping[str, set[Guard]]:
+    """Returns the guards that a query needs, for any topic. An invalid query needs none.
+
+    Raises:
+        InvalidArgument: The query would treat a value as its text.
+    """
+    fields = _opaque(inputs)
+    found = defaultdict[str, set[Guard]](set)
+    for use in _traced(connection, query, inputs, fields)[0]:
+        one = fields[use.origin.field]
+        if fault := _json_fault(one, use) if use.origin.is_json else _text_fault(one, use, fields):
+            details = f"topic=`{one.input.topic}`" if step is None else f"step=`{step}` topic=`{one.input.topic}`"
+            raise InvalidArgument(f"{_explained(one, use, fault, is_step=step is not None)} ({details})")
+        if use.origin.is_json and (places := _places(use)) is not None:
+            found[one.input.topic].add(Guard(path_text(one.field.path), use.origin.keys, places))
+        elif use.kind == "equality" and one.field.type == JSON:
+            found[one.input.topic].add(Guard(path_text(one.field.path)))
+    return found
+
+
+def source_types(connection: duckdb.DuckDBPyConnection, query: str, inputs: Sequence[QueryInput]) -> dict[str, str]:
+    """Returns the original type of each result column that passes on the text of such a type."""
+    fields = [one for one in _opaque(inputs) if one.field.type == VARCHAR]
+    results = _traced(connection, query, inputs, fields)[1]
+    passed = sorted((name, one.field) for name, value in results.items() for one in value if one.place == ())
+    return {name: fields[at].field.shape.source_type for name, at in passed}
+
+
+def opaque_names(input: QueryInput) -> list[str]:
+    """Returns the names of the columns that contain an opaque field."""
+    return list(dict.fromkeys(one.field.path[0] for one in _opaque([input])))
+
+
+def _opaque(inputs: Sequence[QueryInput]) -> list[_Opaque]:
+    return [
+        _Opaque(one, field)
+        for one in inputs
+        for declared in (False, True)
+        for field in one.columns.nested_fields(declared=declared)
+        if field.type == JSON or (field.type == VARCHAR and field.shape.source_type and not declared)
+    ]
+
+
+def _json_fault(one: _Opaque, use: Use) -> str | None:
+    """Returns what is wrong with a use of a JSON value."""
+    match use.kind:
+        case "order":
+            return "order its values as text, in which 9 is above 100"
+        case "mix":
+            return "parse the text that it is combined with as JSON"
+        case "literal" if not _is_unambiguous(use.detail, allows_numbers=one.is_declared or bool(use.origin.keys)):
+            return f"compare its JSON text with {use.detail[:60]!r}"
+        case "cast" if one.may_be_decimal and _places(use) == 0:
+            return "round its values"
+        case "call" if use.detail in function_names() and not _DIGESTS.fullmatch(use.detail):
+            name = "LIKE" if "~~" in use.detail else use.detail
+            return f"apply {name} to its JSON text, in which strings have quotes"
+    return None
+
+
+def _text_fault(one: _Opaque, use: Use, fields: Sequence[_Opaque]) -> str | None:
+    """Returns what is wrong with a use of a value's text. Text functions are allowed, because they can parse it."""
+    type = one.field.shape.source_type
+    if use.kind == "order":
+        return "order its values as text, in which 9 is above 100"
+    if use.kind == "equality":
+        is_alike = all(other is not None and fields[other].field.shape.source_type == type for other in use.others)
+        if _SPELLED.match(type) or (_NUMBERS.match(type) and not is_alike):
+            return "compare its values as text, in which equal values can differ"
+    if use.kind == "literal" and type in ("json", "jsonb") and not _is_unambiguous(use.detail, allows_numbers=True):
+        return f"compare its JSON text with {use.detail[:60]!r}"
+    return "round its values" if _places(use) is not None and not type.endswith(",0)") else None
+
+
+def _is_unambiguous(literal: str, *, allows_numbers: bool) -> bool:
+    """Returns whether a literal is the only JSON text of a value. Text such as '10115' may be meant as a string."""
+    try:
+        value = from_json(literal)
+    except (ValueError, RecursionError):
+        return False
+    is_number = literal[0] in "-0123456789"
+    return (allows_numbers or not is_number) and json_text(normalized(value), spaces=True) == json_text(
+        value
+    ) == literal
+
+
+def _places(use: Use) -> int | None:
+    """Returns the number of decimal places to which an implicit cast rounds, or None if the use does not round."""
+    types = nodes(json.loads(use.detail)) if use.kind == "cast" else ()
+    exact = (one for one in types if re.fullmatch(r"\w*INT(EGER)?|DECIMAL", one.get("id", "")))
+    return min(((one["type_info"] or {}).get("scale", 0) for one in exact), default=None)
+
+
+def _explained(one: _Opaque, use: Use, fault: str, *, is_step: bool) -> str:
+    path, type = one.field.path, one.field.shape.source_type
+    name, column = path_text(path), path[0]
+
+    def declaration(declared: str) -> str:
+        return f"columns={json.dumps({column: declared})}" if is_step else f"--column '{column}={declared}'"
+
+    if use.origin.keys:
+        remedy = "extract text with ->>, and cast a number, as in (value ->> 'key')::DOUBLE"
+        return f"a part of {name} has the type JSON, and the query would {fault}: {remedy}"
+    if one.may_be_decimal:
+        decimal = declaration(with_types(one.input.columns.types, {path: OPEN_DECIMAL})[column])
+        remedy = f"if they are decimals, declare {decimal}, and otherwise read the text with ({name} ->> '$')"
+        return f"{name} may hold decimals or text, and the query would {fault}: {remedy}"
+    if use.origin.is_json:
+        remedy = f"write TRY_CAST({name} AS DOUBLE) for numbers or ({name} ->> '$') for text, or declare its type"
+        return f"{name} has the type JSON, which holds values of several types, and the query would {fault}: {remedy}"
+    casts = {"interval": f"{name}::INTERVAL", "numeric": f"{name}::DECIMAL(38,9)", "decimal": f"{name}::DECIMAL(38,9)"}
+    example = next((f", as in {cast}" for start, cast in casts.items() if type.startswith(start)), "")
+    remedy = f"convert it{example}, or declare {declaration(one.input.columns.types[column])} to use its text"
+    return f"{name} has the type {type[:100]} in its source, and the query would {fault}: {remedy}"
+
+
+def _traced(
+    connection: duckdb.DuckDBPyConnection, query: str, inputs: Sequence[QueryInput], fields: Sequence[_Opaque]
+) -> tuple[list[Use], dict[str, Value]]:
+    """Returns how a query uses these fields, and which of them each of its result columns contains."""
+    if not fields:
+        return [], {}
+    tables: dict[str, dict[str, Value]] = {one.name: defaultdict(frozenset) for one in inputs}
+    for at, (input, field) in enumerate(fields):
+        place = tuple(name.lower() for name in field.path[1:] if name)
+        tables[input.name][field.path[0]] |= {Origin(at, place, field.type == JSON)}
+    with connection.cursor() as cursor:
+        for one in inputs:
+            nulls = ", ".join(f"NULL::{type} AS {quoted(name)}" for name, type in one.types.items())
+            cursor.execute(f"CREATE TEMP TABLE {quoted(one.name)} AS SELECT {nulls} LIMIT 0")
+        try:
+            names = cursor.sql(query).columns
+        except duckdb.Error:
+            return [], {}
+        tree = with_marked_casts(syntax_tree(query))
+        if (found := _plan(cursor, tree))["error"]:
+            _replace_table_functions(cursor, tree)
+            found = _plan(cursor, tree)
+    if not found["error"]:
+        uses, results = uses_in(found["plans"][0], tables)
+        return uses, dict(zip(names, results, strict=False))
+    for name in (one.field.path[0] for one in fields if one.field.path[0].lower() in query.lower()):
+        raise InvalidArgument(
+            f"cannot check whether the query treats {name} as its text: name each cast in a subquery with AS, or "
+            f"declare the type of the column ({found['error_message'].splitlines()[0]})"
+        )
+    return [], {}
+
+
+def _plan(cursor: duckdb.DuckDBPyConnection, tree: Node) -> Node:
+    [[text]] = cursor.execute("SELECT json_serialize_plan(?)", [query_text(tree)]).fetchall()
+    return dict(json.loads(text))
+
+
+def _replace_table_functions(cursor: duckdb.DuckDBPyConnection, tree: Node) -> None:
+    """Replaces functions such as `read_csv`, whose plans DuckDB cannot serialise, by empty tables."""
+    for at, one in enumerate([one for one in nodes(tree) if one.get("type") == "TABLE_FUNCTION"]):
+        with suppress(duckdb.BinderException):  # The function reads columns of the query.
+            cursor.execute(f"CREATE TEMP TABLE {OWN}{at} AS {query_text(select([expression('*')], one))} LIMIT 0")
+            alias = one["alias"] or one["function"]["function_name"]
+            one.clear()
+            one.update(table(f"{OWN}{at}", alias))
