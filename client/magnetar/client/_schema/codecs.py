@@ -9,11 +9,13 @@ from __future__ import annotations
 import json
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Mapping
+from contextlib import suppress
 from datetime import UTC, datetime
 from importlib import import_module
 from io import BytesIO
 from typing import Any
 
+from magnetar.client._schema.avro_defaults import with_converted_defaults
 from magnetar.client._schema.avro_encoder import AvroEncoder, zigzag_varint
 from magnetar.client._schema.avro_limits import is_deep, with_limits
 from magnetar.client._schema.differences import BadValue, check_unchanged, is_equal, shown
@@ -50,19 +52,29 @@ class WriterSchema:
     def read_avro(self, data: bytes, reader: Any) -> Any:
         """Decodes Avro data. `reader` is a parsed fastavro schema or None. fastavro's exceptions propagate."""
         if self._read is None:
-            fastavro, known = _library("fastavro"), dict[str, Any]()
-            readers = fastavro.read.LOGICAL_READERS
-            for used in (*self._named.values(), self._schema):
-                # Some libraries accept a schema in which a field's default has the wrong type. Reading does not need
-                # the writer's defaults, so fastavro is told to ignore invalid defaults.
-                self._parsed = fastavro.parse_schema(
-                    with_limits(used.text, readers), named_schemas=known, _ignore_default_error=True
-                )
-            # For deeply nested values, fastavro's pure-Python reader raises an error, whereas its compiled reader would
-            # crash the process.
-            module = _library("fastavro._read_py") if is_deep(self._parsed, known) else fastavro
-            self._read = module.schemaless_reader
+            self._parse_avro()
         return self._read(BytesIO(data), self._parsed, reader)
+
+    def is_avro_schema(self, parsed: Any) -> bool:
+        """Returns whether this is the same schema as one that fastavro has parsed."""
+        if self._read is None:
+            with suppress(Exception):  # `read_avro` reports an invalid schema.
+                self._parse_avro()
+        return bool(self._parsed == parsed)
+
+    def _parse_avro(self) -> None:
+        fastavro, known = _library("fastavro"), dict[str, Any]()
+        readers = fastavro.read.LOGICAL_READERS
+        for used in (*self._named.values(), self._schema):
+            # Some libraries accept a schema in which a field's default has the wrong type. Reading does not need
+            # the writer's defaults, so fastavro is told to ignore invalid defaults.
+            self._parsed = fastavro.parse_schema(
+                with_limits(used.text, readers), named_schemas=known, _ignore_default_error=True
+            )
+        # For deeply nested values, fastavro's pure-Python reader raises an error, whereas its compiled reader would
+        # crash the process.
+        module = _library("fastavro._read_py") if is_deep(self._parsed, known) else fastavro
+        self._read = module.schemaless_reader
 
     def protobuf_reader(self) -> Any:
         """Returns the ProtobufReader for a Protobuf schema. Raises ValueError if the schema is invalid."""
@@ -216,6 +228,7 @@ class AvroValues(Values):
                 # Parsed in the same way as a writer's schema, so that fastavro skips conversion if the two are equal.
                 limited = with_limits(used.text, fastavro.read.LOGICAL_READERS)
                 self._reader = fastavro.parse_schema(limited, named_schemas=reader_types)
+            self._resolving = with_converted_defaults(self._reader, reader_types, fastavro.read.LOGICAL_READERS)
             self._encoder = AvroEncoder(parsed, types, fastavro, from_json=from_json)
         except Exception as error:  # The library has no common exception class for invalid schemas.
             raise InvalidArgument(f"this is not a valid Avro schema: {_short(error)}") from None
@@ -235,7 +248,8 @@ class AvroValues(Values):
         return data
 
     def _from_avro(self, writer: WriterSchema, data: bytes, reader: Any = None) -> Any:
-        return super()._from_avro(writer, data, self._reader)
+        is_same = self._resolving is self._reader or writer.is_avro_schema(self._reader)
+        return super()._from_avro(writer, data, self._reader if is_same else self._resolving)
 
 
 class JsonValues(Values):
