@@ -20,8 +20,8 @@ _EXPLICIT = "an explicit cast"
 
 _PASSING = re.compile(
     r"OPERATOR_(COALESCE|TRY|IS_(NOT_)?NULL)|BOUND_UNNEST|WINDOW_(LAG|LEAD|\w+_VALUE)|first|last|any_value|arbitrary"
-    r"|count|list|array_agg|row|flatten|unpivot_list|element_at|cardinality|typeof|constant_or_null|map|struct_\w+"
-    r"|map_(keys|values|entries|from_entries|concat|extract\w*)"
+    r"|count|list|array_agg|row|flatten|unpivot_list|cardinality|typeof|constant_or_null|map|struct_\w+"
+    r"|map_(keys|values|entries|from_entries|concat)"
     r"|(list|array)_(value|pack|extract|element|slice|concat|cat|length|resize|reverse|select|where|zip)"
 )
 _OF_LISTS = {"len", "length", "||", "concat", "repeat"}
@@ -31,7 +31,7 @@ _EXTRACTING = {"json_extract", "json_extract_path", "->"}
 _PARSING = re.compile(r"->>|json_\w+|from_json\w*|\w*to_json")
 _EQUATING = re.compile(
     r"COMPARE_(\w*IN|EQUAL|NOTEQUAL|\w*DISTINCT_FROM)|mode|entropy|histogram\w*|approx_(count_distinct|top_k)|&&|@>|<@"
-    r"|(list|array)_(contains|has\w*|position|indexof|distinct|unique|intersect)|map_contains\w*"
+    r"|(list|array)_(contains|has\w*|position|indexof|distinct|unique|intersect)"
 )
 _ORDERING = re.compile(
     r"COMPARE_(LESS|GREATER|\w*BETWEEN)\w*|__between|min|max|least|greatest|median|\w*quantile\w*|\w*sort\w*|\w*grade_up"
@@ -147,6 +147,9 @@ class _Tracer:
                 return own
             case "AGGREGATE_AND_GROUP_BY":
                 return [*groups, *own, *[_NONE] * len(operator.get("grouping_functions", ()))]
+            case "PIVOT":
+                count, types = operator["bound_pivot"]["group_count"], operator["bound_pivot"]["types"]
+                return [*row[:count], *[_NONE.union(*row[count:-1])] * (len(types) - count)]
             case "WINDOW" | "UNNEST":
                 return [*row, *own]
             case "CTE_REF" if operator["cte_index"] in self._common:
@@ -201,7 +204,12 @@ class _Tracer:
 
     def _value(self, node: Node, row: Sequence[Value]) -> Value:
         found = self._computed(node, row)
-        return found if found and _has_text(node.get("return_type")) else _NONE
+        if not found or not _has_text(type := node.get("return_type")):
+            return _NONE
+        # Text that a function selects from a nested value, such as the key of a map, is not the JSON beside it.
+        is_selected = node["type"] == "BOUND_FUNCTION" and _PASSING.fullmatch(_name(node)) and not _has_json(type)
+        is_beside = is_selected and any(_has_json(one.get("return_type")) for one in node["children"])
+        return frozenset(one for one in found if not one.is_json) if is_beside else found
 
     def _computed(self, node: Node, row: Sequence[Value]) -> Value:
         if node["type"] == "BOUND_REF":
@@ -255,6 +263,9 @@ class _Tracer:
             names = [one["first"].lower() for one in call["return_type"]["type_info"]["child_types"]]
             pairs = ((key, one) for key, value in zip(names, values, strict=True) for one in value)
             return frozenset(one._replace(place=None if one.place is None else (key, *one.place)) for key, one in pairs)
+        if name.startswith(("map_extract", "map_contains", "element_at")) and name != "map_contains_value":
+            self._equate([values[1], _NONE])
+            return values[0]
         if name in _EXTRACTING:
             is_index = "INT" in children[-1].get("return_type", {}).get("id", "")
             return _extracted(values[0], "$[0]" if is_index else last)
