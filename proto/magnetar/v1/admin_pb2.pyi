@@ -332,7 +332,7 @@ class DescribeSubscriptionResponse(_message.Message):
     def __init__(self, subscription: _Optional[_Union[SubscriptionDescription, _Mapping]] = ...) -> None: ...
 
 class SubscriptionDescription(_message.Message):
-    __slots__ = ("subscription", "type", "backlog_messages", "backlog_bytes", "oldest_age_s", "shards", "consumers", "waiting_for", "causes", "uncounted_shards")
+    __slots__ = ("subscription", "type", "backlog_messages", "backlog_bytes", "oldest_age_s", "shards", "consumers", "waiting_for", "causes", "uncounted_shards", "key_ordered")
     SUBSCRIPTION_FIELD_NUMBER: _ClassVar[int]
     TYPE_FIELD_NUMBER: _ClassVar[int]
     BACKLOG_MESSAGES_FIELD_NUMBER: _ClassVar[int]
@@ -343,6 +343,7 @@ class SubscriptionDescription(_message.Message):
     WAITING_FOR_FIELD_NUMBER: _ClassVar[int]
     CAUSES_FIELD_NUMBER: _ClassVar[int]
     UNCOUNTED_SHARDS_FIELD_NUMBER: _ClassVar[int]
+    KEY_ORDERED_FIELD_NUMBER: _ClassVar[int]
     subscription: str
     type: _metadata_pb2.SubscriptionType
     backlog_messages: int
@@ -353,7 +354,8 @@ class SubscriptionDescription(_message.Message):
     waiting_for: _containers.RepeatedScalarFieldContainer[str]
     causes: _containers.RepeatedCompositeFieldContainer[Cause]
     uncounted_shards: int
-    def __init__(self, subscription: _Optional[str] = ..., type: _Optional[_Union[_metadata_pb2.SubscriptionType, str]] = ..., backlog_messages: _Optional[int] = ..., backlog_bytes: _Optional[int] = ..., oldest_age_s: _Optional[float] = ..., shards: _Optional[_Iterable[_Union[CursorDescription, _Mapping]]] = ..., consumers: _Optional[_Iterable[_Union[ConsumerDescription, _Mapping]]] = ..., waiting_for: _Optional[_Iterable[str]] = ..., causes: _Optional[_Iterable[_Union[Cause, _Mapping]]] = ..., uncounted_shards: _Optional[int] = ...) -> None: ...
+    key_ordered: bool
+    def __init__(self, subscription: _Optional[str] = ..., type: _Optional[_Union[_metadata_pb2.SubscriptionType, str]] = ..., backlog_messages: _Optional[int] = ..., backlog_bytes: _Optional[int] = ..., oldest_age_s: _Optional[float] = ..., shards: _Optional[_Iterable[_Union[CursorDescription, _Mapping]]] = ..., consumers: _Optional[_Iterable[_Union[ConsumerDescription, _Mapping]]] = ..., waiting_for: _Optional[_Iterable[str]] = ..., causes: _Optional[_Iterable[_Union[Cause, _Mapping]]] = ..., uncounted_shards: _Optional[int] = ..., key_ordered: bool = ...) -> None: ...
 
 class CursorDescription(_message.Message):
     __slots__ = ("shard_id", "floor", "acked_above_floor", "end_offset", "backlog_messages", "backlog_bytes", "unacked_messages")

@@ -1,12 +1,32 @@
 from magnetar.v1 import common_pb2 as _common_pb2
 from magnetar.v1 import metadata_pb2 as _metadata_pb2
 from google.protobuf.internal import containers as _containers
+from google.protobuf.internal import enum_type_wrapper as _enum_type_wrapper
 from google.protobuf import descriptor as _descriptor
 from google.protobuf import message as _message
 from collections.abc import Iterable as _Iterable, Mapping as _Mapping
 from typing import ClassVar as _ClassVar, Optional as _Optional, Union as _Union
 
 DESCRIPTOR: _descriptor.FileDescriptor
+
+class LeaseAction(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
+    __slots__ = ()
+    LEASE_ACTION_UNSPECIFIED: _ClassVar[LeaseAction]
+    LEASE_ACTION_TAKE: _ClassVar[LeaseAction]
+    LEASE_ACTION_RENEW: _ClassVar[LeaseAction]
+    LEASE_ACTION_COUNT: _ClassVar[LeaseAction]
+    LEASE_ACTION_EXTEND: _ClassVar[LeaseAction]
+    LEASE_ACTION_NACK: _ClassVar[LeaseAction]
+    LEASE_ACTION_RELEASE: _ClassVar[LeaseAction]
+    LEASE_ACTION_ACK: _ClassVar[LeaseAction]
+LEASE_ACTION_UNSPECIFIED: LeaseAction
+LEASE_ACTION_TAKE: LeaseAction
+LEASE_ACTION_RENEW: LeaseAction
+LEASE_ACTION_COUNT: LeaseAction
+LEASE_ACTION_EXTEND: LeaseAction
+LEASE_ACTION_NACK: LeaseAction
+LEASE_ACTION_RELEASE: LeaseAction
+LEASE_ACTION_ACK: LeaseAction
 
 class Layout(_message.Message):
     __slots__ = ("topic", "epoch", "shards", "created_us")
@@ -267,7 +287,7 @@ class ProducerWindow(_message.Message):
     def __init__(self, handle: _Optional[int] = ..., window_bytes: _Optional[int] = ..., throttled: bool = ...) -> None: ...
 
 class ConsumeRequest(_message.Message):
-    __slots__ = ("hello", "open", "open_readers", "credits", "acks", "nacks", "seeks", "close")
+    __slots__ = ("hello", "open", "open_readers", "credits", "acks", "nacks", "seeks", "close", "leases")
     HELLO_FIELD_NUMBER: _ClassVar[int]
     OPEN_FIELD_NUMBER: _ClassVar[int]
     OPEN_READERS_FIELD_NUMBER: _ClassVar[int]
@@ -276,6 +296,7 @@ class ConsumeRequest(_message.Message):
     NACKS_FIELD_NUMBER: _ClassVar[int]
     SEEKS_FIELD_NUMBER: _ClassVar[int]
     CLOSE_FIELD_NUMBER: _ClassVar[int]
+    LEASES_FIELD_NUMBER: _ClassVar[int]
     hello: _common_pb2.Hello
     open: _containers.RepeatedCompositeFieldContainer[OpenSubscription]
     open_readers: _containers.RepeatedCompositeFieldContainer[OpenReader]
@@ -284,10 +305,11 @@ class ConsumeRequest(_message.Message):
     nacks: _containers.RepeatedCompositeFieldContainer[Nack]
     seeks: _containers.RepeatedCompositeFieldContainer[Seek]
     close: _containers.RepeatedCompositeFieldContainer[CloseConsumer]
-    def __init__(self, hello: _Optional[_Union[_common_pb2.Hello, _Mapping]] = ..., open: _Optional[_Iterable[_Union[OpenSubscription, _Mapping]]] = ..., open_readers: _Optional[_Iterable[_Union[OpenReader, _Mapping]]] = ..., credits: _Optional[_Iterable[_Union[Credit, _Mapping]]] = ..., acks: _Optional[_Iterable[_Union[Ack, _Mapping]]] = ..., nacks: _Optional[_Iterable[_Union[Nack, _Mapping]]] = ..., seeks: _Optional[_Iterable[_Union[Seek, _Mapping]]] = ..., close: _Optional[_Iterable[_Union[CloseConsumer, _Mapping]]] = ...) -> None: ...
+    leases: _containers.RepeatedCompositeFieldContainer[LeaseRequest]
+    def __init__(self, hello: _Optional[_Union[_common_pb2.Hello, _Mapping]] = ..., open: _Optional[_Iterable[_Union[OpenSubscription, _Mapping]]] = ..., open_readers: _Optional[_Iterable[_Union[OpenReader, _Mapping]]] = ..., credits: _Optional[_Iterable[_Union[Credit, _Mapping]]] = ..., acks: _Optional[_Iterable[_Union[Ack, _Mapping]]] = ..., nacks: _Optional[_Iterable[_Union[Nack, _Mapping]]] = ..., seeks: _Optional[_Iterable[_Union[Seek, _Mapping]]] = ..., close: _Optional[_Iterable[_Union[CloseConsumer, _Mapping]]] = ..., leases: _Optional[_Iterable[_Union[LeaseRequest, _Mapping]]] = ...) -> None: ...
 
 class OpenSubscription(_message.Message):
-    __slots__ = ("handle", "topic", "shard_id", "subscription", "type", "key_ordered", "start", "consumer", "held", "followed", "nacked", "stands_by", "subscription_id", "positions", "release_timeout_ms", "started_us", "local", "dead_letter_topic")
+    __slots__ = ("handle", "topic", "shard_id", "subscription", "type", "key_ordered", "start", "consumer", "held", "followed", "nacked", "stands_by", "subscription_id", "positions", "release_timeout_ms", "started_us", "local", "dead_letter_topic", "inherits_key_order", "takes_leases", "must_exist")
     HANDLE_FIELD_NUMBER: _ClassVar[int]
     TOPIC_FIELD_NUMBER: _ClassVar[int]
     SHARD_ID_FIELD_NUMBER: _ClassVar[int]
@@ -306,6 +328,9 @@ class OpenSubscription(_message.Message):
     STARTED_US_FIELD_NUMBER: _ClassVar[int]
     LOCAL_FIELD_NUMBER: _ClassVar[int]
     DEAD_LETTER_TOPIC_FIELD_NUMBER: _ClassVar[int]
+    INHERITS_KEY_ORDER_FIELD_NUMBER: _ClassVar[int]
+    TAKES_LEASES_FIELD_NUMBER: _ClassVar[int]
+    MUST_EXIST_FIELD_NUMBER: _ClassVar[int]
     handle: int
     topic: str
     shard_id: int
@@ -324,7 +349,10 @@ class OpenSubscription(_message.Message):
     started_us: int
     local: bool
     dead_letter_topic: str
-    def __init__(self, handle: _Optional[int] = ..., topic: _Optional[str] = ..., shard_id: _Optional[int] = ..., subscription: _Optional[str] = ..., type: _Optional[_Union[_metadata_pb2.SubscriptionType, str]] = ..., key_ordered: bool = ..., start: _Optional[_Union[_metadata_pb2.StartPosition, _Mapping]] = ..., consumer: _Optional[str] = ..., held: _Optional[_Iterable[_Union[_common_pb2.Range, _Mapping]]] = ..., followed: _Optional[int] = ..., nacked: _Optional[_Iterable[_Union[ReturnedMessages, _Mapping]]] = ..., stands_by: bool = ..., subscription_id: _Optional[int] = ..., positions: _Optional[int] = ..., release_timeout_ms: _Optional[int] = ..., started_us: _Optional[int] = ..., local: bool = ..., dead_letter_topic: _Optional[str] = ...) -> None: ...
+    inherits_key_order: bool
+    takes_leases: bool
+    must_exist: bool
+    def __init__(self, handle: _Optional[int] = ..., topic: _Optional[str] = ..., shard_id: _Optional[int] = ..., subscription: _Optional[str] = ..., type: _Optional[_Union[_metadata_pb2.SubscriptionType, str]] = ..., key_ordered: bool = ..., start: _Optional[_Union[_metadata_pb2.StartPosition, _Mapping]] = ..., consumer: _Optional[str] = ..., held: _Optional[_Iterable[_Union[_common_pb2.Range, _Mapping]]] = ..., followed: _Optional[int] = ..., nacked: _Optional[_Iterable[_Union[ReturnedMessages, _Mapping]]] = ..., stands_by: bool = ..., subscription_id: _Optional[int] = ..., positions: _Optional[int] = ..., release_timeout_ms: _Optional[int] = ..., started_us: _Optional[int] = ..., local: bool = ..., dead_letter_topic: _Optional[str] = ..., inherits_key_order: bool = ..., takes_leases: bool = ..., must_exist: bool = ...) -> None: ...
 
 class ReturnedMessages(_message.Message):
     __slots__ = ("ranges", "delay_ms", "uncounted", "keyless")
@@ -404,6 +432,28 @@ class Nack(_message.Message):
     keyless: _containers.RepeatedCompositeFieldContainer[_common_pb2.Range]
     def __init__(self, handle: _Optional[int] = ..., ranges: _Optional[_Iterable[_Union[_common_pb2.Range, _Mapping]]] = ..., request_id: _Optional[int] = ..., delay_ms: _Optional[int] = ..., uncounted: bool = ..., positions: _Optional[int] = ..., keyless: _Optional[_Iterable[_Union[_common_pb2.Range, _Mapping]]] = ...) -> None: ...
 
+class LeaseRequest(_message.Message):
+    __slots__ = ("handle", "request_id", "action", "cursor_version", "offsets", "lease_ids", "duration_ms", "excused", "keyless")
+    HANDLE_FIELD_NUMBER: _ClassVar[int]
+    REQUEST_ID_FIELD_NUMBER: _ClassVar[int]
+    ACTION_FIELD_NUMBER: _ClassVar[int]
+    CURSOR_VERSION_FIELD_NUMBER: _ClassVar[int]
+    OFFSETS_FIELD_NUMBER: _ClassVar[int]
+    LEASE_IDS_FIELD_NUMBER: _ClassVar[int]
+    DURATION_MS_FIELD_NUMBER: _ClassVar[int]
+    EXCUSED_FIELD_NUMBER: _ClassVar[int]
+    KEYLESS_FIELD_NUMBER: _ClassVar[int]
+    handle: int
+    request_id: int
+    action: LeaseAction
+    cursor_version: int
+    offsets: _containers.RepeatedScalarFieldContainer[int]
+    lease_ids: _containers.RepeatedScalarFieldContainer[int]
+    duration_ms: int
+    excused: bool
+    keyless: _containers.RepeatedCompositeFieldContainer[_common_pb2.Range]
+    def __init__(self, handle: _Optional[int] = ..., request_id: _Optional[int] = ..., action: _Optional[_Union[LeaseAction, str]] = ..., cursor_version: _Optional[int] = ..., offsets: _Optional[_Iterable[int]] = ..., lease_ids: _Optional[_Iterable[int]] = ..., duration_ms: _Optional[int] = ..., excused: bool = ..., keyless: _Optional[_Iterable[_Union[_common_pb2.Range, _Mapping]]] = ...) -> None: ...
+
 class Seek(_message.Message):
     __slots__ = ("handle", "request_id", "position", "mark")
     HANDLE_FIELD_NUMBER: _ClassVar[int]
@@ -445,7 +495,7 @@ class ConsumeResponse(_message.Message):
     def __init__(self, hello: _Optional[_Union[_common_pb2.HelloReply, _Mapping]] = ..., opened: _Optional[_Iterable[_Union[SubscriptionOpened, _Mapping]]] = ..., deliveries: _Optional[_Iterable[_Union[Delivery, _Mapping]]] = ..., acks: _Optional[_Iterable[_Union[AckResult, _Mapping]]] = ..., errors: _Optional[_Iterable[_Union[ConsumerError, _Mapping]]] = ..., notices: _Optional[_Iterable[_Union[ConsumerNotice, _Mapping]]] = ..., error: _Optional[_Union[_common_pb2.Error, _Mapping]] = ...) -> None: ...
 
 class SubscriptionOpened(_message.Message):
-    __slots__ = ("handle", "next_offset", "end_offset", "active", "cursor_epoch", "layout_epoch", "seeks", "subscription_id", "positions", "is_new", "start_offset", "compacted_to")
+    __slots__ = ("handle", "next_offset", "end_offset", "active", "cursor_epoch", "layout_epoch", "seeks", "subscription_id", "positions", "is_new", "start_offset", "compacted_to", "key_ordered")
     HANDLE_FIELD_NUMBER: _ClassVar[int]
     NEXT_OFFSET_FIELD_NUMBER: _ClassVar[int]
     END_OFFSET_FIELD_NUMBER: _ClassVar[int]
@@ -458,6 +508,7 @@ class SubscriptionOpened(_message.Message):
     IS_NEW_FIELD_NUMBER: _ClassVar[int]
     START_OFFSET_FIELD_NUMBER: _ClassVar[int]
     COMPACTED_TO_FIELD_NUMBER: _ClassVar[int]
+    KEY_ORDERED_FIELD_NUMBER: _ClassVar[int]
     handle: int
     next_offset: int
     end_offset: int
@@ -470,10 +521,11 @@ class SubscriptionOpened(_message.Message):
     is_new: bool
     start_offset: int
     compacted_to: int
-    def __init__(self, handle: _Optional[int] = ..., next_offset: _Optional[int] = ..., end_offset: _Optional[int] = ..., active: bool = ..., cursor_epoch: _Optional[int] = ..., layout_epoch: _Optional[int] = ..., seeks: _Optional[int] = ..., subscription_id: _Optional[int] = ..., positions: _Optional[int] = ..., is_new: bool = ..., start_offset: _Optional[int] = ..., compacted_to: _Optional[int] = ...) -> None: ...
+    key_ordered: bool
+    def __init__(self, handle: _Optional[int] = ..., next_offset: _Optional[int] = ..., end_offset: _Optional[int] = ..., active: bool = ..., cursor_epoch: _Optional[int] = ..., layout_epoch: _Optional[int] = ..., seeks: _Optional[int] = ..., subscription_id: _Optional[int] = ..., positions: _Optional[int] = ..., is_new: bool = ..., start_offset: _Optional[int] = ..., compacted_to: _Optional[int] = ..., key_ordered: bool = ...) -> None: ...
 
 class Delivery(_message.Message):
-    __slots__ = ("handle", "cursor_epoch", "first_offset", "publish_time_us", "batch", "selection", "redeliveries")
+    __slots__ = ("handle", "cursor_epoch", "first_offset", "publish_time_us", "batch", "selection", "redeliveries", "excused", "expired")
     HANDLE_FIELD_NUMBER: _ClassVar[int]
     CURSOR_EPOCH_FIELD_NUMBER: _ClassVar[int]
     FIRST_OFFSET_FIELD_NUMBER: _ClassVar[int]
@@ -481,6 +533,8 @@ class Delivery(_message.Message):
     BATCH_FIELD_NUMBER: _ClassVar[int]
     SELECTION_FIELD_NUMBER: _ClassVar[int]
     REDELIVERIES_FIELD_NUMBER: _ClassVar[int]
+    EXCUSED_FIELD_NUMBER: _ClassVar[int]
+    EXPIRED_FIELD_NUMBER: _ClassVar[int]
     handle: int
     cursor_epoch: int
     first_offset: int
@@ -488,10 +542,12 @@ class Delivery(_message.Message):
     batch: bytes
     selection: bytes
     redeliveries: _containers.RepeatedScalarFieldContainer[int]
-    def __init__(self, handle: _Optional[int] = ..., cursor_epoch: _Optional[int] = ..., first_offset: _Optional[int] = ..., publish_time_us: _Optional[int] = ..., batch: _Optional[bytes] = ..., selection: _Optional[bytes] = ..., redeliveries: _Optional[_Iterable[int]] = ...) -> None: ...
+    excused: _containers.RepeatedScalarFieldContainer[int]
+    expired: _containers.RepeatedScalarFieldContainer[int]
+    def __init__(self, handle: _Optional[int] = ..., cursor_epoch: _Optional[int] = ..., first_offset: _Optional[int] = ..., publish_time_us: _Optional[int] = ..., batch: _Optional[bytes] = ..., selection: _Optional[bytes] = ..., redeliveries: _Optional[_Iterable[int]] = ..., excused: _Optional[_Iterable[int]] = ..., expired: _Optional[_Iterable[int]] = ...) -> None: ...
 
 class AckResult(_message.Message):
-    __slots__ = ("request_id", "error", "next_offset", "cursor_epoch", "layout_epoch", "seeks", "positions")
+    __slots__ = ("request_id", "error", "next_offset", "cursor_epoch", "layout_epoch", "seeks", "positions", "without_effect")
     REQUEST_ID_FIELD_NUMBER: _ClassVar[int]
     ERROR_FIELD_NUMBER: _ClassVar[int]
     NEXT_OFFSET_FIELD_NUMBER: _ClassVar[int]
@@ -499,6 +555,7 @@ class AckResult(_message.Message):
     LAYOUT_EPOCH_FIELD_NUMBER: _ClassVar[int]
     SEEKS_FIELD_NUMBER: _ClassVar[int]
     POSITIONS_FIELD_NUMBER: _ClassVar[int]
+    WITHOUT_EFFECT_FIELD_NUMBER: _ClassVar[int]
     request_id: int
     error: _common_pb2.Error
     next_offset: int
@@ -506,7 +563,8 @@ class AckResult(_message.Message):
     layout_epoch: int
     seeks: int
     positions: int
-    def __init__(self, request_id: _Optional[int] = ..., error: _Optional[_Union[_common_pb2.Error, _Mapping]] = ..., next_offset: _Optional[int] = ..., cursor_epoch: _Optional[int] = ..., layout_epoch: _Optional[int] = ..., seeks: _Optional[int] = ..., positions: _Optional[int] = ...) -> None: ...
+    without_effect: _containers.RepeatedScalarFieldContainer[int]
+    def __init__(self, request_id: _Optional[int] = ..., error: _Optional[_Union[_common_pb2.Error, _Mapping]] = ..., next_offset: _Optional[int] = ..., cursor_epoch: _Optional[int] = ..., layout_epoch: _Optional[int] = ..., seeks: _Optional[int] = ..., positions: _Optional[int] = ..., without_effect: _Optional[_Iterable[int]] = ...) -> None: ...
 
 class ConsumerError(_message.Message):
     __slots__ = ("handle", "error")
@@ -517,7 +575,7 @@ class ConsumerError(_message.Message):
     def __init__(self, handle: _Optional[int] = ..., error: _Optional[_Union[_common_pb2.Error, _Mapping]] = ...) -> None: ...
 
 class ConsumerNotice(_message.Message):
-    __slots__ = ("handle", "active", "caught_up_to", "end_of_shard", "sought", "release_within_ms", "seeks", "positions")
+    __slots__ = ("handle", "active", "caught_up_to", "end_of_shard", "sought", "release_within_ms", "seeks", "positions", "acknowledged")
     HANDLE_FIELD_NUMBER: _ClassVar[int]
     ACTIVE_FIELD_NUMBER: _ClassVar[int]
     CAUGHT_UP_TO_FIELD_NUMBER: _ClassVar[int]
@@ -526,6 +584,7 @@ class ConsumerNotice(_message.Message):
     RELEASE_WITHIN_MS_FIELD_NUMBER: _ClassVar[int]
     SEEKS_FIELD_NUMBER: _ClassVar[int]
     POSITIONS_FIELD_NUMBER: _ClassVar[int]
+    ACKNOWLEDGED_FIELD_NUMBER: _ClassVar[int]
     handle: int
     active: bool
     caught_up_to: int
@@ -534,4 +593,5 @@ class ConsumerNotice(_message.Message):
     release_within_ms: int
     seeks: int
     positions: int
-    def __init__(self, handle: _Optional[int] = ..., active: bool = ..., caught_up_to: _Optional[int] = ..., end_of_shard: _Optional[int] = ..., sought: _Optional[int] = ..., release_within_ms: _Optional[int] = ..., seeks: _Optional[int] = ..., positions: _Optional[int] = ...) -> None: ...
+    acknowledged: _containers.RepeatedCompositeFieldContainer[_common_pb2.Range]
+    def __init__(self, handle: _Optional[int] = ..., active: bool = ..., caught_up_to: _Optional[int] = ..., end_of_shard: _Optional[int] = ..., sought: _Optional[int] = ..., release_within_ms: _Optional[int] = ..., seeks: _Optional[int] = ..., positions: _Optional[int] = ..., acknowledged: _Optional[_Iterable[_Union[_common_pb2.Range, _Mapping]]] = ...) -> None: ...

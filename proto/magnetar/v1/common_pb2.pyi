@@ -38,6 +38,7 @@ class ErrorReason(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
     ERROR_REASON_NOT_PRIMARY: _ClassVar[ErrorReason]
     ERROR_REASON_GEO_CONFLICT: _ClassVar[ErrorReason]
     ERROR_REASON_CONNECTION_LIMIT: _ClassVar[ErrorReason]
+    ERROR_REASON_LEASE_LIMIT: _ClassVar[ErrorReason]
 ERROR_REASON_UNSPECIFIED: ErrorReason
 ERROR_REASON_MALFORMED: ErrorReason
 ERROR_REASON_INVALID_ARGUMENT: ErrorReason
@@ -67,6 +68,7 @@ ERROR_REASON_ARCHIVE_DAMAGED: ErrorReason
 ERROR_REASON_NOT_PRIMARY: ErrorReason
 ERROR_REASON_GEO_CONFLICT: ErrorReason
 ERROR_REASON_CONNECTION_LIMIT: ErrorReason
+ERROR_REASON_LEASE_LIMIT: ErrorReason
 
 class Hello(_message.Message):
     __slots__ = ("protocol_min", "protocol_max", "features", "name", "credential")

@@ -121,20 +121,24 @@ class OutgoingMessages(_message.Message):
     def __init__(self, first_number: _Optional[int] = ..., offsets: _Optional[_Iterable[int]] = ..., to_itself: bool = ...) -> None: ...
 
 class CursorReturned(_message.Message):
-    __slots__ = ("offsets", "count", "due_us", "lost", "slots", "time_us")
+    __slots__ = ("offsets", "count", "due_us", "lost", "slots", "time_us", "leases", "excused")
     OFFSETS_FIELD_NUMBER: _ClassVar[int]
     COUNT_FIELD_NUMBER: _ClassVar[int]
     DUE_US_FIELD_NUMBER: _ClassVar[int]
     LOST_FIELD_NUMBER: _ClassVar[int]
     SLOTS_FIELD_NUMBER: _ClassVar[int]
     TIME_US_FIELD_NUMBER: _ClassVar[int]
+    LEASES_FIELD_NUMBER: _ClassVar[int]
+    EXCUSED_FIELD_NUMBER: _ClassVar[int]
     offsets: bytes
     count: int
     due_us: int
     lost: bool
     slots: bytes
     time_us: int
-    def __init__(self, offsets: _Optional[bytes] = ..., count: _Optional[int] = ..., due_us: _Optional[int] = ..., lost: bool = ..., slots: _Optional[bytes] = ..., time_us: _Optional[int] = ...) -> None: ...
+    leases: bytes
+    excused: int
+    def __init__(self, offsets: _Optional[bytes] = ..., count: _Optional[int] = ..., due_us: _Optional[int] = ..., lost: bool = ..., slots: _Optional[bytes] = ..., time_us: _Optional[int] = ..., leases: _Optional[bytes] = ..., excused: _Optional[int] = ...) -> None: ...
 
 class CursorSnapshotPart(_message.Message):
     __slots__ = ("snapshot_id", "part", "parts", "cursors", "producers", "producers_covered_offset", "transactions")

@@ -32,7 +32,7 @@ from magnetar.catalog.errors import checked_name, not_owner, rpc_error_of, subsc
 from magnetar.catalog.geo_roles import WrongRole, for_client
 from magnetar.managed_log.errors import LogReleased
 from magnetar.metadata.model.codec import start_position_from_message
-from magnetar.metadata.model.levels import DELIVERY, GEO, KAFKA, LIMITS
+from magnetar.metadata.model.levels import DELIVERY, GEO, KAFKA, LEASES, LIMITS
 from magnetar.metadata.model.records import SubscriptionType
 from magnetar.node.authorization import Resource, Rule
 from magnetar.node.rpc import GONE, RpcError, ServerStream, invalid_argument, parse, unavailable
@@ -48,6 +48,11 @@ from magnetar.shard.subscriptions.subscription import Attached, Subscription
 from magnetar.v1 import broker_pb2, common_pb2
 from magnetar.wire.batch import kafka_records_of
 from magnetar.wire.names import is_name
+from magnetar.wire.cursor_version import cursor_version
+from magnetar.runtime.shielding import shield
+from magnetar.shard.dispatch.leases import LeaseAction
+from magnetar.shard.subscriptions.lease_requests import lease_request
+from magnetar.shard.subscriptions.queue_subscription import QueueSubscription
 
 HANDLES_MAX = 10_000
 """Maximum number of handles per stream, including closed handles for which the client may still send requests."""
@@ -132,6 +137,7 @@ class OpenConsumer:
         "started_us",
         "state",
         "subscription",
+        "takes_leases",
         "waiting",
     )
 
@@ -143,6 +149,7 @@ class OpenConsumer:
         self.client = client
         self.release_timeout_ms = 0
         self.started_us = 0
+        self.takes_leases = False
         self.state = OpenConsumerState.OPENING
         self.subscription: Subscription | None = None
         self.shard: ServedShard | None = None
@@ -190,6 +197,10 @@ class OpenConsumer:
                     "this client is too old to read the next messages, which Kafka clients published: upgrade it",
                 ),
             )
+
+    def acked_elsewhere(self, ranges: Sequence[Range]) -> None:
+        acknowledged = [common_pb2.Range(start=start, end=end) for start, end in ranges]
+        self._session.outbox.notify(broker_pb2.ConsumerNotice(handle=self.handle, acknowledged=acknowledged))
 
     def caught_up(self, offset: int) -> None:
         self._session.outbox.caught_up(self.handle, offset)
@@ -246,6 +257,7 @@ class OpenConsumer:
                 is_new=attached.is_new,
                 start_offset=attached.start_offset,
                 compacted_to=attached.compacted_to,
+                key_ordered=attached.key_ordered,
             )
         )
         for request in self.take_requests():
@@ -307,6 +319,7 @@ class ConsumeSession:
         self._knows_limits = False
         self.reads_kafka_records = False
         self._client = ""
+        self._cluster = ""
         # None marks a closed handle. Requests that are still in flight for it are dropped.
         self._consumers: dict[int, OpenConsumer | None] = {}
         self._failing: dict[int, asyncio.Future[None]] = {}
@@ -342,6 +355,7 @@ class ConsumeSession:
         self._client = f"{frame.hello.name[:NAME_CHARACTERS_MAX]} {self._stream.peer}".strip()
         reply = broker_pb2.ConsumeResponse(hello=self._broker.handshake(frame.hello))
         reply.hello.address = self._stream.address_for(reply.hello.address)
+        self._cluster = reply.hello.cluster
         await self._stream.write(reply.SerializeToString())
         self._stream.on_permissions_changed = self._check_permissions
         writer = asyncio.create_task(self._write(), name=f"consume writer {self._stream.peer}")
@@ -383,6 +397,7 @@ class ConsumeSession:
 
     def _act_on(self, frame: broker_pb2.ConsumeRequest) -> None:
         items = len(frame.credits) + len(frame.acks) + len(frame.nacks) + len(frame.seeks) + len(frame.close)
+        items += len(frame.leases)
         if items > ITEMS_MAX:
             raise _violation(f"too many items in one frame: split it (items=`{items}` max=`{ITEMS_MAX}`)")
         ranges = sum(len(ack.ranges) for ack in frame.acks) + sum(len(nack.ranges) for nack in frame.nacks)
@@ -390,6 +405,7 @@ class ConsumeSession:
         ranges += sum(len(nack.keyless) for nack in frame.nacks)
         ranges += sum(len(given.keyless) for one in frame.open for given in one.nacked)
         ranges += sum(len(close.taken) for close in frame.close)
+        ranges += sum(len(lease.offsets) + len(lease.keyless) for lease in frame.leases)
         if ranges > RANGES_MAX:
             raise _violation(f"too many ranges in one frame: split it (ranges=`{ranges}` max=`{RANGES_MAX}`)")
         for subscription in frame.open:
@@ -400,6 +416,8 @@ class ConsumeSession:
             self._to_handle(credit.handle, self._credit, credit)
         for ack in frame.acks:
             self._to_handle(ack.handle, self._ack, ack, ack.request_id)
+        for lease in frame.leases:
+            self._to_handle(lease.handle, self._lease, lease, lease.request_id)
         for nack in frame.nacks:
             self._to_handle(nack.handle, self._nack, nack, nack.request_id)
         for seek in frame.seeks:
@@ -475,6 +493,19 @@ class ConsumeSession:
             consumer.last_ack = durable
             self._respond_when(durable, ack.request_id)
 
+    def _lease(self, consumer: OpenConsumer, given: broker_pb2.LeaseRequest) -> None:
+        queue, shard, request = consumer.subscription, consumer.shard, lease_request(given)
+        if not consumer.takes_leases or not isinstance(queue, QueueSubscription) or shard is None:
+            raise invalid_argument("the handle cannot change leases: open a queue with takes_leases")
+        is_current = given.cursor_version == cursor_version(self._cluster, queue.name, queue.subscription_id, queue.positions)
+        without_effect = queue.lease(consumer, request) if is_current else range(len(request.leases))
+        result = broker_pb2.AckResult(request_id=given.request_id, without_effect=without_effect)
+        durable = consumer.last_ack = queue.flushed()
+        if without_effect and request.action is not LeaseAction.TAKE:
+            # A newer owner may have granted these leases, and the worker would give up on them.
+            durable = self._spawn(_confirmed(durable, shard), f"confirm leases {consumer.handle}")
+        self._respond_when(durable, given.request_id, lambda _: self.outbox.respond(result))
+
     # --- opening ---
 
     def _open(
@@ -526,6 +557,9 @@ class ConsumeSession:
             raise invalid_argument(
                 f"key_ordered applies only to queue subscriptions: omit it for a stream (subscription=`{name}`)"
             )
+        if request.takes_leases and LEASES not in self._broker.features:
+            raise unavailable("this broker has not seen a feature level that allows leases: try again")
+        consumer.takes_leases = request.takes_leases
         shard = await self._broker.shard(topic, request.shard_id)
         if shard.consumer_refusal(name) is not None:
             await shard.gate.confirm_standby()
@@ -540,7 +574,8 @@ class ConsumeSession:
             raise wrong_role
         is_local = request.local and GEO in self._broker.features
         former = request.subscription_id
-        subscription = await shard.subscription(name, kind, start, create=True, former=former, is_local=is_local)
+        subscription = await shard.subscription(name, kind, start, not request.must_exist, former, is_local=is_local)
+        key_ordered = await self._key_order(shard, subscription, request)
         if request.positions > subscription.positions:
             # The consumer has seen a seek that this broker has not. Another broker may have taken over the shard, and
             # this broker would then deliver from the old position. The ownership has to be checked, because the
@@ -551,12 +586,14 @@ class ConsumeSession:
         # During the wait, the shard may have moved or the subscription may have been deleted. Those events close only
         # consumers that are already attached, so they did not close this one.
         _check_open(shard, subscription)
-        if kind is SubscriptionType.QUEUE and (output := _dead_letter_topic(request)):
-            shard.note_output(name, output)
+        if isinstance(subscription, QueueSubscription):
+            subscription.excuses = LEASES in self._broker.features
+            if output := _dead_letter_topic(request):
+                shard.note_output(name, output)
         if consumer.state is OpenConsumerState.OPENING:
             attached = subscription.attach(
                 consumer,
-                key_ordered=request.key_ordered,
+                key_ordered=key_ordered,
                 held=_ranges(request.held),
                 followed=request.followed if request.HasField("followed") else None,
                 nacked=[_nacked(given) for given in request.nacked],
@@ -565,6 +602,14 @@ class ConsumeSession:
             consumer.subscription, consumer.shard = subscription, shard
             subscription.pace(consumer, pacer)
             consumer.opened(attached)
+
+    async def _key_order(self, shard: ServedShard, subscription: Subscription, request: broker_pb2.OpenSubscription) -> bool | None:
+        """Stores and returns the order that a consumer asks for. Returns None if the consumer inherits the order."""
+        if isinstance(subscription, QueueSubscription) and LEASES in self._broker.features:
+            if request.inherits_key_order:
+                return None
+            await shard.store_key_order(subscription, request.key_ordered)
+        return request.key_ordered
 
     async def _open_reader(self, consumer: OpenConsumer, request: broker_pb2.OpenReader) -> None:
         topic = topic_name(request.topic)
@@ -732,7 +777,7 @@ class ConsumeSession:
         def done(future: asyncio.Future[None]) -> None:
             self._acks_in_flight -= 1
             self._progress.set()
-            error = asyncio.CancelledError() if future.cancelled() else future.exception()
+            error = unavailable("the stream is closing: try again") if future.cancelled() else future.exception()
             if error is None:
                 (response or self.outbox.respond)(broker_pb2.AckResult(request_id=request_id))
             else:
@@ -808,10 +853,16 @@ class ConsumeSession:
         except TimeoutError:
             log.warning("a client is not reading its responses", peer=self._stream.peer)
 
-    def _spawn(self, work: Coroutine[Any, Any, None], name: str) -> None:
+    def _spawn(self, work: Coroutine[Any, Any, None], name: str) -> asyncio.Task[None]:
         task = asyncio.create_task(work, name=name)
         self._tasks[task] = None
         task.add_done_callback(self._tasks.pop)
+        return task
+
+
+async def _confirmed(durable: asyncio.Future[None], shard: ServedShard) -> None:
+    await shield(durable)
+    await shard.confirm_owner()
 
 
 def _violation(message: str) -> RpcError:

@@ -250,7 +250,8 @@ def _delivery_bytes(delivery: Deliver) -> int:
     count in the batch's header. The broker does not verify that count, so the selection can be far larger than the
     batch.
     """
-    return len(delivery.batch.data) + len(delivery.selection) + NUMBER_BYTES * len(delivery.redeliveries) + ITEM_BYTES
+    numbers = len(delivery.redeliveries) + len(delivery.excused) + len(delivery.expired)
+    return len(delivery.batch.data) + len(delivery.selection) + NUMBER_BYTES * numbers + ITEM_BYTES
 
 
 def _delivery_field(handle: int, delivery: Deliver) -> Pieces:
@@ -264,4 +265,7 @@ def _delivery_field(handle: int, delivery: Deliver) -> Pieces:
         selection=delivery.selection,
         redeliveries=delivery.redeliveries,
     )
+    if delivery.redeliveries:
+        rest.excused.extend(delivery.excused)
+        rest.expired.extend(delivery.expired)
     return message_field(_DELIVERIES_FIELD, [rest.SerializeToString(), *bytes_fields(_BATCH_FIELD, [batch.data])])

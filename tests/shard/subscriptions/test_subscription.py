@@ -132,6 +132,11 @@ class FakeConsumer:
     def sought(self, cursor_epoch: int, seeks: int, positions: int) -> None:
         self.positions.append(positions)
 
+    takes_leases = False
+
+    def acked_elsewhere(self, ranges) -> None:
+        pass
+
     def drop_deliveries(self) -> tuple[int, int]:
         messages, size_bytes = sum(g.messages for g in self.deliveries), sum(len(g.batch.data) for g in self.deliveries)
         self.deliveries.clear()

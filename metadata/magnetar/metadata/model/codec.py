@@ -821,6 +821,7 @@ def encode_subscription(record: SubscriptionRecord) -> bytes:
         is_local=record.is_local,
         exchange_term=record.exchange.term,
         exchange_revision=record.exchange.revision,
+        key_order_changes=record.key_order_changes,
     ).SerializeToString(deterministic=True)
 
 
@@ -842,6 +843,7 @@ def decode_subscription(data: bytes) -> SubscriptionRecord:
         geo=_geo_subscription_from_message(message.geo) if message.HasField("geo") else None,
         is_local=message.is_local,
         exchange=Exchange(message.exchange_term, message.exchange_revision),
+        key_order_changes=message.key_order_changes,
     )
 
 

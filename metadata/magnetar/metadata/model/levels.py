@@ -79,6 +79,9 @@ GEO = "geo"
 PASSWORDS = "passwords"
 """The record of a token can hold the password of a SCRAM user."""
 
+LEASES = "leases"
+"""Cursors store the leases and the excused deliveries of queue messages, and subscriptions store their key order."""
+
 FEATURE_LEVELS = {
     ELASTIC: 2,
     LOSSES: 2,
@@ -101,6 +104,7 @@ FEATURE_LEVELS = {
     EXCLUSIVE: 7,
     COMPACTION: 7,
     GEO: 7,
+    LEASES: 8,
 }
 """The minimum feature level of each feature."""
 

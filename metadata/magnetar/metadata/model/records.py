@@ -774,6 +774,8 @@ class SubscriptionRecord:
         geo: Set in a replicated subscription and in its shadow.
         is_local: Whether the subscription is never replicated, whatever the topic's policy says.
         exchange: Set in the link's subscription.
+        key_order_changes: How often the key order of a queue was turned on or off. Unlike a flag, the number shows
+            which of two records is newer.
     """
 
     topic: str
@@ -790,6 +792,11 @@ class SubscriptionRecord:
     geo: GeoSubscription | None = None
     is_local: bool = False
     exchange: Exchange = Exchange()
+    key_order_changes: int = 0
+
+    @property
+    def is_key_ordered(self) -> bool:
+        return self.key_order_changes % 2 == 1
 
 
 @dataclass(frozen=True, slots=True)

@@ -20,7 +20,8 @@ from magnetar.managed_log.cursors.cursor import (
     CursorSeeked,
     SnapshotPart,
 )
-from magnetar.managed_log.cursors.redeliveries import DELIVERIES_MAX, CursorRedelivery, Range
+from magnetar.managed_log.cursors.lease_table import LEASE_BYTES
+from magnetar.managed_log.cursors.redeliveries import DELIVERIES_MAX, RESET_EXCUSED, CursorRedelivery, Range
 from magnetar.managed_log.cursors.schedule_outbox import LIST_MESSAGES_MAX, OutgoingList
 from magnetar.managed_log.cursors.transactions import PieceKind, TransactionPiece, TransactionSettled
 from magnetar.metadata.model.records import SubscriptionType
@@ -196,6 +197,8 @@ def _store_returned(change: CursorRedelivery) -> cursor_pb2.CursorReturned:
         lost=change.lost,
         slots=change.slots,
         time_us=change.time_us,
+        leases=change.leases,
+        excused=change.excused,
     )
 
 
@@ -218,7 +221,12 @@ def _load_one_returned(stored: cursor_pb2.CursorReturned) -> CursorRedelivery:
         raise DamagedCursorEntry(
             f"the number of slots does not match the number of delayed messages (messages=`{len(offsets)}`)"
         )
-    return CursorRedelivery(offsets, stored.count, stored.due_us, stored.lost, stored.slots, stored.time_us)
+    leases, excused = stored.leases, stored.excused
+    if leases and len(leases) != LEASE_BYTES * len(offsets):
+        raise DamagedCursorEntry(f"the number of leases does not match that of messages (messages=`{len(offsets)}`)")
+    if excused != RESET_EXCUSED and (excused & (excused - 1) or excused > DELIVERIES_MAX):
+        raise DamagedCursorEntry(f"invalid redelivery record (excused=`{excused}`)")
+    return CursorRedelivery(offsets, stored.count, stored.due_us, stored.lost, stored.slots, stored.time_us, leases, excused)
 
 
 # --- messages that a schedule is publishing ---

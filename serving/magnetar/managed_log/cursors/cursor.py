@@ -25,6 +25,7 @@ from dataclasses import dataclass, replace
 
 from pyroaring import BitMap64
 
+from magnetar.managed_log.cursors.lease_table import LEASE_BYTES
 from magnetar.managed_log.cursors.redeliveries import CursorRedelivery, Range, Redeliveries, pack_slots, parts_of
 from magnetar.managed_log.cursors.schedule_outbox import NOTHING_OUTGOING, OutgoingList
 from magnetar.managed_log.cursors.transactions import TransactionPiece, TransactionSettled, TransactionTable
@@ -301,12 +302,10 @@ class Cursor:
             return change
         kept = change.offsets - acked
         kept.remove_range(0, self.floor)
-        slots = b"".join(
-            change.slots[2 * at : 2 * at + 2]
-            for at, offset in enumerate(change.offsets)
-            if change.slots and offset in kept
-        )
-        return replace(change, offsets=kept, slots=slots)
+        places = [at for at, offset in enumerate(change.offsets) if (change.slots or change.leases) and offset in kept]
+        slots = b"".join(change.slots[2 * at : 2 * at + 2] for at in places)
+        leases = b"".join(change.leases[LEASE_BYTES * at : LEASE_BYTES * (at + 1)] for at in places)
+        return replace(change, offsets=kept, slots=slots, leases=leases)
 
     def _apply_returned(self, changes: Iterable[CursorRedelivery]) -> None:
         for change in changes:
@@ -362,7 +361,7 @@ class Cursor:
         """Asserts the invariants; for tests."""
         assert not self._acked or self._acked.min() > self.floor
         self.returned.check()
-        assert not any(self.is_acked(offset) for offset in self.returned.delayed)
+        assert not any(self.is_acked(offset) for offset in self.returned.delayed | self.returned.leases.offsets)
 
 
 def _serialized(bitmap: BitMap64) -> Iterator[bytes]:
@@ -407,13 +406,13 @@ class _WaitingAck:
     def __init__(self) -> None:
         self.floor = 0
         self.ranges: list[Range] = []
-        self.returned: dict[tuple[int, int, bool], BitMap64] = {}
+        self.returned: dict[tuple[int, int, bool, int], BitMap64] = {}
         self.slots: dict[int, int] = {}
         self.time_us = 0
         self.outgoing: OutgoingList | None = None
 
     def redeliver(self, change: CursorRedelivery) -> None:
-        together = self.returned.setdefault((change.count, change.due_us, change.lost), BitMap64())
+        together = self.returned.setdefault((change.count, change.due_us, change.lost, change.excused), BitMap64())
         together |= change.offsets
         self.slots.update(change.slots_by_offset())
         self.time_us = max(self.time_us, change.time_us)
@@ -424,10 +423,11 @@ class _WaitingAck:
         for position in range(max(bool(self.floor), -(-len(ranges) // RANGES_PER_CHANGE))):
             own = ranges[position * RANGES_PER_CHANGE : (position + 1) * RANGES_PER_CHANGE]
             yield CursorAcked(subscription, self.floor if position == 0 else 0, tuple(own))
-        for (count, due_us, lost), offsets in self.returned.items():
+        for (count, due_us, lost, excused), offsets in self.returned.items():
             for part in parts_of(offsets):
-                delay = (pack_slots(part, self.slots), self.time_us) if due_us else ()
-                yield CursorAcked(subscription, returned=(CursorRedelivery(part, count, due_us, lost, *delay),))
+                slots, time_us = (pack_slots(part, self.slots), self.time_us) if due_us else (b"", 0)
+                change = CursorRedelivery(part, count, due_us, lost, slots, time_us, excused=excused)
+                yield CursorAcked(subscription, returned=(change,))
         if self.outgoing is not None:
             # The new outgoing list must be stored after the acknowledgements. If a crash left the new list stored
             # without the acknowledgements of the previous list, the previous list's messages would be published again.
@@ -525,7 +525,10 @@ class CursorTable:
         if not change.offsets:
             return False
         cursor.returned.redeliver(change, to_store=to_store)
-        if to_store:
+        if change.leases:
+            # A lease can change several times within one group, so these changes keep their order.
+            self._append(CursorAcked(subscription, returned=(change,)))
+        elif to_store:
             self._waiting_ack(subscription).redeliver(change)
         return to_store
 
@@ -616,6 +619,9 @@ class CursorTable:
 
     def _queue(self, change: CursorCreated | CursorDeleted | CursorSeeked | CursorHeld) -> None:
         self.apply(change)
+        self._append(change)
+
+    def _append(self, change: CursorCreated | CursorDeleted | CursorSeeked | CursorHeld | CursorAcked) -> None:
         self._waiting.append(change)
         self._waiting_acks.pop(change.subscription, None)
         self._touched.add(change.subscription)

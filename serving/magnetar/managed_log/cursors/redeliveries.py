@@ -4,13 +4,13 @@ A consumer *releases* its unacknowledged messages when it closes or disconnects.
 
 Rules:
 
-1. Counts are bit-sliced: bitmap number p (a *plane*) contains the offsets whose count has bit p set, so a few bitmap
-   operations update the counts of a whole batch. A message has a count from when it is first nacked or released until
-   it is acknowledged.
+1. A message has a delivery count from when it is first nacked or released until it is acknowledged. Some of its
+   deliveries may be *excused*: the message may only have waited in a buffer, so they are not failed attempts.
 2. A nacked or released message is *delayed* until it is due and the change is stored. The next consumer therefore never
    sees a delivery count that could be lost if this broker crashed.
 3. Due times are rounded up (`due_at`). Messages that failed together are therefore redelivered together, and a cursor
    has few distinct due times.
+4. A *lease* is a delay with an id. It hides a message while a worker has it, and its expiry needs no write.
 
 Pure: this module does no I/O.
 """
@@ -24,7 +24,9 @@ from struct import pack, unpack
 
 from pyroaring import BitMap64
 
-PLANES_MAX = 16
+from magnetar.managed_log.cursors.counts import PLANES_MAX, Counts, indices_in
+from magnetar.managed_log.cursors.lease_table import LeaseTable
+
 DELIVERIES_MAX = (1 << PLANES_MAX) - 1
 """Delivery counts saturate at this value."""
 
@@ -47,6 +49,9 @@ SUSPECT_COUNT = 2
 PART_MESSAGES_MAX = 32_768
 """The maximum number of messages in one stored change. It bounds the size however scattered the offsets are."""
 
+RESET_EXCUSED = -1
+"""The value of `CursorRedelivery.excused` that turns all deliveries of the messages into failed attempts."""
+
 Range = tuple[int, int]
 
 
@@ -63,6 +68,8 @@ class CursorRedelivery:
             recent delivery.
         slots: The slot of each message in offset order, two bytes each. It is used for delays in a key-ordered queue.
         time_us: When the delay began, by the clock of the shard's owner. Set only if there is a delay.
+        leases: The lease of each message in offset order, from `pack_leases`. If empty, their leases are removed.
+        excused: The amount to add to each message's excused deliveries: 0, a power of two, or RESET_EXCUSED.
     """
 
     offsets: BitMap64
@@ -71,20 +78,22 @@ class CursorRedelivery:
     lost: bool = False
     slots: bytes = b""
     time_us: int = 0
+    leases: bytes = b""
+    excused: int = 0
 
     @property
     def size_bytes(self) -> int:
-        return len(self.offsets.serialize()) + len(self.slots) + 24
+        return len(self.offsets.serialize()) + len(self.slots) + len(self.leases) + 24
 
     def slots_by_offset(self) -> dict[int, int]:
         slots = unpack(f"<{len(self.offsets)}H", self.slots) if self.slots else ()
         return dict(zip(self.offsets, slots, strict=False))
 
 
-def due_at(now_us: int, delay_us: int) -> int:
-    """Returns the end of a delay, rounded up by at most a sixteenth of the delay or by DUE_STEP_US."""
+def due_at(now_us: int, delay_us: int, steps: int = 16) -> int:
+    """Returns the end of a delay, rounded up by at most the delay divided by `steps`, or by DUE_STEP_US."""
     step = DUE_STEP_US
-    while 32 * step <= delay_us:
+    while 2 * steps * step <= delay_us:
         step *= 2
     return -(-(now_us + delay_us) // step) * step
 
@@ -97,6 +106,8 @@ class Redeliveries:
         delays: The same messages by due time. The time 0 means as soon as the change is stored.
         lost: The messages whose last consumer disconnected while holding them.
         slots: The slots of the delayed messages in a key-ordered queue.
+        acked_slots: The slots in which delayed messages were acknowledged since the dispatcher last emptied this set.
+        excused: The number of excused deliveries of each message.
         time_us: The time at which the newest delay began.
         broker_is_full: Whether the broker has too many delayed messages, which makes DELAYED_FEW the limit.
         _times: A heap of the keys of `delays`, including some stale keys. The cursor of a schedule topic has thousands
@@ -106,20 +117,26 @@ class Redeliveries:
     """
 
     __slots__ = (
-        "_planes",
+        "_counts",
         "_storing",
         "_times",
         "_unstored",
+        "acked_slots",
         "broker_is_full",
         "delayed",
         "delays",
+        "excused",
+        "leases",
         "lost",
         "slots",
         "time_us",
     )
 
     def __init__(self) -> None:
-        self._planes: list[BitMap64] = []
+        self._counts = Counts()
+        self.excused = Counts()
+        self.leases = LeaseTable()
+        self.acked_slots: set[int] = set()
         self.delayed = BitMap64()
         self.delays: dict[int, BitMap64] = {}
         self._times: list[int] = []
@@ -131,14 +148,22 @@ class Redeliveries:
         self._storing = BitMap64()
 
     def __bool__(self) -> bool:
-        return bool(self._planes or self.delays)
+        return bool(self._counts.planes or self.delays or self.leases.offsets)
 
     # --- changes ---
 
     def apply(self, change: CursorRedelivery) -> None:
         """Applies a stored change."""
         if change.count:
-            self._add(change.offsets, change.count.bit_length() - 1)
+            self._counts.add(change.offsets, change.count)
+        if change.excused == RESET_EXCUSED:
+            self.excused.reset(change.offsets)
+        elif change.excused:
+            self.excused.add(change.offsets, change.excused)
+        if change.leases:
+            self.leases.put(change.offsets, change.leases)
+        elif self.leases.offsets:
+            self.leases.remove(change.offsets)
         if change.lost:
             self.lost |= change.offsets
         elif change.count:
@@ -169,15 +194,18 @@ class Redeliveries:
         """Discards the state of these acknowledged messages."""
         undelayed = BitMap64()
         for start, end in ranges:
-            for plane in self._planes:
-                plane.remove_range(start, end)
+            self._counts.reset_range(start, end)
+            if self.excused.planes:
+                self.excused.reset_range(start, end)
+            if self.leases.offsets:
+                self.leases.remove_range(start, end)
             self.lost.remove_range(start, end)
             if self.delays and self.delayed.range_cardinality(start, end):
                 undelayed.add_range(max(start, self.delayed.min()), min(end, self.delayed.max() + 1))
         if undelayed:
-            self._end_delays(undelayed & self.delayed)
-        while self._planes and not self._planes[-1]:
-            self._planes.pop()
+            undelayed &= self.delayed
+            self.acked_slots.update(self._slots_among(undelayed).values())
+            self._end_delays(undelayed)
 
     def take_due(
         self, now_us: int, messages_max: int, among: BitMap64 | None = None
@@ -193,7 +221,7 @@ class Redeliveries:
             due |= ready[: messages_max - len(due)]
             if len(due) >= messages_max:
                 break
-        slots = {offset: self.slots[offset] for offset in due if offset in self.slots} if self.slots else {}
+        slots = self._slots_among(due)
         if due:
             self._end_delays(due)
         return due, slots
@@ -228,8 +256,9 @@ class Redeliveries:
             together |= self.delays.pop(due_us)
 
     def end_all_delays(self) -> None:
-        """Ends all delays, except that messages whose change is not yet stored stay delayed until it is."""
-        delayed, self.delayed, self.delays, self._times, self.slots = self.delayed, BitMap64(), {}, [], {}
+        """Ends all delays other than leases. Messages whose change is not yet stored stay delayed until it is."""
+        delayed = self.delayed - self.leases.offsets
+        self._end_delays(delayed)
         if waiting := delayed & (self._unstored | self._storing):
             self._delay(CursorRedelivery(waiting))
 
@@ -238,7 +267,17 @@ class Redeliveries:
     @property
     def last_offset(self) -> int:
         """The highest offset that has a count or a delay, or -1 if there is none."""
-        return max((known.max() for known in (*self._planes, self.delayed) if known), default=-1)
+        bitmaps = *self._counts.planes, self.delayed, self.leases.offsets
+        return max((known.max() for known in bitmaps if known), default=-1)
+
+    def leased(self, now_us: int) -> BitMap64:
+        """Returns the messages whose lease has not expired."""
+        return self.leases.offsets & self.delayed_beyond(now_us) if self.leases.offsets else BitMap64()
+
+    @property
+    def leased_count(self) -> int:
+        """How many of the messages in `delayed` are leased."""
+        return self.leases.offsets.intersection_cardinality(self.delayed)
 
     @property
     def is_full(self) -> bool:
@@ -253,12 +292,13 @@ class Redeliveries:
 
     @property
     def next_due_us(self) -> int:
-        """The earliest due time, or 0 if there is none."""
-        return min((due_us for due_us in self.delays if due_us), default=0)
+        """The earliest due time of a message that is not leased, or 0 if there is none."""
+        leased = self.leases.offsets
+        return min((due_us for due_us, offsets in self.delays.items() if due_us and not offsets <= leased), default=0)
 
     def count(self, offset: int) -> int:
         """Returns how many times this message was delivered before."""
-        return sum(1 << p for p, plane in enumerate(self._planes) if offset in plane)
+        return self._counts[offset]
 
     def delayed_beyond(self, now_us: int) -> BitMap64:
         """Returns the messages that are not yet due.
@@ -275,18 +315,18 @@ class Redeliveries:
 
     def counts(self, first_offset: int, bits: int) -> tuple[int, ...]:
         """Returns flattened (index, count) pairs for the messages in `bits` that were delivered before."""
-        found: dict[int, int] = {}
-        for p, plane in enumerate(self._planes):
-            for index in _indices(plane, first_offset, bits.bit_length()):
-                if bits >> index & 1:
-                    found[index] = found.get(index, 0) | 1 << p
-        return tuple(number for index in sorted(found) for number in (index, found[index]))
+        return self._counts.pairs(first_offset, bits)
+
+    def expired(self, first_offset: int, bits: int) -> tuple[int, ...]:
+        """Returns the indices of the deliverable messages in `bits` whose last delivery ended with its lease."""
+        found = indices_in(self.leases.offsets, first_offset, bits.bit_length())
+        return tuple(index for index in found if bits >> index & 1)
 
     def delayed_bits(self, first_offset: int, count: int) -> int:
         """Returns a bit mask of the delayed messages among the `count` messages starting at `first_offset`."""
         if self.delayed.range_cardinality(first_offset, first_offset + count) == count:
             return (1 << count) - 1
-        return sum(1 << index for index in _indices(self.delayed, first_offset, count))
+        return sum(1 << index for index in indices_in(self.delayed, first_offset, count))
 
     def is_suspect(self, offset: int) -> bool:
         return offset in self.lost and self.count(offset) >= SUSPECT_COUNT
@@ -295,22 +335,27 @@ class Redeliveries:
         """Returns the indices of the possible poison messages among the messages in `bits`, in ascending order."""
         return [
             index
-            for index in _indices(self.lost, first_offset, bits.bit_length())
+            for index in indices_in(self.lost, first_offset, bits.bit_length())
             if bits >> index & 1 and self.is_suspect(first_offset + index)
         ]
 
     def changes(self) -> Iterator[CursorRedelivery]:
         """Yields the whole state as changes of bounded size, which must be applied in order."""
-        for p, plane in enumerate(self._planes):
+        for p, plane in enumerate(self._counts.planes):
             yield from (CursorRedelivery(part, count=1 << p) for part in parts_of(plane))
+        for p, plane in enumerate(self.excused.planes):
+            yield from (CursorRedelivery(part, excused=1 << p) for part in parts_of(plane))
         yield from (CursorRedelivery(part, lost=True) for part in parts_of(self.lost))
         for due_us, offsets in sorted(self.delays.items()):
             for part in parts_of(offsets) if due_us else ():
                 yield CursorRedelivery(part, due_us=due_us, slots=pack_slots(part, self.slots), time_us=self.time_us)
+        # The leases come last, because any other change removes the leases of its messages.
+        yield from (CursorRedelivery(part, leases=self.leases.packed(part)) for part in parts_of(self.leases.offsets))
 
     def check(self) -> None:
         """Asserts the invariants; for tests."""
-        assert not self._planes or self._planes[-1]
+        assert not self._counts.planes or self._counts.planes[-1]
+        self.leases.check()
         united = BitMap64()
         for offsets in self.delays.values():
             assert offsets
@@ -322,24 +367,15 @@ class Redeliveries:
 
     # --- parts ---
 
-    def _add(self, offsets: BitMap64, plane: int) -> None:
-        """Adds 1 << plane to each count, up to DELIVERIES_MAX."""
-        carry = offsets
-        for p in range(plane, PLANES_MAX):
-            if not carry:
-                return
-            while p >= len(self._planes):
-                self._planes.append(BitMap64())
-            carried = self._planes[p] & carry
-            self._planes[p] ^= carry
-            carry = carried
-        for held in self._planes:
-            held |= carry
+    def _slots_among(self, offsets: BitMap64) -> dict[int, int]:
+        return {offset: self.slots[offset] for offset in offsets if offset in self.slots} if self.slots else {}
 
     def _delay(self, change: CursorRedelivery) -> None:
         offsets = change.offsets
         if again := self.delayed & offsets:
+            slots = self._slots_among(again)
             self._end_delays(again)
+            self.slots.update(slots)
         together = self._until(change.due_us)
         together |= offsets
         self.delayed |= offsets
@@ -375,16 +411,6 @@ class Redeliveries:
             self._times.clear()
         for offset in offsets if self.slots else ():
             self.slots.pop(offset, None)
-
-
-def _indices(offsets: BitMap64, first_offset: int, count: int) -> Iterator[int]:
-    """Yields the ascending indices of these offsets within the `count` messages starting at `first_offset`."""
-    end = first_offset + count
-    if offsets.range_cardinality(first_offset, end):
-        for offset in offsets.iter_equal_or_larger(first_offset):
-            if offset >= end:
-                return
-            yield offset - first_offset
 
 
 def parts_of(offsets: BitMap64) -> Iterator[BitMap64]:

@@ -20,7 +20,7 @@ needed. Every offset is therefore in exactly one of these states:
 - Pending: delivered to exactly one consumer, which has not acknowledged or nacked it yet.
 - Waiting: below `position`, and due to be delivered or redelivered, lowest offset first.
 - Delayed: nacked by a consumer. It waits for its due time, and also until the nack is stored, because a crash would
-  otherwise lose the delivery count.
+  otherwise lose the delivery count. A leased message is delayed too, until its lease ends. See `leases.py`.
 - Withheld: in a key-ordered queue, set aside behind an earlier message with the same key. See `key_ordered.py`.
 
 A transaction that acknowledges messages *holds* them until it ends. Held messages are not delivered again. If their
@@ -100,7 +100,8 @@ class LoadedBatch:
 class Deliver(NamedTuple):
     """Effect: send the selected messages of the batch to the consumer.
 
-    `redeliveries` holds pairs of a message index and that message's number of earlier deliveries.
+    `redeliveries` holds pairs of a message index and that message's number of earlier deliveries. `excused` and
+    `expired` are as in the protocol's `Delivery`.
     """
 
     consumer: int
@@ -109,6 +110,8 @@ class Deliver(NamedTuple):
     selection: bytes
     messages: int
     redeliveries: tuple[int, ...] = ()
+    excused: tuple[int, ...] = ()
+    expired: tuple[int, ...] = ()
 
 
 class Read(NamedTuple):
@@ -178,6 +181,7 @@ class WaitReason(Enum):
     NOTHING_TO_READ = "not-acknowledged"
     ANCESTORS = "older-shards"
     DELAYED = "delayed"
+    LEASED = "leased"
     DELAYED_MAX = "delayed-limit"
     BROKER_DELAYED_MAX = "broker-delayed-limit"
     LOST = "connection-lost"

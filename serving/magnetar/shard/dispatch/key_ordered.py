@@ -84,7 +84,7 @@ DELAYED_READ_MAX = 1_000
 """Maximum number of delayed messages with an unknown slot that are read before delivery starts.
 
 There can be more only if the subscription was not key-ordered when the messages were nacked. In that case the messages
-are not read, and all delays end immediately.
+are not read, and all delays other than leases end immediately.
 """
 
 RELEASED_MAX = 1_000
@@ -141,7 +141,8 @@ class KeyOrderedDispatch(QueueDispatch):
         self.withheld_from = 0
         self.freed: set[int] = set()
         self._blocked_slots = b""
-        if len(cursor.returned.delayed) - len(cursor.returned.slots) > DELAYED_READ_MAX:
+        without_slot = cursor.returned.delayed - BitMap64(cursor.returned.slots) - cursor.returned.leases.offsets
+        if len(without_slot) > DELAYED_READ_MAX:
             cursor.returned.end_all_delays()
         self._find_delayed()
 
@@ -535,7 +536,8 @@ class KeyOrderedDispatch(QueueDispatch):
         """Removes acknowledged messages from the index of delayed messages."""
         left = self.cursor.returned.delayed
         self.keyless &= left
-        freed = [slot for slot, offsets in self.delayed.items() if not offsets.issubset(left)]
+        freed = [slot for slot in self.cursor.returned.acked_slots if slot in self.delayed]
+        self.cursor.returned.acked_slots.clear()
         for slot in freed:
             self.delayed[slot] &= left
             if not self.delayed[slot]:

@@ -6,7 +6,7 @@ Pure: this module does no I/O.
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from typing import Protocol
 
 from pyroaring import BitMap64
@@ -64,6 +64,7 @@ class QueueDispatch(Dispatch):
     Attributes:
         waiting: The offsets in the waiting state. See `dispatcher.py`.
         held_ahead: Pending offsets at or above the position, which their consumers held before attaching.
+        on_acked_elsewhere: Called with a consumer and those of its pending messages that another client acknowledged.
         _changed: The consumers whose place in the rotation must be recomputed.
         _behind_end: The consumers that may not have been told that they have caught up.
     """
@@ -77,6 +78,7 @@ class QueueDispatch(Dispatch):
         self.held_ahead = OffsetSet()
         self._passed_over = OffsetSet()
         """The messages that are not delivered because transactions hold them."""
+        self.on_acked_elsewhere: Callable[[int, Sequence[tuple[int, int]]], None] = lambda consumer, pieces: None
         self._rotation = RoundRobin()
         self._deliveries = 0
         self._changed: set[int] = set()
@@ -152,22 +154,25 @@ class QueueDispatch(Dispatch):
         state = self.consumers.get(consumer) if consumer is not None else None
         for start, end in ranges:
             if end - start > RANGE_IN_BITS_MAX:
-                self._acked_range(start, end)
+                self._acked_range(start, end, state)
         for start, bits in pieces_of(item for item in ranges if item[1] - item[0] <= RANGE_IN_BITS_MAX):
             acked = self._acked_pending(state, [(start, state.pending.remove(start, bits))]) if state is not None else 0
             if acked != bits.bit_count():
                 self._acked_elsewhere(start, bits)
 
-    def _acked_range(self, start: int, end: int) -> None:
+    def _acked_range(self, start: int, end: int, sender: DispatchConsumer | None) -> None:
         self._remove_waiting_range(start, end)
         for state in self.consumers.values():
-            self._acked_pending(state, state.pending.take_range(start, end))
+            pieces = state.pending.take_range(start, end)
+            if self._acked_pending(state, pieces) and state is not sender:
+                self.on_acked_elsewhere(state.id, pieces)
 
     def _acked_elsewhere(self, start: int, bits: int) -> None:
         self._remove_waiting(start, bits)
         for other in self.consumers.values():
-            if other.pending:
-                self._acked_pending(other, [(start, other.pending.remove(start, bits))])
+            if other.pending and (held := other.pending.remove(start, bits)):
+                self._acked_pending(other, [(start, held)])
+                self.on_acked_elsewhere(other.id, [(start, held)])
 
     def nack(self, consumer: int, start: int, end: int) -> int:
         """Requeues the consumer's pending messages with start <= offset < end. Returns how many there were.
@@ -270,8 +275,10 @@ class QueueDispatch(Dispatch):
     def explain(self, end_offset: int) -> list[Waiting]:
         if all(consumer.is_lost for consumer in self.consumers.values()):
             return [Waiting(WaitReason.NO_CONSUMER)]
-        delayed = len(self.cursor.returned.delayed)
-        causes = [Waiting(WaitReason.DELAYED, None, delayed)] if delayed else []
+        delayed, leased = len(self.cursor.returned.delayed), self.cursor.returned.leased_count
+        causes = [Waiting(WaitReason.DELAYED, None, delayed - leased)] if delayed > leased else []
+        if leased:
+            causes.append(Waiting(WaitReason.LEASED, None, leased))
         if self._gets_nothing_new:
             of_broker = self.cursor.returned.broker_is_full
             limit = WaitReason.BROKER_DELAYED_MAX if of_broker else WaitReason.DELAYED_MAX
@@ -507,7 +514,11 @@ class QueueDispatch(Dispatch):
             consumer.suspects.update(
                 batch.first_offset + index for index in returned.suspects(batch.first_offset, bits)
             )
-        return self._deliver(consumer, batch, bits, returned.counts(batch.first_offset, bits) if returned else ())
+        first = batch.first_offset
+        delivery = self._deliver(consumer, batch, bits, returned.counts(first, bits) if returned else ())
+        if delivery.redeliveries:
+            return delivery._replace(excused=returned.excused.pairs(first, bits), expired=returned.expired(first, bits))
+        return delivery
 
     def _has_suspect(self, consumer: DispatchConsumer) -> bool:
         is_suspect, pending = self.cursor.returned.is_suspect, consumer.pending

@@ -1,4 +1,4 @@
-"""Counts, delays and redelivers the messages that queue consumers nack, release, or hold when they disconnect."""
+"""Counts, delays and redelivers the messages that queue consumers nack, release, lease, or hold when they disconnect."""
 
 from __future__ import annotations
 
@@ -7,8 +7,14 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from enum import StrEnum
 
-from magnetar.managed_log.cursors.redeliveries import CursorRedelivery, due_at
+from magnetar.managed_log.cursors.redeliveries import RESET_EXCUSED, CursorRedelivery, due_at
 from magnetar.managed_log.log import ManagedLog
+from pyroaring import BitMap64
+from magnetar.managed_log.cursors.cursor import joined
+from magnetar.node.rpc import RpcError
+from magnetar.shard.dispatch import leases
+from magnetar.shard.dispatch.leases import LeaseAction, LeaseRequest
+from magnetar.v1 import common_pb2
 from magnetar.shard.dispatch.dispatcher_task import DispatchTask
 from magnetar.shard.dispatch.queue import QueueDispatch
 
@@ -42,12 +48,14 @@ class NackedMessages:
     Attributes:
         is_counted: Whether the application received the messages, so that they count as delivered.
         keyless: The messages among them that have no key, and so need not hold up later messages.
+        excused: As in `CursorRedelivery`.
     """
 
     ranges: Sequence[tuple[int, int]]
     delay_us: int = 0
     is_counted: bool = True
     keyless: Sequence[tuple[int, int]] = ()
+    excused: int = 0
 
 
 class RedeliveryQueue:
@@ -95,11 +103,51 @@ class RedeliveryQueue:
             core.nack(consumer, start, end)
         return durable
 
-    def add_lost(self, core: QueueDispatch, consumer: int) -> None:
-        """Releases all messages of a consumer that has not reconnected. Errors from the log propagate."""
+    def add_lost(self, core: QueueDispatch, consumer: int, *, excuses: bool) -> None:
+        """Releases all messages of a consumer that has not reconnected. Errors from the log propagate.
+
+        The broker cannot tell which of the messages the application had received, so with `excuses` their deliveries
+        are excused. Suspects are the exception: they were delivered apart from each other, so they probably caused the
+        earlier disconnections too.
+        """
         delay_us = SUSPECT_DELAY_US if self._log.stores_returned else 0
-        self.add(core, consumer, NackedMessages(core.suspects_of(consumer), delay_us), ReturnCause.LOST)
-        self.add(core, consumer, NackedMessages([(0, self._log.end_offset)]), ReturnCause.LOST)
+        suspects = NackedMessages(core.suspects_of(consumer), delay_us, excused=RESET_EXCUSED if excuses else 0)
+        self.add(core, consumer, suspects, ReturnCause.LOST)
+        self.add(core, consumer, NackedMessages([(0, self._log.end_offset)], excused=int(excuses)), ReturnCause.LOST)
+
+    def take_leases(self, core: QueueDispatch, consumer: int, request: LeaseRequest) -> dict[int, int]:
+        """Leases the requested messages that are pending at the consumer, and returns their lease ids by offset.
+
+        Messages beyond the limit on leases return to the queue. Raises RpcError(LEASE_LIMIT) if all of them do.
+        """
+        wanted = dict(request.leases)
+        ranges = joined((offset, offset + 1) for offset in wanted)
+        pending = core.pending_among(consumer, ranges)
+        capacity = leases.LEASES_MAX - self._cursor.returned.leased_count
+        offsets = pending[:capacity] if capacity > 0 else BitMap64()
+        granted = {offset: wanted[offset] for offset in offsets}
+        if granted:
+            self._persist(leases.taking(request, granted, core.slots_of(offsets), self._log.time_us()))
+            core.note_keyless(consumer, request.keyless)
+        for start, end in ranges:
+            core.nack(consumer, start, end)
+        if pending and not granted:
+            raise RpcError(
+                common_pb2.ERROR_REASON_LEASE_LIMIT,
+                "too many messages of this subscription are in flight: acknowledge them, or wait until their "
+                f"visibility timeout expires (shard=`{self._log.shard_id}` limit=`{leases.LEASES_MAX}`)",
+            )
+        return granted
+
+    def change_leases(self, request: LeaseRequest) -> dict[int, int]:
+        """Applies a request to existing leases, and returns the ids of the changed leases by offset."""
+        self.end_delays()
+        found = leases.affected(request, self._cursor.returned)
+        for change in leases.changing(request, found, self._cursor.returned, self._log.time_us()):
+            self._persist(change)
+        if found and request.action is LeaseAction.NACK:
+            self._on_returned(ReturnCause.NACK, len(found))
+        return found
 
     def _store(
         self, core: QueueDispatch, consumer: int, given: NackedMessages, cause: ReturnCause
@@ -112,10 +160,14 @@ class RedeliveryQueue:
         now_us = self._log.time_us()
         due_us = due_at(now_us, given.delay_us) if given.delay_us else 0
         is_lost = cause is ReturnCause.LOST
-        change = CursorRedelivery(offsets, int(given.is_counted), due_us, is_lost, slots, now_us if due_us else 0)
-        durable = self._log.redeliver(self._subscription, change)
+        change = CursorRedelivery(offsets, int(given.is_counted), due_us, is_lost, slots, now_us if due_us else 0, excused=given.excused)
+        durable = self._persist(change)
         if given.is_counted:
             self._on_returned(cause, len(offsets))
+        return durable
+
+    def _persist(self, change: CursorRedelivery) -> asyncio.Future[None]:
+        durable = self._log.redeliver(self._subscription, change)
         if durable is not self._storing:
             self._storing = durable
             durable.add_done_callback(lambda _: self.end_delays())

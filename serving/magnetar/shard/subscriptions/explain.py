@@ -152,6 +152,10 @@ _WORDS = {
         "consumers nacked {messages} with a delay; the next delay expires at {until}",
         "wait, or see which they are: " + _PEEK + " --state delayed`",
     ),
+    WaitReason.LEASED: (
+        "a gateway handed out {messages}, and the visibility timeout has not expired",
+        "wait, or see which they are: " + _PEEK + " --state pending`",
+    ),
     WaitReason.NOTHING_TO_READ: (
         "everything was delivered; waiting for {consumers} to acknowledge {messages}",
         _PEEK + " --state pending` shows them",
@@ -214,9 +218,9 @@ def blocking(waiting: Iterable[Waiting], consumers: Collection[int], *, keeps_or
 def is_stuck(blocking: Iterable[Waiting]) -> bool:
     """Returns whether none of these reasons explains why nothing is delivered although messages are available.
 
-    Delays affect only some messages, and standby consumers are not needed for delivery.
+    Delays and leases affect only some messages, and standby consumers are not needed for delivery.
     """
-    return all(one.reason in (WaitReason.DELAYED, WaitReason.STANDBY) for one in blocking)
+    return all(one.reason in (WaitReason.DELAYED, WaitReason.LEASED, WaitReason.STANDBY) for one in blocking)
 
 
 def limited(blockers: Iterable[Blocker]) -> list[Blocker]:

@@ -8,14 +8,17 @@ from contextlib import suppress
 from dataclasses import replace
 from typing import NamedTuple
 
-from magnetar.managed_log.cursors.cursor import CursorNotFound
+from magnetar.managed_log.cursors.cursor import CursorNotFound, joined
 from magnetar.managed_log.cursors.redeliveries import DELAY_MAX_US
 from magnetar.managed_log.errors import LogReleased
 from magnetar.managed_log.log import ManagedLog
 from magnetar.metadata.model.records import (
+    SubscriptionRecord,
     SubscriptionType,
 )
-from magnetar.node.rpc import RpcError, invalid_argument
+from magnetar.node.rpc import RpcError, invalid_argument, unavailable
+from magnetar.shard.dispatch.leases import LeaseAction, LeaseRequest
+from magnetar.shard.dispatch.offset_set import indices
 from magnetar.shard.dispatch.dispatcher import Deliver, Notice
 from magnetar.shard.dispatch.key_ordered import KeyOrderedDispatch
 from magnetar.shard.dispatch.queue import QueueDispatch
@@ -48,6 +51,9 @@ class QueueSubscription(Subscription):
 
     Args:
         on_returned: Called with a cause and a count when a consumer returns messages that its application had received.
+
+    Attributes:
+        excuses: Whether the cluster's feature level allows excused deliveries to be stored.
     """
 
     type = SubscriptionType.QUEUE
@@ -64,6 +70,11 @@ class QueueSubscription(Subscription):
         super().__init__(shard_log, name, subscription_id, grace_ends_at)
         self._lost: dict[str, LostConsumer] = {}
         """Consumers whose connection broke, by name."""
+        self._adaptable: set[ConsumerPort] = set()
+        """The gateways that inherit the key order. They hold only offers, so they do not prevent a change of it."""
+        self._record: SubscriptionRecord | None = None
+        """The record with the newest stored key order, or None if no order was ever stored."""
+        self.excuses = False
         self._returned = RedeliveryQueue(
             shard_log,
             name,
@@ -83,6 +94,7 @@ class QueueSubscription(Subscription):
             core = KeyOrderedDispatch(self._cursor, self._log.record.first_slot, self._log.record.last_slot)
         else:
             core = QueueDispatch(self._cursor)
+        core.on_acked_elsewhere = self._acked_elsewhere
         if replaced is not None:
             core.cursor_epoch = replaced.cursor_epoch + 1
             core.bar(replaced.barred)
@@ -95,14 +107,16 @@ class QueueSubscription(Subscription):
         self,
         port: ConsumerPort,
         *,
-        key_ordered: bool = False,
+        key_ordered: bool | None = False,
         held: Sequence[Range] = (),
         followed: int | None = None,
         nacked: Sequence[NackedMessages] = (),
         was_active: bool = False,
     ) -> Attached:
         held = self._begin_attach(port, held, nacked)
-        self._admit(key_ordered)
+        self._admit(self._inherited_order() if key_ordered is None else key_ordered)
+        if key_ordered is None and port.takes_leases:
+            self._adaptable.add(port)
         former = self._lost.pop(port.name, None)
         consumer = next(self._next_id) if former is None else former.consumer
         self._register(port, consumer)
@@ -113,6 +127,8 @@ class QueueSubscription(Subscription):
         else:
             former.timer.cancel()
             self._core.rejoin(consumer, held)
+        if port.takes_leases:
+            self._core.limit_slots(consumer, 1)
         for given in nacked:
             delay_us = min(given.delay_us, DELAY_MAX_US) if self._log.stores_returned else 0
             self._returned.add(self._core, consumer, replace(given, delay_us=delay_us))
@@ -122,21 +138,17 @@ class QueueSubscription(Subscription):
         self._grace.arrived(port.name)
         self._grace.begin()
         self._start_delivering()
-        if self._on_consumed is not None and key_ordered:
+        if self._on_consumed is not None and self._keeps_order:
             self._on_consumed()
         return self._finish_attach()
 
     def _admit(self, key_ordered: bool) -> None:
-        """Checks that another consumer may attach. Raises RpcError(CONSUMER_BUSY).
-
-        The first consumer to attach decides whether the queue is key-ordered.
-        """
-        if key_ordered != isinstance(self._core, KeyOrderedDispatch):
-            if self._ports:
-                raise consumer_busy(
-                    f"the subscription has consumers with key_ordered={not key_ordered}: use that setting or "
-                    f"another subscription (subscription=`{self.name}`)"
-                )
+        """Prepares the dispatcher for another consumer with this order. Raises RpcError(CONSUMER_BUSY)."""
+        if key_ordered != self._keeps_order:
+            self.check_order(key_ordered)
+            for port in list(self._ports.values()):
+                self.detach(port)
+                port.end(unavailable("the subscription's key order has changed: open the consumer again"))
             self._give_up_all()
             self._core = self._task.core = self._new_queue(key_ordered, replaced=self._core)
             self._follow_holds()
@@ -154,7 +166,10 @@ class QueueSubscription(Subscription):
         return [*(port.name for port in self._ports.values()), *self._lost]
 
     def _detached(self, port: ConsumerPort, consumer: int, taken: Sequence[Range] | None) -> None:
-        if taken is None and port.name and self._core.consumers[consumer].pending:
+        self._adaptable.discard(port)
+        if port.takes_leases:
+            self._remove(consumer, ())
+        elif taken is None and port.name and self._core.consumers[consumer].pending:
             self._core.lose(consumer)
             timer = asyncio.get_running_loop().call_later(DISCONNECTED_HOLD_S, self._give_up, port.name)
             self._lost[port.name] = LostConsumer(consumer, port.opening, timer)
@@ -165,7 +180,7 @@ class QueueSubscription(Subscription):
         """Removes a queue consumer and releases its messages. `taken` has the same meaning as in `detach`."""
         with suppress(CursorNotFound, LogReleased):
             if taken is None:
-                self._returned.add_lost(self._core, consumer)
+                self._returned.add_lost(self._core, consumer, excuses=self.excuses)
             else:
                 self._returned.add(self._core, consumer, NackedMessages(taken), ReturnCause.CLOSE)
         self._core.detach(consumer)
@@ -184,6 +199,7 @@ class QueueSubscription(Subscription):
 
     def close(self, refused: RpcError) -> None:
         self._returned.stop()
+        self._adaptable.clear()
         lost, self._lost = self._lost, {}
         for one in lost.values():
             one.timer.cancel()
@@ -228,6 +244,33 @@ class QueueSubscription(Subscription):
         self._task.wake()
         return durable
 
+    def lease(self, port: ConsumerPort, request: LeaseRequest) -> list[int]:
+        """Applies a request for the cursor's current version. `flushed` tells when the change is durable.
+
+        Returns:
+            The indices of the messages for which the request had no effect.
+
+        Raises:
+            RpcError: LEASE_LIMIT, or any error that `ack` raises.
+        """
+        if self.is_sought:
+            return list(range(len(request.leases)))
+        if request.action is LeaseAction.ACK:
+            end = self._log.stable_offset
+            self.ack(None, 0, joined((offset, offset + 1) for offset, _ in request.leases if offset < end))
+            return [index for index, (offset, _) in enumerate(request.leases) if offset >= end]
+        self._task.wake()
+        with self._translating_log_errors():
+            if request.action is LeaseAction.TAKE:
+                changed = self._returned.take_leases(self._core, self._ids[port], request)
+            else:
+                changed = self._returned.change_leases(request)
+        return [index for index, (offset, lease_id) in enumerate(request.leases) if changed.get(offset) != lease_id]
+
+    def _acked_elsewhere(self, consumer: int, pieces: Sequence[tuple[int, int]]) -> None:
+        if (port := self._ports.get(consumer)) is not None:
+            port.acked_elsewhere(joined((start + at, start + at + 1) for start, bits in pieces for at in indices(bits)))
+
     def _why_conflicting(self, tag: bytes, ranges: Sequence[Range]) -> str:
         return queue_conflict(self._cursor, tag, ranges)
 
@@ -239,9 +282,35 @@ class QueueSubscription(Subscription):
             self._task.wake()
 
     def _spared_below(self, offset: int) -> Iterable[int]:
-        return self._core.pending_below(offset)
+        return self._core.pending_below(offset) | self._cursor.returned.leased(self._log.time_us())
 
     # --- key order ---
+
+    def record_changed(self, record: SubscriptionRecord) -> None:
+        super().record_changed(record)
+        if record.key_order_changes > (0 if self._record is None else self._record.key_order_changes):
+            self._record = record
+
+    @property
+    def stored_order(self) -> bool:
+        """Whether the subscription's record says that the queue is key-ordered."""
+        return self._record is not None and self._record.is_key_ordered
+
+    def check_order(self, key_ordered: bool) -> None:
+        """Raises RpcError(CONSUMER_BUSY) if attached consumers depend on the other order."""
+        if key_ordered != self._keeps_order and self._is_order_in_use:
+            raise consumer_busy(
+                f"the subscription has consumers with key_ordered={not key_ordered}: use that setting or "
+                f"another subscription (subscription=`{self.name}`)"
+            )
+
+    @property
+    def _is_order_in_use(self) -> bool:
+        return len(self._ports) > len(self._adaptable)
+
+    def _inherited_order(self) -> bool:
+        # Consumers that attached before the feature level was raised have not stored their order.
+        return self._keeps_order if self._is_order_in_use or self._record is None else self.stored_order
 
     @property
     def _keeps_order(self) -> bool:

@@ -193,6 +193,22 @@ class SubscribedShard:
         async with self._changing(load) as record:
             return await self._open_subscription(record, began_us)
 
+    async def store_key_order(self, queue: QueueSubscription, key_ordered: bool) -> None:
+        """Stores the order that an attaching consumer asks for, so that later consumers inherit it.
+
+        Raises RpcError(CONSUMER_BUSY or SUBSCRIPTION_NOT_FOUND) or MetadataUnavailable.
+        """
+        if key_ordered == queue.stored_order:
+            return
+        if not key_ordered:
+            # The former owner's consumers may be about to reconnect, and they depend on the order.
+            await asyncio.sleep(self.grace_ends_at - asyncio.get_running_loop().time())
+        async with self._subscription_changes:
+            if key_ordered != queue.stored_order:
+                queue.check_order(key_ordered)
+                records = self._topics.subscriptions
+                queue.record_changed(await records.set_key_order(self.topic, queue.name, queue.subscription_id, key_ordered))
+
     async def _open_subscription(self, record: SubscriptionRecord, began_us: int) -> Subscription:
         await self._ensure_cursor(record)
         self._unused.used.add(record.name)
@@ -814,7 +830,12 @@ class SubscribedShard:
     @property
     def delayed_messages(self) -> int:
         """The number of delayed messages in all of the shard's queues."""
-        return sum(len(cursor.returned.delayed) for cursor in self.log.cursors.values())
+        return sum(len(cursor.returned.delayed) for cursor in self.log.cursors.values()) - self.leased_messages
+
+    @property
+    def leased_messages(self) -> int:
+        """The number of leased messages in all of the shard's queues."""
+        return sum(cursor.returned.leased_count for cursor in self.log.cursors.values())
 
     def limit_delays(self, *, broker_is_full: bool) -> None:
         """Tells the queues whether the broker has too many delayed messages."""

@@ -60,7 +60,7 @@ class StreamSubscription(Subscription):
         self,
         port: ConsumerPort,
         *,
-        key_ordered: bool = False,
+        key_ordered: bool | None = False,
         held: Sequence[Range] = (),
         followed: int | None = None,
         nacked: Sequence[NackedMessages] = (),

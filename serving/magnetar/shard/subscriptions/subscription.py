@@ -73,7 +73,12 @@ class ConsumerPort(SharingPort, Protocol):
         If so, nothing is delivered until `Subscription.has_capacity` is called.
         """
 
+    @property
+    def takes_leases(self) -> bool:
+        """Whether the consumer is a gateway, which leases each message before a worker receives it."""
+
     def deliver(self, delivery: Deliver) -> None: ...
+    def acked_elsewhere(self, ranges: Sequence[Range]) -> None: ...
     def caught_up(self, offset: int) -> None: ...
     def activated(self, next_offset: int) -> None: ...
     def deactivated(self) -> None: ...
@@ -100,6 +105,7 @@ class Attached:
     is_new: bool = False
     start_offset: int = 0
     compacted_to: int = 0
+    key_ordered: bool = False
 
 
 class Subscription(ABC):
@@ -151,7 +157,7 @@ class Subscription(ABC):
         self,
         port: ConsumerPort,
         *,
-        key_ordered: bool = False,
+        key_ordered: bool | None = False,
         held: Sequence[Range] = (),
         followed: int | None = None,
         nacked: Sequence[NackedMessages] = (),
@@ -162,6 +168,7 @@ class Subscription(ABC):
         An older consumer with the same name is closed.
 
         Args:
+            key_ordered: The order that a queue consumer asks for, or None if it inherits the subscription's.
             held: The offsets that were delivered to the consumer earlier and that it has neither acknowledged nor
                 nacked.
             followed: The subscription's seek count at the time when this stream consumer read all ancestors of the
@@ -214,6 +221,7 @@ class Subscription(ABC):
             positions=self.positions,
             is_new=self.is_new,
             start_offset=self._log.start_offset,
+            key_ordered=self.has_ordered_keys,
         )
 
     @property
@@ -506,17 +514,16 @@ class Subscription(ABC):
     def pass_below(self, offset: int, *, spares_pending: bool, first: int = 0) -> None:
         """Skips the messages from `first` up to the offset.
 
-        With `spares_pending`, messages that queue consumers hold are not skipped.
+        With `spares_pending`, leased messages and those that queue consumers hold are not skipped.
         """
         if self._seeks:
             return
-        pending = [held for held in self._spared_below(offset) if held >= first] if spares_pending else []
-        starts = [max(first, self._cursor.floor), *(held + 1 for held in pending)]
-        self._pass_over([(start, end) for start, end in zip(starts, [*pending, offset], strict=True) if start < end])
+        pending = self._spared_below(offset) if spares_pending else ()
+        self._pass_over(ranges_around(pending, max(first, self._cursor.floor), offset))
         self._task.wake()
 
     def _spared_below(self, offset: int) -> Iterable[int]:
-        """Returns the offsets below this one that the TTL must not drop, in ascending order."""
+        """Returns the offsets that the TTL must not drop when it reaches this offset, in ascending order."""
         return ()
 
     # --- splits and merges ---
@@ -727,6 +734,13 @@ class Subscription(ABC):
             raise not_owner(self._log.shard_id, why=str(error)) from None
         except ReadFailed as error:
             raise unavailable(str(error), retry_after_ms=RETRY_AFTER_MS) from None
+
+
+def ranges_around(spared: Iterable[int], start: int, end: int) -> list[Range]:
+    """Returns the ranges from `start` to `end` without the spared offsets, which must be ascending."""
+    within = [offset for offset in spared if start <= offset < end]
+    starts = [start, *(offset + 1 for offset in within)]
+    return [(low, high) for low, high in zip(starts, [*within, end], strict=True) if low < high]
 
 
 async def offset_of(shard_log: ManagedLog, position: StartPosition) -> int:

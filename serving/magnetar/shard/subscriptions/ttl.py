@@ -28,7 +28,7 @@ from magnetar.managed_log.log import ManagedLog
 from magnetar.managed_log.segments.retention import RetentionRules
 from magnetar.shard.metrics import RetentionMetrics
 from magnetar.shard.subscriptions.copied_ages import CopiedAges
-from magnetar.shard.subscriptions.subscription import Subscription
+from magnetar.shard.subscriptions.subscription import Subscription, ranges_around
 from magnetar.wire.names import LINK, is_hidden, retains_messages
 
 
@@ -112,6 +112,8 @@ class Expiry:
                     continue
                 if name in self._subscriptions:
                     self._subscriptions[name].pass_below(end, spares_pending=spares_pending, first=first)
+                elif spares_pending and (leased := cursor.returned.leased(self._log.time_us())):
+                    self._log.ack(name, ranges=ranges_around(leased, max(first, cursor.floor), end))
                 elif first <= cursor.floor:
                     self._log.ack(name, floor=end)
                 else:
