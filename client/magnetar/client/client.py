@@ -283,7 +283,7 @@ class Client(OnlyAsync):
         *,
         subscription: str,
         by_priority: bool = False,
-        key_ordered: bool = False,
+        key_ordered: bool | None = None,
         redelivery: Backoff = Backoff(),
         dead_letter: DeadLetter | None = None,
         ack_timeout: Duration | None = None,
@@ -301,7 +301,8 @@ class Client(OnlyAsync):
             topic: See `stream_consumer`.
             subscription: The subscription name.
             by_priority: See `stream_consumer`.
-            key_ordered: If true, messages with the same key are delivered in order, to one consumer at a time.
+            key_ordered: If true, messages with the same key are delivered in order, to one consumer at a time. The
+                subscription stores this setting, and None uses the stored one, which is false at first.
             redelivery: The delay before a failed message is redelivered. By default it starts at 0.1 s and doubles each
                 time, up to 60 s.
             dead_letter: After how many deliveries a message that keeps failing moves to a dead letter topic. None

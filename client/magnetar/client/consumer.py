@@ -32,7 +32,7 @@ from magnetar.client._core.names import checked_name, full_topic
 from magnetar.client._core.text_forms import Duration
 from magnetar.client._fetcher.ack_timeout_fetcher import AckTimeoutFetcher
 from magnetar.client._fetcher.assignment_task import OnShards
-from magnetar.client._fetcher.dead_letter_producer import DeadLetters
+from magnetar.client._fetcher.dead_letter_producer import NACKED, DeadLetters
 from magnetar.client._fetcher.nacks import Backoff, delay_in_s
 from magnetar.client._fetcher.progress import Seek
 from magnetar.client._fetcher.queue_fetcher import QueueFetcher
@@ -54,7 +54,7 @@ from magnetar.client.errors import (
     MagnetarError,
 )
 from magnetar.client.message import Message, MessageBatch, time_in_s
-from magnetar.client.message_id import MessageId
+from magnetar.client.message_id import MessageId, cursor_version_of
 from magnetar.client.positions import (
     EARLIEST,
     LATEST,
@@ -72,12 +72,10 @@ from magnetar.client.positions import (
 )
 from magnetar.client.schema import SchemaLike, ValueT_co
 from magnetar.v1 import metadata_pb2
+from magnetar.wire.cursor_version import is_outdated
 
 MARK_BYTES = 16
 """Length of the random id that identifies a seek."""
-
-NACKED = "the application nacked it on its last attempt"
-"""The reason that is recorded in a dead letter if the application nacked the message on its last attempt."""
 
 PREFETCH_MAX = 1_000_000
 ADAPTIVE_PREFETCH_MAX = 1000
@@ -309,7 +307,8 @@ class Consumer(Receiver[ValueT_co]):
         A stream consumer acknowledges the message and all earlier messages in its shard and in that shard's ancestors
         (the shards that were split or merged into it). If you process several shards in parallel, finish the ancestors
         first. A stream consumer also accepts a message id. If you acknowledge later, keep only the id, because a
-        message keeps its whole batch in memory.
+        message keeps its whole batch in memory. A `message.id` from before a seek has no effect. An id that was parsed
+        from text names only a position, so it also applies to a message that was received again.
 
         A queue consumer acknowledges only the given message, or each message of the given batch.
 
@@ -342,6 +341,12 @@ class Consumer(Receiver[ValueT_co]):
             raise InvalidArgument(f"this is not the id of a message of this topic (topic=`{self.topic}` id=`{id}`)")
         if fetcher is None:
             return nothing_to_do()  # The shard was fully acknowledged and then deleted.
+        if (
+            not fetcher.individual
+            and (version := cursor_version_of(id))
+            and is_outdated(version, fetcher.cursor_version)
+        ):
+            return nothing_to_do()
         if fetcher.generation and any(
             message.batch.source is fetcher and message.batch.offsets[message.index] <= id.offset
             for message in self._core.created_messages()
@@ -679,7 +684,7 @@ def queue_consumer(
     *,
     subscription: str,
     by_priority: bool,
-    key_ordered: bool,
+    key_ordered: bool | None,
     redelivery: Backoff,
     dead_letter: DeadLetter | None,
     ack_timeout: Duration | None,
@@ -719,7 +724,7 @@ def queue_consumer(
         chunk_messages=1 if adapts or ack_timeout is not None else chunk_for(prefetch),
         adapts=adapts,
         subscription=subscription,
-        key_ordered=bool(key_ordered),
+        key_ordered=key_ordered,
         redelivery=redelivery,
         has_deadlines=ack_timeout is not None,
         releases_old=adapts and not key_ordered,

@@ -10,14 +10,14 @@ from collections.abc import Callable, Iterator, Mapping, Sequence, Set
 from datetime import UTC, datetime, timedelta
 from functools import cached_property
 from itertools import count, repeat
-from types import TracebackType
+from types import MappingProxyType, TracebackType
 from typing import TYPE_CHECKING, Any, Generic, NoReturn, Protocol, Self
 
 from magnetar.client._core import hooks
 from magnetar.client._core.dead_letters import reason_of
 from magnetar.client._core.text_forms import Duration, seconds_of, time_of
 from magnetar.client.errors import InvalidArgument, MagnetarError
-from magnetar.client.message_id import MessageId
+from magnetar.client.message_id import MessageId, received_id
 from magnetar.client.schema import ValueT_co
 from magnetar.wire import selection
 from magnetar.wire.batch import (
@@ -201,7 +201,10 @@ class Message(Generic[ValueT_co]):
 
     @property
     def id(self) -> MessageId:
-        return MessageId(self._batch.shard, self._batch.offsets[self._index])
+        batch = self._batch
+        if batch.cursor_version and batch.hold is None:  # A queue cannot acknowledge by id.
+            return received_id(batch.shard, batch.offsets[self._index], batch.cursor_version)
+        return MessageId(batch.shard, batch.offsets[self._index])
 
     @property
     def original_id(self) -> MessageId:
@@ -357,6 +360,11 @@ class MessageBatch(Generic[ValueT_co]):
 
     decode: Callable[[bytes], Any] | None = None
     """Converts a payload to a value, if the consumer has a schema."""
+    cursor_version = 0
+    """The version of the cursor that delivered the batch, or 0 for a reader."""
+    is_key_ordered = False
+    excused: Mapping[int, int] = MappingProxyType({})
+    """The number of earlier deliveries that are not failed attempts, by index in the stored batch."""
 
     def __copy__(self) -> Self:
         return self
@@ -367,7 +375,7 @@ class MessageBatch(Generic[ValueT_co]):
 
     def __reduce__(self) -> tuple[object, ...]:
         values = self.topic, self.shard, self._data, self.first_offset, self.publish_time_us
-        return unpickled, (*values, self.chosen, self._redeliveries)
+        return unpickled, (*values, self.chosen, self._redeliveries), {"cursor_version": self.cursor_version}
 
     def __len__(self) -> int:
         return self._length
@@ -545,11 +553,23 @@ class MessageBatch(Generic[ValueT_co]):
         rest = [index for index, slot in zip(self.indices, self.slots, strict=True) if slot not in slots]
         return self._only(found) if found else None, self._only(rest) if rest else None
 
+    def with_offsets(self, offsets: Set[int]) -> tuple[MessageBatch | None, MessageBatch | None]:
+        """Splits the batch into the messages with these offsets and the rest. An empty part is None."""
+        if offsets.isdisjoint(self.offsets):
+            return None, self
+        found = [index for index in self.indices if self.first_offset + index in offsets]
+        rest = [index for index in self.indices if self.first_offset + index not in offsets]
+        return self._only(found), self._only(rest) if rest else None
+
+    def failed_attempts(self, index: int) -> int:
+        """Returns how many earlier deliveries of the message at this index count towards a dead letter."""
+        return self.redelivery_count(index) - (self.excused.get(self.indices[index], 0) if self.excused else 0)
+
     def delivered_before(self, times: int) -> tuple[MessageBatch | None, MessageBatch | None]:
-        """Splits the batch into the messages with at least `times` earlier deliveries and the rest."""
+        """Splits the batch into the messages with at least `times` failed attempts and the rest."""
         if times and not self._redeliveries:
             return None, self
-        often = [index for index in range(len(self)) if self.redelivery_count(index) >= times]
+        often = [index for index in range(len(self)) if self.failed_attempts(index) >= times]
         if not often or len(often) == len(self):
             return (self, None) if often else (None, self)
         found = {self.indices[index] for index in often}
@@ -568,8 +588,12 @@ class MessageBatch(Generic[ValueT_co]):
             generation=self.generation,
             hold=self.hold,
         )
-        some.decode = self.decode
+        some._inherit(self)
         return some
+
+    def _inherit(self, whole: MessageBatch) -> None:
+        self.decode, self.cursor_version = whole.decode, whole.cursor_version
+        self.is_key_ordered, self.excused = whole.is_key_ordered, whole.excused
 
     def _undecodable(self, error: MalformedBatch) -> MagnetarError:
         place = f"topic=`{self.topic}` shard=`{self.shard}` first_offset=`{self.first_offset}`"
@@ -635,12 +659,16 @@ class BatchOfOne(MessageBatch):
             generation=batch.generation,
             hold=batch.hold,
         )
-        copy.decode = batch.decode
+        copy._inherit(batch)
         return copy
 
     def __reduce__(self) -> tuple[object, ...]:
         values = self.topic, self.shard, self._columns, self.offsets[0], self.publish_time_us
-        return unpickled_one, (*values, self.redelivery_count(0), self.deleted[0])
+        return (
+            unpickled_one,
+            (*values, self.redelivery_count(0), self.deleted[0]),
+            {"cursor_version": self.cursor_version},
+        )
 
     @cached_property
     def indices(self) -> Sequence[int]:

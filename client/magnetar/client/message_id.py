@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import re
 from dataclasses import dataclass
+from typing import Any, SupportsIndex
 
 from magnetar.client.errors import InvalidArgument
 
@@ -15,11 +16,23 @@ _END = 1 << 64
 """The exclusive upper bound of shard ids and offsets in the wire format."""
 
 
+class _Received:
+    """Gives the id of a received message room for the version of the cursor that delivered it.
+
+    The version is not a field of the id, so it takes no part in comparisons, hashes or text.
+    """
+
+    __slots__ = ("_cursor_version",)
+
+
 @dataclass(frozen=True, slots=True)
-class MessageId:
+class MessageId(_Received):
     """Identifies a message by its shard and offset.
 
     Ids from the same shard can be ordered. Ordering ids from different shards raises TypeError.
+
+    The id of a message from a stream consumer also remembers its delivery, so acknowledging it after a seek has no
+    effect. The text form of the id does not.
 
     Attributes:
         shard: The shard id.
@@ -41,6 +54,11 @@ class MessageId:
     def __str__(self) -> str:
         return f"{self.shard}:{'-' if self.offset is None else self.offset}"
 
+    def __reduce_ex__(self, protocol: SupportsIndex) -> str | tuple[Any, ...]:
+        if version := cursor_version_of(self):
+            return received_id, (self.shard, self.offset, version)
+        return object.__reduce_ex__(self, protocol)
+
     def __lt__(self, other: object) -> bool:
         mine, theirs = self._comparable(other)
         return NotImplemented if mine is None or theirs is None else mine < theirs
@@ -61,3 +79,15 @@ class MessageId:
         if isinstance(other, MessageId) and other.shard == self.shard:
             return self.offset, other.offset
         return None, None
+
+
+def received_id(shard: int, offset: int, cursor_version: int) -> MessageId:
+    """Returns the id of a message that a cursor with this version has delivered. Pickles refer to this function."""
+    id = MessageId(shard, offset)
+    object.__setattr__(id, "_cursor_version", cursor_version)
+    return id
+
+
+def cursor_version_of(id: MessageId) -> int:
+    """Returns the version of the cursor that delivered the message, or 0 if the id did not come from a stream."""
+    return getattr(id, "_cursor_version", 0)

@@ -1059,7 +1059,7 @@ class Client(_OnlyBlocking):
         *,
         subscription: str,
         by_priority: bool = False,
-        key_ordered: bool = False,
+        key_ordered: bool | None = None,
         redelivery: Backoff = Backoff(),
         dead_letter: DeadLetter | None = None,
         ack_timeout: Duration | None = None,

@@ -25,6 +25,11 @@ VISIBILITY_S_MIN = 0.1
 DURATION_S_MAX = 86_400.0
 """The longest visibility timeout and the longest delay of a nack."""
 DELIVERIES_MAX = 1000
+FETCH_S = 0.5
+"""The minimum time that a pull waits. Without it, a pull could return nothing while messages are in flight."""
+LINGER_S = 0.02
+"""How long a pull that has received some messages waits for more."""
+LINGERS_MAX = 10
 
 
 @dataclass(frozen=True, slots=True)
@@ -36,7 +41,7 @@ class Limits:
         producers: Open producers. There is one for each combination of token, topic and producer name.
         queues: Open consumers for pulls. There is one for each combination of token and subscription.
         request_bytes: The total size of the requests in flight.
-        held_bytes: The size of the unacknowledged messages of one consumer.
+        held_bytes: The size of the unacknowledged messages of one consumer, in a cluster without leases.
         idle_s: The time after which an unused client, producer or consumer is closed.
         request_s: How long a caller may take to send a request.
         stalled_s: How long a caller may stop reading a response.

@@ -544,7 +544,8 @@ class Broker:
             anonymous_streams=lambda: self.access.anonymous_streams,
         )
         self.metrics.returned.watch(
-            lambda: sum(shard.delayed_messages for shard in self.served if SchedulerTask not in shard.work)
+            lambda: sum(shard.delayed_messages for shard in self.served if SchedulerTask not in shard.work),
+            lambda: sum(shard.leased_messages for shard in self.served),
         )
         self.metrics.tasks.failing.set_function(lambda: len(self.tasks.problems()))
         self.metrics.schedules.watch(lambda: self.schedules.messages, lambda: self.schedules.late_s)

@@ -10,6 +10,7 @@ from magnetar.catalog.geo_records import GeoRecords
 from magnetar.catalog.policy_records import PolicyRecords
 from magnetar.catalog.shadow_records import ShadowRecords, seek_refusal
 from magnetar.catalog.topic_cache import CAS_ATTEMPTS, TopicCache
+from magnetar.catalog.updates import RecordUpdater
 from magnetar.metadata import listing
 from magnetar.metadata.cluster.ids import IdBlocks
 from magnetar.metadata.cluster.linearizable import compare_with_present
@@ -205,6 +206,21 @@ class SubscriptionRecords:
             if (await self._store.txn([is_unchanged], [Put(key, encode_subscription(record))])).succeeded:
                 return record
         raise too_many_changes("subscription", name)
+
+    async def set_key_order(self, topic: str, name: str, subscription_id: int, key_ordered: bool) -> SubscriptionRecord:
+        """Turns the key order of a queue on or off. Raises RpcError(SUBSCRIPTION_NOT_FOUND) or MetadataUnavailable."""
+
+        def change(record: SubscriptionRecord | None) -> SubscriptionRecord:
+            if record is None or record.subscription_id != subscription_id:
+                raise subscription_not_found(topic, name)
+            return replace(record, key_order_changes=record.key_order_changes + (record.is_key_ordered != key_ordered))
+
+        updater = RecordUpdater(
+            self._store, self._keyspace, "subscription", decode_subscription, encode_subscription, None
+        )
+        changed, _ = await updater.update(self._keyspace.subscription(topic, name), name, change)
+        assert changed is not None
+        return changed
 
     async def seek(self, topic: str, name: str, start: StartPosition, mark: bytes) -> SubscriptionRecord:
         """Moves the subscription to a position in all shards. Each shard applies the returned record.

@@ -36,7 +36,9 @@ from magnetar.metadata.model.levels import DELIVERY, GEO, KAFKA, LEASES, LIMITS
 from magnetar.metadata.model.records import SubscriptionType
 from magnetar.node.authorization import Resource, Rule
 from magnetar.node.rpc import GONE, RpcError, ServerStream, invalid_argument, parse, unavailable
+from magnetar.runtime.shielding import shield
 from magnetar.shard.dispatch.dispatcher import Deliver
+from magnetar.shard.dispatch.leases import LeaseAction
 from magnetar.shard.dispatch.redelivery import NackedMessages
 from magnetar.shard.limits.accounts import Accounts
 from magnetar.shard.limits.pacer import ConsumerPacer
@@ -44,15 +46,13 @@ from magnetar.shard.metrics import BrokerMetrics
 from magnetar.shard.outbox import Outbox
 from magnetar.shard.reader import ShardReader
 from magnetar.shard.shard import ServedShard, check_tag
+from magnetar.shard.subscriptions.lease_requests import lease_request
+from magnetar.shard.subscriptions.queue_subscription import QueueSubscription
 from magnetar.shard.subscriptions.subscription import Attached, Subscription
 from magnetar.v1 import broker_pb2, common_pb2
 from magnetar.wire.batch import kafka_records_of
-from magnetar.wire.names import is_name
 from magnetar.wire.cursor_version import cursor_version
-from magnetar.runtime.shielding import shield
-from magnetar.shard.dispatch.leases import LeaseAction
-from magnetar.shard.subscriptions.lease_requests import lease_request
-from magnetar.shard.subscriptions.queue_subscription import QueueSubscription
+from magnetar.wire.names import is_name
 
 HANDLES_MAX = 10_000
 """Maximum number of handles per stream, including closed handles for which the client may still send requests."""
@@ -497,7 +497,9 @@ class ConsumeSession:
         queue, shard, request = consumer.subscription, consumer.shard, lease_request(given)
         if not consumer.takes_leases or not isinstance(queue, QueueSubscription) or shard is None:
             raise invalid_argument("the handle cannot change leases: open a queue with takes_leases")
-        is_current = given.cursor_version == cursor_version(self._cluster, queue.name, queue.subscription_id, queue.positions)
+        is_current = given.cursor_version == cursor_version(
+            self._cluster, queue.name, queue.subscription_id, queue.positions
+        )
         without_effect = queue.lease(consumer, request) if is_current else range(len(request.leases))
         result = broker_pb2.AckResult(request_id=given.request_id, without_effect=without_effect)
         durable = consumer.last_ack = queue.flushed()
@@ -603,7 +605,9 @@ class ConsumeSession:
             subscription.pace(consumer, pacer)
             consumer.opened(attached)
 
-    async def _key_order(self, shard: ServedShard, subscription: Subscription, request: broker_pb2.OpenSubscription) -> bool | None:
+    async def _key_order(
+        self, shard: ServedShard, subscription: Subscription, request: broker_pb2.OpenSubscription
+    ) -> bool | None:
         """Stores and returns the order that a consumer asks for. Returns None if the consumer inherits the order."""
         if isinstance(subscription, QueueSubscription) and LEASES in self._broker.features:
             if request.inherits_key_order:

@@ -118,8 +118,14 @@ class RedeliveryMetrics:
             "Queue messages that are waiting for a redelivery delay to expire",
             registry=registry,
         )
+        self._leased = Gauge(
+            "magnetar_broker_leased_messages",
+            "Queue messages that gateways have handed out, and that are hidden for their visibility timeout",
+            registry=registry,
+        )
 
-    def watch(self, delayed_messages: Callable[[], int]) -> None:
+    def watch(self, delayed_messages: Callable[[], int], leased_messages: Callable[[], int]) -> None:
+        self._leased.set_function(leased_messages)
         self._delayed.set_function(delayed_messages)
 
     def add(self, cause: str, messages: int) -> None:

@@ -112,7 +112,7 @@ def _show(description: SubscriptionDescription) -> None:
     emit_facts(
         [
             ("subscription", description.subscription),
-            ("type", description.type),
+            ("type", "queue, key-ordered" if description.key_ordered else description.type),
             ("backlog", f"{description.backlog_messages:,} messages, {Size(description.backlog_bytes)}"),
             ("oldest", human_seconds(description.oldest_age_s) if description.backlog_messages else None),
         ]

@@ -231,6 +231,7 @@ class SubscriptionDescription:
 
     Attributes:
         waiting_for: Why nothing is being delivered now. Empty if everything is delivered.
+        key_ordered: Whether the subscription is a key-ordered queue.
         uncounted_shards: The number of shards whose messages are not included in the backlog figures.
     """
 
@@ -243,6 +244,7 @@ class SubscriptionDescription:
     consumers: tuple[ConsumerDescription, ...]
     waiting_for: tuple[str, ...]
     uncounted_shards: int = 0
+    key_ordered: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -581,6 +583,7 @@ def subscription_description(subscription: admin_pb2.SubscriptionDescription) ->
         ),
         tuple(subscription.waiting_for),
         subscription.uncounted_shards,
+        subscription.key_ordered,
     )
 
 

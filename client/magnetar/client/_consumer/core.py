@@ -8,7 +8,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Coroutine, Iterable, Iterator
+from collections.abc import Callable, Coroutine, Iterable, Iterator, Set
 from contextlib import contextmanager
 from typing import Any, TypeVar
 
@@ -27,7 +27,7 @@ from magnetar.client._fetcher.subscription_fetcher import SubscriptionFetcher
 from magnetar.client._producer.receipts import EndOf
 from magnetar.client._transport.lookup import Layout
 from magnetar.client.errors import RetriableError
-from magnetar.client.message import Message
+from magnetar.client.message import Message, MessageBatch
 
 T = TypeVar("T")
 
@@ -55,7 +55,7 @@ class ConsumerCore(ConsumerStatus, ABC):
         receive_queue: ReceiveQueue,
         *,
         subscription: str = "",
-        key_ordered: bool = False,
+        key_ordered: bool | None = False,
         redelivery: Backoff = Backoff(),
         has_deadlines: bool = False,
         releases_old: bool = False,
@@ -65,7 +65,10 @@ class ConsumerCore(ConsumerStatus, ABC):
         super().__init__(lifetime)
         self.topic = topic
         self.subscription = subscription
-        self.key_ordered = key_ordered
+        self.key_ordered = bool(key_ordered)
+        """Whether the subscription of any topic is key-ordered."""
+        self.inherits_key_order = key_ordered is None
+        self._is_paused = False
         self.is_local = False
         """Whether geo-replication must leave the subscription out, because its user stores offsets of this cluster."""
         self.redelivery = redelivery
@@ -159,8 +162,7 @@ class ConsumerCore(ConsumerStatus, ABC):
     def limit_slots(self, messages_max: int) -> None:
         """Asks the brokers to deliver at most this many unacknowledged messages per slot; 0 removes the limit."""
         self.slot_messages_max = messages_max
-        for fetcher in self.all_fetchers:
-            fetcher.wake()
+        self._wake_fetchers()
 
     async def through_outages(self, receive: Callable[[], Coroutine[Any, Any, T]]) -> T:
         """Calls `receive`, logging and retrying cluster outages. Raises only errors that are fatal to the consumer."""
@@ -204,8 +206,7 @@ class ConsumerCore(ConsumerStatus, ABC):
         """Waits for a change while the application waits for a message, and resumes prefetching if it was paused."""
         if self.buffer_watch is not None and self.buffer_watch.is_on_demand:
             self.buffer_watch.is_on_demand = False
-            for fetcher in self.all_fetchers:
-                fetcher.wake()
+            self._wake_fetchers()
         await self.change()
 
     def created_messages(self) -> list[Message]:
@@ -216,6 +217,16 @@ class ConsumerCore(ConsumerStatus, ABC):
         first = self.receive_queue.first_message
         return [*self.receive_queue.fetched, *(() if first is None else (first,))]
 
+    def pause(self) -> None:
+        """Releases the buffered messages of a queue, and requests no more until `resume` is called."""
+        self._is_paused = True
+        self._release_buffered()
+
+    def resume(self) -> None:
+        if self._is_paused:
+            self._is_paused = False
+            self._wake_fetchers()
+
     def stop_delivery(self) -> None:
         """Stops delivering to the application. Messages that it already holds can still be acknowledged."""
         if not self.stopped.is_set():
@@ -223,8 +234,7 @@ class ConsumerCore(ConsumerStatus, ABC):
             self.release(self.receive_queue.take_fetched())
             for batch in self.receive_queue.drop_all():
                 batch.source.release(batch)
-            for fetcher in self.all_fetchers:
-                fetcher.wake()
+            self._wake_fetchers()
             self.changed.set()
 
     def release(self, messages: Iterable[Message]) -> None:
@@ -276,7 +286,27 @@ class ConsumerCore(ConsumerStatus, ABC):
 
     @property
     def wants_nothing(self) -> bool:
-        return self.stopped.is_set() or (self.buffer_watch is not None and self.buffer_watch.is_on_demand)
+        return (
+            self.stopped.is_set()
+            or self._is_paused
+            or (self.buffer_watch is not None and self.buffer_watch.is_on_demand)
+        )
+
+    def keep_key_order(self) -> None:
+        self.key_ordered = True
+        if self.buffer_watch is not None:
+            self.buffer_watch.stop()
+            self.buffer_watch = None
+            self._wake_fetchers()
+
+    def _wake_fetchers(self) -> None:
+        for fetcher in self.all_fetchers:
+            fetcher.wake()
+
+    def drop_offsets(self, fetcher: ShardFetcher, offsets: Set[int]) -> list[MessageBatch]:
+        dropped = self.receive_queue.drop_offsets(fetcher, offsets)
+        self.changed.set()  # Messages that another thread had fetched are in the queue again.
+        return dropped
 
     def _release_buffered(self) -> bool:
         """Releases all buffered messages.
@@ -287,8 +317,7 @@ class ConsumerCore(ConsumerStatus, ABC):
             return False
         for batch in self.receive_queue.drop_all():
             batch.source.release(batch)
-        for fetcher in self.all_fetchers:
-            fetcher.wake()
+        self._wake_fetchers()
         return True
 
     def overdue(self, shard_id: int, offset: int) -> None:

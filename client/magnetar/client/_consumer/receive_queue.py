@@ -220,9 +220,21 @@ class ReceiveQueue:
         if self._current is not None:
             self._ready.appendleft(self._current.part(self._at))
             self._current = None
+        return dropped + self._drop_parts(source, lambda batch: batch.divided(slots))
+
+    def drop_offsets(self, source: BatchSource, offsets: Set[int]) -> list[MessageBatch]:
+        """Removes and returns this source's messages with these offsets."""
+        self.requeue()
+        return self._drop_parts(source, lambda batch: batch.with_offsets(offsets))
+
+    def _drop_parts(
+        self, source: BatchSource, divide: Callable[[MessageBatch], tuple[MessageBatch | None, MessageBatch | None]]
+    ) -> list[MessageBatch]:
+        """Divides each queued batch of this source, and removes and returns the first parts."""
+        dropped = []
         ready, self._ready = self._ready, self._queue()
         for batch in ready:
-            found, rest = batch.divided(slots) if batch.source is source else (None, batch)
+            found, rest = divide(batch) if batch.source is source else (None, batch)
             if found is not None:
                 dropped.append(found)
                 if rest is None:

@@ -61,6 +61,9 @@ SEALED_S_MAX = 2.0
 After that they are opened in the background, because an unavailable old shard must not block consumers.
 """
 
+FIND_PAUSES_S = (0.0, 0.2, 0.8)
+"""The pause before each lookup of an unknown shard. There are several, because a broker's layout may be stale."""
+
 OUT_OF_REACH_S = 1.0
 """After this long without a connection to a shard, the client assumes that another consumer may have the shard."""
 
@@ -143,6 +146,10 @@ class TopicConsumer:
 
     # --- lifecycle ---
 
+    def use_fetchers(self, kind: FetcherFactory) -> None:
+        """Replaces the kind of fetcher. Must be called before opening."""
+        self._kind = kind
+
     async def open(self, check: Callable[[Layout], None]) -> None:
         """Connects to every open shard. Raises MagnetarError, or whatever `check` raises for the layout."""
         layout = await self._first_layout()
@@ -214,6 +221,13 @@ class TopicConsumer:
             raise ClusterUnavailable(
                 f"no broker has responded with the topic's current shards (topic=`{self.topic}`)"
             ) from None
+
+    async def find_shards(self, shards: Set[int]) -> None:
+        """Looks for shards that another client has seen, which may come from a recent split. Raises MagnetarError."""
+        for pause_s in FIND_PAUSES_S:
+            if not shards <= self.fetchers.keys():
+                await asyncio.sleep(pause_s)
+                self._adopt(await self._cluster.layouts.get(self.topic, create=False))
 
     async def stop(self) -> None:
         if self._unlisten is not None:

@@ -177,7 +177,7 @@ class WorkerTask:
 
     def _slot_of(self, message: Message) -> TopicSlot | None:
         """Returns the message's topic and slot if it must be handled in order, and None otherwise."""
-        if not self._core.key_ordered:
+        if not message.batch.is_key_ordered:
             return None
         with suppress(MagnetarError):  # A message that cannot be decoded may have a key, so keep it in order.
             if message.key is None:
@@ -268,7 +268,7 @@ class WorkerTask:
     def _failed(self, message: Message, error: BaseException) -> None:
         source = message.batch.source
         letters = source.letters if isinstance(source, QueueFetcher) else None
-        given_up = letters is not None and message.redelivery_count + 1 >= letters.after
+        given_up = letters is not None and message.batch.failed_attempts(message.index) + 1 >= letters.after
         log.exception(
             "a message could not be handled, and %s (topic=`%s` subscription=`%s` message=`%s` redelivery_count=`%d`)",
             "becomes a dead letter" if given_up else "will be delivered again",

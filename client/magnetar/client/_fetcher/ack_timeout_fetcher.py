@@ -64,8 +64,9 @@ class AckTimeoutFetcher(QueueFetcher):
             # The message was nacked on timeout. Acknowledging it anyway finishes it, whichever consumer holds it.
             del self._late[offset]
             self._deadlines.end(offset)
+            acknowledged = self.acknowledge_aside(batch, index)
             self._progress.release_any(batch, index)
-            return self.acknowledge_aside(batch, index)
+            return acknowledged
         self._end_time(batch, index)
         return super().ack(batch, index)
 

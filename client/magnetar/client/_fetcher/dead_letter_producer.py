@@ -58,6 +58,8 @@ from magnetar.wire.slots import slot_of
 COPIES_AT_ONCE = 32
 """Maximum number of concurrent copies per consumer. Each copy has its own producer."""
 
+NACKED = "the application nacked it on its last attempt"
+EXPIRED = "it was not acknowledged within its visibility timeout"
 LOST = "its consumers disconnected while holding it, or storing it as a dead letter failed"
 
 log = logging.getLogger("magnetar.client")

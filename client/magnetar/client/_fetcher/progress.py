@@ -501,6 +501,10 @@ class QueueHoldings(SubscriptionProgress):
             self._holds.forget(hold)
         return True
 
+    def is_held(self, batch: MessageBatch, index: int) -> bool:
+        """Returns whether any delivery attempt of the message is held."""
+        return self._holds.has(batch.first_offset, batch.indices[index])
+
     def release_any(self, batch: MessageBatch, index: int) -> None:
         """Like `release`, but also applies if a later delivery attempt of the message is held."""
         hold, place = batch.hold, batch.indices[index]

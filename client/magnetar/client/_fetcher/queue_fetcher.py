@@ -7,7 +7,7 @@ from collections.abc import Iterable, Mapping, Sequence, Set
 from contextlib import suppress
 from functools import partial
 
-from magnetar.client._core.acks import RANGES_PER_GROUP_MAX, AdaptiveBudget, ranges_of
+from magnetar.client._core.acks import RANGES_PER_GROUP_MAX, AdaptiveBudget, OffsetRange, ranges_of
 from magnetar.client._core.completion import Both, Completion
 from magnetar.client._core.dead_letters import Attempt
 from magnetar.client._fetcher.dead_letter_producer import DeadLetters
@@ -59,6 +59,7 @@ class QueueFetcher(SubscriptionFetcher):
         self._nacks = ShardNacks()
         self._named_asked = False
         self._kept_back = 0
+        self._is_key_ordered = False
 
     # --- calls from the application ---
 
@@ -67,7 +68,7 @@ class QueueFetcher(SubscriptionFetcher):
 
     def nack(self, batch: MessageBatch, index: int, delay_s: float | None = None, reason: str = "") -> Completion:
         letters = self._consumer.letters
-        if letters is not None and batch.redelivery_count(index) + 1 >= letters.after:
+        if letters is not None and batch.failed_attempts(index) + 1 >= letters.after:
             return letters.give_up_one(self, batch, index, reason)[0]
         if not self._stores_delays:
             return self.nack_batch(batch.part(index, index + 1), delay_s, reason)
@@ -162,7 +163,10 @@ class QueueFetcher(SubscriptionFetcher):
     def acknowledge_aside(self, batch: MessageBatch, index: int) -> Completion:
         if batch.generation != self.generation:
             return nothing_to_do()
-        self._acks.open.offsets.append(batch.offsets[index])
+        offset = batch.offsets[index]
+        if self._progress.is_held(batch, index):  # The message was redelivered to this consumer.
+            self._drop_buffered([(offset, offset + 1)])
+        self._acks.open.offsets.append(offset)
         return self._queued()
 
     def _return(self, batch: MessageBatch, delay_s: float, *, counted: bool) -> Completion:
@@ -277,12 +281,31 @@ class QueueFetcher(SubscriptionFetcher):
 
     def opened(self, opened: broker_pb2.SubscriptionOpened) -> None:
         generation = self.generation
+        self._is_key_ordered = opened.key_ordered if self._core.inherits_key_order else self._core.key_ordered
+        if self._is_key_ordered:
+            self._core.keep_key_order()
         super().opened(opened)
         if self.generation != generation:
             self._open_again("a seek invalidated the list of held messages in the open request")
 
-    def _arrived(self, batch: MessageBatch) -> None:
-        super()._arrived(batch)
+    def noticed(self, notice: broker_pb2.ConsumerNotice) -> None:
+        if notice.acknowledged:
+            self._drop_buffered((one.start, one.end) for one in notice.acknowledged)
+        super().noticed(notice)
+
+    def _drop_buffered(self, ranges: Iterable[OffsetRange]) -> None:
+        """Forgets these messages unless the application has received them. The broker is not told."""
+        for batch in self._core.drop_offsets(self, {offset for start, end in ranges for offset in range(start, end)}):
+            self._progress.release_batch(batch)
+
+    def _arrived(self, batch: MessageBatch, delivery: broker_pb2.Delivery) -> None:
+        batch.is_key_ordered = self._is_key_ordered
+        if excused := delivery.excused:
+            batch.excused = dict(zip(excused[::2], excused[1::2], strict=False))
+        self._buffer(batch, delivery)
+
+    def _buffer(self, batch: MessageBatch, delivery: broker_pb2.Delivery) -> None:
+        self._consumer.arrived(batch)
         if self._nacks and self._core.key_ordered:
             self.withhold(self._nacks.overtaking(batch.offsets, batch.slots))
 

@@ -38,6 +38,8 @@ class FetcherCore(Protocol):
 
     subscription: str
     key_ordered: bool
+    inherits_key_order: bool
+    """Whether the application left the key order to the subscription."""
     is_local: bool
     redelivery: Backoff
     stop_at_end: bool
@@ -65,6 +67,12 @@ class FetcherCore(Protocol):
 
     def drop_buffered(self, fetcher: ShardFetcher) -> None:
         """Drops the fetcher's messages that the application has not received."""
+
+    def drop_offsets(self, fetcher: ShardFetcher, offsets: Set[int]) -> list[MessageBatch]:
+        """Removes and returns the fetcher's messages with these offsets that the application has not received."""
+
+    def keep_key_order(self) -> None:
+        """Reports that the subscription is key-ordered."""
 
     def withdraw(self, fetcher: ShardFetcher) -> None:
         """Stops handing out messages of the fetcher's shard, which moves to another consumer of the stream."""
@@ -163,6 +171,8 @@ class ShardFetcher(ShardLink[ConsumeStream]):
     ) -> None:
         super().__init__(cluster, topic, location.shard_id, location.owner)
         self.opened_once = False
+        self.cursor_version = 0
+        """The version of the subscription's cursor as far as the client knows, or 0 for a reader."""
         self.created_subscription = False
         """Whether the fetcher's first open request created the subscription."""
         self.passed_messages = 0
@@ -300,9 +310,10 @@ class ShardFetcher(ShardLink[ConsumeStream]):
         )
         if len(batch) < count:
             self._free(count - len(batch), 0)
-        self._arrived(batch)
+        batch.cursor_version = self.cursor_version
+        self._arrived(batch, delivery)
 
-    def _arrived(self, batch: MessageBatch) -> None:
+    def _arrived(self, batch: MessageBatch, delivery: broker_pb2.Delivery) -> None:
         self._consumer.arrived(batch)
 
     def noticed(self, notice: broker_pb2.ConsumerNotice) -> None:

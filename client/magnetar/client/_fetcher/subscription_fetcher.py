@@ -22,6 +22,7 @@ from magnetar.client._transport.reconnect import LinkContext
 from magnetar.client.errors import ClusterUnavailable, MagnetarError, TransactionConflict
 from magnetar.client.message import MessageBatch
 from magnetar.v1 import broker_pb2, metadata_pb2
+from magnetar.wire.cursor_version import cursor_version
 
 HELD_MESSAGES_MAX = 50_000
 """Maximum number of held messages that are listed when a queue is reopened.
@@ -155,8 +156,16 @@ class SubscriptionFetcher(ShardFetcher):
             is_another = opened.subscription_id != self._subscription_id
             if self._subscription_id and (is_another or opened.positions > self._positions):
                 self._progress.was_sought()
-            self._subscription_id, self._positions = opened.subscription_id, opened.positions
+            self._subscription_id = opened.subscription_id
+        self._set_positions(opened.positions if opened.subscription_id else self._positions)
         super().opened(opened)
+
+    def _set_positions(self, positions: int) -> None:
+        assert self._stream is not None
+        self._positions = positions
+        self.cursor_version = cursor_version(
+            self._stream.cluster, self._core.subscription, self._subscription_id, positions
+        )
 
     def acks_ended(self) -> list[Completion]:
         """Returns the completions that end when all acknowledgements so far are confirmed."""
@@ -286,7 +295,8 @@ class SubscriptionFetcher(ShardFetcher):
             shard_id=self.shard_id,
             subscription=self._core.subscription,
             type=kind,
-            key_ordered=self._core.key_ordered,
+            key_ordered=self._core.key_ordered and not self._core.inherits_key_order,
+            inherits_key_order=self._core.inherits_key_order,
             start=consumer.start_of(self),
             consumer=consumer.consumer_name,
             followed=self._followed,
@@ -377,7 +387,7 @@ class SubscriptionFetcher(ShardFetcher):
         if not result.HasField("error"):
             self._progressed()
             seek.layout_epoch, seek.times_sought = result.layout_epoch, result.seeks
-            self._positions = result.positions
+            self._set_positions(result.positions)
             if self._progress.seeked(seek, result.next_offset, result.cursor_epoch, result.seeks):
                 self._open_again("deliveries arrived before the response to a seek")
             seek.end()
@@ -415,7 +425,7 @@ class SubscriptionFetcher(ShardFetcher):
             case "active" if not notice.active:
                 self._forget(self._progress.stood_by())
             case "sought":
-                self._positions = notice.positions
+                self._set_positions(notice.positions)
                 self._forget(self._progress.sought(notice.sought, notice.seeks))
                 self.release_if_done()
             case "end_of_shard" if self._progress.is_moving:

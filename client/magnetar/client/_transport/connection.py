@@ -132,6 +132,7 @@ class BrokerStream(ABC, Generic[HandleT]):
         self.address = address
         self.registered = address
         """The broker's address as it appears in layouts. Updated by the handshake."""
+        self.cluster = ""
         self.features: frozenset[str] = frozenset()
         """The features that the cluster's feature level allows. Set by the handshake."""
         self._rpc = rpc
@@ -224,6 +225,7 @@ class BrokerStream(ABC, Generic[HandleT]):
             raise BrokerError.of(error)
         self.registered = hello.address or self.address
         self.features = frozenset(hello.features)
+        self.cluster = hello.cluster
 
     async def _talk(self, stream: RpcStream) -> None:
         """Runs the reader and the writer until one of them ends, then stops the other."""

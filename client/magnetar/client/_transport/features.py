@@ -14,6 +14,8 @@ from magnetar.v1 import admin_pb2
 
 DELIVERY = "delivery"
 """The feature that lets brokers store delivery counts and delays."""
+LEASES = "leases"
+"""The feature that lets brokers store the leases of queue messages."""
 COMPACTION = "compaction"
 """The feature that lets batches hold tombstones."""
 

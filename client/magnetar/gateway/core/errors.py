@@ -9,6 +9,7 @@ from collections.abc import Mapping
 from typing import NamedTuple
 
 from magnetar.client import errors
+from magnetar.client._fetcher.lease_fetcher import TooManyLeases
 from magnetar.client._transport.bootstrap import NoBroker
 from magnetar.client.errors import MagnetarError, RetriableError
 
@@ -58,6 +59,7 @@ STATUSES: Mapping[type[BaseException], Status] = {
     errors.MessageTooLarge: Status("too_large", 413, "INVALID_ARGUMENT"),
     UnsupportedBody: Status("unsupported_body", 415, "INVALID_ARGUMENT"),
     Overloaded: Status("overloaded", 429, "RESOURCE_EXHAUSTED"),
+    TooManyLeases: Status("overloaded", 429, "RESOURCE_EXHAUSTED"),
     errors.QuotaExceeded: Status("quota_exceeded", 429, "RESOURCE_EXHAUSTED"),
     errors.ArchiveDamaged: Status("archive_damaged", 500, "DATA_LOSS"),
     # The gateway's own settings are wrong. The status must not be 400, because the caller would then discard a valid

@@ -44,15 +44,16 @@ class Gateway:
         for resource, amount in {
             "clients": lambda: len(self.callers.pool),
             "producers": lambda: len(self._publisher.pool),
-            "queues": lambda: len(self.queues.pool),
+            "queues": lambda: len(self.queues.pool) + len(self.queues.held.pool),
             "streams": lambda: self._streams,
-            "deliveries": lambda: len(self.queues.held),
+            "deliveries": lambda: self.queues.deliveries,
             "request_bytes": lambda: self._request_bytes,
         }.items():
             self.metrics.in_use.labels(resource).set_function(amount)
 
     async def close(self) -> None:
-        for pool in (self.queues.pool, self._publisher.pool, self.callers.pool):
+        await self.queues.close(CLOSE_S)
+        for pool in (self._publisher.pool, self.callers.pool):
             await pool.close(CLOSE_S)
 
     async def publish(self, token: str, topic: str, new: NewMessages, name: str, sequence: int | None) -> list[str]:

@@ -63,6 +63,9 @@ class Pool(Generic[T]):
     def __len__(self) -> int:
         return len(self._entries)
 
+    def __contains__(self, key: Hashable) -> bool:
+        return key in self._entries
+
     @asynccontextmanager
     async def use(self, key: Hashable, opener: Opener[T]) -> AsyncIterator[T]:
         """Provides the object with this key. Raises Overloaded, or the error with which opening it failed."""

@@ -1,349 +1,215 @@
-"""Hands out the messages of queues, each with a receipt and a visibility timeout.
+"""Pulls the messages of queues, and acknowledges, nacks and extends them by receipt, for both protocols.
 
-The gateway that delivered a message *holds* it: the message stays unacknowledged in that gateway's consumer. The
-gateway nacks the message when the visibility timeout expires. If that gateway dies, the broker redelivers the message,
-as it does for any consumer that disconnects.
-
-Any gateway can acknowledge a message: if it does not hold the message, it asks the broker to skip the message. The
-gateway that holds the message does not learn of this and nacks the message later, but the broker ignores that nack.
-Only the gateway that holds a message can nack it or extend its timeout.
+The brokers store a lease for each delivery (`leased_queue.py`), so every request works at any gateway. Until the
+cluster's feature level allows leases, the gateway holds the messages itself (`held_queues.py`).
 """
 
 from __future__ import annotations
 
 import asyncio
-import logging
-import secrets
-from collections.abc import AsyncIterator, Sequence
-from contextlib import asynccontextmanager, suppress
-from dataclasses import dataclass
-from typing import NamedTuple
+from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Iterator, Sequence
+from contextlib import asynccontextmanager, contextmanager, suppress
+from typing import Protocol, TypeVar
 
-from magnetar.client import (
-    Acknowledgement,
-    Client,
-    DeadLetter,
-    InvalidArgument,
-    MagnetarError,
-    Message,
-    MessageId,
-    QueueConsumer,
-    RetriableError,
-    Start,
-    SubscriptionNotFound,
-    TopicNotFound,
-)
-from magnetar.client._transport.bootstrap import NoBroker
+from magnetar.client import MagnetarError, Message, OperationRefused, Start, SubscriptionNotFound, TopicNotFound
+from magnetar.client._transport.features import LEASES
 from magnetar.gateway.core.callers import Callers
-from magnetar.gateway.core.errors import Overloaded
+from magnetar.gateway.core.held_queues import HeldQueues
+from magnetar.gateway.core.leased_queue import LeasedQueue, QueueOptions
 from magnetar.gateway.core.metrics import GatewayMetrics
 from magnetar.gateway.core.pool import Pool
-from magnetar.gateway.core.receipts import id_in, receipt_for
-from magnetar.gateway.core.sizes import size_of
-from magnetar.gateway.settings import RECEIPTS_MAX, REQUEST_BYTES_MAX, Limits
-from magnetar.runtime.bounded import bounded_map
+from magnetar.gateway.core.pulls import Pulls
+from magnetar.gateway.core.receipts import Receipt, Subscription, parse_receipts
+from magnetar.gateway.settings import FETCH_S, Limits
+from magnetar.runtime.tasks import TaskSet
+from magnetar.v1.broker_pb2 import LEASE_ACTION_ACK, LEASE_ACTION_EXTEND, LEASE_ACTION_NACK, LeaseAction
 
-NONCE_BYTES = 8
-HELD_OVERHEAD_BYTES = 1024
-"""The memory that a held message needs in addition to its content."""
-FETCH_S = 0.5
-"""The minimum time that a pull waits. Without it, a pull could return nothing while messages are in flight."""
-LINGER_S = 0.02
-"""How long a pull that has received some messages waits for more."""
-LINGERS_MAX = 10
-CHECK_AGAIN_S = 5.0
-EXPIRED = "it was not acknowledged within its visibility timeout"
-"""The reason that is recorded in a dead letter if the last attempt timed out."""
+T = TypeVar("T")
 
-log = logging.getLogger("magnetar.gateway")
+LEVEL_CHECK_S = 5.0
+"""How often a gateway asks whether the feature level allows leases, as long as it does not."""
 
 
-class Subscription(NamedTuple):
-    """A subscription as one caller names it. `topic` is the full name."""
+class Watcher(Protocol):
+    """Follows some deliveries of a subscription, and learns of all requests for it that this gateway handles."""
 
-    token: str
-    topic: str
-    name: str
-
-
-@dataclass(slots=True)
-class Delivery:
-    """A message that a caller has received, and has neither acknowledged nor nacked."""
-
-    queue: OpenQueue
-    message: Message
-    receipt: str
-    size_bytes: int
-    timer: asyncio.TimerHandle | None = None
-
-
-class OpenQueue:
-    """A queue consumer and the deliveries that it holds.
-
-    Attributes:
-        released: Set whenever a delivery ends.
-        turn: Makes concurrent pulls wait for messages one after another, so that the oldest pull is served first.
-    """
-
-    def __init__(
-        self, queues: Queues, client: Client, consumer: QueueConsumer, subscription: Subscription, deliveries_max: int
-    ) -> None:
-        self.consumer = consumer
-        self.subscription = subscription
-        self.held: dict[str, Delivery] = {}
-        self.released = asyncio.Event()
-        self.turn = asyncio.Lock()
-        self._queues = queues
-        self._client = client
-        self._deliveries_max = deliveries_max
-        self._held_bytes = 0
-        self._checks: set[asyncio.Task[None]] = set()
-
-    @property
-    def is_full(self) -> bool:
-        return self._held_bytes >= self._queues.limits.held_bytes
-
-    async def take(self, count: int, wait_s: float | None, visibility_s: float) -> list[Delivery]:
-        """Receives up to `count` messages and starts their visibility timeouts."""
-        deliveries = []
-        for message in await self.consumer.receive_batch(count, wait_s):
-            receipt = receipt_for(*self.subscription[1:], message.id, secrets.token_hex(NONCE_BYTES))
-            # The message is copied, because the original would keep its whole batch in memory.
-            delivery = Delivery(self, message.copy(), receipt, size_of(message) + HELD_OVERHEAD_BYTES)
-            self.held[receipt] = self._queues.held[receipt] = delivery
-            self._held_bytes += delivery.size_bytes
-            self.extend(delivery, visibility_s)
-            deliveries.append(delivery)
-        return deliveries
-
-    def extend(self, delivery: Delivery, visibility_s: float) -> None:
-        if delivery.timer is not None:
-            delivery.timer.cancel()
-        delivery.timer = asyncio.get_running_loop().call_later(visibility_s, self._expire, delivery)
-
-    def ack(self, delivery: Delivery) -> Acknowledgement:
-        acknowledgement = self.consumer.ack(delivery.message)
-        self._forget(delivery)
-        return acknowledgement
-
-    def nack(self, delivery: Delivery, delay_s: float | None) -> Acknowledgement:
-        acknowledgement = self.consumer.nack(delivery.message, delay_s)
-        self._forget(delivery)
-        return acknowledgement
-
-    def put_back(self, delivery: Delivery) -> None:
-        """Returns a message that the caller never received to the queue, without counting an attempt."""
-        # If the consumer has failed, the delivery ends when its visibility timeout expires.
-        with suppress(MagnetarError):
-            self.consumer.postpone(delivery.message, 0.0)
-            self._forget(delivery)
-
-    def close(self) -> None:
-        """Forgets all deliveries. The broker redelivers their messages when the consumer closes."""
-        for check in self._checks:
-            check.cancel()
-        for delivery in list(self.held.values()):
-            self._forget(delivery)
-
-    def _forget(self, delivery: Delivery) -> None:
-        if self.held.pop(delivery.receipt, None) is not None:
-            del self._queues.held[delivery.receipt]
-            self._held_bytes -= delivery.size_bytes
-            if delivery.timer is not None:
-                delivery.timer.cancel()
-            self.released.set()
-
-    def _is_last_attempt(self, delivery: Delivery) -> bool:
-        return 0 < self._deliveries_max <= delivery.message.redelivery_count + 1
-
-    def _expire(self, delivery: Delivery) -> None:
-        self._queues.metrics.expired.inc()
-        if self._is_last_attempt(delivery):
-            check = asyncio.create_task(self._expire_last(delivery))
-            self._checks.add(check)
-            check.add_done_callback(self._checks.discard)
-        else:
-            self.release(delivery, is_acknowledged=False)
-
-    async def _expire_last(self, delivery: Delivery) -> None:
-        """Ends a message's last attempt.
-
-        The message must not become a dead letter if another gateway has acknowledged it.
-        """
-        try:
-            is_waiting = await _skip(self._client, self.subscription, delivery.message.id, dry_run=True)
-        except RetriableError:
-            if delivery.receipt in self.held:
-                self.extend(delivery, CHECK_AGAIN_S)
-        except MagnetarError:
-            self.release(delivery, is_acknowledged=False)
-        else:
-            if delivery.receipt in self.held:
-                self.release(delivery, is_acknowledged=not is_waiting)
-
-    def release(self, delivery: Delivery, *, is_acknowledged: bool) -> None:
-        """Ends a delivery without waiting for the broker's confirmation."""
-        try:
-            if is_acknowledged:
-                self.ack(delivery)
-            elif self._is_last_attempt(delivery):
-                self.consumer.dead_letter(delivery.message, EXPIRED)
-                self._forget(delivery)
-            else:
-                self.nack(delivery, 0.0)
-        except RetriableError:
-            # The consumer reported the failure of an earlier request instead of accepting this one.
-            self.extend(delivery, CHECK_AGAIN_S)
-        except MagnetarError as error:
-            log.info("a consumer has failed, so the broker redelivers its messages: %s", error)
-            self._forget(delivery)
+    def __len__(self) -> int: ...
+    def settled(self, receipts: Collection[Receipt]) -> None: ...
+    def extended(self, receipts: Collection[Receipt], visibility_s: float) -> None: ...
 
 
 class Queues:
-    """Opens queues, and acknowledges, nacks and extends their messages by receipt.
+    """The queues of one gateway.
 
-    Attributes:
-        held: The deliveries of all open queues, by receipt.
+    `ack`, `nack` and `extend` return the receipts for which they had no effect, once the other changes are durable.
+    Their argument `via` is the consumer of a gRPC call. Without it, they use a consumer from the pool.
     """
 
     def __init__(self, callers: Callers, limits: Limits, metrics: GatewayMetrics) -> None:
-        self.limits = limits
-        self.metrics = metrics
-        self.held: dict[str, Delivery] = {}
-        self.pool: Pool[OpenQueue] = Pool("queues", limits.queues, limits.idle_s, is_busy=lambda one: bool(one.held))
+        self.held = HeldQueues(callers, limits, metrics)
+        self.pool: Pool[Pulls] = Pool("queues", limits.queues, limits.idle_s, is_busy=lambda one: one.has_last_attempts)
         self._callers = callers
+        self._metrics = metrics
+        self._watchers: dict[tuple[str, str], list[Watcher]] = {}
+        self._has_leases = False
+        self._checked_s: float | None = None
+        self._checks = TaskSet()
 
-    @asynccontextmanager
-    async def open(
-        self, subscription: Subscription, start: Start, deliveries_max: int, *, key_ordered: bool = False
-    ) -> AsyncIterator[OpenQueue]:
-        """Joins a queue for the duration of the block. If `deliveries_max` is 0, there are no dead letters."""
-        async with (
-            self._callers.client(subscription.token) as client,
-            client.queue_consumer(
-                subscription.topic,
-                subscription=subscription.name,
-                start=start,
-                key_ordered=key_ordered,
-                dead_letter=DeadLetter(deliveries_max) if deliveries_max else None,
-            ) as consumer,
-        ):
-            queue = OpenQueue(self, client, consumer, subscription, deliveries_max)
-            try:
-                yield queue
-            finally:
-                queue.close()
+    @property
+    def deliveries(self) -> int:
+        """The number of messages that this gateway has delivered, and that are in flight as far as it knows."""
+        return len(self.held.held) + sum(len(one) for watchers in self._watchers.values() for one in watchers)
+
+    async def close(self, timeout_s: float) -> None:
+        for check in self._checks:
+            check.cancel()
+        await asyncio.gather(self.pool.close(timeout_s), self.held.pool.close(timeout_s))
+
+    async def has_leases(self, token: str) -> bool:
+        """Returns whether the cluster stores leases. Only the first call waits for the cluster."""
+
+        async def check() -> None:
+            async with self._callers.client(token) as client:
+                features = (await client.admin.cluster.level()).features
+            self._has_leases |= LEASES in features
+
+        async def check_again() -> None:
+            with suppress(MagnetarError):  # The request that caused this check reports the same problem.
+                await check()
+
+        now_s = asyncio.get_running_loop().time()
+        if self._checked_s is None:
+            await check()
+            self._checked_s = now_s
+        elif not self._has_leases and not self._checks and now_s >= self._checked_s + LEVEL_CHECK_S:
+            self._checked_s = now_s
+            self._checks.spawn(check_again())
+        return self._has_leases
+
+    @contextmanager
+    def watching(self, subscription: Subscription, watcher: Watcher) -> Iterator[None]:
+        watchers = self._watchers.setdefault(subscription[1:], [])
+        watchers.append(watcher)
+        try:
+            yield
+        finally:
+            watchers.remove(watcher)
+            if not watchers:
+                del self._watchers[subscription[1:]]
 
     async def pull(
         self,
         subscription: Subscription,
+        options: QueueOptions,
         start: Start,
-        deliveries_max: int,
         count: int,
         wait_s: float,
         visibility_s: float,
-    ) -> list[Delivery]:
-        """Returns up to `count` messages from a consumer that all pulls with the same token and subscription share."""
+    ) -> list[tuple[str, Message]]:
+        """Returns up to `count` messages with their receipts."""
 
-        async def attempt() -> list[Delivery]:
-            key = subscription, deliveries_max
-            async with self.pool.use(key, lambda: self.open(subscription, start, deliveries_max)) as queue:
-                return await _pull(queue, count, max(wait_s, FETCH_S), visibility_s)
+        async def pull(pulls: Pulls) -> list[tuple[str, Message]]:
+            if leased := await pulls.queue.pull(count, max(wait_s, FETCH_S), visibility_s):
+                pulls.delivered(leased, visibility_s)
+            return [(receipt.text(subscription), message) for receipt, message in leased.items()]
 
-        # The topic or the subscription of an open consumer may have been deleted since the last pull.
+        if await self.has_leases(subscription.token):
+            return await self._pooled(subscription, options, start, pull)
+        if options.key_ordered:
+            raise OperationRefused(
+                "pulls cannot keep key order at the cluster's current feature level: raise the level with `magnetar "
+                "cluster level --raise`, after which the cluster cannot be downgraded"
+            )
+        held = await self.held.pull(subscription, start, options.deliveries_max, count, wait_s, visibility_s)
+        return [(one.receipt, one.message) for one in held]
+
+    async def ack(self, subscription: Subscription, texts: Sequence[str], via: LeasedQueue | None = None) -> list[str]:
+        receipts, short = parse_receipts(texts, subscription)
+        if short:
+            short = await self.held.ack(subscription, short, only_held=await self.has_leases(subscription.token))
+        return short + await self._settle(subscription, LEASE_ACTION_ACK, receipts, 0.0, via)
+
+    async def nack(
+        self, subscription: Subscription, texts: Sequence[str], delay_s: float | None, via: LeasedQueue | None = None
+    ) -> list[str]:
+        receipts, short = parse_receipts(texts, subscription)
+        short = await self.held.nack(subscription, short, delay_s)
+        return short + await self._settle(subscription, LEASE_ACTION_NACK, receipts, delay_s, via)
+
+    async def extend(
+        self, subscription: Subscription, texts: Sequence[str], visibility_s: float, via: LeasedQueue | None = None
+    ) -> list[str]:
+        receipts, short = parse_receipts(texts, subscription)
+        short = await self.held.extend(subscription, short, visibility_s)
+        return short + await self._settle(subscription, LEASE_ACTION_EXTEND, receipts, visibility_s, via)
+
+    async def _settle(
+        self,
+        subscription: Subscription,
+        action: LeaseAction,
+        receipts: dict[Receipt, str],
+        seconds: float | None,
+        via: LeasedQueue | None,
+    ) -> list[str]:
+        last = [] if action == LEASE_ACTION_ACK else [receipt for receipt in receipts if receipt.is_last]
+
+        async def settle(pulls: Pulls) -> list[Receipt]:
+            refused = await pulls.queue.settle(action, receipts, seconds)
+            if last and action == LEASE_ACTION_EXTEND:
+                pulls.watch(set(last).difference(refused), seconds or 0.0)
+            return refused
+
+        if not receipts:
+            return []
+        if via is not None:
+            refused = await via.settle(action, receipts, seconds)
+        else:
+            options = self._options_for(subscription, next(iter(last or receipts)), needs_dead_letters=bool(last))
+            refused = await self._pooled(subscription, options, None, settle)
+        for watcher in self._watchers.get(subscription[1:], ()):
+            if action == LEASE_ACTION_EXTEND:
+                watcher.settled(refused)
+                watcher.extended(receipts, seconds or 0.0)
+            else:
+                watcher.settled(receipts)
+        return [receipts[receipt] for receipt in refused]
+
+    def _options_for(self, subscription: Subscription, receipt: Receipt, *, needs_dead_letters: bool) -> QueueOptions:
+        """Chooses the consumer for a request. It prefers the one that is open for the caller's pulls."""
+        for key_ordered in (None, True, False):
+            if (subscription, options := QueueOptions(receipt.deliveries_max, key_ordered)) in self.pool:
+                return options
+        return QueueOptions(receipt.deliveries_max if needs_dead_letters else 0)
+
+    async def _pooled(
+        self,
+        subscription: Subscription,
+        options: QueueOptions,
+        start: Start | None,
+        work: Callable[[Pulls], Awaitable[T]],
+    ) -> T:
+        """Runs `work` with the consumer that all requests with the same token, subscription and options share."""
+
+        async def attempt() -> T:
+            async with self.pool.use((subscription, options), lambda: self._open(subscription, options, start)) as one:
+                return await work(one)
+
+        # The topic or the subscription of an open consumer may have been deleted since the last request.
         with suppress(TopicNotFound, SubscriptionNotFound):
             return await attempt()
         return await attempt()
 
-    async def ack(self, subscription: Subscription, receipts: Sequence[str]) -> list[str]:
-        """Acknowledges messages durably. Returns the receipts of messages that the topic no longer has."""
-        ids = _ids_in(receipts, subscription)
-        own = [one for one in map(self.held.get, ids) if one is not None and one.queue.subscription == subscription]
-        for acknowledgement in [delivery.queue.ack(delivery) for delivery in own]:
-            await acknowledgement
-        others = ids.keys() - {delivery.receipt for delivery in own}
-        if not others:
-            return []
-        async with self._callers.client(subscription.token) as client:
-
-            async def skip(receipt: str) -> str:
-                try:
-                    await _skip(client, subscription, ids[receipt], dry_run=False)
-                except NoBroker:
-                    raise
-                except InvalidArgument:
-                    return receipt
-                # The message was delivered to a caller with a different token.
-                if (delivery := self.held.get(receipt)) is not None:
-                    delivery.queue.release(delivery, is_acknowledged=True)
-                return ""
-
-            return list(filter(None, await bounded_map(skip, sorted(others))))
-
-    async def nack(self, subscription: Subscription, receipts: Sequence[str], delay_s: float | None) -> list[str]:
-        """Returns messages to the queue. Returns the receipts of the messages that this gateway does not hold."""
-        own, others = await self._divided(subscription, receipts)
-        for acknowledgement in [delivery.queue.nack(delivery, delay_s) for delivery in own]:
-            await acknowledgement
-        return others
-
-    async def extend(self, subscription: Subscription, receipts: Sequence[str], visibility_s: float) -> list[str]:
-        """Restarts visibility timeouts. Returns the receipts of the messages that this gateway does not hold."""
-        own, others = await self._divided(subscription, receipts)
-        for delivery in own:
-            delivery.queue.extend(delivery, visibility_s)
-        return others
-
-    async def _divided(self, subscription: Subscription, receipts: Sequence[str]) -> tuple[list[Delivery], list[str]]:
-        """Returns the deliveries that this gateway holds, and the other receipts."""
-        ids = _ids_in(receipts, subscription)
-        held = [one for one in map(self.held.get, ids) if one is not None]
-        if any(delivery.queue.subscription != subscription for delivery in held):
-            # The caller's token has changed since the delivery, so the broker must check its permission.
-            async with self._callers.client(subscription.token) as client:
-                await client.admin.subscriptions.describe(subscription.topic, subscription.name)
-        return [self.held[one] for one in ids if one in self.held], [one for one in ids if one not in self.held]
-
-
-def _ids_in(receipts: Sequence[str], subscription: Subscription) -> dict[str, MessageId]:
-    if len(receipts) > RECEIPTS_MAX:
-        raise InvalidArgument(f"a request may have at most {RECEIPTS_MAX} receipts (receipts=`{len(receipts)}`)")
-    return {receipt: id_in(receipt, subscription.topic, subscription.name) for receipt in receipts}
-
-
-async def _skip(client: Client, subscription: Subscription, id: MessageId, *, dry_run: bool) -> bool:
-    """Acknowledges a message by its id. Returns whether it was unacknowledged."""
-    return bool(await client.admin.subscriptions.skip(subscription.topic, subscription.name, id=id, dry_run=dry_run))
-
-
-async def _pull(queue: OpenQueue, count: int, wait_s: float, visibility_s: float) -> list[Delivery]:
-    loop = asyncio.get_running_loop()
-    deadline_s = loop.time() + wait_s
-    try:
-        async with asyncio.timeout_at(deadline_s):
-            await queue.turn.acquire()
-    except TimeoutError:
-        return []
-    deliveries: list[Delivery] = []
-    try:
-        if queue.is_full:
-            raise Overloaded(
-                "too many messages of this subscription are in flight: acknowledge them, or wait until their "
-                f"visibility timeout expires (messages=`{len(queue.held)}`)"
-            )
-        deliveries = await queue.take(count, deadline_s - loop.time(), visibility_s)
-        for _ in range(LINGERS_MAX):
-            is_large = sum(delivery.size_bytes for delivery in deliveries) >= REQUEST_BYTES_MAX
-            if not 0 < len(deliveries) < count or is_large or queue.is_full:
-                break
-            if not (more := await queue.take(count - len(deliveries), LINGER_S, visibility_s)):
-                break
-            deliveries += more
-    except BaseException:
-        # The caller never gets these messages, so they are returned to the queue immediately.
-        for delivery in deliveries:
-            queue.put_back(delivery)
-        raise
-    finally:
-        queue.turn.release()
-    return deliveries
+    @asynccontextmanager
+    async def _open(
+        self, subscription: Subscription, options: QueueOptions, start: Start | None
+    ) -> AsyncIterator[Pulls]:
+        async with (
+            self._callers.client(subscription.token) as client,
+            LeasedQueue.open(client, subscription, options, start) as queue,
+        ):
+            pulls = Pulls(queue, self._metrics.expired.inc)
+            try:
+                with self.watching(subscription, pulls):
+                    yield pulls
+            finally:
+                pulls.close()

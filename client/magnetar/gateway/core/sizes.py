@@ -11,7 +11,7 @@ from magnetar.client import Message
 
 RESPONSE_BYTES = 1 << 20
 """The size at which a response is full. gRPC clients accept 4 MiB by default."""
-FIELDS_BYTES = 200
+FIELDS_BYTES = 240
 """An upper bound for the size of a message's id, times and receipt."""
 
 

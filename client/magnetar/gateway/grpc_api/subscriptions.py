@@ -9,14 +9,19 @@ from typing import Any
 import grpc.aio
 
 from magnetar.api.v1 import gateway_pb2 as pb
-from magnetar.client import InvalidArgument, Start, StreamConsumer
+from magnetar.client import InvalidArgument, Message, MessageId, NotAuthenticated, RetriableError, Start, StreamConsumer
 from magnetar.client._core.names import checked_name, full_topic
+from magnetar.client._fetcher.lease_fetcher import TooManyLeases
+from magnetar.client._fetcher.stream_fetcher import StreamFetcher
+from magnetar.client.consumer import core_of
 from magnetar.gateway.core.errors import Stalled
 from magnetar.gateway.core.gateway import Gateway
+from magnetar.gateway.core.held_queues import OpenQueue
+from magnetar.gateway.core.leased_queue import LeasedQueue, QueueOptions
 from magnetar.gateway.core.positions import start_of
-from magnetar.gateway.core.queues import OpenQueue, Subscription
-from magnetar.gateway.core.receipts import id_in, receipt_for
+from magnetar.gateway.core.receipts import Receipt, Subscription, parse_receipts
 from magnetar.gateway.core.sizes import parts_of
+from magnetar.gateway.grpc_api.in_flight_task import InFlightTask
 from magnetar.gateway.grpc_api.messages import Responses, converted, parse
 from magnetar.gateway.settings import (
     DELIVERIES_MAX,
@@ -28,8 +33,12 @@ from magnetar.gateway.settings import (
 )
 
 IN_FLIGHT_DEFAULT = 100
+LIMIT_PAUSE_S = 1.0
+"""How long a call waits after its subscription has reached the limit on leases."""
 REQUESTS_AT_ONCE = 256
 """The number of a call's requests that may wait for the broker. Their acknowledgements share an fsync."""
+
+KEY_ORDER = {pb.SUBSCRIPTION_TYPE_QUEUE: False, pb.SUBSCRIPTION_TYPE_KEY_ORDERED_QUEUE: True}
 
 Request = pb.SubscribeRequest
 Handler = Callable[[Request], Coroutine[Any, Any, None]]
@@ -89,41 +98,72 @@ class SubscribeCall:
         except ExceptionGroup as errors:
             raise errors.exceptions[0] from None
 
+    async def _send(self, messages: Sequence[Message], receipts: Sequence[str]) -> None:
+        for part in parts_of(messages):
+            await self._responses.send(pb.SubscribeResponse(messages=map(converted, messages[part], receipts[part])))
+
     # --- queues ---
 
     async def _run_queue(self, subscription: Subscription, start: Start, options: Request.Open) -> None:
         in_flight_max = int(_in_range("max_in_flight", options.max_in_flight or IN_FLIGHT_DEFAULT, 1, RECEIPTS_MAX))
         deliveries_max = int(_in_range("max_deliveries", options.max_deliveries, 0, DELIVERIES_MAX))
         visibility_s = _visibility(options.visibility_timeout_seconds or VISIBILITY_S)
-        key_ordered = options.type == pb.SUBSCRIPTION_TYPE_KEY_ORDERED_QUEUE
-        async with self._gateway.queues.open(subscription, start, deliveries_max, key_ordered=key_ordered) as queue:
+        gateway, key_ordered = self._gateway, KEY_ORDER.get(options.type)
+        if await gateway.queues.has_leases(self._token):
+            async with (
+                gateway.callers.client(self._token) as client,
+                LeasedQueue.open(client, subscription, QueueOptions(deliveries_max, key_ordered), start) as queue,
+            ):
+                in_flight = InFlightTask(queue, in_flight_max, visibility_s, gateway.metrics.expired.inc)
+                await self._run_leased(subscription, queue, in_flight)
+            return
+        async with gateway.queues.held.open(subscription, start, deliveries_max, key_ordered=key_ordered) as held:
             await self._exchange(
-                lambda: self._deliver_from_queue(queue, in_flight_max, visibility_s),
-                lambda request: self._handle_for_queue(subscription, request),
+                lambda: self._deliver_held(held, in_flight_max, visibility_s),
+                lambda request: self._handle_for_queue(subscription, request, None),
             )
 
-    async def _deliver_from_queue(self, queue: OpenQueue, in_flight_max: int, visibility_s: float) -> None:
+    async def _run_leased(self, subscription: Subscription, queue: LeasedQueue, in_flight: InFlightTask) -> None:
+        async def deliver() -> None:
+            try:
+                leased = await in_flight.take()
+            except TooManyLeases:
+                await asyncio.sleep(LIMIT_PAUSE_S)  # The call stays open, because its acknowledgements make room.
+            else:
+                await self._send(list(leased.values()), [receipt.text(subscription) for receipt in leased])
+
+        try:
+            with self._gateway.queues.watching(subscription, in_flight):
+                await self._exchange(deliver, lambda request: self._handle_for_queue(subscription, request, queue))
+            in_flight.caller_left(is_orderly=not self._context.cancelled())
+        except BaseException as error:
+            # If a server has ended the call, the caller may still be working, so its leases must last.
+            if not self._gateway.stopping.done() and not isinstance(error, RetriableError | NotAuthenticated):
+                in_flight.caller_left(is_orderly=False)
+            raise
+        finally:
+            in_flight.close()
+
+    async def _deliver_held(self, queue: OpenQueue, in_flight_max: int, visibility_s: float) -> None:
         while queue.is_full or len(queue.held) >= in_flight_max:
             queue.released.clear()
             await queue.released.wait()
         deliveries = await queue.take(min(RECEIVED_MAX, in_flight_max - len(queue.held)), None, visibility_s)
-        for part in parts_of([delivery.message for delivery in deliveries]):
-            messages = [converted(delivery.message, delivery.receipt) for delivery in deliveries[part]]
-            await self._responses.send(pb.SubscribeResponse(messages=messages))
+        await self._send([one.message for one in deliveries], [one.receipt for one in deliveries])
 
-    async def _handle_for_queue(self, subscription: Subscription, request: Request) -> None:
+    async def _handle_for_queue(self, subscription: Subscription, request: Request, via: LeasedQueue | None) -> None:
         queues, acknowledged = self._gateway.queues, set[str]()
         match request.WhichOneof("request"):
             case "ack":
-                expired = await queues.ack(subscription, request.ack.receipts)
+                expired = await queues.ack(subscription, request.ack.receipts, via)
                 acknowledged = set(request.ack.receipts).difference(expired)
             case "nack":
                 delay_s = _in_range("delay_seconds", request.nack.delay_seconds, 0, DURATION_S_MAX)
                 has_delay = request.nack.HasField("delay_seconds")
-                expired = await queues.nack(subscription, request.nack.receipts, delay_s if has_delay else None)
+                expired = await queues.nack(subscription, request.nack.receipts, delay_s if has_delay else None, via)
             case "extend":
                 visibility_s = _visibility(request.extend.visibility_timeout_seconds)
-                expired = await queues.extend(subscription, request.extend.receipts, visibility_s)
+                expired = await queues.extend(subscription, request.extend.receipts, visibility_s, via)
             case _:
                 raise InvalidArgument("after `open`, a request must be `ack`, `nack` or `extend`")
         if acknowledged or expired:
@@ -145,18 +185,33 @@ class SubscribeCall:
 
     async def _deliver_from_stream(self, subscription: Subscription, consumer: StreamConsumer) -> None:
         received = await consumer.receive_batch(RECEIVED_MAX)
-        for part in parts_of(received):
-            messages = [converted(one, receipt_for(*subscription[1:], one.id, "0")) for one in received[part]]
-            await self._responses.send(pb.SubscribeResponse(messages=messages))
+        receipts = (
+            Receipt(one.batch.shard, one.batch.offsets[one.index], one.batch.cursor_version) for one in received
+        )
+        await self._send(received, [receipt.text(subscription) for receipt in receipts])
 
     async def _handle_for_stream(self, subscription: Subscription, consumer: StreamConsumer, request: Request) -> None:
         if not request.HasField("ack"):
             raise InvalidArgument("a stream subscription accepts only `ack`: use a queue for `nack` and `extend`")
-        receipts: Sequence[str] = request.ack.receipts
-        ids = [id_in(receipt, *subscription[1:]) for receipt in receipts]
-        for acknowledgement in [consumer.ack(id) for id in ids]:
+        texts: Sequence[str] = request.ack.receipts
+        receipts: dict[Receipt, str] = {}
+        for start in range(0, len(texts), RECEIPTS_MAX):
+            receipts |= parse_receipts(texts[start : start + RECEIPTS_MAX], subscription)[0]
+        current = [receipt for receipt in receipts if _is_current(receipt, consumer)]
+        for acknowledgement in [consumer.ack(MessageId(one.shard, one.offset)) for one in current]:
             await acknowledgement
-        await self._responses.send(pb.SubscribeResponse(acknowledged=receipts))
+        # The broker ignores an acknowledgement that a seek has overtaken.
+        done = {receipts[receipt] for receipt in current if _is_current(receipt, consumer)}
+        acknowledged, expired = [one for one in texts if one in done], [one for one in texts if one not in done]
+        await self._responses.send(pb.SubscribeResponse(acknowledged=acknowledged, expired=expired))
+
+
+def _is_current(receipt: Receipt, consumer: StreamConsumer) -> bool:
+    """Returns whether the receipt is from after the last seek, and this consumer has received its message."""
+    fetcher = core_of(consumer).fetcher_of(receipt.shard)
+    if not isinstance(fetcher, StreamFetcher):
+        return core_of(consumer).may_have_had(receipt.shard)  # The shard was fully acknowledged and then deleted.
+    return receipt.cursor_version == fetcher.cursor_version and receipt.offset < fetcher.received_end
 
 
 def _visibility(seconds: float) -> float:

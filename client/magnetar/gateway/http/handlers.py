@@ -11,9 +11,10 @@ from magnetar.client import EndOfTopic, InvalidArgument, MagnetarError, Message,
 from magnetar.client._core.names import checked_name, full_topic
 from magnetar.gateway.core.errors import shown, status_of
 from magnetar.gateway.core.gateway import offsets_of
+from magnetar.gateway.core.leased_queue import QueueOptions
 from magnetar.gateway.core.positions import position_text, positions_after, start_of
 from magnetar.gateway.core.properties import separated
-from magnetar.gateway.core.queues import Subscription
+from magnetar.gateway.core.receipts import Subscription
 from magnetar.gateway.core.sizes import parts_of, size_of
 from magnetar.gateway.http.bodies import messages_in, receipts_in
 from magnetar.gateway.http.exchange import Exchange, error_body, json_text
@@ -103,20 +104,21 @@ async def pull(exchange: Exchange, values: Values) -> None:
     if (await exchange.body()).strip() not in (b"", b"{}"):
         await exchange.refuse(400, "invalid_argument", "a pull has no body: its options belong in the query")
         return
-    options = values["max_deliveries"] or 0, values["max_messages"], values["wait"], values["visibility_timeout"]
+    options = QueueOptions(values["max_deliveries"] or 0, values["key_ordered"])
+    amounts = values["max_messages"], values["wait"], values["visibility_timeout"]
     deliveries = await exchange.while_connected(
-        exchange.gateway.queues.pull(_subscription(exchange, values), start_of(values["start"]), *options)
+        exchange.gateway.queues.pull(_subscription(exchange, values), options, start_of(values["start"]), *amounts)
     )
     exchange.gateway.metrics.delivered.inc(len(deliveries))
     await exchange.respond_json(
-        {"messages": [{**_described(one.message), "receipt": one.receipt} for one in deliveries]}
+        {"messages": [{**_described(message), "receipt": receipt} for receipt, message in deliveries]}
     )
 
 
 async def ack(exchange: Exchange, values: Values) -> None:
     receipts = receipts_in(await exchange.body())
     expired = await exchange.gateway.queues.ack(_subscription(exchange, values), receipts)
-    await _finish(exchange, expired, "the topic no longer has these messages, so they will not be redelivered")
+    await _finish(exchange, expired, _EXPIRED)
 
 
 async def nack(exchange: Exchange, values: Values) -> None:
@@ -131,9 +133,13 @@ async def extend(exchange: Exchange, values: Values) -> None:
     await _finish(exchange, expired, _NOT_HELD)
 
 
+_EXPIRED = (
+    "these receipts have expired: the subscription was moved or created again, the cluster was upgraded, or the topic "
+    "no longer has the messages"
+)
 _NOT_HELD = (
-    "this gateway does not hold these messages: they were already acknowledged or nacked, their visibility timeout "
-    "has expired, or another gateway delivered them"
+    "these receipts have expired: their visibility timeout has passed, the messages were acknowledged or nacked, the "
+    "subscription was moved, or another gateway delivered them below feature level 8"
 )
 
 

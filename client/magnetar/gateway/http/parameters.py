@@ -61,6 +61,7 @@ PULL = (
         "max_deliveries", "integer", "Failed deliveries after which a message moves to `TOPIC.SUBSCRIPTION.dead`.",
         None, 1, DELIVERIES_MAX,
     ),
+    Parameter("key_ordered", "boolean", "Turns the subscription's key order on or off. By default it stays as it is."),
 )  # fmt: skip
 NACK = (
     Parameter(

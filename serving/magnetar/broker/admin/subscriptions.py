@@ -259,7 +259,11 @@ class SubscriptionAdmin:
         ]
         shards = await bounded_map(self._owners.describe, requests)
         described = [
-            pb.SubscriptionDescription(subscription=record.name, type=record.type.value)  # type: ignore[arg-type]
+            pb.SubscriptionDescription(
+                subscription=record.name,
+                type=record.type.value,  # type: ignore[arg-type]
+                key_ordered=record.is_key_ordered,
+            )
             for record in records
         ]
         for shard, known in zip(layout.shards, shards, strict=True):

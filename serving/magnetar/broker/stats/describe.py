@@ -102,11 +102,12 @@ def describe_subscription(description: admin_pb2.SubscriptionDescription, shard:
     shown = cursor_at(shard, cursor.floor)
     shown.acked_above_floor = cursor.acked_above
     shown.backlog_messages = cursor.backlog(shown.end_offset)
+    shown.unacked_messages = len(cursor.returned.leased(shard.log.time_us()))
     served = shard.subscriptions.get(name)
     blockers: Sequence[Blocker] = ()
     if served is not None:
         facts = served.facts()
-        shown.unacked_messages = facts.unacked_messages
+        shown.unacked_messages += facts.unacked_messages
         description.consumers.extend(facts.consumers)
         blockers = facts.blockers
     elif shown.backlog_messages:

@@ -13,6 +13,9 @@ from magnetar.placement.served_shards import ServedShards
 MESSAGES_MAX = 20_000_000
 """Maximum number of delayed messages in all subscriptions and schedule topics. Each takes about 10 bytes."""
 
+LEASE_WEIGHT = 10
+"""The number of delayed messages that take as much memory as a leased message."""
+
 log = structlog.get_logger("magnetar.broker")
 
 
@@ -28,7 +31,7 @@ class DelayLimit:
 
         Call this every few seconds. The count can exceed the limit between two calls.
         """
-        messages = sum(shard.delayed_messages for shard in self._served)
+        messages = sum(shard.delayed_messages + LEASE_WEIGHT * shard.leased_messages for shard in self._served)
         was_reached = self.is_reached
         self.is_reached = messages >= (MESSAGES_MAX * 9 // 10 if was_reached else MESSAGES_MAX)
         if self.is_reached and not was_reached:

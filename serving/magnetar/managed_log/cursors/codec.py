@@ -226,7 +226,9 @@ def _load_one_returned(stored: cursor_pb2.CursorReturned) -> CursorRedelivery:
         raise DamagedCursorEntry(f"the number of leases does not match that of messages (messages=`{len(offsets)}`)")
     if excused != RESET_EXCUSED and (excused & (excused - 1) or excused > DELIVERIES_MAX):
         raise DamagedCursorEntry(f"invalid redelivery record (excused=`{excused}`)")
-    return CursorRedelivery(offsets, stored.count, stored.due_us, stored.lost, stored.slots, stored.time_us, leases, excused)
+    return CursorRedelivery(
+        offsets, stored.count, stored.due_us, stored.lost, stored.slots, stored.time_us, leases, excused
+    )
 
 
 # --- messages that a schedule is publishing ---

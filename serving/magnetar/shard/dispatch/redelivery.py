@@ -1,4 +1,4 @@
-"""Counts, delays and redelivers the messages that queue consumers nack, release, lease, or hold when they disconnect."""
+"""Counts, delays and redelivers the messages that consumers nack, release, lease, or hold when they disconnect."""
 
 from __future__ import annotations
 
@@ -7,16 +7,17 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from enum import StrEnum
 
+from pyroaring import BitMap64
+
+from magnetar.managed_log.cursors.cursor import joined
 from magnetar.managed_log.cursors.redeliveries import RESET_EXCUSED, CursorRedelivery, due_at
 from magnetar.managed_log.log import ManagedLog
-from pyroaring import BitMap64
-from magnetar.managed_log.cursors.cursor import joined
 from magnetar.node.rpc import RpcError
 from magnetar.shard.dispatch import leases
-from magnetar.shard.dispatch.leases import LeaseAction, LeaseRequest
-from magnetar.v1 import common_pb2
 from magnetar.shard.dispatch.dispatcher_task import DispatchTask
+from magnetar.shard.dispatch.leases import LeaseAction, LeaseRequest
 from magnetar.shard.dispatch.queue import QueueDispatch
+from magnetar.v1 import common_pb2
 
 SUSPECT_DELAY_US = 10_000_000
 """Redelivery delay for a suspect (a possible poison message) whose consumer disconnected yet again. The messages behind
@@ -160,7 +161,9 @@ class RedeliveryQueue:
         now_us = self._log.time_us()
         due_us = due_at(now_us, given.delay_us) if given.delay_us else 0
         is_lost = cause is ReturnCause.LOST
-        change = CursorRedelivery(offsets, int(given.is_counted), due_us, is_lost, slots, now_us if due_us else 0, excused=given.excused)
+        change = CursorRedelivery(
+            offsets, int(given.is_counted), due_us, is_lost, slots, now_us if due_us else 0, excused=given.excused
+        )
         durable = self._persist(change)
         if given.is_counted:
             self._on_returned(cause, len(offsets))

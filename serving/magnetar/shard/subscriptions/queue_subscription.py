@@ -17,10 +17,10 @@ from magnetar.metadata.model.records import (
     SubscriptionType,
 )
 from magnetar.node.rpc import RpcError, invalid_argument, unavailable
-from magnetar.shard.dispatch.leases import LeaseAction, LeaseRequest
-from magnetar.shard.dispatch.offset_set import indices
 from magnetar.shard.dispatch.dispatcher import Deliver, Notice
 from magnetar.shard.dispatch.key_ordered import KeyOrderedDispatch
+from magnetar.shard.dispatch.leases import LeaseAction, LeaseRequest
+from magnetar.shard.dispatch.offset_set import indices
 from magnetar.shard.dispatch.queue import QueueDispatch
 from magnetar.shard.dispatch.redelivery import NackedMessages, RedeliveryQueue, ReturnCause
 from magnetar.shard.dispatch.slot_assignment import CONSUMERS_MAX

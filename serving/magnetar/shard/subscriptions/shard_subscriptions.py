@@ -207,7 +207,9 @@ class SubscribedShard:
             if key_ordered != queue.stored_order:
                 queue.check_order(key_ordered)
                 records = self._topics.subscriptions
-                queue.record_changed(await records.set_key_order(self.topic, queue.name, queue.subscription_id, key_ordered))
+                queue.record_changed(
+                    await records.set_key_order(self.topic, queue.name, queue.subscription_id, key_ordered)
+                )
 
     async def _open_subscription(self, record: SubscriptionRecord, began_us: int) -> Subscription:
         await self._ensure_cursor(record)

@@ -44,7 +44,7 @@ def located(
     """Yields the unacknowledged messages with first <= offset < end, in ascending order.
 
     The messages are yielded in small groups, so that the caller can let other tasks run in between. If `wanted` is
-    given, only messages in that state are included.
+    given, only messages in that state are included. A leased message counts as pending.
     """
     offset = cursor.next_unacked(max(first, cursor.floor))
     while offset < end:
@@ -53,15 +53,19 @@ def located(
         selection = cursor.unacked_selection(start, count)
         unacked = 0 if selection is None else int.from_bytes(selection, "little") if selection else ones(count)
         unacked = unacked >> (offset - start) << (offset - start)
-        yield _in_chunk(unacked, _bits(delayed, start, count), holders, start, wanted)
+        hidden = _bits(delayed, start, count)
+        leased = hidden and hidden & _bits(cursor.returned.leases.offsets, start, count)
+        yield _in_chunk(unacked, hidden ^ leased, [*holders(start), ("", leased)], start, wanted)
         offset = cursor.next_unacked(start + count)
 
 
-def _in_chunk(unacked: int, delayed: int, holders: Holders, start: int, wanted: DeliveryState | None) -> list[Located]:
+def _in_chunk(
+    unacked: int, delayed: int, holders: Iterable[tuple[str, int]], start: int, wanted: DeliveryState | None
+) -> list[Located]:
     delayed &= unacked
     found: list[Located] = []
     held = 0
-    for consumer, bits in holders(start):
+    for consumer, bits in holders:
         bits &= unacked & ~delayed
         held |= bits
         if bits and wanted in (None, DeliveryState.PENDING):
