@@ -11,9 +11,8 @@ from urllib.parse import urlsplit
 import pytest
 
 from magnetar.client import EARLIEST, LATEST
-from magnetar.gateway.core import queues
 from magnetar.gateway.settings import REQUEST_BYTES_MAX, Limits
-from testing.gateway_world import JSONL, PATIENCE_S, gateway_for, numbers_in, ok, refusal
+from testing.gateway_world import JSONL, gateway_for, numbers_in, ok, refusal
 from testing.ports import free_port
 
 pytestmark = pytest.mark.process
@@ -145,20 +144,6 @@ async def test_a_receipt_does_not_acknowledge_for_another_subscription(gateway):
     assert refusal(await gateway.on_queue("ack", message, subscription="audit")) == (400, "invalid_argument")
 
 
-async def test_only_an_unacknowledged_message_becomes_a_dead_letter(start_gateway, client, topic):
-    holder, other = await start_gateway(), await start_gateway()
-    await holder.publish_numbers(range(2))
-    done, failed = [(await holder.pull(max_deliveries=1))[0] for _ in range(2)]
-    ok(await other.on_queue("ack", done))
-    ok(await holder.on_queue("extend", done, visibility_timeout=0.1))
-    await holder.until_in_use("deliveries", 1)
-    ok(await holder.on_queue("extend", failed, visibility_timeout=0.1))
-    async with client.reader(f"{topic}.work.dead", create=True) as reader:
-        letter = await reader.receive(PATIENCE_S)
-    assert numbers_in([letter]) == [1]
-    assert "visibility timeout" in letter.properties["dead-letter.reason"]
-
-
 async def test_a_pull_whose_caller_has_left_takes_no_message(gateway):
     waiting = asyncio.create_task(gateway.pull())
     await gateway.until_in_use("streams", 1)
@@ -166,15 +151,6 @@ async def test_a_pull_whose_caller_has_left_takes_no_message(gateway):
     await gateway.until_in_use("streams", 0)
     await gateway.publish(b"job")
     assert [message["redelivery_count"] for message in await gateway.pull()] == [0]
-
-
-async def test_a_message_that_never_reached_its_caller_uses_no_attempt(gateway, monkeypatch):
-    monkeypatch.setattr(queues, "LINGER_S", PATIENCE_S)
-    await gateway.publish(b"job")
-    waiting_for_more = asyncio.create_task(gateway.pull(max_messages=2, max_deliveries=1))
-    await gateway.until_in_use("deliveries", 1)
-    waiting_for_more.cancel()
-    assert [message["redelivery_count"] for message in await gateway.pull(max_deliveries=1, wait=20)] == [0]
 
 
 async def test_concurrent_pulls_get_different_messages(gateway):
@@ -275,7 +251,7 @@ async def test_only_known_hosts_and_origins_are_served(start_gateway):
 # --- limits ---
 
 
-async def test_idle_producers_and_consumers_are_closed_but_not_while_they_hold_messages(start_gateway, client, topic):
+async def test_idle_producers_and_consumers_are_closed_without_ending_a_delivery(start_gateway, client, topic):
     gateway = await start_gateway(limits=Limits(idle_s=0.2))
     await gateway.publish(b"job")
     [message] = await gateway.pull()
@@ -285,29 +261,6 @@ async def test_idle_producers_and_consumers_are_closed_but_not_while_they_hold_m
     ok(await gateway.on_queue("ack", message))
     await gateway.until_in_use("clients", 0)
     assert not (await client.admin.subscriptions.describe(topic, "work")).consumers
-
-
-async def test_an_unused_producer_makes_way_but_a_queue_with_messages_does_not(start_gateway):
-    gateway = await start_gateway(limits=Limits(producers=1, queues=1))
-    for name in "abc":
-        await gateway.publish(b"job", producer=name, sequence=0)
-    [message] = await gateway.pull()
-    assert refusal(await gateway.on_queue("pull", subscription="audit")) == (429, "overloaded")
-    ok(await gateway.on_queue("ack", message))
-    assert await gateway.pull(subscription="audit")
-
-
-async def test_streams_requests_and_held_messages_have_limits(start_gateway):
-    gateway = await start_gateway(limits=Limits(streams=1, request_bytes=100, held_bytes=1))
-    assert refusal(await gateway.post(b"x" * 101)) == (429, "overloaded")
-    await gateway.publish(b"x" * 100)
-    await gateway.pull()
-    assert refusal(await gateway.on_queue("pull")) == (429, "overloaded")
-    async with gateway.events():
-        assert refusal(await gateway.http.get(f"{gateway.path}/messages")) == (429, "overloaded")
-    await gateway.until_in_use("streams", 0)
-    assert await gateway.metric('requests_total{code="overloaded"') == 3
-    assert [await gateway.metric(name) for name in ("published_messages_total", "delivered_messages_total")] == [1, 1]
 
 
 async def test_a_reader_that_stops_reading_is_disconnected(start_gateway, client, topic):

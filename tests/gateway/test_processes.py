@@ -228,6 +228,7 @@ async def test_behind_a_round_robin_proxy_acknowledgements_work_and_a_killed_gat
             first.kill()
             ok(await retried(lambda: gateway.on_queue("ack", late)))
             acknowledged.append(late)
+            ok(await retried(lambda: gateway.on_queue("extend", abandoned, visibility_timeout=0.1)))
             await retried(lambda: gateway.publish_numbers(range(10, 25), producer="shop", sequence=10))
             while len(acknowledged) < 25:
                 messages = await retried(lambda: gateway.pull(max_messages=10))

@@ -12,6 +12,9 @@ bench-goals: $(VENV)/.dev ## Run all benchmarks that have a performance goal; ta
 bench-gateway: $(VENV)/.dev ## Compare batched publishing through the gateway with the Python client; SIZE=1024 sets the bytes per message
 	$(BIN)/python tests/performance/gateway_rate.py --size $(or $(SIZE),1024)
 
+bench-queues: $(VENV)/.dev ## Compare Python queues and HTTP pulls with an earlier release; RUN=memory shows the memory that leases take
+	$(BIN)/python tests/performance/queues.py $(or $(RUN),rates)
+
 bench-transactions: $(VENV)/.dev ## Check transactions with real processes; RUN=sum runs them through splits and killed brokers, RUN=ratios compares them with plain sends
 	$(BIN)/python tests/performance/transactions.py $(or $(RUN),sum) --data-dir $(or $(DATA_DIR),.)
 

@@ -247,12 +247,11 @@ class Holds:
     def __init__(self) -> None:
         self._by_offset: dict[int, Hold] = {}
 
-    def has(self, first_offset: int, index: int) -> bool:
-        hold = self._by_offset.get(first_offset)
-        return hold is not None and any(hold.mask[index : index + 1])
-
     def __len__(self) -> int:
         return sum(hold.left for hold in self._by_offset.values())
+
+    def find(self, first_offset: int) -> Hold | None:
+        return self._by_offset.get(first_offset)
 
     def of(self, first_offset: int, count: int) -> Hold:
         """Returns the hold of the batch that starts at this offset, and creates the hold if there is none."""

@@ -99,7 +99,11 @@ class AckTimeoutFetcher(QueueFetcher):
     def extend(self, batch: MessageBatch, index: int, seconds: float) -> None:
         """Moves the message's deadline to `seconds` from now. May be called from another thread."""
         with suppress(RuntimeError):  # The loop is closed.
-            self._loop.call_soon_threadsafe(self._change, batch.offsets[index], seconds)
+            self._loop.call_soon_threadsafe(self._extend, batch, index, seconds)
+
+    def _extend(self, batch: MessageBatch, index: int, seconds: float) -> None:
+        if self.is_held(batch, index):  # Otherwise the deadline may belong to a later delivery of the message.
+            self._change(batch.offsets[index], seconds)
 
     def pause(self, batch: MessageBatch, index: int) -> None:
         self._change(batch.offsets[index], inf)

@@ -503,12 +503,13 @@ class QueueHoldings(SubscriptionProgress):
 
     def is_held(self, batch: MessageBatch, index: int) -> bool:
         """Returns whether any delivery attempt of the message is held."""
-        return self._holds.has(batch.first_offset, batch.indices[index])
+        hold, place = self._holds.find(batch.first_offset), batch.indices[index]
+        return hold is not None and any(hold.mask[place : place + 1])
 
     def release_any(self, batch: MessageBatch, index: int) -> None:
         """Like `release`, but also applies if a later delivery attempt of the message is held."""
-        hold, place = batch.hold, batch.indices[index]
-        if hold is not None and hold.drop(place, hold.counts.get(place, 0)):
+        hold, place = self._holds.find(batch.first_offset), batch.indices[index]  # It may differ from `batch.hold`.
+        if hold is not None and self.is_held(batch, index) and hold.drop(place, hold.counts.get(place, 0)):
             self._holds.forget(hold)
 
     def release_batch(self, batch: MessageBatch) -> list[int]:

@@ -46,10 +46,10 @@ ROUTES = (
     ),
     Route(
         "POST", f"{SUBSCRIPTION}/nack", handlers.nack, parameters.NACK,
-        "Returns messages to the queue. The request must reach the gateway that delivered them.",
+        "Returns messages to the queue. Any gateway accepts a receipt until its visibility timeout expires.",
     ),
     Route(
         "POST", f"{SUBSCRIPTION}/extend", handlers.extend, parameters.EXTEND,
-        "Sets a new visibility timeout. The request must reach the gateway that delivered the messages.",
+        "Sets a new visibility timeout. Any gateway accepts a receipt until its current timeout expires.",
     ),
 )  # fmt: skip

@@ -85,7 +85,7 @@ metadata:
 spec:
   selector:
     {{- include "magnetar.selector" $part | nindent 4 }}
-  # Over HTTP, only the gateway that delivered a message can nack it or extend its visibility timeout.
+  # Affinity keeps named producers open. Below feature level 8, `nack` and `extend` over HTTP depend on it.
   sessionAffinity: ClientIP
   ports:
     - {name: http, port: 7630}
