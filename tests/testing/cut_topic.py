@@ -31,7 +31,7 @@ async def cut(
     """
     served = [await broker.shard(topic, parent) for parent in parents]
     producers = [ParentProducers(s.first_slot, s.last_slot, list(s.producers.states())) for s in served]
-    floor_time_us = max([await s.log.find_last_time() for s in served])
+    floor_time_us = max([await s.log._find_last_time() for s in served])
     for shard in served:
         await shard.close()
         broker.served.remove(shard)

@@ -709,7 +709,8 @@ async def test_what_is_revoked_is_reported_so_although_the_store_does_not_answer
     await operator.grant("token:ann", "a/b/c", pb.ACTION_PRODUCE)
 
     def fault_of(operations: Sequence[Operation]) -> Fault:
-        return lose_reply if any(isinstance(one, Delete) for one in operations) else deliver
+        deleted = [one.key for one in operations if isinstance(one, Delete)]
+        return lose_reply if any(key.startswith(KEYSPACE.access_prefix()) for key in deleted) else deliver
 
     cluster.store.fault_of = fault_of
     await operator.ask("RevokeToken", token_id=token.token_id)
