@@ -61,23 +61,14 @@ test-lowest: $(LOWEST_VENV)/.ready ## Test with the lowest version of each libra
 cluster-test: $(VENV)/.dev ## Test real processes with kills, partitions and full disks; ONLY=tests
 	$(BIN)/python -m pytest -s --durations 20 $(or $(ONLY),tests/cluster)
 
-sim: $(VENV)/.dev ## Simulate clusters with faults; SEEDS=n, FIRST=x, or SEED=x to repeat one
-	$(BIN)/python tests/simulation/run.py $(if $(SEED),--seed $(SEED),--seeds $(or $(SEEDS),100) $(if $(FIRST),--first $(FIRST)))
+sim: $(VENV)/.dev ## Simulate clusters with faults; SEEDS=n, WITH=geo,tiers, or SEED=x to repeat one
+	$(BIN)/python tests/simulation/run.py --with '$(WITH)' $(if $(SEED),--seed $(SEED),--seeds $(or $(SEEDS),100) $(if $(FIRST),--first $(FIRST)))
 
-sim-tiers: $(VENV)/.dev ## Simulate clusters with tiered storage and a faulty object store; SEEDS=n, or SEED=x to repeat one
-	$(BIN)/python tests/simulation/tiers.py $(if $(SEED),--seed $(SEED),--seeds $(or $(SEEDS),100) $(if $(FIRST),--first $(FIRST)))
+sim-tiers sim-compaction sim-transactions sim-geo:
+	$(MAKE) sim WITH=$(patsubst %s,%,$(@:sim-%=%))-drills
 
-sim-compaction: $(VENV)/.dev ## Simulate clusters with a compacted topic and table views; SEEDS=n, or SEED=x to repeat one
-	$(BIN)/python tests/simulation/compaction.py $(if $(SEED),--seed $(SEED),--seeds $(or $(SEEDS),100) $(if $(FIRST),--first $(FIRST)))
-
-sim-transactions: $(VENV)/.dev ## Simulate clusters whose clients publish and acknowledge in transactions; SEEDS=n, or SEED=x to repeat one
-	$(BIN)/python tests/simulation/transactions.py $(if $(SEED),--seed $(SEED),--seeds $(or $(SEEDS),100) $(if $(FIRST),--first $(FIRST)))
-
-sim-geo: $(VENV)/.dev ## Simulate two clusters that replicate a namespace, switch and fail over; SEEDS=n, or SEED=x to repeat one
-	$(BIN)/python tests/simulation/geo.py $(if $(SEED),--seed $(SEED),--seeds $(or $(SEEDS),100) $(if $(FIRST),--first $(FIRST)))
-
-sim-pipelines: $(VENV)/.dev ## Simulate pipelines whose instances are killed, paused and replaced; SEEDS=n runs n seeds, SEED=x repeats one seed
-	$(BIN)/python tests/simulation/pipelines.py $(if $(SEED),--seed $(SEED),--seeds $(or $(SEEDS),100) $(if $(FIRST),--first $(FIRST)))
+sim-pipelines:
+	$(MAKE) sim WITH=pipelines
 
 soak: ROUNDS ?= 10
 soak: $(VENV)/.dev ## Repeat the cluster tests and the simulator for hours

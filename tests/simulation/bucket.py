@@ -11,21 +11,26 @@ hangs. These rules are checked:
 
 from __future__ import annotations
 
+import asyncio
 import random
 from collections.abc import AsyncIterator, Callable
+from dataclasses import replace
 from functools import cache
 from typing import Any, NoReturn
 
 from simulation.entropy import EPOCH_S
 from simulation.loop import Process
+from simulation.moments import OF_TIERS
 from simulation.world import World
 
+from magnetar.managed_log.tier_access import TierSettings
 from magnetar.metadata.model.codec import decode_shard
 from magnetar.metadata.model.records import ShardRecord
 from magnetar.tier.names import NameKind, TopicFolder, parse_name
 from magnetar.tier.objects import DamagedObject, decode_object
 from magnetar.tier.store import ObjectInfo, ObjectMissing, StoreError, StoreUnavailable
 
+SETTINGS = TierSettings(keep_deleted_s=8, request_s=3, upload_s=4, poll_s=0.5, claim_s=3, survey_s=2, sweep_s=1)
 COPY = "copy"
 """The process of a copy of the cluster. It may create markers, but must not get to delete anything."""
 
@@ -46,14 +51,47 @@ class Bucket:
     def __init__(self, world: World, fail: Callable[[str], NoReturn]) -> None:
         self.world = world
         self.process = Process("bucket")
-        self.rng = random.Random(f"bucket {world.seed}")
+        self.rng = random.Random(f"bucket{world.suffix} {world.seed}")
         self.objects: dict[str, tuple[bytes, int]] = {}
         self.hidden: set[str] = set()
         self.store_id = ""
         self.fault_rate = self.latency_s = 0.0
         self.is_frozen = self.is_restored = False
         self.uploads = self.reads = self.deletions = 0
+        self.records: dict[int, ShardRecord] = {}
+        self.retained_topics: set[str] = set()
         self._fail = fail
+        world.tier_settings = self.settings
+        world.boundaries.on_shard = self._shard_changed
+        world.moments.changes += OF_TIERS * 3
+
+    @property
+    def facts(self) -> str:
+        return f"uploads={self.uploads} cold_reads={self.reads} swept={self.deletions}"
+
+    def settings(self, process: Process) -> TierSettings:
+        """Each process has its own part size, so that a new owner finds objects that end somewhere else."""
+        store = SimulatedBucket(self, process)
+        return replace(SETTINGS, part_bytes=self.rng.choice([2_000, 20_000, 1 << 20]), open_store=lambda _: store)
+
+    async def disturb(self, continues: Callable[[], bool]) -> None:
+        while continues():
+            self.fault_rate = self.rng.choice([0, 0.05, 0.2])
+            self.is_frozen = self.rng.random() < 0.1
+            await asyncio.sleep(4 * self.rng.random())
+            self.remove_damaged_uploads()
+        self.fault_rate, self.is_frozen = 0, False
+
+    def _shard_changed(self, record: ShardRecord) -> None:
+        before, self.records[record.shard_id] = self.records.get(record.shard_id, record), record
+        is_unchanged = (before.archive, before.start_offset) == (record.archive, record.start_offset)
+        if record.state.name == "DELETING" or is_unchanged:
+            return
+        self.check_archive(record)
+        if record.log_start < before.log_start or record.archive.first < before.archive.first:
+            self._fail(f"archive: trimmed messages came back: {before.archive} {record.archive}")
+        if record.topic in self.retained_topics and record.log_start:
+            self._fail(f"retention: retained messages are in no tier: {record}")
 
     def record(self, shard_id: int) -> ShardRecord | None:
         """Returns the shard's current record."""

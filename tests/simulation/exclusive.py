@@ -6,7 +6,6 @@
 
 from __future__ import annotations
 
-import random
 from typing import Any
 
 from simulation.oracle import Oracle
@@ -92,7 +91,3 @@ class Resharding:
                 await client.admin.topics.merge(LED, shards[:2])
             else:
                 await client.admin.topics.split(LED, shard=actor.rng.choice(shards))
-
-
-def drawn(seed: int, oracle: Oracle) -> Leadership | None:
-    return Leadership(oracle) if random.Random(f"exclusive {seed}").random() < SHARE else None

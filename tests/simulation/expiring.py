@@ -198,8 +198,3 @@ class Changing:
             for _ in range(CHANGED_AFTER):
                 await self._actor.pause()
         await self._expiring.set_policy(client)
-
-
-def drawn(seed: int, oracle: Oracle, clock_spread_s: Callable[[], float]) -> Expiring | None:
-    rng = random.Random(f"expiring {seed}")
-    return Expiring(rng, oracle, clock_spread_s) if rng.random() < SHARE else None

@@ -306,7 +306,7 @@ class Faults:
 
     def __init__(self, world: World, seed: int) -> None:
         self._world = world
-        self._rng = random.Random(f"faults {seed}")
+        self._rng = random.Random(f"faults{world.suffix} {seed}")
         self.kinds = [name for name in KINDS if self._rng.random() < 0.5] or [self._rng.choice(list(KINDS))]
         self._task: asyncio.Task[None] | None = None
 

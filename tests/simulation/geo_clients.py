@@ -18,6 +18,7 @@ from simulation.geo_history import History, Outcome
 from simulation.workload import Actor
 
 from magnetar.client import (
+    EARLIEST,
     AlreadyExists,
     Batching,
     Client,
@@ -25,7 +26,6 @@ from magnetar.client import (
     DeadLetter,
     Message,
     NotPrimary,
-    OrderRefused,
     Producer,
     Schema,
     TransactionAborted,
@@ -43,7 +43,6 @@ LATE = "replicated-late"
 SUBSCRIPTIONS = {STREAM: ORDERS, KEYED: ORDERS, QUEUE: JOBS, LATE: ORDERS}
 OBSERVER = "observer"
 KEYS = 8
-SHARDS_MAX = 10
 RECEIVE_S = 1.0
 REFUSED_S = 2.0
 """The longest time for which an application waits after the standby has refused it."""
@@ -134,7 +133,8 @@ class Applications:
     def consumer(self, client: Client, subscription: str) -> Any:
         topic = SUBSCRIPTIONS[subscription]
         if subscription in (STREAM, LATE):
-            return client.stream_consumer(topic, subscription=subscription)
+            # A former primary that has not heard of a failover creates LATE again, and must not begin later.
+            return client.stream_consumer(topic, subscription=subscription, start=EARLIEST)
         if subscription == KEYED:
             return client.queue_consumer(topic, subscription=subscription, key_ordered=True)
         return hasten(client.queue_consumer(topic, subscription=subscription, dead_letter=DeadLetter(100, DEAD)))
@@ -200,18 +200,4 @@ class Applications:
             async with self._until_refused(actor):
                 with suppress(AlreadyExists):
                     await client.admin.subscriptions.create(ORDERS, LATE, type="stream")
-                    self._history.created_s.setdefault(LATE, actor.world.loop.time())
-
-    async def reshard(self, actor: Actor, client: Client) -> None:
-        await asyncio.sleep(actor.rng.expovariate(0.4))
-        topic = actor.rng.choice([ORDERS, ORDERS, JOBS])
-        shards = (await client.admin.topics.describe(topic)).shards
-        is_open = [one.shard for one in sorted(shards, key=lambda one: one.slots) if one.state == "OPEN"]
-        if not actor.take() or len(shards) >= SHARDS_MAX:
-            return
-        with suppress(OrderRefused, ClusterUnavailable):
-            if len(is_open) > actor.rng.choice([1, 2]):
-                first = actor.rng.randrange(len(is_open) - 1)
-                await client.admin.topics.merge(topic, is_open[first : first + 2])
-            else:
-                await client.admin.topics.split(topic, actor.rng.choice(is_open), parts=actor.rng.choice([2, 3]))
+                    self._history.created_s[LATE] = actor.world.loop.time()

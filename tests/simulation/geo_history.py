@@ -105,6 +105,11 @@ class History:
         if len(self._primary_since) > 1 and not self.has_failed_over:
             self._fail(f"one primary: the records of both clusters say that they are the primary: {self.records}")
 
+    def forget_roles(self) -> None:
+        """Notes that replication was disabled. Its terms may begin anew."""
+        self.records.clear()
+        self._primary_since.clear()
+
     def message(self, site: str, topic: str, key: str, text: str = "", *, is_scheduled: bool = False) -> bytes:
         """Returns the payload of a new message that is about to be sent."""
         payload = f"{site} {len(self.sent)} {key} {text}".encode()

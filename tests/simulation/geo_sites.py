@@ -7,15 +7,16 @@ import random
 from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
 from types import SimpleNamespace
-from typing import Any, NoReturn, TypeVar
+from typing import TypeVar
 
 from google.protobuf.message import Message
-from simulation.checkers import HEALED_S
+from simulation.bucket import Bucket
+from simulation.engine import LOOK_S, Simulation
 from simulation.geo_history import EAST, SITES, WEST, History, other
 from simulation.geo_link import Link
 from simulation.loop import Process
 from simulation.rpc import SimulatedRpc
-from simulation.world import DAY_US, Shape, World
+from simulation.world import DAY_US, World
 
 from magnetar.client import Client
 from magnetar.client._transport.broker_error import BrokerError
@@ -32,32 +33,27 @@ NAMESPACE = "public/default"
 REPLICATED = "replicated-*"
 """The pattern of the replicated subscriptions. All others are local."""
 CALL_S = 20.0
-LOOK_S = 0.25
 SWITCH_S = 20.0
 OUTAGE_DAYS = 10
 
 T = TypeVar("T")
+DataCopy = tuple[MemoryStore, MemoryEntryStore, list[tuple[Bucket, dict[str, tuple[bytes, int]]]]]
 
 
 class Sites:
     """The clusters `east` and `west`. East is the first primary."""
 
-    def __init__(
-        self, seed: int, shape: Shape, fail: Callable[[str], NoReturn], on_error: Callable[[str], None]
-    ) -> None:
-        east = World(seed, shape, on_error, EAST)
-        self.worlds = {EAST: east, WEST: World(seed, shape, on_error, WEST, beside=east)}
-        self.fail = fail
-        self.note = east.transcript.note
-        self.now = east.loop.time
-        self.link = Link(list(self.worlds.values()), seed)
-        self.history = History(self.now, fail)
+    def __init__(self, run: Simulation) -> None:
+        self.named = {site.name: site for site in run.sites}
+        self.worlds = {site.name: site.world for site in run.sites}
+        self.fail, self.note, self.now, self.until = run.fail, run.note, run.now, run.site.until
+        self.link = Link(list(self.worlds.values()), run.seed)
+        self.history = History(self.now, run.fail)
         self.switches = 0
         self.refusal = ""
         """Why the last switch could not begin."""
-        self._rng = random.Random(f"sites {seed}")
+        self._rng = random.Random(f"sites {run.seed}")
         for world in self.worlds.values():
-            world.watch_boundaries(fail)
             self._follow_record(world)
 
     def _follow_record(self, world: World) -> None:
@@ -86,24 +82,7 @@ class Sites:
 
     async def at(self, site: str, work: Callable[[Client], Awaitable[T]]) -> T:
         """Runs `work` in a new client process that no fault strikes."""
-
-        async def run() -> T:
-            async with world.client(process) as client:
-                return await work(client)
-
-        world, process = self.worlds[site], Process(f"operator-{site}")
-        task = world.spawn(process, run(), process.name)
-        if not (await asyncio.wait({task}, timeout=2 * HEALED_S))[0]:
-            self.fail(f"liveness: {getattr(work, '__name__', work)} did not end at {site}")
-        return task.result()
-
-    async def until(self, obstacle: Callable[[], Any], kind: str = "liveness") -> None:
-        """Waits until `obstacle`, which may be a coroutine function, returns nothing."""
-        deadline = self.now() + HEALED_S
-        while found := await left if asyncio.iscoroutine(left := obstacle()) else left:
-            if self.now() > deadline:
-                self.fail(f"{kind}: after {HEALED_S} s without faults, {found}")
-            await asyncio.sleep(LOOK_S)
+        return await self.named[site].call(work)
 
     async def agreed(self) -> None:
         """Waits until both clusters have the same term and no switch is running."""
@@ -126,21 +105,23 @@ class Sites:
 
     # --- data directories ---
 
-    async def copy_data(self, site: str) -> tuple[MemoryStore, MemoryEntryStore]:
-        """Stops a cluster, copies its metadata and the disk of its bookie, and starts it again."""
+    async def copy_data(self, site: str, buckets: Sequence[Bucket] = ()) -> DataCopy:
+        """Stops a cluster, copies its metadata, the disk of its bookie and its object store, and starts it again."""
         world = await self._stopped(site)
         metadata = world.metadata.store.snapshot()
         metadata._history = history.History(metadata._history.revision, changes_max=history.HISTORY_CHANGES_MAX)
         (disk,) = world.disks.values()
-        copy = metadata, disk.store.crash()
+        copy = metadata, disk.store.crash(), [(bucket, dict(bucket.objects)) for bucket in buckets]
         await world.start()
         return copy
 
-    async def restore_data(self, site: str, copy: tuple[MemoryStore, MemoryEntryStore]) -> None:
+    async def restore_data(self, site: str, copy: DataCopy) -> None:
         """Starts a cluster from a copy. The checks of its ledgers and shards end, because these move backwards."""
         world = await self._stopped(site)
         (disk,) = world.disks.values()
-        world.metadata.store, disk._store = copy
+        world.metadata.store, disk._store, archives = copy
+        for bucket, objects in archives:
+            bucket.objects = objects
         world.reachable.boundaries = world.metadata.moments = world.listeners.openings = None
         world.metadata.boundaries = SimpleNamespace(applied=partial(self._note_record, world))
         self.history.has_failed_over = True

@@ -110,8 +110,3 @@ class Adding:
                 topic.totals.append(topic.totals[-1] + (70 if is_large else actor.rng.randint(1, 3)))
                 await client.admin.topics.add_partitions(GROWING, total=topic.totals[-1])
             await topic.check_numbers(client)
-
-
-def drawn(seed: int, oracle: Oracle) -> Partitioned | None:
-    rng = random.Random(f"partitions {seed}")
-    return Partitioned(rng, oracle) if rng.random() < SHARE else None

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import random
 from contextlib import suppress
 from typing import Any
 
@@ -101,7 +100,3 @@ async def check_appeared(client: Client, oracle: Oracle, appearing: Appearing) -
                 quiet_since = oracle.now()
     if lost := [payload for payload in appearing.sent if payload not in appearing.received]:
         oracle.fail(f"patterns: the group never got {lost}")
-
-
-def drawn(seed: int) -> Appearing | None:
-    return Appearing() if random.Random(f"patterns {seed}").random() < SHARE else None

@@ -1,4 +1,4 @@
-"""Runs seeds of a simulated pipeline: `make sim-pipelines SEEDS=n`, `make sim-pipelines SEED=x`. See README.md.
+"""Runs seeds of a simulated pipeline: `make sim WITH=pipelines`. See README.md.
 
 The runner, its client and the brokers are real. Two machines run the pipeline. An operator resets the pipeline, seeks
 its subscription, and splits and merges the shards of its stream and of the table that the stream is joined with.
@@ -23,10 +23,11 @@ sys.path.insert(0, str(Path(__file__).resolve().parent.parent))
 if __name__ == "__main__" and os.environ.get("PYTHONHASHSEED") != "0":
     os.execve(sys.executable, [sys.executable, *sys.argv], {**os.environ, "PYTHONHASHSEED": "0"})
 
-from simulation.run import Simulation, main  # First: see `shortcuts.py`.
+from simulation.run import main  # First: see `shortcuts.py`.
 
 # isort: split
 from simulation import planted_pipelines
+from simulation.engine import Simulation
 from simulation.entropy import EPOCH_S
 from simulation.faults import Faults
 from simulation.loop import PROCESS, Process
@@ -79,12 +80,12 @@ class PipelineSimulation(Simulation):
 
     CALLS = 25
 
-    def __init__(self, seed: int, calls: int, _cut_seeds: float) -> None:
-        self.seed, self._bursts = seed, calls
+    def __init__(self, seed: int, calls: int) -> None:
+        self.seed, self._bursts = seed, calls or self.CALLS
         rng = self._rng = random.Random(f"pipeline {seed}")
         shape = Shape(bookies=1, brokers=rng.choice([1, 2]), write_quorum=1, ack_quorum=1, segment_s=3600.0)
         self.world = World(seed, shape, self._unexpected)
-        self.world.watch_boundaries(self._fail)
+        self.world.watch_boundaries(self.fail)
         logging.disable()  # Of the client, which notices when its process stands still.
         self._in_loop = self.world.loop.run_in_executor
         self.world.loop.run_in_executor = self._in_thread  # type: ignore[method-assign]
@@ -195,7 +196,7 @@ class PipelineSimulation(Simulation):
             gone = asyncio.ensure_future(world.gone(process))
             await asyncio.wait({running, gone}, return_when=asyncio.FIRST_COMPLETED)
             if running.done() and (error := running.exception()) is not None and not isinstance(error, SinkRejected):
-                self._fail(f"run: {name} ended: {error!r}")
+                self.fail(f"run: {name} ended: {error!r}")
             await asyncio.sleep(self._rng.choice([0.01, 1.0, 5.0]) * self._rng.random())
 
     async def _run(self, name: str, process: Process) -> None:
@@ -310,7 +311,7 @@ class PipelineSimulation(Simulation):
             await asyncio.sleep(LOOK_S)
             problem = await self._problem(client)
             if problem and self.world.loop.time() > ends_at:
-                self._fail(problem)
+                self.fail(problem)
 
     async def _problem(self, client: Client) -> str:
         parents = {one.shard: one.parents for one in (await client.admin.topics.describe(ROWS)).shards}
@@ -345,4 +346,4 @@ def _row(message: Message) -> Row:
 
 
 if __name__ == "__main__":
-    sys.exit(main(PipelineSimulation, planted_pipelines.PLANTS, "make sim-pipelines"))
+    sys.exit(main(PipelineSimulation, planted_pipelines.PLANTS))

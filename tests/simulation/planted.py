@@ -12,13 +12,17 @@ from dataclasses import replace
 from typing import Any
 
 from simulation import (
+    planted_compaction,
     planted_cuts,
     planted_exclusive,
+    planted_geo,
     planted_letters,
     planted_partitions,
     planted_patterns,
     planted_returns,
     planted_schedules,
+    planted_tiers,
+    planted_transactions,
 )
 
 from magnetar.bookie import reads
@@ -304,4 +308,8 @@ PLANTS: dict[str, Callable[[], None]] = {
     **planted_patterns.PLANTS,
     **planted_schedules.PLANTS,
     "replacement ignores the cap": replacement_that_ignores_the_cap,
+    **planted_tiers.PLANTS,
+    **planted_compaction.PLANTS,
+    **planted_transactions.PLANTS,
+    **planted_geo.PLANTS,
 }

@@ -1,4 +1,4 @@
-"""Planted bugs in compaction and table views. `compaction.py` runs them."""
+"""Planted bugs in compaction and table views. See `planted.py`."""
 
 from __future__ import annotations
 

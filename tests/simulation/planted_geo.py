@@ -1,4 +1,4 @@
-"""Planted bugs in geo-replication. `geo.py` runs them."""
+"""Planted bugs in geo-replication. See `planted.py`."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Planted bugs in tiered storage. `tiers.py` runs them."""
+"""Planted bugs in tiered storage. See `planted.py`."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Planted bugs in transactions. `transactions.py` runs them."""
+"""Planted bugs in transactions. See `planted.py`."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Runs seeds of the simulator: `make sim SEEDS=n`, `make sim SEED=x`. See README.md.
+"""Runs seeds of the simulator: `make sim SEEDS=n WITH=a,b`, `make sim SEED=x`. See README.md.
 
 Each seed runs in its own process. These are forked from a process that has imported everything, so all seeds start from
 the same state.
@@ -19,64 +19,30 @@ import time
 import traceback
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import dataclass, replace
+from itertools import chain
 from pathlib import Path
-from typing import Any, NoReturn
+from typing import NoReturn
 
 FOLDER = Path(__file__).resolve().parent
 sys.path.insert(0, str(FOLDER.parent))
 if __name__ == "__main__" and os.environ.get("PYTHONHASHSEED") != "0":
     os.execve(sys.executable, [sys.executable, *sys.argv], {**os.environ, "PYTHONHASHSEED": "0"})
 
-import asyncio  # noqa: E402
-
 from simulation import shortcuts  # noqa: E402
 
 shortcuts.take()
 
 import structlog  # noqa: E402
-from simulation import applications, entropy, planted, returns, suspects  # noqa: E402
-from simulation.beginnings import Beginnings  # noqa: E402
-from simulation.checkers import HEALED_S, verify  # noqa: E402
-from simulation.cuts import Cuts  # noqa: E402
-from simulation.faults import Faults  # noqa: E402
-from simulation.moments import OF_CUTS  # noqa: E402
-from simulation.moves import Moves  # noqa: E402
-from simulation.oracle import Oracle, Violation  # noqa: E402
-from simulation.rebalancing import Rebalancing  # noqa: E402
-from simulation.repair import Repair  # noqa: E402
-from simulation.scheduling import Scheduling  # noqa: E402
-from simulation.workload import CALLS, KEPT, TRIMMED, Scene, Workload  # noqa: E402
-from simulation.world import Shape, World  # noqa: E402
+from simulation import combinations, finders, planted  # noqa: E402
+from simulation.engine import Simulation  # noqa: E402
 
-REPAIRED_SEEDS = 0.6
-"""Share of the seeds with busy collectors in which copies of closed ledgers are moved."""
-MOVED_SEEDS = 0.6
-"""Share of the seeds in which an operator moves shards between brokers."""
-CUT_SEEDS = 0.4
-"""Share of the seeds in which an operator splits and merges shards; `--cuts` sets another."""
-CALM_SEEDS = 0.4
-"""Share of those in which nothing else goes wrong, and shards are cut all the time."""
-REBALANCED_SEEDS = 0.3
-"""Share of the seeds without those in which an operator rebalances bookies, and they repair what is lost."""
-SCHEDULED_SEEDS = 0.2
-"""Share of the seeds in which messages are sent with a due time."""
-RACKED_SEEDS = 0.4
-"""Share of both in which bookies stand in racks."""
-RACKS = ("r1", "r2", "r3", "r4", "r4")
-SHORT_SEGMENT_S = 1.0
-"""In these: so that there are ledgers to move."""
-STRICT_SEEDS = float(os.environ.get("STRICT") or 0.2)
-"""Share of the seeds without those racks in which all topics have strict placement."""
-STRICT_RACKS = ("r1", "r1", "r2", "r3")
-"""The only spare bookie is in the wrong rack for two of the members."""
-STRICT_RACKS_TO_DRAIN = ("r1", "r1", "r2", "r2", "r3", "r3")
+PIPELINES = "pipelines"
+"""This workload has its own program, because the other seeds should not wait for its imports."""
 ALL_PLANTS = "all"
 TOLD_EVERY = 500
-FAULTS_S = 40.0
-"""Virtual seconds after which faults end, if the calls are not used up before."""
 SEED_BITS = 40
-SEED_CPU_S_MAX = 60
-"""A seed takes about one second of processor time; what takes so long spins."""
+SEED_CPU_S_MAX = 180
+"""A seed takes a few seconds of processor time, so one that takes this long is in an endless loop."""
 
 
 @dataclass(frozen=True)
@@ -91,146 +57,17 @@ class Outcome:
     tail: str = ""
 
 
-class Simulation:
-    """One run."""
-
-    CALLS = CALLS
-
-    def __init__(self, seed: int, calls: int, cut_seeds: float) -> None:
-        self.seed = seed
-        rng = random.Random(f"scene {seed}")
-        resting = random.Random(f"resting {seed}")
-        shape = Shape(
-            rest_after_s=resting.choice([1.0, 1.0, 3.0, 3600.0]),
-            trim_interval_s=resting.choice([0.3, 1.0, 5.0]),
-            lease_s=rng.choice([1.0, 2.0, 5.0]),
-            segment_s=rng.choice([3.0, 10.0, 3600.0]),
-            gc_interval_s=rng.choice([0.5, 0.5, 5.0, 60.0]),
-            cursor_ledger_bytes=rng.choice([300, 300, 4 << 20]),
-        )
-        scene = Scene.draw(rng, calls)
-        self.repairs = shape.gc_interval_s < 1.0 and rng.random() < REPAIRED_SEEDS
-        rebalances = not self.repairs and random.Random(f"rebalances {seed}").random() < REBALANCED_SEEDS
-        if rebalances:
-            shape = replace(shape, segment_s=SHORT_SEGMENT_S)
-        if (self.repairs or rebalances) and random.Random(f"racks {seed}").random() < RACKED_SEEDS:
-            shape = replace(shape, bookies=len(RACKS), racks=RACKS)
-        elif random.Random(f"strict {seed}").random() < STRICT_SEEDS:
-            racks = STRICT_RACKS_TO_DRAIN if rebalances else STRICT_RACKS
-            shape = replace(shape, bookies=len(racks), racks=racks, is_strict=True)
-        self.world = World(seed, shape, self._unexpected)
-        self.world.watch_boundaries(self._fail)
-        self.oracle = Oracle(self.world.loop.time, self._fail, self.world.boundaries.lineages)
-        self.world.on_served = self.oracle.served
-        self.cuts = random.Random(f"cutting {seed}").random() < cut_seeds
-        self.workload = Workload(self.world, self.oracle, scene, seed)
-        suspects.observe(self.oracle)
-        returns.observe(self.oracle)
-        returns.observe_arrivals(self.workload.returns)
-        self.faults = Faults(self.world, seed)
-        self.moves = random.Random(f"moving {seed}").random() < MOVED_SEEDS
-        self.schedules = random.Random(f"scheduling {seed}").random() < SCHEDULED_SEEDS
-        self.is_calm = self.cuts and random.Random(f"calm {seed}").random() < CALM_SEEDS
-        if self.cuts:
-            self.world.moments.changes += OF_CUTS * 4
-            applications.narrow_windows(random.Random(f"windows {seed}"))
-        self.beginnings = Beginnings(self.workload, seed) if self.cuts else None
-        self.rebalancing = Rebalancing(self.world, [KEPT, TRIMMED], seed) if rebalances else None
-
-    @property
-    def facts(self) -> str:
-        world = self.world
-        return (
-            f"messages={len(self.oracle.sent)} failed_calls={self.oracle.failed_calls} "
-            f"rested={world.counted('magnetar_broker_rested_shards_total')} "
-            f"claimed_together={world.counted('magnetar_broker_claimed_together_total')} "
-            f"joined={world.counted('magnetar_broker_joining_moves_total', outcome='done')}"
-        )
-
-    def run(self) -> str:
-        """The invariant that was violated, or nothing."""
-        entropy.take_over(self.seed, self.world.loop)
-        try:
-            self.world.loop.run(self._main())
-        except Violation as violation:
-            return str(violation)
-        except Exception:
-            return f"crash: {traceback.format_exc()}"
-        return ""
-
-    async def _main(self) -> None:
-        world = self.world
-        world.transcript.note("seed", self.seed, "faults", ", ".join(self.faults.kinds), self.workload.scene)
-        await world.start()
-        await self._prepare()
-        if not self.is_calm:
-            self.faults.start()
-        kept = await self.workload.shards_of(KEPT)
-        repair = Repair(world, kept, self.seed) if self.repairs else None
-        shards = sorted(kept)
-        moves = Moves(world, shards, self.seed) if self.moves else None
-        cuts = None
-        if self.beginnings is not None:
-            cuts = Cuts(self.workload, shards, self.beginnings, self.seed, is_calm=self.is_calm)
-        scheduling = Scheduling(world, self.seed) if self.schedules else None
-        if self.rebalancing is not None:
-            self.rebalancing.start()
-        working = asyncio.create_task(self.workload.run())
-        await asyncio.wait({working}, timeout=FAULTS_S)
-        await self.faults.stop()
-        self.workload.stop()
-        done, _ = await asyncio.wait({working}, timeout=HEALED_S)
-        if not done:
-            self._fail(f"delivery: calls of clients do not return within {HEALED_S} s after all faults ended")
-        working.result()
-        if cuts is not None:
-            await asyncio.wait({asyncio.create_task(cuts.stop())}, timeout=HEALED_S)
-            world.transcript.note("operator cut", cuts.made, "times")
-        if moves is not None:
-            await asyncio.wait({asyncio.create_task(moves.stop())}, timeout=HEALED_S)
-            world.transcript.note("operator moved", moves.moved)
-        if repair is not None:
-            await asyncio.wait({asyncio.create_task(repair.stop())}, timeout=HEALED_S)
-            world.transcript.note("repair moved", repair.moved)
-        if self.rebalancing is not None:
-            await self.rebalancing.stop()
-        if scheduling is not None and (problem := await scheduling.finish(HEALED_S)):
-            self._fail(problem)
-        await self._verify()
-
-    async def _prepare(self) -> None:
-        await self.workload.prepare()
-
-    async def _verify(self) -> None:
-        await verify(self.world, self.workload, self.beginnings)
-
-    def _fail(self, words: str) -> NoReturn:
-        violation = Violation(words)
-        self.world.transcript.note("VIOLATION", words)
-        self.world.loop.fail(violation)
-        raise violation
-
-    def _unexpected(self, words: str) -> None:
-        self.world.transcript.note("ERROR", words)
-        self.world.loop.fail(Violation(f"internal error: {words}"))
-
-    def log(self, _logger: Any, level: str, event: dict[str, Any]) -> NoReturn:
-        """What the code under test logs; an error is one of its own making."""
-        words = " ".join(f"{key}={value}" for key, value in event.items() if key not in ("event", "exc_info"))
-        self.world.transcript.note("LOG", level, event.get("event"), words)
-        if level in ("error", "critical", "exception"):
-            error = event.get("exc_info")
-            if error is True:
-                error = sys.exc_info()[1]
-            trace = "".join(traceback.format_exception(error)) if isinstance(error, BaseException) else ""
-            self._unexpected(f"{event.get('event')} {words} {trace}")
-        raise structlog.DropEvent
+def features_of(seed: int, arguments: argparse.Namespace) -> list[str]:
+    return combinations.draw(seed, arguments.features) if arguments.simulation is Simulation else [PIPELINES]
 
 
 def run_seed(seed: int, arguments: argparse.Namespace, digest: bool) -> Outcome:
     """In this process, which is used up by it. The `digest` of a run without a violation costs time."""
     processor_time = time.process_time
-    simulation = arguments.simulation(seed, arguments.calls, arguments.cuts)
+    if arguments.simulation is Simulation:
+        simulation = Simulation(seed, arguments.calls, *combinations.resolve(features_of(seed, arguments)))
+    else:
+        simulation = arguments.simulation(seed, arguments.calls)
     plant, verbose = arguments.plant, arguments.verbose
     logging.disable(logging.WARNING)  # Clients warn about what the workload does on purpose,
     logging.getLogger("magnetar.client").addFilter(lambda record: record.funcName != "_failed")  # and workers.
@@ -320,23 +157,20 @@ def outcomes(seeds: Iterable[int], arguments: argparse.Namespace) -> Iterator[Ou
             child.kill()
 
 
-def main(
-    simulation: type[Simulation] = Simulation,
-    plants: Mapping[str, Callable[[], None]] = planted.PLANTS,
-    recipe: str = "make sim",
-) -> int:
-    """recipe: repeats a seed."""
+def parser_of_options() -> argparse.ArgumentParser:
     parser = argparse.ArgumentParser(description="runs seeds of the simulator")
     parser.add_argument("--seeds", type=int, default=int(os.environ.get("SEEDS") or 20))
     parser.add_argument("--first", type=int, default=int(os.environ.get("FIRST") or 0))
     parser.add_argument("--seed", type=int, default=int(os.environ.get("SEED") or 0))
-    parser.add_argument("--calls", type=int, default=simulation.CALLS)
+    parser.add_argument("--calls", type=int, default=int(os.environ.get("CALLS") or 0), help="1 runs only the drills")
     parser.add_argument(
-        "--cuts",
-        type=float,
-        default=float(os.environ.get("CUTS") or CUT_SEEDS),
-        help="share of seeds that split shards",
+        "--with",
+        dest="features",
+        type=lambda text: [name for name in text.split(",") if name],
+        default=[],
+        help=f"features, separated by commas; by default each seed draws its own: {', '.join(combinations.NAMES)}",
     )
+    parser.add_argument("--record", action="store_true", help="with --plant all: store the seeds that find the bugs")
     parser.add_argument("--plant", default=os.environ.get("PLANT") or "")
     parser.add_argument("--verbose", action="store_true", help="the whole transcript, with what is logged")
     parser.add_argument("--brief", action="store_true", help="no transcript")
@@ -344,14 +178,26 @@ def main(
     parser.add_argument("--only", default="", help="with --plant all: those whose name has this in it")
     parser.add_argument("--keep-going", action="store_true")
     parser.add_argument("--twice", action="store_true", help="run each seed twice, and compare the transcripts")
+    return parser
+
+
+def main(simulation: type[Simulation] = Simulation, plants: Mapping[str, Callable[[], None]] = planted.PLANTS) -> int:
+    parser = parser_of_options()
     arguments = parser.parse_args()
-    arguments.simulation, arguments.plants, arguments.recipe = simulation, plants, recipe
+    arguments.simulation, arguments.plants = simulation, plants
+    if simulation is Simulation:
+        if arguments.features == [PIPELINES]:
+            os.execv(sys.executable, [sys.executable, str(FOLDER / "pipelines.py"), *sys.argv[1:]])
+        if problem := combinations.problem_with(arguments.features):
+            parser.error(problem)
     if arguments.seeds < 1:
         parser.error("--seeds must be at least 1")
     if arguments.plant not in ("", ALL_PLANTS, *plants):
         parser.error(f"--plant must be {ALL_PLANTS} or one of: {', '.join(plants)}")
     if not any(arguments.only in name for name in plants):
         parser.error(f"no planted bug has {arguments.only!r} in its name; there are: {', '.join(plants)}")
+    if arguments.plant in plants and not arguments.features:
+        arguments = with_plant(arguments, arguments.plant)
     gc.freeze()
     if arguments.seed:
         outcome = next(outcomes([arguments.seed], arguments))
@@ -359,7 +205,7 @@ def main(
         return 1 if outcome.violation else 0
     first = arguments.first or random.SystemRandom().getrandbits(SEED_BITS)
     if arguments.plant == ALL_PLANTS:
-        return find_all(first, arguments)
+        return find_all(arguments)
     print(f"seeds {first} to {first + arguments.seeds - 1}", flush=True)
     return run_many(first, arguments)
 
@@ -384,7 +230,10 @@ def run_many(first: int, arguments: argparse.Namespace) -> int:
             if not arguments.keep_going:
                 report(outcome, arguments)
                 break
-            print(f"{outcome.seed}: {outcome.violation.strip().splitlines()[0][:300]}", flush=True)
+            names = ",".join(features_of(outcome.seed, arguments))
+            print(f"{outcome.seed} with {names}: {outcome.violation.strip().splitlines()[0][:300]}", flush=True)
+    passed = transcripts.keys() - {outcome.seed for outcome in failed}
+    print(combinations.coverage([features_of(seed, arguments) for seed in sorted(passed)]))
     elapsed_s = time.monotonic() - started
     print(
         f"{done} seeds, {len(failed)} failed, {elapsed_s:.1f} s: {done / elapsed_s:.2f} seeds/s, "
@@ -393,40 +242,57 @@ def run_many(first: int, arguments: argparse.Namespace) -> int:
     return 1 if failed else 0
 
 
-def find_all(first: int, arguments: argparse.Namespace) -> int:
+def with_plant(arguments: argparse.Namespace, plant: str) -> argparse.Namespace:
+    """Returns the options for a planted bug. Those that were not given are the ones that last found the bug."""
+    finder = finders.load().get(plant, finders.Finder())
+    return argparse.Namespace(
+        **vars(arguments)
+        | {
+            "plant": plant,
+            "features": arguments.features or finder.features,
+            "calls": arguments.calls or (0 if arguments.features else finder.calls),
+            "first": arguments.first or finder.seed,
+        }
+    )
+
+
+def find_all(arguments: argparse.Namespace) -> int:
     """Plants one bug after the other, and says how many seeds it took to find each. A crash finds nothing."""
     missed = 0
-    for number, plant in enumerate(name for name in arguments.plants if arguments.only in name):
-        arguments.plant = plant
-        # Seeds that no other bug has seen.
-        seeds = range(first + number * arguments.seeds, first + (number + 1) * arguments.seeds)
-        tried = 0
-        for tried, outcome in enumerate(outcomes(seeds, arguments), start=1):
-            if outcome.violation.startswith("crash:"):
-                report(outcome, arguments)
-                return 1
-            if outcome.violation:
-                print(f"{plant}: {tried} seeds, {outcome.seed}: {outcome.violation.splitlines()[0][:160]}", flush=True)
-                break
-        else:
+    for plant in (name for name in arguments.plants if arguments.only in name):
+        chosen = with_plant(arguments, plant)
+        first = chosen.first or 1
+        runs = chain(outcomes([first], chosen), outcomes(range(first + 1, first + chosen.seeds), chosen))
+        tried, found = next(((tried, one) for tried, one in enumerate(runs, 1) if one.violation), (0, None))
+        del runs  # This ends the seeds that still run.
+        if found is None:
             missed += 1
-            print(f"{plant}: not found in {tried} seeds", flush=True)
+            print(f"{plant}: not found in {chosen.seeds} seeds", flush=True)
+        elif found.violation.startswith("crash:"):
+            missed += 1
+            report(found, chosen)
+        else:
+            print(f"{plant}: {tried} seeds, {found.seed}: {found.violation.splitlines()[0][:160]}", flush=True)
+            if arguments.record:
+                rule = found.violation.partition(":")[0]
+                finders.store(plant, finders.Finder(features_of(found.seed, chosen), chosen.calls, found.seed, rule))
     return 1 if missed else 0
 
 
 def report(outcome: Outcome, arguments: argparse.Namespace) -> None:
+    names = ",".join(features_of(outcome.seed, arguments))
     if outcome.tail and not arguments.brief:
         print(outcome.tail)
     print(
         f"seed {outcome.seed}: {outcome.violation or 'no violation'}\ntranscript {outcome.digest}, "
         f"{outcome.virtual_s:.1f} virtual s, {outcome.cpu_s:.2f} s of processor time, {outcome.turns} callbacks, "
-        f"{outcome.facts}"
+        f"with {names}: {outcome.facts}"
     )
     if outcome.violation:
         plant = f" PLANT={arguments.plant!r}" if arguments.plant else ""
-        cuts = "" if arguments.cuts == CUT_SEEDS else f" CUTS={arguments.cuts:g}"
-        strict = f" STRICT={STRICT_SEEDS:g}" if os.environ.get("STRICT") else ""
-        print(f"again: {arguments.recipe} SEED={outcome.seed}{cuts}{strict}{plant}")
+        calls = f" CALLS={arguments.calls}" if arguments.calls else ""
+        shares = "".join(f" {name}={os.environ[name]}" for name in ("CUTS", "STRICT") if os.environ.get(name))
+        print(f"again: make sim SEED={outcome.seed}{plant} WITH={names}{calls}{shares}")
 
 
 if __name__ == "__main__":

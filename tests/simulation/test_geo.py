@@ -1,4 +1,4 @@
-"""Runs each drill of `make sim-geo` once, and some planted bugs."""
+"""Runs each drill of `make sim WITH=geo-drills` once, and some planted bugs."""
 
 from __future__ import annotations
 
@@ -23,15 +23,15 @@ PLANTS = {
 PROGRAM = f"""
 import json
 from argparse import Namespace
-from simulation import geo, run
+from simulation import run, geo_scenarios
 
 def violations(plant, seeds, calls):
-    kind, plants = geo.GeoSimulation, geo.planted_geo.PLANTS
-    chosen = Namespace(simulation=kind, plants=plants, plant=plant, calls=calls)
-    chosen.seed, chosen.cuts, chosen.jobs, chosen.twice, chosen.verbose = 0, 0, 1, False, False
+    kind, plants = run.Simulation, run.planted.PLANTS
+    chosen = Namespace(simulation=kind, plants=plants, plant=plant, calls=calls, features=["geo-drills"])
+    chosen.seed, chosen.jobs, chosen.twice, chosen.verbose = 0, 1, False, False
     return (outcome.violation for outcome in run.outcomes(seeds, chosen))
 
-drills = [drill.__name__ for drill in geo.geo_drills.DRILLS]
+drills = [drill.__name__ for drill in geo_scenarios.DRILLS]
 found = {{"": [*violations("", range(1, len(drills) + 1), 50)]}}
 for plant, (drill, _) in {PLANTS!r}.items():
     seeds = [number * len(drills) + drills.index(drill) for number in range(1, 13)]

@@ -1,4 +1,4 @@
-"""A few simulated pipelines, as `make sim-pipelines` runs them, and a planted bug."""
+"""A few simulated pipelines, as `make sim WITH=pipelines` runs them, and a planted bug."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from simulation import pipelines, run
 
 def violations(plant, seeds):
     kind, plants = pipelines.PipelineSimulation, pipelines.planted_pipelines.PLANTS
-    chosen = Namespace(simulation=kind, plants=plants, plant=plant, seed=0, calls=4, cuts=0, jobs=1, twice=0, verbose=0)
+    chosen = Namespace(simulation=kind, plants=plants, plant=plant, seed=0, calls=4, jobs=1, twice=0, verbose=0)
     return (outcome.violation for outcome in run.outcomes(seeds, chosen))
 
 print([*violations("", range(1, 3))])

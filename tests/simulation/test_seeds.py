@@ -17,13 +17,13 @@ def run(*arguments: str) -> subprocess.CompletedProcess[str]:
 
 
 def test_a_few_seeds_violate_nothing_and_have_the_same_transcript_twice() -> None:
-    result = run("--seeds", "2", "--first", "4711", "--calls", "250", "--twice")
+    result = run("--with", "core", "--seeds", "2", "--first", "4711", "--calls", "250", "--twice")
     assert result.returncode == 0, result.stdout[-4000:] + result.stderr
     assert "4 seeds, 0 failed" in result.stdout
 
 
 def test_one_seed_says_what_it_was() -> None:
-    result = run("--seed", "4720", "--calls", "250")
+    result = run("--seed", "4720", "--with", "shared")
     assert result.returncode == 0, result.stdout[-2000:] + result.stderr
     assert re.search(r"^seed 4720: no violation\ntranscript [0-9a-f]{16}, [0-9.]+ virtual s", result.stdout, re.M)
 
@@ -44,8 +44,7 @@ def test_an_unknown_bug_to_plant_is_answered_with_the_known_ones() -> None:
     assert "Traceback" not in result.stderr
 
 
-@pytest.mark.parametrize("program", ["tiers.py", "compaction.py", "transactions.py"])
-def test_seeds_of_the_other_simulations_violate_nothing(program: str) -> None:
-    command = [sys.executable, str(RUN.with_name(program)), "--seeds", "2", "--first", "1"]
-    result = subprocess.run(command, capture_output=True, text=True)
+@pytest.mark.parametrize("workload", ["tier-drills", "compaction-drills", "transaction-drills"])
+def test_seeds_of_the_other_simulations_violate_nothing(workload: str) -> None:
+    result = run("--with", workload, "--seeds", "2", "--first", "1")
     assert result.returncode == 0, result.stdout[-4000:] + result.stderr

@@ -255,8 +255,3 @@ class Operating(_Role):
         else:
             await subscriptions.peek(TOPIC, WORK)
             await subscriptions.explain(TOPIC, WORK)
-
-
-def drawn(seed: int, oracle: Oracle) -> Chores | None:
-    rng = random.Random(f"chores {seed}")
-    return Chores(rng, oracle) if rng.random() < SHARE else None

@@ -65,11 +65,11 @@ class Scene:
     """What the seed decides about the workload."""
 
     calls: int
-    pause_s: float
-    shards: dict[str, int]
-    contested: str
+    pause_s: float = 0.5
+    shards: dict[str, int] = field(default_factory=dict)
+    contested: str = KEPT
     """The topic in which some contend for a producer's name."""
-    stream_acks: float
+    stream_acks: float = ACKED
     """Share of their batches after which the consumers of `stream` acknowledge."""
 
     @classmethod
@@ -99,13 +99,17 @@ class Workload:
         self.scene = scene
         self.left = scene.calls
         self.actors: list[Actor] = []
+        self._hurry = world.loop.create_future()
+        self._seed = seed
+
+    def add_applications(self, draws: Callable[[str, float], bool]) -> None:
+        """Adds the applications of the feature `core`. `draws` decides about a part that has a share of the seeds."""
+        world, oracle, scene = self.world, self.oracle, self.scene
         knowledge = world.clock_spread_s, world.certain_since, world.served_alone
         self.returns = {
             (topic, name): Returns(oracle, name, *knowledge) if kind == "queue" else None
             for topic, name, kind in SUBSCRIPTIONS
         }
-        self._hurry = world.loop.create_future()
-        self._seed = seed
         for topic, name, kind in SUBSCRIPTIONS:
             oracle.subscriptions[topic, name] = SubscriptionOracle(
                 oracle, topic, name, ordered=kind == "stream", key_ordered=name == "keys"
@@ -126,39 +130,41 @@ class Workload:
             self.add(f"rival{number}", lambda actor: Rivalling(actor, rivals))
         self.add("reader", Reading)
         self.add("admin", Administering)
-        self._add_drawn(seed)
+        self._add_drawn(draws)
 
-    def _add_drawn(self, seed: int) -> None:
+    def _add_drawn(self, draws: Callable[[str, float], bool]) -> None:
         """The applications that only some seeds have."""
         world, oracle = self.world, self.oracle
-        failing = random.Random(f"letters {seed}")
-        self.jobs = Jobs(failing) if failing.random() < SHARE else None
+        rng = random.Random(f"applications {self._seed}")
+        self.jobs = Jobs(rng) if draws("letters", SHARE) else None
         if self.jobs is not None:
             self.add("orders", partial(Ordering, jobs=self.jobs))
             for number in range(WORKERS):
                 self.add(f"worker{number}", partial(Working, jobs=self.jobs))
-        self.appearing = patterns.drawn(seed)
+        self.appearing = patterns.Appearing() if draws("patterns", patterns.SHARE) else None
         if self.appearing is not None:
             self.add("founder", partial(patterns.Founding, appearing=self.appearing))
             for number in range(patterns.MEMBERS):
                 self.add(f"member{number}", partial(patterns.Belonging, appearing=self.appearing))
-        self.partitioned = partitions.drawn(seed, oracle)
+        self.partitioned = partitions.Partitioned(rng, oracle) if draws("partitions", partitions.SHARE) else None
         if self.partitioned is not None:
             self.add("adder", partial(partitions.Adding, topic=self.partitioned))
             self.add("keyed", partial(partitions.Publishing, topic=self.partitioned, name=None))
             self.add("keyed-named", partial(partitions.Publishing, topic=self.partitioned, name="keyed"))
-        self.leadership = exclusive.drawn(seed, oracle)
+        self.leadership = exclusive.Leadership(oracle) if draws("exclusive", exclusive.SHARE) else None
         if self.leadership is not None:
             self.add("leaders-operator", partial(exclusive.Resharding, topic=self.leadership))
             for number, access in enumerate(("shared", "exclusive", "exclusive")):
                 self.add(f"leader{number}", partial(exclusive.Leading, topic=self.leadership, access=access))
-        self.chores = workers.drawn(seed, oracle)
+        self.chores = workers.Chores(rng, oracle) if draws("workers", workers.SHARE) else None
         if self.chores is not None:
             self.add("assigner", partial(workers.Assigning, chores=self.chores))
             self.add("redriver", partial(workers.Operating, chores=self.chores))
             for number in range(workers.WORKERS):
                 self.add(f"runner{number}", partial(workers.Running, chores=self.chores))
-        self.expiring = expiring.drawn(seed, oracle, world.clock_spread_s)
+        self.expiring = (
+            expiring.Expiring(rng, oracle, world.clock_spread_s) if draws("expiring", expiring.SHARE) else None
+        )
         if self.expiring is not None:
             self.add("filler", partial(expiring.Filling, expiring=self.expiring))
             for number in range(expiring.WORKERS):

@@ -33,6 +33,7 @@ from magnetar.bookie.storage.cookies import BookieStartError
 from magnetar.broker.broker import Broker
 from magnetar.catalog.policy_records import PolicyRecords
 from magnetar.client.client import Client
+from magnetar.kafka.server import KafkaServer
 from magnetar.ledger.transport.bookie_directory import BookieDirectory
 from magnetar.managed_log.cursors.cursor import Cursor
 from magnetar.managed_log.settings import LogSettings
@@ -78,6 +79,8 @@ class Shape:
     gc_interval_s: float = 10.0
     rest_after_s: float = 3600.0
     trim_interval_s: float = 5.0
+    has_peer: bool = False
+    """Whether the run has a second cluster of the same shape."""
 
 
 class ProcessDied(BaseException):
@@ -135,6 +138,9 @@ class World:
         """Hears of each shard that has a new owner, and of the cursors that it found."""
         self.tier_settings: Callable[[Process], TierSettings | None] = lambda process: None
         self.peer_transport: Callable[[Process], OpenTransport | None] = lambda process: None
+        self.kafka: Callable[[SimulatedMetadata], KafkaServer | None] = lambda metadata: None
+        self.broker_settings: dict[str, Any] = {}
+        """These replace the settings of the brokers that start from now on."""
         self._broker_offsets_us = {0}
         self._replaced_at: dict[int, float] = {}
         self._dead: list[Any] = []
@@ -430,7 +436,7 @@ class World:
         registry = CollectorRegistry()
         self._registries.append(registry)
         broker = await Broker.start(
-            settings,
+            settings.model_copy(update=self.broker_settings),
             metadata,
             self.keyspace,
             directory,
@@ -447,6 +453,7 @@ class World:
                 lacking_rack_s=LACKING_RACK_S,
             ),
             tier_settings=self.tier_settings(process),
+            kafka=self.kafka(metadata),
             peer_transport=self.peer_transport(process),
             schedule_target=lambda *_: ScheduleClient(self.client(process, SCHEDULE_TIMEOUT_S)),
         )

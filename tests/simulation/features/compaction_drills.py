@@ -1,6 +1,6 @@
-"""Runs seeds with a compacted topic: `make sim-compaction SEEDS=n`, `make sim-compaction SEED=x`. See README.md.
+"""Tests compaction in depth.
 
-The faults are those of `run.py`. The clients write and delete a few keys, consume, seek, redrive, abort transactions
+The clients write and delete a few keys, consume, seek, redrive, abort transactions
 and open table views. In most seeds an operator splits and merges shards. `compacted_log.py` checks each rewrite.
 At the end, readers, table views and Kafka fetches must get the last values.
 """
@@ -8,29 +8,19 @@ At the end, readers, table views and Kafka fetches must get the last values.
 from __future__ import annotations
 
 import asyncio
-import os
-import random
-import sys
 from collections import defaultdict
-from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from dataclasses import replace
 from functools import partial
-from pathlib import Path
 from typing import Any
 
-sys.path.insert(0, str(Path(__file__).resolve().parent.parent))
-if __name__ == "__main__" and os.environ.get("PYTHONHASHSEED") != "0":
-    os.execve(sys.executable, [sys.executable, *sys.argv], {**os.environ, "PYTHONHASHSEED": "0"})
-
-from simulation.run import Simulation, main  # First: see `shortcuts.py`.
-
-# isort: split
 from aiokafka.record.memory_records import MemoryRecords
-from simulation import planted_compaction
 from simulation import world as worlds
-from simulation.checkers import HEALED_S, check_storage
+from simulation.checkers import check_storage
 from simulation.compacted_log import ABORTED, CompactedLog
+from simulation.engine import Site
+from simulation.feature import Feature, Life
+from simulation.features.resharding import reshard
 from simulation.loop import Process
 from simulation.moments import OF_COMPACTION, OF_CUTS
 from simulation.workload import KEPT, Actor
@@ -52,23 +42,22 @@ MAP_KEYS = 4
 RETENTION_S = 12.0
 """Under `compact,delete`."""
 RESHARD_SEEDS = 0.7
-SHARDS_MAX = 12
-"""The operator stops resharding while the topic has this many shards, including sealed ones."""
 STALL_S = 8.0
 """Some table views request nothing for up to this long after they have opened a shard."""
 
 Table = dict[str, bytes]
 
 
-class CompactionSimulation(Simulation):
+class CompactionDrills(Feature):
     """`writes` has the values that were sent for each key, in order. None stands for a tombstone."""
 
-    CALLS = 300
+    name = "compaction-drills"
+    needs = ("cluster",)
+    calls = 300
 
-    def __init__(self, seed: int, calls: int, _cut_seeds: float) -> None:
-        super().__init__(seed, calls, 0.0)
-        world, workload = self.world, self.workload
-        self.rng = rng = random.Random(f"compaction {seed}")
+    def attach(self) -> None:
+        self.world = world = self.run.world
+        workload, rng = self.run.site.workload, self.rng
         self.policy: dict[str, Any] = {
             "cleanup": rng.choice(["compact"] * 4 + ["compact,delete"]),
             "retention": RETENTION_S,
@@ -77,25 +66,23 @@ class CompactionSimulation(Simulation):
             "tombstone_retention": rng.choice([2, 6]),
         }
         self.expires = self.policy["cleanup"] != "compact"
-        self.stored = CompactedLog(world, KEPT, self.policy, self._fail)
+        self.stored = CompactedLog(world, KEPT, self.policy, self.fail)
         self.writes: dict[str, list[bytes | None]] = defaultdict(list)
         self.confirmed: dict[str, int] = {}
         self.received: set[tuple[int, int]] = set()
         self.stall_s = STALL_S
-        self.schedules, self.rebalancing = False, None
         self._shrink_limits()
-        workload.actors.clear()
         workload.scene = replace(workload.scene, pause_s=rng.choice([0.3, 0.8]))
-        roles = [self._write] * WRITERS + [self._consume, self._seek, self._view, self._view, self._operate]
-        if seed % 3 == 0:
-            roles.append(self._abort)
         self.reshards = rng.random() < RESHARD_SEEDS
+        world.moments.changes += OF_COMPACTION * 8 + (OF_CUTS if self.reshards else ())
+
+    def actors(self, site: Site) -> list[Life]:
+        roles = [self._write] * WRITERS + [self._consume, self._seek, self._view, self._view, self._operate]
+        if self.run.seed % 3 == 0:
+            roles.append(self._abort)
         if self.reshards:
-            roles.append(self._reshard)
-            world.moments.changes += OF_CUTS
-        for number, role in enumerate(roles):
-            workload.add(f"{role.__name__[1:]}{number}", partial(Role, role))
-        world.moments.changes += OF_COMPACTION * 8
+            roles.append(partial(reshard, [KEPT], 4.0))
+        return roles
 
     def _shrink_limits(self) -> None:
         world, rng = self.world, self.rng
@@ -131,25 +118,14 @@ class CompactionSimulation(Simulation):
         shards = f"shards={len(self.stored.records)} emptied={emptied} aborted={aborted}"
         return f"{self.policy} {shards} rewrites={rewrites} removed={self.stored.removed} purged={self.stored.purged}"
 
-    async def _as(self, name: str, work: Callable[[Client], Awaitable[None]]) -> None:
-        async def run() -> None:
-            async with self.world.client(process) as client:
-                await work(client)
-
-        process = Process(name)
-        task = self.world.spawn(process, run(), name)
-        if not (await asyncio.wait({task}, timeout=2 * HEALED_S))[0]:
-            self._fail(f"delivery: {work.__name__} did not end within {2 * HEALED_S} s without faults")
-        task.result()
-
-    async def _prepare(self) -> None:
+    async def prepare(self) -> None:
         async def create(client: Client) -> None:
             await client.admin.topics.create(KEPT, shards=self.rng.choice([1, 2]))
             await client.admin.topics.policy(KEPT, **self.policy)
             await client.admin.subscriptions.create(KEPT, "all", type="queue", start=EARLIEST)
             await client.admin.subscriptions.create(KEPT, "seeks", type="stream", start=EARLIEST)
 
-        await self._as("setup", create)
+        await self.run.site.call(create)
 
     # --- the clients ---
 
@@ -171,7 +147,7 @@ class CompactionSimulation(Simulation):
                 await actor.pause()
 
     async def _consume(self, actor: Actor, client: Client) -> None:
-        async with client.queue_consumer(KEPT, subscription="all", key_ordered=self.seed % 2 == 0) as consumer:
+        async with client.queue_consumer(KEPT, subscription="all", key_ordered=self.run.seed % 2 == 0) as consumer:
             while actor.take():
                 await self._receive(consumer)
                 await actor.pause()
@@ -180,7 +156,7 @@ class CompactionSimulation(Simulation):
         messages = await consumer.receive_batch(100, timeout=1.0)
         for message in messages:
             if message.key is None or message.payload == ABORTED:
-                self._fail(f"placeholder: a consumer received a removed or aborted message: {message.id}")
+                self.fail(f"placeholder: a consumer received a removed or aborted message: {message.id}")
             if consumer.subscription == "all":
                 self.received.add((message.id.shard, message.id.offset))
             consumer.ack(message)
@@ -212,7 +188,7 @@ class CompactionSimulation(Simulation):
         """Checks that the table is at least as new as these confirmed writes."""
         for key, number in confirmed.items():
             if table.get(key) not in self.writes[key][number:] and not (self.expires and key not in table):
-                self._fail(f"view: it lacks a write from before it was opened: {key!r} {table.get(key)!r}")
+                self.fail(f"view: it lacks a write from before it was opened: {key!r} {table.get(key)!r}")
 
     async def _operate(self, actor: Actor, client: Client) -> None:
         if not actor.take():
@@ -233,24 +209,7 @@ class CompactionSimulation(Simulation):
                 async with client.transaction(timeout=3) as transaction:
                     transaction.send(producer, ABORTED, key=actor.rng.choice(sorted(self.writes)))
                     transaction.send(keyless, ABORTED)
-                self._fail("keyless: a compacted topic accepted a message without a key")
-
-    async def _reshard(self, actor: Actor, client: Client) -> None:
-        if actor.take():
-            await asyncio.sleep(actor.rng.expovariate(0.25))
-            await self._split_or_merge(client)
-
-    async def _split_or_merge(self, client: Client) -> None:
-        shards = (await client.admin.topics.describe(KEPT)).shards
-        is_open = [one.shard for one in sorted(shards, key=lambda one: one.slots) if one.state == "OPEN"]
-        with suppress(OrderRefused):
-            if len(shards) >= SHARDS_MAX:
-                return
-            if len(is_open) > self.rng.choice([1, 2]):
-                first = self.rng.randrange(len(is_open) - 1)
-                await client.admin.topics.merge(KEPT, is_open[first : first + 2])
-            else:
-                await client.admin.topics.split(KEPT, self.rng.choice(is_open))
+                self.fail("keyless: a compacted topic accepted a message without a key")
 
     async def _split_all(self, client: Client) -> None:
         for shard in (await client.admin.topics.describe(KEPT)).shards:
@@ -259,14 +218,14 @@ class CompactionSimulation(Simulation):
 
     # --- the end ---
 
-    async def _verify(self) -> None:
+    async def verify(self) -> None:
         self.stall_s = 0
-        await self._as("verifier", self._drain)
-        await self._as("verifier", self._check_reads)
+        await self.run.site.call(self._drain)
+        await self.run.site.call(self._check_reads)
         if not self.expires and not self.world.clock_spread_s():
-            await self._as("verifier", self._outlast_a_tombstone)
+            await self.run.site.call(self._outlast_a_tombstone)
         await asyncio.sleep(3)
-        await check_storage(self.world, self.oracle)
+        await check_storage(self.world, self.run.site.oracle)
 
     async def _drain(self, client: Client) -> None:
         """Overwrites the keys whose last write has an unknown outcome, and acknowledges everything."""
@@ -276,7 +235,7 @@ class CompactionSimulation(Simulation):
                     if key.startswith(name) and self.confirmed.get(key) != len(writes) - 1:
                         await self._send(producer, key, deletes=False)
         async with (
-            client.queue_consumer(KEPT, subscription="all", key_ordered=self.seed % 2 == 0) as everything,
+            client.queue_consumer(KEPT, subscription="all", key_ordered=self.run.seed % 2 == 0) as everything,
             client.stream_consumer(KEPT, subscription="seeks") as seeking,
         ):
             await seeking.seek(EARLIEST)
@@ -294,26 +253,26 @@ class CompactionSimulation(Simulation):
             await client.admin.topics.compact(KEPT, wait=True)
         except OrderRefused as error:
             if not self.world.clock_spread_s():  # Brokers compact nothing while they do not trust their clocks.
-                self._fail(f"liveness: {error}")
+                self.fail(f"liveness: {error}")
 
     def _check_table(self, what: str, table: Table) -> None:
         expected = {key: writes[-1] for key, writes in self.writes.items() if writes[-1] is not None}
         if table != expected and not (self.expires and table.items() <= expected.items()):
             wrong = sorted(key for key in {*table, *expected} if table.get(key) != expected.get(key))
-            self._fail(f"{what}: it does not have the last values: {[(key, table.get(key)) for key in wrong]}")
+            self.fail(f"{what}: it does not have the last values: {[(key, table.get(key)) for key in wrong]}")
 
     async def _check_reads(self, client: Client) -> None:
         await self._compact(client)
         for shard, messages in self.stored.history.items():
             expected = [offset for offset, message in messages.items() if message.value != ABORTED]
             if missed := [offset for offset in expected if (shard, offset) not in self.received]:
-                self._fail(f"skipped: a subscription did not get these messages: shard={shard} offsets={missed}")
+                self.fail(f"skipped: a subscription did not get these messages: shard={shard} offsets={missed}")
         with suppress(InvalidArgument if self.expires else ()):  # Retention can overtake the reader.
             async with client.reader(KEPT, stop=LATEST) as reader:
                 messages = [message async for message in reader]
             last = {message.key: None if message.deleted else message.payload for message in messages}
             if len(last) < len(messages) and not self.world.clock_spread_s():
-                self._fail(f"read: it has removed messages: {len(messages)} messages for {len(last)} keys")
+                self.fail(f"read: it has removed messages: {len(messages)} messages for {len(last)} keys")
             self._check_table("read", {key: value for key, value in last.items() if value is not None})
         async with client.table(KEPT) as view:
             self._check_table("view", view.snapshot())
@@ -349,7 +308,7 @@ class CompactionSimulation(Simulation):
             await self._compact(client)
             await asyncio.sleep(2 * retention_s)
         if left := [one for found in self.stored.present.values() for one in found.values() if one.value is None]:
-            self._fail(f"liveness: expired tombstones stay: {left}")
+            self.fail(f"liveness: expired tombstones stay: {left}")
         for name in world.brokers():
             world.network.heal(cut_off.name, name)
             world.network.heal(name, cut_off.name)
@@ -364,7 +323,7 @@ class CompactionSimulation(Simulation):
         for shard, one in listed.items():
             has_parents = not listed.keys().isdisjoint(self.stored.records[shard].parents)
             if one.state != "OPEN" and not has_parents and not self.stored.present[shard]:
-                self._fail(f"liveness: a sealed shard without messages stays: {self.stored.records[shard]}")
+                self.fail(f"liveness: a sealed shard without messages stays: {self.stored.records[shard]}")
 
     async def _keep_viewing(self, process: Process, loaded: asyncio.Future[None], healed: asyncio.Future[None]) -> None:
         async with self.world.client(process) as client, client.table(KEPT) as view:
@@ -392,14 +351,3 @@ class CompactionSimulation(Simulation):
                 for shard in list(host.running.served.of_topic(KEPT)):
                     await self.world.spawn(host.process, fetch(shard), "fetch")
         self._check_table("fetch", {key: value for key, value in table.items() if value is not None})
-
-
-class Role:
-    errors: tuple[type[Exception], ...] = ()
-
-    def __init__(self, live: Callable[[Actor, Client], Awaitable[None]], actor: Actor) -> None:
-        self.live = partial(live, actor)
-
-
-if __name__ == "__main__":
-    sys.exit(main(CompactionSimulation, planted_compaction.PLANTS, "make sim-compaction"))

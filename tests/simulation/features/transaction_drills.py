@@ -1,6 +1,6 @@
-"""Runs seeds with transactions: `make sim-transactions SEEDS=n`, `make sim-transactions SEED=x`. See README.md.
+"""Tests transactions in depth.
 
-The faults are those of `run.py`. Publishers send inputs in transactions. Workers acknowledge each input and send one
+Publishers send inputs in transactions. Workers acknowledge each input and send one
 output for it in the same transaction. Both sometimes stall, abort or die just before they commit. An operator aborts
 transactions, and splits and merges shards. `transaction_history.py` checks what consumers receive.
 """
@@ -8,27 +8,17 @@ transactions, and splits and merges shards. `transaction_history.py` checks what
 from __future__ import annotations
 
 import asyncio
-import os
-import random
-import sys
-from collections.abc import Awaitable, Callable
+from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import replace
 from functools import partial
-from pathlib import Path
 from typing import Any
 
-sys.path.insert(0, str(Path(__file__).resolve().parent.parent))
-if __name__ == "__main__" and os.environ.get("PYTHONHASHSEED") != "0":
-    os.execve(sys.executable, [sys.executable, *sys.argv], {**os.environ, "PYTHONHASHSEED": "0"})
-
-from simulation.run import Simulation, main  # First: see `shortcuts.py`.
-
-# isort: split
-from simulation import faults, planted_transactions
-from simulation.checkers import HEALED_S, check_storage
-from simulation.compaction import Role
-from simulation.loop import Process
+from simulation import faults
+from simulation.checkers import check_storage
+from simulation.engine import Site
+from simulation.feature import Feature, Life
+from simulation.features.resharding import reshard
 from simulation.moments import OF_CUTS
 from simulation.transaction_history import History, Outcome
 from simulation.workload import KEPT, TRIMMED, Actor
@@ -49,54 +39,42 @@ from testing.open_transaction import OpenTransaction
 
 INPUTS, OUTPUTS = KEPT, TRIMMED
 KEYS = 6
-SHARDS_MAX = 10
 TIMEOUTS_S = (2, 8)
 SETTLED_S = 30.0
 """How long transactions have to end after the faults and the clients have stopped."""
 
 
-class TransactionSimulation(Simulation):
-    CALLS = 250
+class TransactionDrills(Feature):
+    name = "transaction-drills"
+    needs = ("cluster",)
+    calls = 250
 
-    def __init__(self, seed: int, calls: int, _cut_seeds: float) -> None:
-        super().__init__(seed, calls, 0.0)
-        world, workload = self.world, self.workload
-        self.rng = rng = random.Random(f"transactions {seed}")
+    def attach(self) -> None:
+        self.world = world = self.run.world
+        workload, rng = self.run.site.workload, self.rng
         self.kind = rng.choice(["queue", "key-ordered", "stream"])
         self.retains = rng.random() < 0.6
-        self.history = History(self._fail, world.transcript.note)
-        self.schedules, self.rebalancing = False, None
+        self.history = History(self.fail, world.transcript.note)
         cache_bytes = rng.choice([1 << 10, 1 << 20])
         broker.ReadCache = lambda _: ReadCache(cache_bytes)
         id_shard.CLEAR_AFTER_S = rng.choice([0.1, 5.0])
         participants.ASK_AFTER_S = rng.choice([1.0, 10.0])
         id_shard.EXPIRE_EVERY_S = 1.0
         records.NATIVE_IDLE_US = rng.choice([3, 3_600]) * 1_000_000
-        workload.actors.clear()
         workload.scene = replace(workload.scene, pause_s=rng.choice([0.3, 0.8]))
+
+    def actors(self, site: Site) -> list[Life]:
         roles = [self._publish] * 2 + [self._work] * 3 + [self._observe, self._operate]
-        if rng.random() < 0.6:
-            roles.append(self._reshard)
-            world.moments.changes += OF_CUTS
-        for number, role in enumerate(roles):
-            workload.add(f"{role.__name__[1:]}{number}", partial(Role, role))
+        if self.rng.random() < 0.6:
+            roles.append(partial(reshard, [INPUTS, OUTPUTS], 2.0))
+            site.world.moments.changes += OF_CUTS
+        return roles
 
     @property
     def facts(self) -> str:
         return f"{self.kind} retains={self.retains} {self.history.facts}"
 
-    async def _as(self, name: str, work: Callable[[Client], Awaitable[None]]) -> None:
-        async def run() -> None:
-            async with self.world.client(process) as client:
-                await work(client)
-
-        process = Process(name)
-        task = self.world.spawn(process, run(), name)
-        if not (await asyncio.wait({task}, timeout=2 * HEALED_S))[0]:
-            self._fail(f"delivery: {work.__name__} did not end within {2 * HEALED_S} s without faults")
-        task.result()
-
-    async def _prepare(self) -> None:
+    async def prepare(self) -> None:
         async def create(client: Client) -> None:
             for topic in (INPUTS, OUTPUTS):
                 await client.admin.topics.create(topic, shards=self.rng.choice([1, 2, 3]))
@@ -106,7 +84,9 @@ class TransactionSimulation(Simulation):
             async with self._worker(client):
                 pass
 
-        await self._as("setup", create)
+        await self.run.site.call(create)
+
+    async def start(self) -> None:
         self.interrupting = asyncio.create_task(self._interrupt_commits())
 
     async def _interrupt_commits(self) -> None:
@@ -122,9 +102,9 @@ class TransactionSimulation(Simulation):
                 coordinators.put_nowait(ids.shard.log.record.owner.broker_id)
 
         id_shard.IdShard._follow = following
-        while self.workload.left > 0:
+        while self.run.site.workload.left > 0:
             await asyncio.sleep(rng.expovariate(0.2))
-            is_armed = self.workload.left > 0
+            is_armed = self.run.site.workload.left > 0
             with suppress(TimeoutError):
                 async with asyncio.timeout(5):
                     name = await coordinators.get()
@@ -225,33 +205,17 @@ class TransactionSimulation(Simulation):
                 for one in (await client.admin.transactions.list())[:1]:
                     await client.admin.transactions.abort(one.id, release=actor.rng.random() < 0.3)
 
-    async def _reshard(self, actor: Actor, client: Client) -> None:
-        if not actor.take():
-            return
-        await asyncio.sleep(actor.rng.expovariate(0.5))
-        topic = actor.rng.choice([INPUTS, OUTPUTS])
-        shards = (await client.admin.topics.describe(topic)).shards
-        is_open = [one.shard for one in sorted(shards, key=lambda one: one.slots) if one.state == "OPEN"]
-        with suppress(OrderRefused):
-            if len(shards) >= SHARDS_MAX:
-                return
-            if len(is_open) > actor.rng.choice([1, 2]):
-                first = actor.rng.randrange(len(is_open) - 1)
-                await client.admin.topics.merge(topic, is_open[first : first + 2])
-            else:
-                await client.admin.topics.split(topic, actor.rng.choice(is_open))
-
     # --- the end ---
 
-    async def _verify(self) -> None:
+    async def verify(self) -> None:
         await self.interrupting
-        await self._as("verifier", self._drain)
+        await self.run.site.call(self._drain)
         self.history.check_complete()
         if self.retains:
-            await self._as("verifier", self._read_again)
+            await self.run.site.call(self._read_again)
         await asyncio.sleep(SETTLED_S)
-        await self._as("verifier", self._check_settled)
-        await check_storage(self.world, self.oracle)
+        await self.run.site.call(self._check_settled)
+        await check_storage(self.world, self.run.site.oracle)
 
     async def _drain(self, client: Client) -> None:
         async def has_backlog(topic: str, name: str) -> bool:
@@ -278,13 +242,9 @@ class TransactionSimulation(Simulation):
             for topic in (INPUTS, OUTPUTS):
                 for shard in self.world.hosts[name].running.served.of_topic(topic):
                     if shard.unsettled_tags() or shard.log.stable_offset < shard.log.end_offset:
-                        self._fail(f"liveness: a shard still waits for a transaction: shard={shard.shard_id}")
+                        self.fail(f"liveness: a shard still waits for a transaction: shard={shard.shard_id}")
         # Listing loads the ids whose coordinator has died. Their latest transactions are then settled again.
         await client.admin.transactions.list()
         await asyncio.sleep(SETTLED_S)
         if left := await client.admin.transactions.list():
-            self._fail(f"liveness: transactions have not ended: {left}")
-
-
-if __name__ == "__main__":
-    sys.exit(main(TransactionSimulation, planted_transactions.PLANTS, "make sim-transactions"))
+            self.fail(f"liveness: transactions have not ended: {left}")

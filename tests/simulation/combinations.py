@@ -1,0 +1,158 @@
+"""Lists the features, says which of them can run together, and draws those of a seed."""
+
+from __future__ import annotations
+
+import random
+from collections import Counter
+from collections.abc import Collection, Iterable, Sequence
+from itertools import combinations
+
+from simulation.feature import Feature
+from simulation.features import cluster, core
+from simulation.features.compaction import Compaction
+from simulation.features.compaction_drills import CompactionDrills
+from simulation.features.geo import Failover, Geo, Rejoin, Restore, Switch, Transition
+from simulation.features.geo_drills import GeoDrills
+from simulation.features.kafka import Kafka
+from simulation.features.quotas import Quotas
+from simulation.features.recreation import Recreation
+from simulation.features.resharding import Resharding
+from simulation.features.schedules import Schedules
+from simulation.features.seeks import Seeks
+from simulation.features.shared import Shared
+from simulation.features.tier_drills import TierDrills
+from simulation.features.tiers import Tiers
+from simulation.features.transaction_drills import TransactionDrills
+from simulation.features.transactions import Transactions
+from simulation.features.ttl import Ttl
+
+FEATURES: dict[str, type[Feature]] = {
+    kind.name: kind
+    for kind in (
+        cluster.Cluster,
+        core.Core,
+        TierDrills,
+        CompactionDrills,
+        TransactionDrills,
+        GeoDrills,
+        Shared,
+        Geo,
+        Switch,
+        Failover,
+        Rejoin,
+        Restore,
+        Transactions,
+        Schedules,
+        Compaction,
+        Resharding,
+        Tiers,
+        Kafka,
+        Seeks,
+        Ttl,
+        Quotas,
+        Recreation,
+    )
+}
+"""A run calls its features in this order, so each comes after those that it needs."""
+
+ANY = "any"
+"""Adds features that the seed draws."""
+MIX = {ANY: 10, "core": 6, "tier-drills": 1, "compaction-drills": 1, "transaction-drills": 1, "geo-drills": 1}
+"""How often a seed runs each of these if no features are named."""
+PARTS = {
+    **dict.fromkeys(cluster.PARTS, "cluster"),
+    **dict.fromkeys(core.PARTS, "core"),
+    "drop-oldest": "quotas",
+    "standby": "restore",
+}
+"""The choices within a feature that can be named instead of drawn. See `Simulation.has_part`."""
+NAMES = (ANY, *FEATURES, *PARTS)
+DRAWN = [name for name, kind in FEATURES.items() if kind.share]
+
+WORKLOADS = ("shared", "core", "compaction-drills", "transaction-drills", "geo-drills")
+TRANSITIONS = [name for name, kind in FEATURES.items() if issubclass(kind, Transition)]
+EXCLUDED = {
+    ("compaction", "tiers"): "a compacted topic is not offloaded",
+    ("resharding", "kafka"): "a topic with partitions is not split or merged",
+    **dict.fromkeys(combinations(WORKLOADS, 2), "a run has one workload"),
+    **dict.fromkeys([("cluster", "shared"), ("cluster", "geo-drills")], "this workload has a cluster of its own"),
+    **dict.fromkeys(combinations(TRANSITIONS, 2), "a run has one transition"),
+}
+"""The pairs that cannot run."""
+KNOWN_FAULTS = {
+    ("geo", "restore"): "a restored primary overwrites its intact peer",
+    ("geo", "ttl"): "each cluster applies the TTL by itself",
+    ("geo", "quotas"): "each cluster applies the quota by itself",
+    ("switch", "schedules"): "an id from the other cluster cancels the wrong message",
+    ("failover", "schedules"): "the former primary's cancellations are lost",
+    ("rejoin", "schedules"): "both clusters publish a scheduled message",
+    ("rejoin", "compaction"): "the standby keeps a key whose tombstone has expired",
+    ("transactions", "quotas"): "the quota counts aborted messages",
+}
+"""The pairs that expose a fault of the product. No seed draws them, but they run if they are named."""
+
+
+def with_needed(names: Iterable[str]) -> set[str]:
+    """Returns the features with these names or parts, and all that they need."""
+    found = {PARTS.get(name, name) for name in names}
+    return found.union(*(with_needed(FEATURES[name].needs) for name in found))
+
+
+def conflicts(names: Iterable[str], pairs: Iterable[tuple[str, ...]]) -> list[tuple[str, ...]]:
+    return list(filter(with_needed(names).issuperset, pairs))
+
+
+def problem_with(names: Sequence[str]) -> str:
+    """Returns why a run cannot have these features, or an empty string."""
+    if unknown := [name for name in names if name not in NAMES]:
+        return f"there is no feature {unknown[0]!r}; choose from: {', '.join(NAMES)}"
+    names = [Shared.name if name == ANY else name for name in names]
+    if found := conflicts(names, EXCLUDED):
+        return f"{' and '.join(found[0])} cannot run together: {EXCLUDED[found[0]]}"
+    if names and with_needed(names).isdisjoint(WORKLOADS):
+        return f"these features need a workload; add one of: {', '.join(WORKLOADS)}"
+    return ""
+
+
+def draw(seed: int, named: Sequence[str]) -> list[str]:
+    """Returns the names of a seed's features. Naming exactly these gives the same run."""
+    named = named or random.Random(f"mix {seed}").choices(list(MIX), list(MIX.values()))
+    names = [name for name in named if name != ANY]
+    if ANY in named:
+        # Each feature has its own random numbers, so that a new feature does not change what the others draw.
+        rolls = {name: random.Random(f"draw {name} {seed}").random() / FEATURES[name].share for name in DRAWN}
+        avoided = {*EXCLUDED, *KNOWN_FAULTS} - {*conflicts(names, KNOWN_FAULTS)}
+        for name in sorted(DRAWN, key=rolls.__getitem__):
+            if rolls[name] < 1 and not conflicts([*names, name], avoided):
+                names.append(name)
+    return [name for name in NAMES if name in names] or [Shared.name]
+
+
+def resolve(names: Collection[str]) -> tuple[list[type[Feature]], list[str]]:
+    """Returns the features and the parts that a `Simulation` takes."""
+    needed = with_needed(names)
+    return [kind for name, kind in FEATURES.items() if name in needed], [name for name in names if name in PARTS]
+
+
+def supported_pairs() -> list[tuple[str, str]]:
+    return [pair for pair in combinations(DRAWN, 2) if not conflicts(pair, {*EXCLUDED, *KNOWN_FAULTS})]
+
+
+def coverage(runs: Sequence[Sequence[str]]) -> str:
+    """Returns a table of how many of these runs had each pair of features."""
+    had = [with_needed(name for name in names if name in NAMES) for names in runs]
+    workloads = Counter(name for names in had for name in (Shared.name, *MIX) if name in names)
+    lines = [f"passed with {name}: {count}" for name, count in sorted(workloads.items())]
+    if not workloads[Shared.name]:
+        return "\n".join(lines)
+    counts = Counter(pair for names in had for pair in combinations(DRAWN, 2) if names.issuperset(pair))
+
+    def cell(*pair: str) -> str:
+        return "-" if conflicts(pair, EXCLUDED) else "off" if conflicts(pair, KNOWN_FAULTS) else str(counts[pair])
+
+    lines.append(" " * 13 + "".join(f"{name:>6.5}" for name in DRAWN[:-1]))
+    for row, second in enumerate(DRAWN[1:], 1):
+        lines.append(f"{second:13}" + "".join(f"{cell(first, second):>6}" for first in DRAWN[:row]))
+    supported = supported_pairs()
+    lines.append(f"{sum(pair in counts for pair in supported)} of {len(supported)} supported pairs were covered")
+    return "\n".join(lines + [f"off: {' with '.join(pair)}, because {fault}" for pair, fault in KNOWN_FAULTS.items()])

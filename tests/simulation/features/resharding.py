@@ -1,0 +1,59 @@
+"""An operator splits and merges shards."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Sequence
+from contextlib import suppress
+from functools import partial
+
+from simulation.engine import Site
+from simulation.feature import Life
+from simulation.features.shared import TOPIC, TopicFeature
+from simulation.moments import OF_CUTS
+from simulation.workload import Actor
+
+from magnetar.client import (
+    Client,
+    ClusterUnavailable,
+    OrderRefused,
+    Producer,
+)
+
+SHARDS_MAX = 12
+"""The operator stops while the topic has this many shards, including sealed ones."""
+
+
+async def reshard(topics: Sequence[str], mean_pause_s: float, actor: Actor, client: Client) -> None:
+    """Waits, and then splits or merges shards of one of the topics."""
+    rng = actor.rng
+    await asyncio.sleep(min(rng.expovariate(1 / mean_pause_s), 2 * mean_pause_s))
+    if not actor.take():
+        return
+    topic = rng.choice(topics)
+    shards = (await client.admin.topics.describe(topic)).shards
+    is_open = [one.shard for one in sorted(shards, key=lambda one: one.slots) if one.state == "OPEN"]
+    if len(shards) >= SHARDS_MAX:
+        return
+    with suppress(OrderRefused, ClusterUnavailable if actor.world.shape.has_peer else ()):
+        if len(is_open) > rng.choice([1, 2]):
+            first = rng.randrange(len(is_open) - 1)
+            await client.admin.topics.merge(topic, is_open[first : first + 2])
+        else:
+            await client.admin.topics.split(topic, rng.choice(is_open), parts=rng.choice([2, 2, 3]))
+
+
+class Resharding(TopicFeature):
+    name = "resharding"
+
+    def actors(self, site: Site) -> list[Life]:
+        site.world.moments.changes += OF_CUTS
+        return [partial(reshard, [TOPIC], 4.0)]
+
+    async def exercise(self, site: Site, client: Client, producer: Producer) -> None:
+        shards = sorted((await client.admin.topics.describe(TOPIC, open_only=True)).shards, key=lambda one: one.slots)
+        with suppress(OrderRefused):
+            if len(shards) > 1:
+                await client.admin.topics.merge(TOPIC, [one.shard for one in shards[:2]])
+            else:
+                await client.admin.topics.split(TOPIC, shards[0].shard)
