@@ -81,8 +81,6 @@ EXCLUDED = {
 """The pairs that cannot run."""
 KNOWN_FAULTS = {
     ("geo", "restore"): "a restored primary overwrites its intact peer",
-    ("geo", "ttl"): "each cluster applies the TTL by itself",
-    ("geo", "quotas"): "each cluster applies the quota by itself",
     ("switch", "schedules"): "an id from the other cluster cancels the wrong message",
     ("failover", "schedules"): "the former primary's cancellations are lost",
     ("rejoin", "schedules"): "both clusters publish a scheduled message",

@@ -123,7 +123,8 @@ class Member:
         asked = {"partition": partition, "fetch_offset": position, "partition_max_bytes": 10_000}
         limits = {"min_bytes": 1, "max_wait_ms": 100, "max_bytes": 1 << 20, "isolation_level": READ_COMMITTED}
         topics = [{"topic": NAME, "partitions": [asked]}]
-        response = checked(await self._ask(self._leaders[partition], ApiKey.FETCH, 11, topics=topics, **limits))
+        request = {"topics": topics, "forgotten_topics_data": [], **limits}
+        response = checked(await self._ask(self._leaders[partition], ApiKey.FETCH, 11, **request))
         found = checked(response["responses"][0]["partitions"][0])
         batches, received = MemoryRecords(bytes(found["records"] or b"")), []
         while (batch := batches.next_batch()) is not None:
