@@ -76,7 +76,7 @@ async def test_the_last_publish_time_is_known_though_its_message_is_trimmed_whil
 
     log._reads._sources.clear()
     monkeypatch.setattr(log._reads, "_closed_ledger", late_once)
-    finding = asyncio.create_task(log.find_last_time())
+    finding = asyncio.create_task(log._find_last_time())
     await reached.wait()
     await log.ack("s", floor=log.end_offset)
     await log.trim()
