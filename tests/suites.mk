@@ -10,6 +10,9 @@ mirror-test: suite-mirror
 suite-kafka-clients: $(VENV)/.dev ## Download Kafka's clients and tools and test them against a broker; REAL_KAFKA=1 tests against Kafka itself
 	$(BIN)/python -m pytest --durations 10 $(or $(ONLY),tests/kafka/clients)
 
+suite-kafka-differential: $(VENV)/.dev ## Download Kafka, and compare its responses to generated histories with those of three brokers; SEEDS=n, FIRST=x
+	SEEDS=$(SEEDS) FIRST=$(FIRST) $(BIN)/python -m pytest tests/kafka/clients/test_differential.py
+
 suite-gateway-clients: $(VENV)/.dev ## Download gRPC for Go and Node.js and schemathesis, and test the gateway with them
 	$(BIN)/python -m pytest --durations 10 $(or $(ONLY),tests/gateway/clients)
 

@@ -15,6 +15,7 @@ from magnetar.managed_log.segments import chain
 from magnetar.metadata.model.codec import encode_counter
 from magnetar.metadata.store import Put
 from testing.broker_world import KEYSPACE, PATIENCE_S, TOPIC, eventually
+from testing.kafka_history import Player
 from testing.kafka_log import partition_at
 from testing.kafka_reader import KafkaReader
 from testing.record_batches import KafkaRecord, altered, record_batch
@@ -114,3 +115,15 @@ async def test_missing_timestamps_and_timestamps_in_nanoseconds_are_compared_as_
     reader = KafkaReader(broker)
     await reader.publish(record_batch([KafkaRecord(b"x", timestamp=time) for time in (-1, 5, 10**18)]))
     assert [await reader.offset_at(time) for time in (1, 6)] == [(0, 1, 5), (0, 2, 10**18)]
+
+
+async def test_searches_see_what_a_fetch_with_the_same_isolation_level_sees(cluster):
+    broker = await cluster.start_broker(kafka_listen="127.0.0.1:0")
+    async with Player(f"127.0.0.1:{broker._kafka.port}", "orders") as player:
+        await player.create({})
+        for transaction, time_ms in (("aborted", 30), ("", 20), ("open", 10), ("", 40)):
+            await player.produce(0, transaction, [KafkaRecord(b"x", timestamp=time_ms)], 0)
+        await player.end("aborted", commit=False)
+        times, nothing = (15, 25, 35, list_offsets.MAX_TIMESTAMP, list_offsets.LATEST), (-1, -1)
+        assert [await player.search(0, 1, one) for one in times] == [(1, 20), nothing, nothing, (1, 20), (2, -1)]
+        assert [await player.search(0, 0, one) for one in times] == [(0, 30), (0, 30), (3, 40), (3, 40), (4, -1)]

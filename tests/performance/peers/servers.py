@@ -8,7 +8,7 @@ import socket
 import subprocess
 import sys
 import time
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 
@@ -24,6 +24,8 @@ START_S = 180.0
 STOP_S = 20.0
 NODES = 3
 HEAP = "-Xmx1g"
+QUICK_CLEANER = {"log.cleaner.backoff.ms": 1000, "log.cleaner.dedupe.buffer.size": 8 << 20}
+"""Settings with which Kafka compacts within seconds."""
 
 
 class NotStarted(Exception):
@@ -53,7 +55,7 @@ def nats(folder: Path, *, fsync: bool) -> Iterator[str]:
 
 
 @contextmanager
-def kafka(folder: Path, *, fsync: bool, nodes: int = NODES) -> Iterator[str]:
+def kafka(folder: Path, *, fsync: bool, nodes: int = NODES, settings: Mapping[str, object] = {}) -> Iterator[str]:
     """Brokers that are controllers too. By default it leaves syncing to the kernel."""
     java = ["java", HEAP, "-cp", f"{fetching.kafka_jars()}/*"]
     clients, controllers = free_ports(nodes), free_ports(nodes)
@@ -76,6 +78,10 @@ def kafka(folder: Path, *, fsync: bool, nodes: int = NODES) -> Iterator[str]:
                 "min.insync.replicas": min(nodes, 2),
                 "group.initial.rebalance.delay.ms": 0,
                 **({"log.flush.interval.messages": 1} if fsync else {}),
+                "transaction.state.log.replication.factor": nodes,
+                "transaction.state.log.min.isr": min(nodes, 2),
+                "transaction.state.log.num.partitions": 1,
+                **settings,
             }
             file = home / "server.properties"
             file.write_text("".join(f"{name}={value}\n" for name, value in properties.items()))

@@ -263,6 +263,8 @@ def _checked(name: str, value: str | None) -> str:
         raise InvalidSetting(
             f"{name} needs a value of at most {VALUE_LENGTH_MAX} characters, but it is missing or longer"
         )
+    if known.type is ValueType.DOUBLE and value.strip().endswith(tuple("fFdD")):
+        value = value.strip()[:-1]  # Java allows a type suffix, which brokers could not parse later.
     if not _IS_VALID[known.type](value.strip(), known.allowed):
         between = " to " if known.type in _NUMBERS else " or "
         raise InvalidSetting(f"{name} cannot be {value[:100]!r}: choose {between.join(map(str, known.allowed))}")
