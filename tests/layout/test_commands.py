@@ -30,7 +30,7 @@ MUTATING = {
 }  # fmt: skip
 WITHOUT_A_CLUSTER = {"standalone", "metadata", "bookie", "broker", "certs"}
 """The first word of verbs that talk to no cluster, most of them because they are one."""
-WITHOUT_A_BROKER = {("cluster", "backup"), ("cluster", "restore"), ("tier", "list")}
+WITHOUT_A_BROKER = {("cluster", "backup"), ("cluster", "restore"), ("tier", "list"), ("kafka", "compare")}
 
 
 def leaves(command: Any, path: tuple[str, ...] = ()) -> Iterator[tuple[tuple[str, ...], Any]]:

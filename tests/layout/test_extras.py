@@ -25,7 +25,7 @@ PROJECT = tomllib.loads((ROOT / "pyproject.toml").read_text())
 RUN_S = 90.0
 
 SIZE_MB_MAX = {"": 90, "gateway": 100, "pipelines": 350, "postgres": 370, "iceberg": 430, "delta": 500, "dlt": 150}
-SIZE_MB_MAX |= {"cron": 90, "opentelemetry": 95, "taskiq": 130}
+SIZE_MB_MAX |= {"cron": 90, "opentelemetry": 95, "taskiq": 130, "kafka": 130}
 """Of the installed files. Without an extra: the client and the command."""
 
 COPY = """
@@ -55,6 +55,7 @@ assert [row["id"] for row in rows("crm-people")] == [7]
 """
 
 FIRST_USES = {
+    "kafka": "import magnetar.cli.kafka.recipes, magnetar.cli.kafka.subcommand",
     "cron": """
 from magnetar.client.sync import connect
 

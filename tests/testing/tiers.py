@@ -50,6 +50,7 @@ FILES = {
         "kafka/handlers/test_positions.py",
         "kafka/handlers/test_scram_users.py",
         "kafka/handlers/test_topics.py",
+        "kafka/migration/test_compare.py",
         "kafka/partitions/test_producers.py",
         "kafka/test_both_clients.py",
         "kafka/test_faults.py",

@@ -52,11 +52,17 @@ _GROUPS = {
     "pipelines": "Manage the stored state of pipelines. `magnetar run` runs a pipeline.",
     "mirror": "Mirror PostgreSQL tables into topics.",
     "schemas": "Manage message schemas and their compatibility rules.",
+    "kafka": "Check a migration from Kafka.",
     "bench": "Benchmark a cluster and compare it with the limits of its machine.",
 }
 """The help text of each command group. A group's subcommands are in the `app` of the module with its name."""
 
-_GROUPS_OUTSIDE_ADMIN = {"certs": "servers.certs", "mirror": "data.mirror", "bench": "bench"}
+_GROUPS_OUTSIDE_ADMIN = {
+    "certs": "servers.certs",
+    "mirror": "data.mirror",
+    "kafka": "kafka.subcommand",
+    "bench": "bench",
+}
 
 _HELP = ("--help", "-h")
 

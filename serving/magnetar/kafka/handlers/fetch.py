@@ -36,6 +36,7 @@ from magnetar.kafka.protocol.slices import in_slices
 from magnetar.metadata.store import MetadataError
 from magnetar.shard.limits.pacer import Reservations
 from magnetar.shard.shard import ServedShard
+from magnetar.wire.kafka import client_ids
 
 if TYPE_CHECKING:
     from magnetar.broker.broker import Broker
@@ -163,7 +164,8 @@ class FetchRequests:
             shards = dict.fromkeys(numbers, name)
             name = ""
         else:
-            shards = await self._partitions.open(request, name, numbers, uses=True, due_s=due_s, topic_id=topic_id)
+            uses = request.client_id != client_ids.COMPARE
+            shards = await self._partitions.open(request, name, numbers, uses=uses, due_s=due_s, topic_id=topic_id)
         uncommitted = not request.body.get("isolation_level")
         reads = [
             PartitionRead(

@@ -1,0 +1,1 @@
+"""`magnetar kafka compare`, which checks a migration from Kafka. Read `comparison.py` first."""

@@ -1,0 +1,4 @@
+"""The client ids that have a meaning for the broker."""
+
+COMPARE = "magnetar-compare"
+"""`magnetar kafka compare` stores no offsets, so its reads do not give partitions to a topic that has none."""
