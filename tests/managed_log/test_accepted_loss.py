@@ -303,7 +303,7 @@ async def test_nothing_is_replaced_in_a_ledger_whose_bookies_change_meanwhile(
     admin = loss_admin(cluster)
     request = pb.RecoverLedgerRequest(ledger_id=closed.ledger_id, accept_loss=True)
     with pytest.raises(RpcError, match="bookies changed during the request; try again"):
-        await admin.recover(request.SerializeToString(), cast(Any, None))
+        await admin.recover(request, cast(Any, None))
     assert not any(cluster.entries[name].durable_entries(closed.ledger_id) for name in LOST)
 
 
@@ -349,4 +349,4 @@ async def test_nothing_is_given_up_while_a_bookie_is_down_that_no_record_names(f
     admin = loss_admin(cluster)
     request = pb.RecoverLedgerRequest(ledger_id=closed.ledger_id, accept_loss=True)
     with pytest.raises(RpcError, match=f"{fourth} may have the entries but does not respond"):
-        await admin.recover(request.SerializeToString(), cast(Any, None))
+        await admin.recover(request, cast(Any, None))

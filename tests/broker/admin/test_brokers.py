@@ -23,7 +23,7 @@ async def test_a_broker_is_listed_with_the_shards_of_its_present_session() -> No
         for number, owner in enumerate(owners, 1):
             record = ShardRecord(number, "t", ShardState.OPEN, 1, owner, 0, 65535)
             await store.txn([], shard_creation_operations(KEYS, record)[1])
-        response = pb.ListBrokersResponse.FromString(await BrokerAdmin(store, KEYS).list_brokers(b"", None))
+        response = await BrokerAdmin(store, KEYS).list_brokers(pb.ListBrokersRequest(), None)
     [broker] = response.brokers
     assert (broker.broker_id, broker.address, broker.shards) == ("b0", "host:1", 1)
 
@@ -33,6 +33,6 @@ async def test_the_end_of_a_drain_is_reported_although_the_store_does_not_answer
     async with FaultyStore(MemoryStore()) as store:
         await store.txn([], [Put(KEYS.broker_drain("b0"), b"")])
         store.faults.append(lose_reply)
-        request = pb.UndrainBrokerRequest(broker_id="b0").SerializeToString()
+        request = pb.UndrainBrokerRequest(broker_id="b0")
         response = await BrokerAdmin(store, KEYS).undrain(request, None)
-    assert pb.UndrainBrokerResponse.FromString(response).was_draining
+    assert response.was_draining

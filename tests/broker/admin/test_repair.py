@@ -30,10 +30,10 @@ async def store() -> AsyncIterator[MemoryStore]:
 
 
 async def configure(store: MemoryStore, **changes: Any) -> pb.ConfigureRepairResponse:
-    request = pb.ConfigureRepairRequest(**changes).SerializeToString()
+    request = pb.ConfigureRepairRequest(**changes)
     operator: Any = SimpleNamespace(check=lambda *_: None)
     admin = RepairAdmin(store, KEYS, TierAccess(store, KEYS, TierSettings(), CollectorRegistry()))
-    return pb.ConfigureRepairResponse.FromString(await admin.configure_repair(request, operator))
+    return await admin.configure_repair(request, operator)
 
 
 async def test_repair_is_shown_and_changed(store: MemoryStore) -> None:

@@ -86,8 +86,8 @@ async def test_only_the_first_claim_and_a_new_schema_version_are_audited(tmp_pat
         async with connect(broker.address) as client:
             for _ in range(2):
                 schema = Schema.avro('{"type": "record", "name": "A", "fields": []}')
-                async with client.producer("journal", access="exclusive", schema=schema) as producer:
-                    await producer.send({})
+                async with client.producer("journal", access="exclusive", schema=schema):
+                    pass
             await client.admin.topics.policy("journal")
             await client.admin.topics.delete("journal", dry_run=True)
     assert sorted(logged(tmp_path / "audit.log")) == ["ClaimTopic", "RegisterSchema"]

@@ -101,7 +101,7 @@ async def test_a_watch_shows_only_topics_that_its_client_may_consume(broker: Bro
     stream = ServerStream(SimpleNamespace(write=responses.put), Caller(), authorize)  # type: ignore[arg-type]
     await calls.resolve("secret-1")
     await calls.resolve("mine-1")
-    request = broker_pb2.WatchTopicsRequest(patterns=["*"], subscription="s").SerializeToString()
+    request = broker_pb2.WatchTopicsRequest(patterns=["*"], subscription="s")
     watching = asyncio.create_task(broker._topic_watches.watch(request, stream))
 
     async def names() -> list[str]:
@@ -121,7 +121,7 @@ async def test_a_client_that_does_not_read_costs_no_memory_and_misses_nothing(
     monkeypatch.setattr(watches, "CHANGES_MAX", 2)
     responses: asyncio.Queue[bytes] = asyncio.Queue(maxsize=1)
     stream = ServerStream(SimpleNamespace(write=responses.put), Caller(), lambda *_: None)  # type: ignore[arg-type]
-    request = broker_pb2.WatchTopicsRequest(patterns=["t*"]).SerializeToString()
+    request = broker_pb2.WatchTopicsRequest(patterns=["t*"])
     watching = asyncio.create_task(broker._topic_watches.watch(request, stream))
     await eventually(responses.full)
     [watch] = broker._topic_watches._watches
