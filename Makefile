@@ -32,7 +32,7 @@ screenshots: $(VENV)/.dev ## Take the README's screenshot of the console
 	PYTHONPATH=tests $(BIN)/python tests/screenshots.py
 
 test: $(VENV)/.test ## Run the unit tests; needs only Python
-	$(PYTEST) --tier unit
+	$(PYTEST) -n 3 --tier unit
 
 test-integration: $(VENV)/.dev ## Run the tests that are slow or start servers
 	$(PYTEST) --tier integration

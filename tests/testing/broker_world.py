@@ -302,6 +302,7 @@ def sampled(metric: Any, name: str, /, **labels: str) -> float:
 
 async def eventually(holds: Callable[[], bool]) -> None:
     """Lets the loop turn until it holds."""
+    began = time.monotonic()
     async with asyncio.timeout(PATIENCE_S):
         while not holds():  # noqa: ASYNC110  # what is waited for happens in tasks of the cluster
-            await asyncio.sleep(0.001)
+            await asyncio.sleep(0.001 if time.monotonic() - began < 0.25 else 0.005)

@@ -9,6 +9,8 @@
 A test gets its markers from decorators, from its fixtures and from its file. A marker cannot prevent an import, so the
 unit tier does not collect the files in `FILES` at all. Without `--tier`, all tiers run.
 
+Starting a cluster costs more than most tests do, so the unit tier has only the first such test of each file.
+
 `python -m testing.tiers` checks that every test is in exactly one tier.
 """
 
@@ -80,6 +82,9 @@ FIXTURES = {
 }
 """For each marker, the fixtures that give it to a test."""
 
+CLUSTERS = {"cluster", "four_bookies", "regions", "server", "tiered", "two_bookies"}
+"""The fixtures that start servers in the test's own process. Those of `client/` are scripted, and cost little."""
+
 
 def markers_of_file(path: Path) -> set[str]:
     name = path.relative_to(TESTS).as_posix() if path.is_relative_to(TESTS) else ""
@@ -89,6 +94,16 @@ def markers_of_file(path: Path) -> set[str]:
 def tier_of(item: pytest.Item) -> str:
     markers = {marker.name for marker in item.iter_markers()}
     return "system" if "system" in markers else "integration" if markers & {"process", "slow"} else "unit"
+
+
+def tiers_of(items: list[pytest.Item]) -> dict[pytest.Item, str]:
+    """Returns the tier of each test. Of the tests in a file that start a cluster, only the first is a unit test."""
+    tiers, files = {item: tier_of(item) for item in items}, set()
+    for item, tier in tiers.items():
+        if tier == "unit" and CLUSTERS.intersection(item.fixturenames) and TESTS / "client" not in item.path.parents:
+            tiers[item] = "integration" if item.path in files else "unit"
+            files.add(item.path)
+    return tiers
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
@@ -108,8 +123,9 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
         for marker in by_file[item.path] | by_fixture:
             item.add_marker(marker)
     if tier := config.getoption("tier"):
-        config.hook.pytest_deselected(items=[item for item in items if tier_of(item) != tier])
-        items[:] = [item for item in items if tier_of(item) == tier]
+        tiers = tiers_of(items)
+        config.hook.pytest_deselected(items=[item for item in items if tiers[item] != tier])
+        items[:] = [item for item in items if tiers[item] == tier]
 
 
 def collected(*options: str) -> Counter[str]:
