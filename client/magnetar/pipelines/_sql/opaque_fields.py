@@ -24,7 +24,7 @@ from magnetar.pipelines._model.plan import function_names, query_text, syntax_tr
 from magnetar.pipelines._model.sql.guards import Guard, normalized
 from magnetar.pipelines._model.sql.lineage import Origin, Use, Value, uses_in, with_marked_casts
 from magnetar.pipelines._model.sql.syntax import Node, expression, nodes, select, table
-from magnetar.pipelines._model.value_types import JSON, OPEN_DECIMAL, VARCHAR, quoted
+from magnetar.pipelines._model.value_types import DOUBLE, JSON, OPEN_DECIMAL, VARCHAR, quoted
 
 _NUMBERS = re.compile(r"(numeric|decimal|money)\b")
 """The original types in which a value has one text, which is not the text that a user would write."""
@@ -138,7 +138,7 @@ def _is_unambiguous(literal: str, *, allows_numbers: bool) -> bool:
     try:
         value = from_json(literal)
     except (ValueError, RecursionError):
-        return False
+        return True  # DuckDB reports text that is not JSON.
     is_number = literal[0] in "-0123456789"
     return (allows_numbers or not is_number) and json_text(normalized(value), spaces=True) == json_text(
         value
@@ -167,7 +167,8 @@ def _explained(one: _Opaque, use: Use, fault: str, *, is_step: bool) -> str:
         remedy = f"if they are decimals, declare {decimal}, and otherwise read the text with ({name} ->> '$')"
         return f"{name} may hold decimals or text, and the query would {fault}: {remedy}"
     if use.origin.is_json:
-        remedy = f"write TRY_CAST({name} AS DOUBLE) for numbers or ({name} ->> '$') for text, or declare its type"
+        number = declaration(with_types(one.input.columns.types, {path: DOUBLE})[column])
+        remedy = f"write TRY_CAST({name} AS DOUBLE) for numbers or ({name} ->> '$') for text, or declare {number}"
         return f"{name} has the type JSON, which holds values of several types, and the query would {fault}: {remedy}"
     casts = {"interval": f"{name}::INTERVAL", "numeric": f"{name}::DECIMAL(38,9)", "decimal": f"{name}::DECIMAL(38,9)"}
     example = next((f", as in {cast}" for start, cast in casts.items() if type.startswith(start)), "")
