@@ -5,7 +5,8 @@ from pathlib import Path
 
 import pytest
 
-from testing.geo_world import Regions, two_regions
+from testing.geo_admin import enable, paired
+from testing.geo_world import TOPIC, Regions, two_regions
 
 
 @pytest.fixture
@@ -23,3 +24,12 @@ def prompt_reports(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("magnetar.broker.geo.topic_subscriptions.UNREACHABLE_S", 0.05)
     monkeypatch.setattr("magnetar.shard.geo.outbound.PROBE_S_MAX", 0.1)
     monkeypatch.setattr("magnetar.shard.geo.link_task.RETRY_S_MAX", 0.1)
+
+
+@pytest.fixture
+async def linked(regions: Regions) -> Regions:
+    """Two clusters with an empty replicated topic. East is the primary."""
+    await enable(regions)
+    await (await regions.east.client()).admin.topics.create(TOPIC)
+    await paired(regions)
+    return regions

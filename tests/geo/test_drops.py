@@ -19,9 +19,10 @@ from testing.geo_subscriptions import (
     number_of,
     reported,
     subscribe,
+    switch,
     trim,
 )
-from testing.geo_world import NAMESPACE, TOPIC, Regions, Site
+from testing.geo_world import TOPIC, Regions, Site
 from testing.tier_world import DAY_US
 
 pytestmark = pytest.mark.usefixtures("prompt_reports")
@@ -55,12 +56,6 @@ async def finish_large_jobs(site: Site, jobs: range) -> None:
     for number in jobs:
         await publish(site, [number], size_bytes=300_000)
         await acknowledge(site, [number])
-
-
-async def switch(site: Site) -> None:
-    geo = (await site.client()).admin.geo
-    await geo.wait(NAMESPACE)
-    await geo.switch(NAMESPACE, site.peer.name)
 
 
 @pytest.mark.parametrize("policy", [DROP_OLDEST, {"quota_bytes": 500_000}])

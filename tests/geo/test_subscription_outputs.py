@@ -15,7 +15,7 @@ from magnetar.shard.scheduling.scheduler_task import SchedulerTask
 from magnetar.shard.shard import ServedShard
 from magnetar.v1 import geo_pb2
 from testing.broker_world import eventually
-from testing.geo_admin import enable, paired, until
+from testing.geo_admin import until
 from testing.geo_links import copied, numbers, publish
 from testing.geo_subscriptions import (
     BILLING,
@@ -23,6 +23,7 @@ from testing.geo_subscriptions import (
     backlog,
     fail_over,
     has_backlog,
+    pass_hours,
     record_of,
     reported,
     subscribe,
@@ -30,17 +31,8 @@ from testing.geo_subscriptions import (
 from testing.geo_world import TOPIC, Regions, Site
 
 LATER, DEAD = f"{TOPIC}.later", "shop/eu/failures"
-HOUR_US = 3_600_000_000
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("prompt_reports")]
-
-
-@pytest.fixture
-async def linked(regions: Regions) -> Regions:
-    await enable(regions)
-    await (await regions.east.client()).admin.topics.create(TOPIC)
-    await paired(regions)
-    return regions
 
 
 def hold_messages(site: Site, topic: str) -> None:
@@ -67,13 +59,6 @@ async def schedule(regions: Regions, *hours: int) -> None:
 def schedule_shard(site: Site) -> ServedShard:
     [shard] = site.broker.served.of_topic(LATER)
     return shard
-
-
-def pass_hours(site: Site, hours: float) -> None:
-    site.ahead_us += int(hours * HOUR_US)
-    for shard in site.broker.served.of_topic(LATER):
-        assert SchedulerTask in shard.work
-        shard.work.find(SchedulerTask).follow_permit()
 
 
 async def is_waiting_for(site: Site, shard: ServedShard, topic: str) -> None:

@@ -2,19 +2,22 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Awaitable, Callable, Container
 from dataclasses import replace
 from typing import Any
 
-from magnetar.client import EARLIEST, Message, connect
+from magnetar.client import EARLIEST, Message, MessageId, connect
 from magnetar.metadata.model.records import GeoPolicy, ReplicationState, SubscriptionRecord
 from magnetar.node.rpc import RpcError, unavailable
+from magnetar.shard.scheduling.scheduler_task import SchedulerTask
 from magnetar.shard.shard import ServedShard
 from testing.broker_world import PATIENCE_S, eventually
 from testing.geo_admin import call, until
 from testing.geo_world import NAMESPACE, TOPIC, Site
 
 BILLING = "billing"
+LATER = f"{TOPIC}.later"
 
 Call = Callable[[], Awaitable[bytes]]
 
@@ -123,6 +126,33 @@ async def fail_over(site: Site) -> None:
     """Makes the standby the primary in the next term. The former primary learns of that from the next call."""
     await call(site, "FailOver")
     await eventually(lambda: all(broker.topics.geo.namespaces[NAMESPACE].record.is_primary for broker in site.brokers))
+
+
+async def switch(site: Site) -> None:
+    """Makes the primary's peer the primary, once it has caught up."""
+    geo = (await site.client()).admin.geo
+    await geo.wait(NAMESPACE)
+    await geo.switch(NAMESPACE, site.peer.name)
+
+
+async def schedule(site: Site, *numbers: int, hours: float = 1) -> list[MessageId]:
+    """Schedules messages like those of `publish`, all at once."""
+    async with (await site.client()).producer(TOPIC) as producer:
+        payloads = [f"{site.name} {number} ".encode() for number in numbers]
+        return await asyncio.gather(*(producer.send(one, key=one, deliver_after=hours * 3600) for one in payloads))
+
+
+async def cancel(site: Site, id: MessageId) -> bool:
+    async with (await site.client()).producer(TOPIC) as producer:
+        return await producer.cancel(str(id))
+
+
+def pass_hours(site: Site, hours: float) -> None:
+    site.ahead_us += int(hours * 3_600_000_000)
+    for shard in site.broker.served.of_topic(LATER):
+        task = shard.work.find(SchedulerTask)
+        assert task is not None
+        task.follow_permit()
 
 
 async def trim(*shards: ServedShard) -> None:

@@ -34,6 +34,7 @@ from magnetar.wire.batch import (
 )
 from magnetar.wire.kafka_compression import CodecMissing
 from magnetar.wire.original_id import ORIGINAL_ID, original_id_in
+from magnetar.wire.replicated import original_ids
 from magnetar.wire.slots import slot_of
 
 if TYPE_CHECKING:
@@ -210,9 +211,12 @@ class Message(Generic[ValueT_co]):
     def original_id(self) -> MessageId:
         """The id that `send` returned for this message. Use it to recognize a message that was handled before.
 
-        It differs from `id` for a scheduled message, a dead letter and a republished dead letter, which are copies.
+        It differs from `id` for copies: scheduled messages, dead letters, republished dead letters, and messages from
+        another cluster or from an archive.
         """
         text = original_id_in(self._batch.stored_properties[self._index], self.topic)
+        if text is None and (originals := self._batch._originals) is not None:
+            return MessageId(originals[0], originals[1][self._batch.indices[self._index]])
         return self.id if text is None else MessageId.parse(text)
 
     @property
@@ -499,6 +503,14 @@ class MessageBatch(Generic[ValueT_co]):
             raise self._undecodable(error) from error
 
     @cached_property
+    def _originals(self) -> tuple[int, Sequence[int]] | None:
+        """The shard and the offsets of the originals, if the stored batch is a copy."""
+        try:
+            return original_ids(self._data, self._header)
+        except MalformedBatch as error:
+            raise self._undecodable(error) from error
+
+    @cached_property
     def indices(self) -> Sequence[int]:
         """The index of each message in the stored batch."""
         return selection.indices(self.chosen, self._header.count) if self.chosen else range(self._length)
@@ -627,6 +639,7 @@ class BatchOfOne(MessageBatch):
         self.hold = hold
         self.first_offset = offset - index
         self.chosen = _ONE
+        self._originals = None
         self.deleted = [deleted]
         self._columns = columns
         self.publish_time_us = publish_time_us
@@ -642,6 +655,8 @@ class BatchOfOne(MessageBatch):
         properties = batch.properties[index]
         if (stored := batch.stored_properties[index]) and ORIGINAL_ID in stored:
             properties = {**properties, ORIGINAL_ID: stored[ORIGINAL_ID]}
+        if batch._originals is not None:
+            properties = {**properties, ORIGINAL_ID: f"{message.original_id}@{batch.topic}"}
         columns = Columns(
             [message.payload],
             [keys[index]] if keys else None,

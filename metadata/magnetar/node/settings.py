@@ -370,6 +370,10 @@ class BrokerSettings(Joining):
     )
     max_message_bytes: Size = Field(default=5 * MIB, ge=1 * KIB, le=5 * MIB)
     retention_unsubscribed_s: float = Field(default=7 * 24 * 3600.0, ge=0)
+    drill: bool = Field(
+        default=False,
+        description="Whether this is a test of a backup, which contacts no peer and changes no object store.",
+    )
     tier_dir: Annotated[str, Field(description="The folder for tiered storage if no object store is set.")] = ""
     tier_read_rate: Size = Field(
         default=100_000_000, ge=1 * MIB, description="The limit on reads from the archive, in bytes per second."

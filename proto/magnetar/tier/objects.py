@@ -11,7 +11,7 @@ The header's index divides the body into *blocks* of about 256 KiB, which can be
 from __future__ import annotations
 
 import struct
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from itertools import pairwise
 from typing import NamedTuple
 
@@ -103,6 +103,10 @@ class ObjectBuilder:
         header.last_time_us = info.publish_time_us
         header.body_bytes += _LENGTH.size + len(data)
         header.payload_bytes += len(data) - envelope.HEADER_SIZE
+
+    def rewrite(self, change: Callable[[bytes | memoryview], bytes]) -> None:
+        """Replaces each envelope with another one of the same size."""
+        self._parts[1::2] = map(change, self._parts[1::2])
 
     def encode(self) -> bytes:
         return b"".join([encode_head(self.header), *self._parts])

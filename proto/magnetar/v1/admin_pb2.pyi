@@ -550,7 +550,7 @@ class MessagePlace(_message.Message):
     def __init__(self, subscription: _Optional[str] = ..., state: _Optional[_Union[DeliveryState, str]] = ..., consumer: _Optional[str] = ..., due_us: _Optional[int] = ..., before: _Optional[int] = ...) -> None: ...
 
 class SkipMessagesRequest(_message.Message):
-    __slots__ = ("topic", "subscription", "count", "before_us", "offset", "shard_id", "passed_on", "dry_run", "ranges")
+    __slots__ = ("topic", "subscription", "count", "before_us", "offset", "shard_id", "passed_on", "dry_run", "ranges", "is_original_id")
     TOPIC_FIELD_NUMBER: _ClassVar[int]
     SUBSCRIPTION_FIELD_NUMBER: _ClassVar[int]
     COUNT_FIELD_NUMBER: _ClassVar[int]
@@ -560,6 +560,7 @@ class SkipMessagesRequest(_message.Message):
     PASSED_ON_FIELD_NUMBER: _ClassVar[int]
     DRY_RUN_FIELD_NUMBER: _ClassVar[int]
     RANGES_FIELD_NUMBER: _ClassVar[int]
+    IS_ORIGINAL_ID_FIELD_NUMBER: _ClassVar[int]
     topic: str
     subscription: str
     count: int
@@ -569,7 +570,8 @@ class SkipMessagesRequest(_message.Message):
     passed_on: bool
     dry_run: bool
     ranges: _containers.RepeatedCompositeFieldContainer[OffsetRange]
-    def __init__(self, topic: _Optional[str] = ..., subscription: _Optional[str] = ..., count: _Optional[int] = ..., before_us: _Optional[int] = ..., offset: _Optional[int] = ..., shard_id: _Optional[int] = ..., passed_on: bool = ..., dry_run: bool = ..., ranges: _Optional[_Iterable[_Union[OffsetRange, _Mapping]]] = ...) -> None: ...
+    is_original_id: bool
+    def __init__(self, topic: _Optional[str] = ..., subscription: _Optional[str] = ..., count: _Optional[int] = ..., before_us: _Optional[int] = ..., offset: _Optional[int] = ..., shard_id: _Optional[int] = ..., passed_on: bool = ..., dry_run: bool = ..., ranges: _Optional[_Iterable[_Union[OffsetRange, _Mapping]]] = ..., is_original_id: bool = ...) -> None: ...
 
 class SkipMessagesResponse(_message.Message):
     __slots__ = ("messages", "ranges")

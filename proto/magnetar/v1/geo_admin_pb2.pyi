@@ -202,7 +202,7 @@ class ReseedTopicResponse(_message.Message):
     def __init__(self, discarded_messages: _Optional[int] = ..., discarded_bytes: _Optional[int] = ..., local_subscriptions: _Optional[_Iterable[str]] = ..., warnings: _Optional[_Iterable[str]] = ...) -> None: ...
 
 class ActOnShardRequest(_message.Message):
-    __slots__ = ("topic", "shard_id", "apply", "flush", "await_link", "examine", "adopt", "check")
+    __slots__ = ("topic", "shard_id", "apply", "flush", "await_link", "examine", "adopt", "check", "find_copy")
     TOPIC_FIELD_NUMBER: _ClassVar[int]
     SHARD_ID_FIELD_NUMBER: _ClassVar[int]
     APPLY_FIELD_NUMBER: _ClassVar[int]
@@ -211,6 +211,7 @@ class ActOnShardRequest(_message.Message):
     EXAMINE_FIELD_NUMBER: _ClassVar[int]
     ADOPT_FIELD_NUMBER: _ClassVar[int]
     CHECK_FIELD_NUMBER: _ClassVar[int]
+    FIND_COPY_FIELD_NUMBER: _ClassVar[int]
     topic: str
     shard_id: int
     apply: _geo_pb2.AckReport
@@ -219,21 +220,32 @@ class ActOnShardRequest(_message.Message):
     examine: bool
     adopt: bool
     check: _geo_pb2.AckReport
-    def __init__(self, topic: _Optional[str] = ..., shard_id: _Optional[int] = ..., apply: _Optional[_Union[_geo_pb2.AckReport, _Mapping]] = ..., flush: _Optional[_Union[_geo_pb2.AckReport, _Mapping]] = ..., await_link: bool = ..., examine: bool = ..., adopt: bool = ..., check: _Optional[_Union[_geo_pb2.AckReport, _Mapping]] = ...) -> None: ...
+    find_copy: OriginalId
+    def __init__(self, topic: _Optional[str] = ..., shard_id: _Optional[int] = ..., apply: _Optional[_Union[_geo_pb2.AckReport, _Mapping]] = ..., flush: _Optional[_Union[_geo_pb2.AckReport, _Mapping]] = ..., await_link: bool = ..., examine: bool = ..., adopt: bool = ..., check: _Optional[_Union[_geo_pb2.AckReport, _Mapping]] = ..., find_copy: _Optional[_Union[OriginalId, _Mapping]] = ...) -> None: ...
+
+class OriginalId(_message.Message):
+    __slots__ = ("shard_id", "offset")
+    SHARD_ID_FIELD_NUMBER: _ClassVar[int]
+    OFFSET_FIELD_NUMBER: _ClassVar[int]
+    shard_id: int
+    offset: int
+    def __init__(self, shard_id: _Optional[int] = ..., offset: _Optional[int] = ...) -> None: ...
 
 class ActOnShardResponse(_message.Message):
-    __slots__ = ("is_sealed", "start_offset", "end_offset", "is_confirmed", "is_finished")
+    __slots__ = ("is_sealed", "start_offset", "end_offset", "is_confirmed", "is_finished", "copy_offset")
     IS_SEALED_FIELD_NUMBER: _ClassVar[int]
     START_OFFSET_FIELD_NUMBER: _ClassVar[int]
     END_OFFSET_FIELD_NUMBER: _ClassVar[int]
     IS_CONFIRMED_FIELD_NUMBER: _ClassVar[int]
     IS_FINISHED_FIELD_NUMBER: _ClassVar[int]
+    COPY_OFFSET_FIELD_NUMBER: _ClassVar[int]
     is_sealed: bool
     start_offset: int
     end_offset: int
     is_confirmed: bool
     is_finished: bool
-    def __init__(self, is_sealed: bool = ..., start_offset: _Optional[int] = ..., end_offset: _Optional[int] = ..., is_confirmed: bool = ..., is_finished: bool = ...) -> None: ...
+    copy_offset: int
+    def __init__(self, is_sealed: bool = ..., start_offset: _Optional[int] = ..., end_offset: _Optional[int] = ..., is_confirmed: bool = ..., is_finished: bool = ..., copy_offset: _Optional[int] = ...) -> None: ...
 
 class ListGeoRequest(_message.Message):
     __slots__ = ()

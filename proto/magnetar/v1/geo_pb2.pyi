@@ -144,20 +144,24 @@ class CopyShard(_message.Message):
     def __init__(self, shard_id: _Optional[int] = ..., first_slot: _Optional[int] = ..., last_slot: _Optional[int] = ...) -> None: ...
 
 class ReplicateRequest(_message.Message):
-    __slots__ = ("topic", "sender", "origin", "target_origin", "shard_id", "batches")
+    __slots__ = ("topic", "sender", "origin", "target_origin", "shard_id", "batches", "source_shard_id", "periodic_positions")
     TOPIC_FIELD_NUMBER: _ClassVar[int]
     SENDER_FIELD_NUMBER: _ClassVar[int]
     ORIGIN_FIELD_NUMBER: _ClassVar[int]
     TARGET_ORIGIN_FIELD_NUMBER: _ClassVar[int]
     SHARD_ID_FIELD_NUMBER: _ClassVar[int]
     BATCHES_FIELD_NUMBER: _ClassVar[int]
+    SOURCE_SHARD_ID_FIELD_NUMBER: _ClassVar[int]
+    PERIODIC_POSITIONS_FIELD_NUMBER: _ClassVar[int]
     topic: str
     sender: GeoSender
     origin: bytes
     target_origin: bytes
     shard_id: int
     batches: _containers.RepeatedScalarFieldContainer[bytes]
-    def __init__(self, topic: _Optional[str] = ..., sender: _Optional[_Union[GeoSender, _Mapping]] = ..., origin: _Optional[bytes] = ..., target_origin: _Optional[bytes] = ..., shard_id: _Optional[int] = ..., batches: _Optional[_Iterable[bytes]] = ...) -> None: ...
+    source_shard_id: int
+    periodic_positions: _containers.RepeatedScalarFieldContainer[int]
+    def __init__(self, topic: _Optional[str] = ..., sender: _Optional[_Union[GeoSender, _Mapping]] = ..., origin: _Optional[bytes] = ..., target_origin: _Optional[bytes] = ..., shard_id: _Optional[int] = ..., batches: _Optional[_Iterable[bytes]] = ..., source_shard_id: _Optional[int] = ..., periodic_positions: _Optional[_Iterable[int]] = ...) -> None: ...
 
 class ReplicateResponse(_message.Message):
     __slots__ = ("is_complete", "frontiers", "term", "known_end")

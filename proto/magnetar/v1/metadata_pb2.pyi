@@ -648,18 +648,22 @@ class GeoPolicy(_message.Message):
     def __init__(self, replicated: bool = ..., subscriptions: _Optional[str] = ...) -> None: ...
 
 class TopicLink(_message.Message):
-    __slots__ = ("state", "link_id", "peer_origins", "is_diverged", "conflict")
+    __slots__ = ("state", "link_id", "peer_origins", "is_diverged", "conflict", "held_before_us", "archived_us")
     STATE_FIELD_NUMBER: _ClassVar[int]
     LINK_ID_FIELD_NUMBER: _ClassVar[int]
     PEER_ORIGINS_FIELD_NUMBER: _ClassVar[int]
     IS_DIVERGED_FIELD_NUMBER: _ClassVar[int]
     CONFLICT_FIELD_NUMBER: _ClassVar[int]
+    HELD_BEFORE_US_FIELD_NUMBER: _ClassVar[int]
+    ARCHIVED_US_FIELD_NUMBER: _ClassVar[int]
     state: LinkState
     link_id: int
     peer_origins: _containers.RepeatedScalarFieldContainer[bytes]
     is_diverged: bool
     conflict: str
-    def __init__(self, state: _Optional[_Union[LinkState, str]] = ..., link_id: _Optional[int] = ..., peer_origins: _Optional[_Iterable[bytes]] = ..., is_diverged: bool = ..., conflict: _Optional[str] = ...) -> None: ...
+    held_before_us: int
+    archived_us: int
+    def __init__(self, state: _Optional[_Union[LinkState, str]] = ..., link_id: _Optional[int] = ..., peer_origins: _Optional[_Iterable[bytes]] = ..., is_diverged: bool = ..., conflict: _Optional[str] = ..., held_before_us: _Optional[int] = ..., archived_us: _Optional[int] = ...) -> None: ...
 
 class Policy(_message.Message):
     __slots__ = ("scaling", "keeping", "tiering", "placement", "geo")

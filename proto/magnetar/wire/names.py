@@ -20,6 +20,9 @@ REDRIVE = "redrive"
 DUE_PROPERTY = "magnetar.due"
 """The property of a scheduled message that says when it enters its topic, in microseconds since the epoch, UTC."""
 
+PERIODIC_PREFIX = "periodic."
+"""The producer of a periodic message has this prefix, followed by the name of the message."""
+
 LINK = "~geo"
 """The hidden subscription that retains a topic's messages until geo-replication has copied them to the peer."""
 SHADOW_PREFIX = "~geo."

@@ -6,13 +6,13 @@ slot only grow through all splits and merges, so origin, slot and position ident
 A replicated batch has the value 1 in the reserved header byte 15, and uses these header fields differently:
 
     producer_id: the origin (12 bytes), the first slot u16 and the last slot u16
-    epoch: 0
+    epoch: flags (u8), and the id of the shard at the origin (u56) or 0 if it is not known
     previous: the publish time at the origin, in microseconds since the epoch, UTC
     last: the last position that the batch covers
 
 The batch has all messages that the origin's batch has in these slots. If their positions are not the `count` positions
 that end at `last`, the first extension is ORIGIN. It holds the number of covered positions (u32) and a selection of
-them (see `selection.py`). Consumers need none of this, so they read a replicated batch like any other batch.
+them (see `selection.py`). Consumers need these fields only for the original ids of the messages.
 
 Pure: this module does no I/O.
 """
@@ -29,6 +29,13 @@ from magnetar.wire import selection
 from magnetar.wire.batch import ORIGIN, BatchHeader, MalformedBatch
 
 ORIGIN_BYTES = 12
+SHARD_ID_BITS = 56
+
+AMBIGUOUS = 1
+"""Flag for a batch whose original ids may also be the ids of other messages in this cluster."""
+
+PERIODIC = 2
+"""Flag for a periodic message."""
 
 _MARK_AT = 15
 _ID_AT = 24
@@ -47,6 +54,8 @@ class Source(NamedTuple):
     first_position: int
     end_position: int
     publish_time_us: int
+    shard_id: int = 0
+    flags: int = 0
 
 
 def is_replicated(data: bytes | memoryview) -> bool:
@@ -66,7 +75,16 @@ def source_of(data: bytes | memoryview, header: BatchHeader | None = None) -> So
     covered, _ = _coverage(data, header)
     if not is_replicated(data) or not first_slot <= header.min_slot <= header.max_slot <= last_slot:
         raise MalformedBatch(f"the batch is not a replicated batch of its slots (slots=`{first_slot}-{last_slot}`)")
-    return Source(origin, first_slot, last_slot, header.last + 1 - covered, header.last + 1, header.previous)
+    flags, shard_id = divmod(header.epoch, 1 << SHARD_ID_BITS)
+    end = header.last + 1
+    return Source(origin, first_slot, last_slot, end - covered, end, header.previous, shard_id, flags)
+
+
+def original_ids(data: bytes | memoryview, header: BatchHeader) -> tuple[int, Sequence[int]] | None:
+    """Returns the shard and the offsets of the originals, or None if the local ids apply. Raises MalformedBatch."""
+    if not is_replicated(data) or not (source := source_of(data, header)).shard_id or source.flags & AMBIGUOUS:
+        return None
+    return source.shard_id, positions_of(data, header)
 
 
 def positions_of(data: bytes | memoryview, header: BatchHeader | None = None) -> Sequence[int]:
@@ -85,9 +103,10 @@ def origin_extension(source: Source, positions: Sequence[int]) -> tuple[int, byt
 
 def with_source(data: bytes | memoryview, source: Source) -> bytes:
     """Returns a verified batch as a replicated batch. It must already have ORIGIN if it needs that extension."""
-    origin, first_slot, last_slot, _, end_position, time_us = source
+    origin, first_slot, last_slot, _, end_position, time_us, shard_id, flags = source
+    epoch = flags << SHARD_ID_BITS | shard_id
     between = bytes(data[_MARK_AT + 1 : _ID_AT])
-    fields = _SOURCE.pack(1, between, origin, first_slot, last_slot, 0, max(time_us, 0), end_position - 1)
+    fields = _SOURCE.pack(1, between, origin, first_slot, last_slot, epoch, max(time_us, 0), end_position - 1)
     return batches.overwritten(data, _MARK_AT, fields)
 
 

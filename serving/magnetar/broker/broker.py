@@ -370,7 +370,7 @@ class Broker:
         self.idle_shards = IdleShards(self.served, self.ownership, parts, self.metrics)
         self.delay_limit = DelayLimit(self.served)
         self.deletions = TopicDeletions(self.topics, self.served, rng)
-        self.schedules = Schedules(self.served, self.ownership, self.view, self.topics.geo, now_us)
+        self.schedules = Schedules(self.served, self.ownership, self.view, self.topics, now_us)
         self.transactions = Transactions(self, store, keyspace, registry, self.clock.now_us, rng)
         self._resolver = Resolver(self.topics, self.ownership, self._owner_address, self._broker_addresses)
         self._topic_watches = TopicWatches(self.topics, self.ownership)
@@ -441,6 +441,7 @@ class Broker:
         await self.features.read()
         await self.clock.start()
         await self.access.start()
+        self.schedules.exchange_term = self.geo.exchange_term
         self.lag_task.is_served_by_peer = self.geo.subscriptions.is_served_by_peer
         self.lag_task.failing_tasks = self.tasks.problems
         self._watch_sizes()

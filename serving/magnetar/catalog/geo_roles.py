@@ -60,6 +60,11 @@ def role_refusal(record: GeoNamespace, peer: GeoPeer | None, action: str, detail
         action: Completes the sentence "this cluster does not ...".
         details: The subject of the request, as key=`value` pairs.
     """
+    if record.is_restored:
+        return NotPrimary(
+            f"this cluster was restored or copied, so it does not {action}: {choice_of_copy(record)} ({details})",
+            "" if peer is None else peer.address,
+        )
     if not record.is_primary:
         address = "" if peer is None else peer.address
         where = f"primary=`{record.peer}`" + (f" address=`{address}`" if address else "")
@@ -76,6 +81,11 @@ def role_refusal(record: GeoNamespace, peer: GeoPeer | None, action: str, detail
             retry_after_ms=SWITCH_RETRY_MS,
         )
     return None
+
+
+def choice_of_copy(record: GeoNamespace) -> str:
+    """Returns the remedy for a namespace that has no primary after a restore."""
+    return f"run `magnetar geo failover {record.namespace}` at the cluster whose copy you keep"
 
 
 def for_client(refused: RpcError, *, knows_geo: bool) -> RpcError:

@@ -29,6 +29,7 @@ from magnetar.metadata.model.records import LedgerRecord, Owner, ShardState, Top
 from magnetar.node.rpc import RpcError, malformed, unavailable
 from magnetar.runtime.shielding import shield
 from magnetar.shard.exclusive_access import ExclusiveAccess
+from magnetar.shard.geo.identity import periodic_sequence
 from magnetar.shard.geo.incoming import ORIGINS_MAX, IncomingPieces, Piece
 from magnetar.shard.geo.producer_gate import ProducerGate
 from magnetar.shard.metrics import BrokerMetrics
@@ -41,7 +42,7 @@ from magnetar.shard.work import AttachedWork
 from magnetar.v1 import common_pb2
 from magnetar.wire.batch import parse_header, slots
 from magnetar.wire.names import LINK
-from magnetar.wire.replicated import Source, is_replicated, source_of
+from magnetar.wire.replicated import PERIODIC, Source, is_replicated, source_of
 from magnetar.wire.tags import is_tag
 
 RETURN_S = 300.0
@@ -405,6 +406,8 @@ class ServedShard(SubscribedShard):
 
     def _piece_stored(self, batch: PendingBatch, source: Source) -> None:
         self.expiry.copy_stored(batch.first_offset, batch.first_offset + batch.count, source.publish_time_us)
+        if source.flags & PERIODIC and (sequence := periodic_sequence(self.topic, batch.data)):
+            self.producers.stored_elsewhere(*sequence, self._now_us())
 
     async def _wait_for_pending(self) -> None:
         """Waits until the accepted batches are durable. Raises RpcError(NOT_OWNER) if the shard is released first."""
@@ -597,7 +600,9 @@ async def _replay(shard_log: ManagedLog) -> ProducerTable:
                     continue
                 header = parse_header(batch.batch, check=False)
                 if is_replicated(batch.batch):
-                    table.frontiers.add(source_of(batch.batch, header))
+                    table.frontiers.add(source := source_of(batch.batch, header))
+                    if source.flags & PERIODIC and (sequence := periodic_sequence(shard_log.record.topic, batch.batch)):
+                        table.stored_elsewhere(*sequence, entry.publish_time_us)
                     continue
                 stored = PersistedBatch(
                     header.producer_id, header.epoch, header.first_sequence, header.last, batch.first_offset

@@ -170,7 +170,7 @@ async def test_a_restored_primary_that_is_kept_replaces_the_copy_of_the_standby(
     east, west = regions.east, regions.west
     await replicate(regions, 2)
     await restore_backup(east, east.store.inner.snapshot())
-    await eventually(lambda: east.record().is_primary)
+    await call(east, "FailOver", accept_loss=True)
     await publish(east, [2])
     await add_peer(east)
     await topic_when(west, lambda one: one.geo.conflict)

@@ -68,6 +68,9 @@ def _start_console(embedded: EmbeddedConsole, where: ReadyStandalone, console: b
         embedded.start(where.server, Path(where.data_dir))
 
 
+DrillOption = Annotated[
+    bool, typer.Option("--drill", help="Test a copy of a data directory: contact no peer and change no object store.")
+]
 SecureOption = Annotated[
     bool, typer.Option("--secure", help="Require TLS and a token. The data directory remembers this setting.")
 ]
@@ -120,6 +123,7 @@ def standalone(
     repair_bookie: RepairBookieOption = None,
     advertise: AdvertiseOption = None,
     secure: SecureOption = False,
+    drill: DrillOption = False,
     console: ConsoleOption = None,
     gateway: GatewayOption = None,
     gateway_port: GatewayPortOption = None,
@@ -163,8 +167,9 @@ def standalone(
         embedded_gateway.stop()
         embedded_console.stop()
 
+    assignments = [*(assignments or ()), *(["drill=true"] if drill else ())]
     settings = roles.Standalone(
-        data_dir, host, port, http_port, bookies, repair_bookie, advertise or "", kafka_port, secure, assignments or ()
+        data_dir, host, port, http_port, bookies, repair_bookie, advertise or "", kafka_port, secure, assignments
     )
     try:
         roles.run_standalone(settings, ready, before_stop)

@@ -23,8 +23,7 @@ from magnetar.client._core.names import checked_name, full_topic
 from magnetar.client._core.text_forms import Duration, seconds_of
 from magnetar.client.errors import ClientClosed, InvalidArgument, MagnetarError, ProducerFenced
 from magnetar.client.producer import Producer, ThreadHandoff
-
-PRODUCER_PREFIX = "periodic."
+from magnetar.wire.names import PERIODIC_PREFIX
 
 LATE_MAX = timedelta(days=6)
 """How late a message may be published. After seven days, the topic would no longer recognize it as a duplicate."""
@@ -78,7 +77,7 @@ class Periodic(OnlyAsync):
         """
         self.topic = full_topic(topic)
         self.name = checked_name("periodic message", name)
-        self._producer_name = checked_name("producer", PRODUCER_PREFIX + name)
+        self._producer_name = checked_name("producer", PERIODIC_PREFIX + name)
         self._cron = Cron(cron, timezone)
         catch_up_s = seconds_of(catch_up)
         if catch_up_s is None or not 0.0 <= catch_up_s <= LATE_MAX.total_seconds():

@@ -152,6 +152,7 @@ class ScheduledSends:
         request = admin_pb2.SkipMessagesRequest(
             topic=schedule_of(self._topic),
             subscription=SCHEDULE_SUBSCRIPTION,
+            is_original_id=True,
             shard_id=parsed_id(id).shard,
             offset=start_position(parsed_id(id)).offset,
         )

@@ -20,6 +20,9 @@ class IdBlocks:
     """Returns each id once, from blocks that are reserved by compare-and-set.
 
     A block whose transaction has an unknown outcome is never used: ids may be skipped, but are never repeated.
+
+    Attributes:
+        lowest: For some counters, a function that returns the lowest id that may be used now.
     """
 
     def __init__(
@@ -34,11 +37,14 @@ class IdBlocks:
         self._keyspace = keyspace
         self._rng = rng or random.Random()
         self._sleep = sleep
+        self.lowest: dict[str, Callable[[], Awaitable[int]]] = {}
         self._blocks: dict[str, range] = {}
         self._locks: dict[str, asyncio.Lock] = {}
 
     async def next_id(self, counter: str, *, at_least: int = FIRST_ID) -> int:
         """Returns the counter's next id that is >= `at_least`. Waits, cancellably, while the store is unavailable."""
+        if counter in self.lowest:
+            at_least = max(at_least, await self.lowest[counter]())
         async with self._locks.setdefault(counter, asyncio.Lock()):
             block = self._blocks.get(counter, range(0))
             block = range(max(block.start, at_least), block.stop)

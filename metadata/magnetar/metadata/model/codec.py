@@ -597,13 +597,23 @@ def _link_to_message(link: TopicLink) -> pb.TopicLink:
         peer_origins=link.peer_origins,
         is_diverged=link.is_diverged,
         conflict=link.conflict,
+        held_before_us=link.held_before_us,
+        archived_us=link.archived_us,
     )
 
 
 def _link_from_message(message: pb.TopicLink) -> TopicLink:
     state = enum_of(LinkState, message.state)
     _check(state is not LinkState.PAIRED or len(message.peer_origins) > 0, "TopicLink", "no origin")
-    return TopicLink(state, message.link_id, tuple(message.peer_origins), message.is_diverged, message.conflict)
+    return TopicLink(
+        state,
+        message.link_id,
+        tuple(message.peer_origins),
+        message.is_diverged,
+        message.conflict,
+        message.held_before_us,
+        message.archived_us,
+    )
 
 
 def _layout_shard_from_message(message: pb.LayoutShard) -> LayoutShard:

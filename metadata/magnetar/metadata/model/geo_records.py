@@ -82,8 +82,8 @@ class GeoNamespace:
             the higher generation wins.
         is_failover: Whether the term began without a switch, so that the former primary may have unsent changes.
         merges: Whether, in this term, the peer's older messages may supersede newer values in compacted topics.
-        is_restored: Whether this cluster was restored or copied, and has not learned the peer's term since. It is then
-            not the primary.
+        is_restored: Whether this cluster was restored or copied, and neither cluster is known to be the primary
+            since. It then exchanges nothing but the term with its peer (see `broker/geo/terms.py`).
         subjects_term: The last term in which the primary was found to have all schema versions of this standby.
         conflict: The schema subject that stops all links of the namespace, as an error message, or "".
         deadline_us: While draining, the time at which the switch is undone.

@@ -76,6 +76,9 @@ EXCLUSIVE = "exclusive"
 GEO = "geo"
 """Namespaces can be replicated to another cluster, and batches can name the cluster in which they were published."""
 
+IDENTITY = "identity"
+"""Copies of messages keep the ids of their originals, and the record of a topic says where its copies came from."""
+
 PASSWORDS = "passwords"
 """The record of a token can hold the password of a SCRAM user."""
 
@@ -105,6 +108,7 @@ FEATURE_LEVELS = {
     COMPACTION: 7,
     GEO: 7,
     LEASES: 8,
+    IDENTITY: 8,
 }
 """The minimum feature level of each feature."""
 

@@ -613,6 +613,9 @@ class TopicLink:
         peer_origins: The origins with which the topic was paired, the most recent last.
         is_diverged: Whether the topic may have lost messages that the peer has, or may have reused their offsets.
         conflict: Why the two topics cannot be replicated to each other, or "".
+        held_before_us: The time at which this schedule topic left replication at the standby, or 0. The peer publishes
+            the messages that were stored until then.
+        archived_us: If the topic was restored from an archive, the creation time of the topic that was first archived.
     """
 
     state: LinkState = LinkState.OFF
@@ -620,6 +623,8 @@ class TopicLink:
     peer_origins: tuple[bytes, ...] = ()
     is_diverged: bool = False
     conflict: str = ""
+    held_before_us: int = 0
+    archived_us: int = 0
 
     @property
     def is_linked(self) -> bool:

@@ -6,8 +6,10 @@ A request is divided among the topic's shards, and each part is handled by the o
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
+from copy import copy
 
+from magnetar.broker.geo.service import GeoReplication
 from magnetar.broker.stats.group_reports import GroupReports
 from magnetar.broker.stats.shard_owners import ShardOwners
 from magnetar.catalog.companion_topics import SCHEDULE_SUBSCRIPTION
@@ -43,7 +45,10 @@ STATES = {
 
 
 class MessageAdmin:
-    def __init__(self, topics: TopicCatalog, owners: ShardOwners, groups: GroupReports) -> None:
+    def __init__(
+        self, topics: TopicCatalog, owners: ShardOwners, groups: GroupReports, geo: Callable[[], GeoReplication]
+    ) -> None:
+        self._geo = geo
         self._topics = topics
         self._owners = owners
         self._groups = groups
@@ -102,12 +107,14 @@ class MessageAdmin:
             checked_name("subscription", name)
         if request.passed_on:
             shard = await self._owners.find_here(topic, request.shard_id)
-            return await _skip(shard, name, request)
+            return await self._skip_here(shard, name, request)
         if name == LINK:
             context.check(Rule.ADMIN, Resource(topic))
             if not request.HasField("offset") or request.ranges:
                 raise invalid_argument("replication can skip only one batch at a time: name one of its messages by id")
         await self._record(topic, name)
+        if name == SCHEDULE_SUBSCRIPTION and request.HasField("offset"):
+            request = await self._with_local_id(topic, request)
         if await self._was_never_scheduled(topic, request):
             return pb.SkipMessagesResponse()
         parts = await self._parts(topic, name, request)
@@ -120,6 +127,21 @@ class MessageAdmin:
         responses = await bounded_map(self._skip_in, parts)
         response = pb.SkipMessagesResponse(messages=sum(skipped.messages for skipped in responses))
         response.ranges.extend(found for skipped in responses for found in skipped.ranges)
+        return response
+
+    async def _with_local_id(self, topic: str, request: pb.SkipMessagesRequest) -> pb.SkipMessagesRequest:
+        """Returns the request to cancel a scheduled message, with the id that the message has in this cluster."""
+        layout, geo, local = await self._topics.get(topic), self._geo(), copy(request)
+        if layout.purpose is TopicPurpose.SCHEDULE and geo.keeps_identity():
+            local.shard_id, local.offset = await geo.subscriptions.locate_scheduled(
+                layout, (request.shard_id, request.offset), is_original=request.is_original_id
+            )
+        return local
+
+    async def _skip_here(self, shard: ServedShard, name: str, part: pb.SkipMessagesRequest) -> pb.SkipMessagesResponse:
+        response = await _skip(shard, name, part)
+        if response.messages and not part.dry_run and SchedulerTask in shard.work:
+            await self._geo().subscriptions.share_cancellation(shard)
         return response
 
     async def _was_never_scheduled(self, topic: str, request: pb.SkipMessagesRequest) -> bool:
@@ -165,7 +187,7 @@ class MessageAdmin:
             part.shard_id,
             "SkipMessages",
             part,
-            lambda shard: _skip(shard, name, part),
+            lambda shard: self._skip_here(shard, name, part),
             pb.SkipMessagesResponse,
         )
 

@@ -123,7 +123,7 @@ def admin_parts(
         LimitAdmin(topics.limits, store, keyspace),
         SubscriptionAdmin(topics, owners, groups, lambda: ELASTIC in broker.features, lambda: GEO in broker.features),
         ExplainAdmin(topics, owners, groups),
-        MessageAdmin(topics, owners, groups),
+        MessageAdmin(topics, owners, groups, lambda: broker.geo),
         LocatingAdmin(topics, records, owners),
         LedgerAdmin(topics, records, bookies),
         LossAdmin(store, keyspace, bookies, owners, broker.idle_shards, broker.tier.access, topics),

@@ -5,6 +5,7 @@ from __future__ import annotations
 from magnetar.broker.geo.terms import with_peer_term
 from magnetar.catalog.errors import geo_conflict
 from magnetar.catalog.geo_records import GeoRecords
+from magnetar.catalog.geo_roles import choice_of_copy
 from magnetar.metadata.model.geo_records import GeoNamespace, GeoPeer
 from magnetar.node.rpc import invalid_argument
 from magnetar.shard.geo.peer import PeerConnections
@@ -25,6 +26,7 @@ class PeerCallers:
             RpcError: GEO_CONFLICT, if this cluster does not replicate the namespace with the sender.
             MetadataError: The metadata store did not respond.
         """
+        self._connections.check_allowed()
         instance = await self._records.instance()
         if sender.target_instance != instance:
             raise geo_conflict(
@@ -42,7 +44,9 @@ class PeerCallers:
                 "the call does not come from the namespace's peer: if a cluster was replaced, remove the peer and add "
                 f"it again (namespace=`{namespace}` peer=`{peer.name}`)"
             )
-        return await self.adopt_term(record, peer, sender.term)
+        record = await self.adopt_term(record, peer, sender.term)
+        check_chosen(record, is_for_peer=True)
+        return record
 
     async def identify(self, sender: geo_pb2.GeoSender) -> GeoPeer:
         """Like `admit`, for a call that the peer may make before a namespace is replicated. Returns the peer."""
@@ -52,6 +56,7 @@ class PeerCallers:
 
     async def peer_with(self, sender: geo_pb2.GeoSender) -> GeoPeer:
         """Returns the sender's record, even if this cluster was restored. Raises the errors of `admit`."""
+        self._connections.check_allowed()
         if sender.target_instance == await self._records.instance():
             for peer in await self._records.read_peers():
                 if peer.instance == sender.instance:
@@ -89,6 +94,13 @@ def check_not_restored(peer: GeoPeer, *, is_for_peer: bool = False) -> None:
             f"{cluster} was restored or copied, so it replicates nothing: if it replaces the original cluster, run "
             f"`magnetar geo peer add {peer.name}` {where} again"
         )
+
+
+def check_chosen(record: GeoNamespace, *, is_for_peer: bool = False) -> None:
+    """Raises RpcError while this cluster has an old state of the namespace that no operator has chosen."""
+    if record.is_restored and record.is_enabled:
+        cluster = "that cluster" if is_for_peer else "this cluster"
+        raise geo_conflict(f"{cluster} was restored or copied, so it replicates nothing: {choice_of_copy(record)}")
 
 
 def _enabled(namespace: str, record: GeoNamespace | None) -> GeoNamespace:

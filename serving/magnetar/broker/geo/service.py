@@ -11,6 +11,7 @@ from prometheus_client import CollectorRegistry
 
 from magnetar.auth.authorizer import AccessView
 from magnetar.broker.geo.callers import PeerCallers
+from magnetar.broker.geo.control.calls import SharedRuns
 from magnetar.broker.geo.control.parts import ControlParts
 from magnetar.broker.geo.control.service import GeoControl
 from magnetar.broker.geo.groups import GroupCursors
@@ -18,6 +19,7 @@ from magnetar.broker.geo.links.receiver import Receiver
 from magnetar.broker.geo.links.senders import Senders
 from magnetar.broker.geo.status import GeoStatus, StatusParts
 from magnetar.broker.geo.subscriptions import ReplicatedSubscriptions
+from magnetar.broker.server.features import EnabledFeatures
 from magnetar.broker.stats.reports import BrokerReports
 from magnetar.broker.stats.shard_owners import OwningBroker, ShardOwners
 from magnetar.broker.topics.deletion import TopicDeletions
@@ -25,11 +27,14 @@ from magnetar.catalog.geo_records import namespace_of
 from magnetar.catalog.partition_records import PartitionRecords
 from magnetar.catalog.topics import TopicCatalog
 from magnetar.metadata.cluster.cluster_records import ClusterRecords
+from magnetar.metadata.cluster.ids import FIRST_ID, IdBlocks
 from magnetar.metadata.model.geo_records import GeoNamespace
-from magnetar.metadata.model.keyspace import Keyspace
+from magnetar.metadata.model.keyspace import COUNTER_SHARD, Keyspace
+from magnetar.metadata.model.levels import IDENTITY
 from magnetar.metadata.store import MetadataStore
 from magnetar.node.settings import BrokerSettings
 from magnetar.runtime.supervisor import Supervisor
+from magnetar.shard.geo.identity import first_shard_id
 from magnetar.shard.geo.link_task import LinkParts
 from magnetar.shard.geo.peer import OpenTransport, PeerConnections
 from magnetar.shard.subscriptions.shard_subscriptions import SubscribedShard
@@ -37,6 +42,8 @@ from magnetar.shard.subscriptions.shard_subscriptions import SubscribedShard
 
 class GeoBroker(OwningBroker, Protocol):
     access: AccessView
+    ids: IdBlocks
+    features: EnabledFeatures
     partitions: PartitionRecords
     deletions: TopicDeletions
 
@@ -72,11 +79,20 @@ class GeoReplication:
 
     def __init__(self, parts: GeoParts, open_transport: OpenTransport | None) -> None:
         self._parts = parts
-        self.connections = PeerConnections(parts.topics.geo, open_transport)
+        self._term_runs: dict[str, SharedRuns] = {}
+        self.connections = PeerConnections(parts.topics.geo, open_transport, is_drill=parts.settings.drill)
         self.callers = PeerCallers(parts.topics.geo, self.connections)
-        links = LinkParts(parts.topics, self.connections, self._before_round, self._saw_term, parts.now_us, parts.rng)
+        links = LinkParts(
+            parts.topics,
+            self.connections,
+            self._before_round,
+            self._saw_term,
+            self.exchange_term,
+            parts.now_us,
+            parts.rng,
+        )
         self.senders = Senders(parts.broker, links, ClusterRecords(parts.store, parts.keyspace), parts.registry)
-        self._receiver = Receiver(parts.topics, parts.owners, self.callers)
+        self._receiver = Receiver(parts.topics, parts.owners, self.callers, self.keeps_identity)
         self.subscriptions = ReplicatedSubscriptions(
             parts.broker,
             parts.topics,
@@ -91,6 +107,7 @@ class GeoReplication:
         self.groups = GroupCursors(parts.topics, parts.owners, parts.settings.kafka_namespace)
         self.control.switching.stop_first.append(self.groups.drain)
         self.status = GeoStatus(self._status_parts())
+        parts.broker.ids.lowest[COUNTER_SHARD] = self._lowest_shard_id
         parts.topics.geo.on_namespace.append(self._stop_excluded_producers)
 
     def _status_parts(self) -> StatusParts:
@@ -126,10 +143,19 @@ class GeoReplication:
             brokers=parts.broker.peers,
             senders=self.senders,
             subscriptions=self.subscriptions,
+            keeps_identity=self.keeps_identity,
             finish_deletion=parts.broker.deletions.finish,
             now_us=parts.now_us,
             rng=parts.rng,
         )
+
+    async def _lowest_shard_id(self) -> int:
+        records = self._parts.topics.geo
+        return first_shard_id(await records.instance()) if records.peers or records.namespaces else FIRST_ID
+
+    def keeps_identity(self) -> bool:
+        """Returns whether the feature level allows copies to name their originals."""
+        return IDENTITY in self._parts.broker.features
 
     def start(self) -> None:
         """Starts the background work, which stays idle until a namespace is replicated."""
@@ -152,6 +178,15 @@ class GeoReplication:
     async def _before_call(self, namespace: str) -> None:
         """Raises RpcError if this cluster may not send subscriptions and acknowledgements to the peer."""
         await self.control.check_original(namespace)
+
+    async def exchange_term(self, namespace: str) -> None:
+        """Finds out whether the peer has a newer term. Raises RpcError or MetadataError."""
+        definitions = self.control.definitions
+
+        async def exchange() -> None:
+            await definitions.agree((await definitions.stored(namespace)).record)
+
+        await self._term_runs.setdefault(namespace, SharedRuns(exchange)).run()
 
     async def _saw_term(self, record: GeoNamespace, term: int) -> None:
         await self.callers.adopt_term(record, await self.connections.peer_of(record), term)

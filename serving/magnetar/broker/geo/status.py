@@ -39,6 +39,7 @@ from magnetar.node.rpc import Context, RpcError
 from magnetar.placement.peers import GEO_ADMIN_SERVICE
 from magnetar.placement.served_shards import ServedShards
 from magnetar.runtime.bounded import bounded_map
+from magnetar.shard.geo import cancellations
 from magnetar.shard.geo.peer import PeerConnections
 from magnetar.v1 import admin_pb2, common_pb2, geo_admin_pb2, geo_pb2
 from magnetar.v1 import geo_status_pb2 as pb
@@ -157,10 +158,10 @@ class GeoStatus:
         found = await bounded_map(partial(self._topic, open_shards, unknown, record), topics)
         if unknown and len(received) == len(reports):
             await self._open(unknown[:OPENED_MAX])
-        for one in found:
+        for topic, one in zip(topics, found, strict=True):
             commits = sum(report.commits.get(one.topic, 0) for report in received)
             # The primary does not apply what the standby acknowledged before a failover: it delivers it again.
-            one.backlog.acks = one.backlog.acks + commits if record.is_primary else 0
+            one.backlog.acks = one.backlog.acks + commits if record.is_primary or cancellations.are_final(topic) else 0
         return backlog.direction_of(record, found, min(count, TOPICS_MAX))
 
     async def _open(self, shards: Sequence[admin_pb2.DescribeShardRequest]) -> None:

@@ -237,7 +237,9 @@ def standby_changes(listing: Listing, topic: TopicRecord, sent: Definitions) -> 
     replaced = {one.name for one in created}
     for one in created:
         geo = GeoSubscription(one.replication_id, COPIED, is_copy=True)
-        yield with_shadow(new_record(topic.topic, one.name, one.type), geo)
+        # The cursor of a schedule topic is never replaced, because it records what was published or cancelled.
+        kept = listing.records.get(one.name) if topic.purpose is TopicPurpose.SCHEDULE else None
+        yield with_shadow(kept or new_record(topic.topic, one.name, one.type), geo)
     for orphan in listing.orphans:
         if orphan.name.removeprefix(SHADOW_PREFIX) not in replaced:
             yield {orphan.name: None}
@@ -259,7 +261,7 @@ def standby_changes(listing: Listing, topic: TopicRecord, sent: Definitions) -> 
 def conflicts(listing: Listing, topic: TopicRecord, sent: Definitions) -> list[str]:
     """Returns the primary's subscriptions whose names belong to local subscriptions of the standby.
 
-    The subscription of a schedule topic is created with the topic, so the primary's one takes its place.
+    The subscription of a schedule topic is created with the topic, so it becomes the copy of the primary's one.
     """
     is_schedule = topic.purpose is TopicPurpose.SCHEDULE
     return [one.name for one in sent.subscriptions if one.name in listing.local and not is_schedule]

@@ -12,6 +12,7 @@ from contextlib import suppress
 from functools import partial
 from typing import NamedTuple
 
+from magnetar.broker.geo import scheduled_ids
 from magnetar.broker.geo import subscription_plan as plan
 from magnetar.broker.geo.callers import PeerCallers
 from magnetar.broker.geo.shard_calls import ShardCalls, added_partition
@@ -21,6 +22,7 @@ from magnetar.broker.stats.shard_owners import OwningBroker, ShardOwners
 from magnetar.catalog.errors import RETRY_AFTER_MS, topic_name
 from magnetar.catalog.geo_records import namespace_of
 from magnetar.catalog.topics import TopicCatalog
+from magnetar.managed_log.errors import LogError
 from magnetar.metadata.model.records import LayoutShard, ReplicationState, TopicRecord
 from magnetar.metadata.store import MetadataError
 from magnetar.node.authorization import Rule
@@ -29,6 +31,7 @@ from magnetar.node.rpc import Context, RpcError, invalid_argument, unavailable
 from magnetar.placement.shard_table import ServingState
 from magnetar.runtime.bounded import bounded_map
 from magnetar.runtime.shielding import shield
+from magnetar.shard.geo import cancellations, identity
 from magnetar.shard.geo.ack_receiver import apply_report, has_acknowledged
 from magnetar.shard.geo.ack_report import Report
 from magnetar.shard.geo.outbound import Outbound
@@ -37,7 +40,7 @@ from magnetar.shard.geo.report_messages import report_from_messages
 from magnetar.shard.shard import ServedShard, ShardFeature
 from magnetar.shard.subscriptions.shard_subscriptions import SubscribedShard
 from magnetar.v1 import geo_pb2 as pb
-from magnetar.v1.geo_admin_pb2 import ActOnShardRequest, ActOnShardResponse
+from magnetar.v1.geo_admin_pb2 import ActOnShardRequest, ActOnShardResponse, OriginalId
 from magnetar.wire.names import LINK, SHADOW_PREFIX
 
 LINK_WAIT_S = 3.0
@@ -238,6 +241,29 @@ class ReplicatedSubscriptions(ShardFeature):
         await bounded_map(one, [name for name in replicated if replicated[name].geo.state is ReplicationState.COPIED])
         return self.status(shard).unreported
 
+    async def locate_scheduled(self, layout: TopicRecord, id: tuple[int, int], *, is_original: bool) -> tuple[int, int]:
+        """Returns the local id of a scheduled message, given its id in either cluster.
+
+        Args:
+            is_original: Whether a producer has received the id. Otherwise an id that can be local is taken as local.
+        """
+        is_local = id[0] in identity.shard_ids(layout)
+        if not layout.geo.peer_origins or (is_local and (not is_original or id[0] >= identity.PLAIN_IDS_END)):
+            return id
+        _, found = await self._calls.each(layout, ActOnShardRequest(find_copy=OriginalId(shard_id=id[0], offset=id[1])))
+        copies = [(shard_id, one.copy_offset) for shard_id, one in found.items() if one.HasField("copy_offset")]
+        is_local = is_local or id[0] in identity.shard_ids(await self._topics.get(layout.source))
+        return scheduled_ids.chosen(layout.topic, id, copies, is_local=is_local)
+
+    async def share_cancellation(self, shard: ServedShard) -> None:
+        """Waits briefly until the peer knows of a cancellation, unless the link is known to be down."""
+        if LINK in shard.log.cursors and self._exchange.outbound(namespace_of(shard.topic)).may_send:
+            with suppress(RpcError, MetadataError, LogError, TimeoutError):
+                async with asyncio.timeout(cancellations.SHARE_S):
+                    if await self.flush(shard):
+                        await _await_link(shard)
+                        await self.flush(shard)
+
     # --- calls from the peer ---
 
     @rpc("SyncSubscriptions", needs=Rule.REPLICATE, changes=Changes.ROUTINE)
@@ -259,7 +285,8 @@ class ReplicatedSubscriptions(ShardFeature):
         layout = await self._topics.get(topic)
         await self._exchange.check_ends(layout, request)
         is_from_primary = not namespace.is_primary and request.sender.term == namespace.term
-        action = ActOnShardRequest(apply=message) if is_from_primary else ActOnShardRequest(check=message)
+        applies = is_from_primary or cancellations.are_final(layout)
+        action = ActOnShardRequest(apply=message) if applies else ActOnShardRequest(check=message)
         choose = partial(_targets, report_from_messages(message.acknowledged), message.added_partition)
         _, found = await self._calls.each(layout, action, choose, message.replication_id)
         return pb.ReportAcksResponse(is_confirmed=all(one.is_confirmed for one in found.values()))
@@ -279,6 +306,10 @@ class ReplicatedSubscriptions(ShardFeature):
         match action := request.WhichOneof("action"):
             case "apply" | "check" | "flush":
                 response = await self._act_on_subscription(shard, action, getattr(request, action))
+            case "find_copy":
+                await shard.check_end()
+                original = request.find_copy.shard_id, request.find_copy.offset
+                response = ActOnShardResponse(copy_offset=await scheduled_ids.waiting_copy(shard, original))
             case "await_link":
                 response.is_finished = await _await_link(shard)
             case "examine" | "adopt":

@@ -47,6 +47,12 @@ def in_term(record: GeoNamespace, term: int, *, is_primary: bool, is_failover: b
     )
 
 
+def failed_over(record: GeoNamespace, instance: str, peer: GeoPeer) -> GeoNamespace:
+    """Returns the record after an operator has made this cluster the primary without the peer."""
+    term = next_own_term(record.term, instance, peer.instance)
+    return in_term(replace(record, is_restored=False), term, is_primary=True, is_failover=True)
+
+
 def with_peer_term(record: GeoNamespace, term: int, instance: str, peer: GeoPeer) -> GeoNamespace:
     """Returns the record after this cluster has learned the peer's term."""
     if term <= record.term:
@@ -85,8 +91,11 @@ def disabled(record: GeoNamespace, generation: int) -> GeoNamespace:
 
 
 def with_term_confirmed(record: GeoNamespace, instance: str, peer: GeoPeer) -> GeoNamespace:
-    """Returns the record of a restored cluster that has just asked the peer for its term and merged the response."""
-    if not record.is_restored:
+    """Returns the record of a restored cluster that has just asked the peer for its term and merged the response.
+
+    If the term makes the peer the primary, this cluster follows it and contributes none of its old schema subjects.
+    Otherwise the namespace has no primary until an operator chooses a copy with a failover in one of the clusters.
+    """
+    if not record.is_restored or (record.is_enabled and is_primary_in(record.term, instance, peer.instance)):
         return record
-    is_primary = is_primary_in(record.term, instance, peer.instance)
-    return replace(record, is_restored=False, is_primary=is_primary, is_failover=True)
+    return replace(record, is_restored=False, is_failover=True, subjects_term=record.term)

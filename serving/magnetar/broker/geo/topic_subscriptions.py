@@ -124,7 +124,9 @@ class TopicSubscriptions:
                     self._stop_reporter(shard)
                     continue
                 if shard_id not in self.reporters:
-                    reporter = AckReporter(shard, self, topic_origin(instance, layout), partial(_received, shard))
+                    reporter = AckReporter(
+                        shard, self, topic_origin(instance, layout), partial(_received, shard, layout)
+                    )
                     self.reporters[shard_id] = reporter
                     shard.work.attach(reporter)
                 self.reporters[shard_id].wake()
@@ -267,7 +269,10 @@ class TopicSubscriptions:
             self._outputs[geo.replication_id] = outputs
             self.changed()
         if layout.purpose is TopicPurpose.SCHEDULE:
-            outputs = (layout.source, self.topic)  # The scheduler also moves messages within the schedule topic.
+            # The scheduler also moves messages within the schedule topic. A former primary does not wait for the target
+            # topic, which may be stopped, because its cancellations must arrive before the messages are due.
+            is_primary = self.namespace is None or self.namespace.is_primary
+            outputs = (layout.source, self.topic) if is_primary else (self.topic,)
         elif holds_dead_letters(layout, name):
             outputs = (*outputs, layout.source)
         for topic in outputs:
@@ -298,8 +303,10 @@ class TopicSubscriptions:
         return response.is_confirmed
 
 
-def _received(shard: ServedShard) -> Mapping[OriginRange, int] | None:
+def _received(shard: ServedShard, layout: TopicRecord) -> Mapping[OriginRange, int] | None:
     if shard.is_sealed:
         return None
     steps = shard.producers.frontiers.steps()
+    if layout.geo.archived_us and not steps:
+        return None  # An archive can have messages of other origins, but it has no frontiers.
     return {OriginRange(origin, step.first_slot, step.last_slot): step.end for origin, step in steps}

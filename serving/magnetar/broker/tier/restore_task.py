@@ -20,23 +20,29 @@ from collections.abc import AsyncIterator, Callable
 from contextlib import suppress
 from copy import deepcopy
 from dataclasses import dataclass, replace
+from functools import partial
 
 from magnetar.broker.tier.jobs import PROBLEMS_MAX, add_damage
 from magnetar.broker.tier.replacements import ensure_writable, placeholders, salvaged, store_verified
 from magnetar.broker.tier.restore import is_valid_layout, restored_shard, restoring_topic
+from magnetar.broker.tier.restored_ids import with_original_ids
 from magnetar.broker.tier.restored_schemas import RestoredSchemas
 from magnetar.broker.tier.service import TierService
 from magnetar.catalog.errors import already_exists, operation_refused
+from magnetar.catalog.geo_topics import topic_origin
 from magnetar.catalog.policy import policy_of
 from magnetar.catalog.topic_cache import StoredTopic
 from magnetar.catalog.topics import TopicCatalog
 from magnetar.managed_log.offloading import beginning_with
+from magnetar.metadata.cluster.feature_level import feature_blocker
 from magnetar.metadata.cluster.ids import IdBlocks
 from magnetar.metadata.model.codec import decode_policy, decode_topic, encode_policy, encode_shard, encode_topic
 from magnetar.metadata.model.keyspace import COUNTER_SHARD, Keyspace
-from magnetar.metadata.model.records import Archive, ShardRecord, TopicRecord
+from magnetar.metadata.model.levels import IDENTITY
+from magnetar.metadata.model.records import Archive, ShardRecord, TopicLink, TopicRecord
 from magnetar.metadata.store import MetadataStore, MetadataUnavailable, Put, unchanged
 from magnetar.schema_registry.store import SchemaStore
+from magnetar.shard.geo.identity import PLAIN_IDS_END, shard_ids
 from magnetar.tier.descriptions import encode_description
 from magnetar.tier.discovery import DescribedTopic, described, find_folder, retained_shards, subject_suffix
 from magnetar.tier.location import open_store
@@ -98,11 +104,14 @@ class TopicRestore:
         topic = await self._begin(old, source, begun)
         folder = TopicFolder(self._target.record.store_id, topic.topic, topic.created_us)
         layout = {before.shard_id: after for before, after in zip(old.shards, topic.shards, strict=True)}
+        origin = topic_origin(await parts.topics.geo.instance(), topic)
         finished: dict[int, ShardRecord] = {}
         for shard, span in shards:
             new = layout[shard.shard_id]
             await self._store_shard(restored_shard(topic, new, {}))
-            archive = await self._copy(shard, span, await ShardObjects.listed(self._target, folder, new.shard_id))
+            rewrite = partial(with_original_ids, origin=origin, archived=replace(new, shard_id=shard.shard_id))
+            target = await ShardObjects.listed(self._target, folder, new.shard_id)
+            archive = await self._copy(shard, span, target, rewrite if topic.geo.archived_us else None)
             record = finished[new.shard_id] = restored_shard(topic, new, finished, archive)
             await self._store_shard(record)
             # Store a marker that says that earlier objects were trimmed. Otherwise readers of the store would report
@@ -156,10 +165,14 @@ class TopicRestore:
 
     async def _begin(self, old: TopicRecord, source: DescribedTopic, begun: StoredTopic | None) -> TopicRecord:
         if begun is None:
-            ids = [await self._parts.ids.next_id(COUNTER_SHARD) for _ in old.shards]
+            # New messages must not get the original ids of restored messages.
+            lowest = max((one for one in shard_ids(old) if one < PLAIN_IDS_END), default=0) + 1
+            ids = [await self._parts.ids.next_id(COUNTER_SHARD, at_least=lowest) for _ in old.shards]
             policy = decode_policy(source.description.policy.SerializeToString())
             name = source.folder.description(source.number)
             topic = restoring_topic(old, policy, self._request.topic, ids, self._parts.now_us(), name)
+            if not await feature_blocker(self._parts.metadata, self._parts.keyspace, IDENTITY):
+                topic = replace(topic, geo=TopicLink(archived_us=old.geo.archived_us or old.created_us))
         else:
             topic, self._revision = begun.record, begun.mod_revision
         self._revision = await self._commit(Put(self._key, encode_topic(topic)))
@@ -193,7 +206,13 @@ class TopicRestore:
 
     # --- objects ---
 
-    async def _copy(self, source: ShardObjects, span: Span, target: ShardObjects) -> Archive:
+    async def _copy(
+        self,
+        source: ShardObjects,
+        span: Span,
+        target: ShardObjects,
+        rewrite: Callable[[bytes | memoryview], bytes] | None,
+    ) -> Archive:
         """Copies a shard's objects in order.
 
         Each object is verified before the next is copied, so after an interrupted attempt only the last copied object
@@ -204,6 +223,8 @@ class TopicRestore:
         async for header, builder in self._objects(source, span, last_copied, target):
             if builder is not None:
                 builder.header.topic, builder.header.shard_id = target.folder.topic, target.shard_id
+                if rewrite is not None:
+                    await asyncio.to_thread(builder.rewrite, rewrite)
                 await self._create(target.name(header.number), await asyncio.to_thread(builder.encode))
             archive = replace(
                 archive if archive else beginning_with(archive, header),

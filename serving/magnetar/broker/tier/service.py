@@ -13,6 +13,7 @@ import random
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from copy import copy
+from dataclasses import replace
 from functools import partial
 from pathlib import Path
 
@@ -41,6 +42,7 @@ from magnetar.runtime.supervisor import Supervisor
 from magnetar.shard.shard import ServedShard
 from magnetar.tier.descriptions import encode_cluster
 from magnetar.tier.names import cluster_name
+from magnetar.tier.read_only import ReadOnlyStore
 from magnetar.tier.store import ObjectStore, StoreError
 from magnetar.v1 import tier_pb2 as pb
 
@@ -67,6 +69,9 @@ class TierService:
         self._limits = tier_settings or TierSettings(
             settings.tier_dir, settings.tier_read_rate, settings.tier_upload_rate, settings.tier_keep_deleted_s
         )
+        if settings.drill:
+            open_store = self._limits.open_store
+            self._limits = replace(self._limits, open_store=lambda location: ReadOnlyStore(open_store(location)))
         self.access = TierAccess(metadata, keyspace, self._limits, registry)
         preparation = UploadPreparation(self.access, metadata, keyspace, settings.kafka_namespace)
         self.parts = TierParts(self.access, preparation.prepare)
@@ -161,6 +166,8 @@ class TierService:
             self._errors[name] = f"{name} failed: {error}"
 
     async def _renew_claim(self) -> None:
+        if self._settings.drill:
+            return
         access = self.access
         await access.refresh()
         if access.record.state == pb.TIER_STATE_ACTIVE and access.claim_age_s >= self._limits.claim_s:

@@ -13,15 +13,16 @@ no client is involved when a message becomes due. Brokers therefore open these s
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Iterator
+from collections.abc import Awaitable, Callable, Iterator
 from contextlib import suppress
 from functools import partial
 
-from magnetar.catalog.geo_records import GeoRecords, namespace_of
+from magnetar.catalog.geo_records import namespace_of
+from magnetar.catalog.topics import TopicCatalog
 from magnetar.metadata.cluster.shards import ShardNotFound
 from magnetar.metadata.model.geo_records import GeoPhase
 from magnetar.metadata.model.records import TopicPurpose, TopicRecord
-from magnetar.metadata.store import MetadataUnavailable
+from magnetar.metadata.store import MetadataError, MetadataUnavailable
 from magnetar.node.rpc import RpcError
 from magnetar.placement.cluster_view import ClusterView
 from magnetar.placement.ownership import Ownership
@@ -32,6 +33,9 @@ from magnetar.shard.shard import ServedShard, ShardFeature
 from magnetar.v1 import admin_pb2 as pb
 from magnetar.wire.names import LINK
 
+TERM_S = 2.0
+"""How long a scheduler waits for the peer's term before it starts without it."""
+
 CLOSED = (ServingState.CLOSING, ServingState.IDLE)
 
 
@@ -40,12 +44,20 @@ class Schedules(ShardFeature):
 
     Attributes:
         target: Publishes the messages that are due. If None, this broker leaves schedules untouched.
+        exchange_term: Compares the term of a replicated namespace with that of its peer.
     """
 
     def __init__(
-        self, served: ServedShards, ownership: Ownership, view: ClusterView, geo: GeoRecords, now_us: Callable[[], int]
+        self,
+        served: ServedShards,
+        ownership: Ownership,
+        view: ClusterView,
+        topics: TopicCatalog,
+        now_us: Callable[[], int],
     ) -> None:
-        self._geo = geo
+        self._topics = topics
+        self._geo = topics.geo
+        self.exchange_term: Callable[[str], Awaitable[None]] | None = None
         self.target: ScheduleTarget | None = None
         self._served = served
         self._ownership = ownership
@@ -57,18 +69,48 @@ class Schedules(ShardFeature):
 
     def shard_served(self, shard: ServedShard, topic: TopicRecord) -> None:
         if topic.purpose is TopicPurpose.SCHEDULE and self.target is not None:
-            task = SchedulerTask(shard.log, topic.source, self.target, self._now_us, partial(self._permit, shard))
+            task = SchedulerTask(
+                shard.log,
+                topic.source,
+                self.target,
+                self._now_us,
+                partial(self._permit, shard),
+                partial(self._prepare, shard),
+            )
             shard.work.attach(task)
             shard.on_cursor.append(lambda _name: task.follow_permit())
             task.start()
 
     def _permit(self, shard: ServedShard) -> Permit:
-        role = self._geo.of_topic(shard.topic)
-        if role is None or LINK not in shard.log.cursors:
+        stored = self._geo.namespaces.get(namespace_of(shard.topic))
+        if stored is None or LINK not in shard.log.cursors:
             return Permit.ALL
+        role = stored.record
         if not role.is_primary:
             return Permit.NOTHING
         return Permit.FINISH if role.phase is GeoPhase.DRAINING else Permit.ALL
+
+    async def _prepare(self, shard: ServedShard) -> Callable[[], int]:
+        """Confirms the cluster's role. Returns a function for the offset below which the peer publishes messages."""
+        namespace = namespace_of(shard.topic)
+        if namespace not in self._geo.namespaces:
+            return lambda: 0
+        if self.exchange_term is not None and LINK in shard.log.cursors:
+            with suppress(RpcError, MetadataError, TimeoutError):
+                async with asyncio.timeout(TERM_S):
+                    await self.exchange_term(namespace)
+        record = self._topics.known_layout(shard.topic)
+        if record is None or record.geo.is_linked != (LINK in shard.log.cursors):
+            record = (await self._topics.read(shard.topic)).record
+        before_us = record.geo.held_before_us
+        offset = await shard.log.offset_at(before_us) if before_us else 0
+
+        def held_below() -> int:
+            known = self._topics.known_layout(shard.topic) or record
+            has_peer = self._geo.namespaces[namespace].record.peer in self._geo.peers
+            return offset if has_peer and known.geo.held_before_us else 0
+
+        return held_below
 
     def role_changed(self, namespace: str) -> list[int]:
         """Applies a namespace's new record to its schedulers. Returns the closed shards that have to be reopened."""

@@ -4,7 +4,8 @@ The standby acknowledges exactly the reported messages, both in the subscription
 
 The primary acknowledges nothing because of a report. After a failover, its consumers repeat the messages that the
 former primary had not reported. If a late report removed the newer of these messages, a key would end with an older
-one. The primary confirms such a report once its own consumers have acknowledged the messages.
+one. The primary confirms such a report once its own consumers have acknowledged the messages. Schedule topics are
+the exception (`cancellations.py`).
 """
 
 from __future__ import annotations

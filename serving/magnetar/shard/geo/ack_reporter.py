@@ -12,7 +12,7 @@ A subscription reports at most once in REPORT_S, and only if it has something to
 5. Send the offsets, and add them to the shadow when the peer has confirmed them.
 
 A standby can have unreported acknowledgements from its time as the primary. It skips steps 2 to 4, because the primary
-only checks its reports.
+only checks its reports. `cancellations.py` describes the exception.
 """
 
 from __future__ import annotations
@@ -114,7 +114,7 @@ class AckReporter(ShardWork):
 
     Args:
         received: Returns the positions below which the shard has all messages of other origins, or None if the shard
-            is sealed and no longer knows them.
+            does not know them, for example because it is sealed.
     """
 
     def __init__(
@@ -342,6 +342,8 @@ class AckReporter(ShardWork):
             await shield(self._shard.log.ack(name))
             if namespace.is_primary:
                 with_bounds = await self._await_predecessors(subscription, progress, with_bounds=with_bounds)
+            elif self._routes.is_schedule:
+                await self._routes.await_outputs(self._shard, subscription)
             if with_bounds and not await self._send_bounds(namespace, subscription, cursors.shadow, floor, progress):
                 return False
             offsets.remove_range(0, cursors.shadow.floor)

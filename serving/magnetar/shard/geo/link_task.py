@@ -22,6 +22,7 @@ from typing import NamedTuple
 
 import structlog
 
+from magnetar.catalog.companion_topics import SCHEDULE_SUBSCRIPTION
 from magnetar.catalog.errors import geo_conflict, rpc_error_of
 from magnetar.catalog.geo_topics import topic_origin, why_stopped
 from magnetar.catalog.topics import TopicCatalog
@@ -31,6 +32,8 @@ from magnetar.metadata.model.geo_records import GeoNamespace
 from magnetar.metadata.model.records import TopicRecord
 from magnetar.node.rpc import RpcError, unavailable
 from magnetar.runtime.backoff import ExponentialBackoff
+from magnetar.runtime.shielding import shield
+from magnetar.shard.geo import cancellations, identity
 from magnetar.shard.geo.link import ROUND_BYTES_MAX, Round, Target, one_request, targets_of
 from magnetar.shard.geo.outbound import Outbound
 from magnetar.shard.geo.peer import PeerConnections
@@ -106,12 +109,14 @@ class LinkParts:
         before_send: Called with the shard after a round was read. It sends what the peer must have before the messages,
             and raises RpcError if that fails.
         saw_term: Called with the namespace's record and a higher term with which the peer has responded.
+        exchange_term: Called with a namespace to compare its term with the peer's. It raises RpcError if that fails.
     """
 
     topics: TopicCatalog
     connections: PeerConnections
     before_send: Callable[[SubscribedShard], Awaitable[None]]
     saw_term: Callable[[GeoNamespace, int], Awaitable[None]]
+    exchange_term: Callable[[str], Awaitable[None]]
     now_us: Callable[[], int]
     rng: random.Random
 
@@ -301,6 +306,8 @@ class LinkTask(ShardWork):
     async def _send_round(self, topic: TopicRecord, pairing: _Pairing) -> bool:
         """Sends a round and moves the cursor past it. Returns whether the round was full."""
         sent = await self._read(pairing, min(self._round_bytes, self._namespace().bytes_per_s or ROUND_BYTES_MAX))
+        if cancellations.are_final(topic):
+            await self._leave_out_acknowledged(sent)
         if sent.batches:
             await self._parts.before_send(self._shard)
             pairing.targets = pairing.targets or await self._resolve(topic, pairing.ends)
@@ -308,6 +315,18 @@ class LinkTask(ShardWork):
         self._advance(pairing, sent.end_offset, sent.last_time_us)
         self._refused, self._round_bytes = None, min(4 * self._round_bytes, ROUND_BYTES_MAX)
         return sent.is_full
+
+    async def _leave_out_acknowledged(self, sent: Round) -> None:
+        """Removes the cancelled and the published messages from a round of a schedule topic."""
+        cursor = self._log.cursors.get(SCHEDULE_SUBSCRIPTION)
+        if cursor is None or not any(cancellations.has_acknowledged(cursor, one) for one in sent.batches):
+            return
+        await self._parts.exchange_term(self._outbound.namespace)
+        # An earlier attempt with such a message could still arrive, after the report that names it. The primary
+        # therefore completes its attempts, which is safe because the standby publishes nothing.
+        first_offset = self._sendable_end if self._namespace().is_primary else 0
+        sent.batches = list(cancellations.still_waiting(sent.batches, cursor, first_offset))
+        await shield(self._log.ack(SCHEDULE_SUBSCRIPTION))
 
     async def _pass_received(self, pairing: _Pairing) -> bool:
         """Moves the cursor past messages that came from the peer. Returns whether more of them may follow.
@@ -344,6 +363,7 @@ class LinkTask(ShardWork):
     async def _deliver(self, sent: Round, pairing: _Pairing) -> None:
         """Returns when the peer has the whole round. Raises RpcError or CannotSend."""
         slots = [(target.first_slot, target.last_slot) for target in pairing.targets]
+        periodic = identity.periodic_positions(self._topic, sent.batches)
         while True:
             known = pairing.stored.steps()
             try:
@@ -357,7 +377,7 @@ class LinkTask(ShardWork):
                 continue
             requests = [(target, some) for target, some in zip(pairing.targets, pieces, strict=True) if some]
             sent_end, self._sendable_end = self._sendable_end, max(self._sendable_end, sent.end_offset)
-            calls = [self._replicate(pairing, target, some, sent_end) for target, some in requests]
+            calls = [self._replicate(pairing, target, some, sent_end, periodic) for target, some in requests]
             results = await asyncio.gather(*calls, return_exceptions=True)
             if failures := [result for result in results if isinstance(result, BaseException)]:
                 raise failures[0]
@@ -366,7 +386,9 @@ class LinkTask(ShardWork):
             if pairing.stored.steps() == known:
                 raise unavailable(f"the peer does not store the messages: check its version (topic=`{self._topic}`)")
 
-    async def _replicate(self, pairing: _Pairing, target: Target, pieces: Sequence[bytes], sent_end: int) -> bool:
+    async def _replicate(
+        self, pairing: _Pairing, target: Target, pieces: Sequence[bytes], sent_end: int, periodic: Sequence[int]
+    ) -> bool:
         """Sends pieces to one shard of the peer, and returns whether that shard now has all of them."""
         some, ends = one_request(pieces), pairing.ends
         await self._outbound.spend(sum(map(len, some)))
@@ -379,6 +401,8 @@ class LinkTask(ShardWork):
             target_origin=ends.peer_origin,
             shard_id=target.shard_id,
             batches=some,
+            source_shard_id=self._shard.shard_id,
+            periodic_positions=periodic,
         )
         with _naming(record.peer):
             call = connection.call_owner(target.shard_id, "Replicate", request, pb.ReplicateResponse, REPLICATE_S)

@@ -90,6 +90,19 @@ class OriginReads:
             named, undecided = block.named_in(report)
             yield named | await self._in_their_slots(undecided), gaps
 
+    async def with_position(self, position: int, next_wanted: Callable[[int], int]) -> AsyncIterator[int]:
+        """Yields the wanted offsets of the messages that have this position at any other origin."""
+        end, offset = self._log.end_offset, 0
+        while (offset := next_wanted(max(offset, self._log.start_offset))) < end:
+            block = self._block_at(offset)
+            await self._read(block, lambda block: False)
+            offset = max(offset, block.end)
+            for origin_range, (offsets, positions) in list(block.origin_ranges.items()):
+                if origin_range != self.own and position in positions:
+                    found = offsets[positions.rank(position) - 1]
+                    if next_wanted(found) == found:
+                        yield found
+
     async def _in_their_slots(self, undecided: Mapping[OriginRange, BitMap64]) -> BitMap64:
         """Returns the offsets whose message has a slot in the origin range under which the offset is listed."""
         found, left = BitMap64(), BitMap64().union(BitMap64(), *undecided.values())

@@ -110,12 +110,21 @@ class PeerConnection:
 class PeerConnections:
     """A broker's connections to all peers. Each is opened when it is first used."""
 
-    def __init__(self, records: GeoRecords, open_transport: OpenTransport | None) -> None:
+    def __init__(self, records: GeoRecords, open_transport: OpenTransport | None, *, is_drill: bool = False) -> None:
+        self._is_drill = is_drill
         self._records = records
         self._open_transport = open_transport
         self._connections: dict[str, PeerConnection] = {}
         """The connections by the path of their context file."""
         self._is_closed = False
+
+    def check_allowed(self) -> None:
+        """Raises RpcError if this broker neither calls other clusters nor responds to them."""
+        if self._is_drill:
+            raise geo_conflict(
+                "a broker runs with drill=true, so it replicates nothing: restart it without that setting only if its "
+                "cluster replaces the original"
+            )
 
     async def to(self, record: GeoNamespace) -> tuple[PeerConnection, geo_pb2.GeoSender]:
         """Returns the connection to a namespace's peer, and the sender that the requests have to name.
@@ -125,7 +134,7 @@ class PeerConnections:
         peer = await self.peer_of(record)
         instance = await self._records.instance()
         # A failover in a restored cluster must not affect the peer, because the original cluster may still be running.
-        term = 0 if peer.is_restored else record.term
+        term = 0 if peer.is_restored or record.is_restored else record.term
         sender = geo_pb2.GeoSender(instance=instance, target_instance=peer.instance, term=term)
         return await self.with_context(peer.context), sender
 
@@ -151,6 +160,7 @@ class PeerConnections:
 
     async def open(self, context: str) -> PeerConnection:
         """Reads a context file and returns a new connection, which the caller closes. Raises RpcError."""
+        self.check_allowed()
         if self._open_transport is None:
             raise unavailable("this broker cannot connect to other clusters: use another broker")
         return PeerConnection(await self._open_transport(context))

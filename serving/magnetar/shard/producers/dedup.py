@@ -363,6 +363,14 @@ class ProducerTable:
         self.covered_offset = end_offset
         return ready
 
+    def stored_elsewhere(self, producer_id: bytes, sequence: int, time_us: int) -> None:
+        """Records that the log has the copy of a message that this named producer has published in another cluster."""
+        producer = self._producers.setdefault(producer_id, _Producer(1, time_us))
+        if not producer.in_flight and sequence > producer.persisted:
+            producer.persisted = producer.pushed = sequence
+            producer.stored_epoch = producer.stored_epoch or 1
+            producer.last_time_us = max(producer.last_time_us, time_us)
+
     def first_offset(self, producer_id: bytes, first_sequence: int, last_sequence: int) -> int:
         """Returns the offset of `first_sequence` if one remembered batch contains the whole range, otherwise -1."""
         producer = self._producers.get(producer_id)

@@ -16,6 +16,7 @@ from magnetar.wire.batch import BatchBody, parse_header, slots
 from magnetar.wire.entry import EntryBatch
 from magnetar.wire.names import DUE_PROPERTY
 from magnetar.wire.original_id import original_id_in, with_original_id
+from magnetar.wire.replicated import original_ids
 
 BODY_BYTES_MAX = 16 << 20
 """Maximum size of a batch body. Clients send batches of 1 MiB, or a single message of up to 4 MiB."""
@@ -46,6 +47,7 @@ class ScheduledBatch:
             chosen = [body.indices[offset - batch.first_offset] for offset in offsets]
             body = body.select(selection.from_indices(body.header.count, chosen))
         self._body = body
+        self._originals = original_ids(batch.batch, body.header)
         self._offsets = list(offsets)
         properties = body.properties or [None] * len(self._offsets)
         self.due_times = {
@@ -64,6 +66,7 @@ class ScheduledBatch:
                 _at(body.keys, at),
                 _at(body.properties, at),
                 _at(body.event_times, at),
+                f"{self._originals[0]}:{self._originals[1][body.indices[at]]}" if self._originals else "",
             )
             for at, (offset, due_us) in enumerate(self.due_times.items())
             if due_us <= now_us
@@ -89,7 +92,7 @@ def copy_for(message: ScheduledMessage, topic: str, schedule: str, shard_id: int
         schedule: The schedule topic. A message that was moved within that topic already has the property.
         shard_id: The shard of the schedule topic that holds the message.
     """
-    id = original_id_in(message.properties, schedule) or f"{shard_id}:{message.offset}"
+    id = original_id_in(message.properties, schedule) or message.original_id or f"{shard_id}:{message.offset}"
     other_bytes = len(message.payload) + len(message.key or b"")
     return message._replace(properties=with_original_id(message.properties or {}, id, topic, other_bytes))
 
@@ -102,11 +105,20 @@ def _message(
     key: bytes | None,
     properties: Mapping[str, str] | None,
     event_time_us: int | None,
+    original_id: str,
 ) -> ScheduledMessage:
     own = {name: value for name, value in (properties or {}).items() if name != DUE_PROPERTY}
     size_bytes = len(payload) + len(key or b"") + sum(len(name) + len(value) for name, value in own.items())
     return ScheduledMessage(
-        offset, due_us, NO_SLOT if key is None else slot, size_bytes, payload, key, own or None, event_time_us
+        offset,
+        due_us,
+        NO_SLOT if key is None else slot,
+        size_bytes,
+        payload,
+        key,
+        own or None,
+        event_time_us,
+        original_id,
     )
 
 

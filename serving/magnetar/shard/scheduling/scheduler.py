@@ -61,6 +61,8 @@ class ScheduledMessage(NamedTuple):
     key: bytes | None
     properties: Mapping[str, str] | None
     event_time_us: int | None
+    original_id: str = ""
+    """The id that the sender received, if the message was scheduled in another cluster."""
 
 
 class ReadAt(NamedTuple):

@@ -11,7 +11,7 @@ If the topic is replicated, both clusters have the scheduled messages, but only 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Sequence
 from contextlib import suppress
 from enum import Enum
 from typing import Protocol
@@ -43,6 +43,7 @@ from magnetar.shard.scheduling.scheduler import (
 from magnetar.shard.work import ShardWork
 from magnetar.wire.columns import MalformedBatch
 from magnetar.wire.entry import EntryBatch
+from magnetar.wire.replicated import is_replicated
 
 READ_BYTES_MAX = 1 << 20
 CLOCK_CHECKED_S = 1.0
@@ -68,6 +69,14 @@ keep their original IDs, and messages with the same due time may change order.
 EVER_US = 1 << 63
 AWAKE_US = 600 * 1_000_000
 """A shard is not idle if a message is due within this time."""
+
+HELD_AGAIN_US = 60 * 1_000_000
+"""How often a held message that is due is checked again."""
+
+HELD = (
+    "the former primary publishes the messages that were scheduled while the topic was replicated: replicate the topic "
+    "again, skip them, or run `magnetar geo peer remove` to publish them here too"
+)
 
 PRODUCER_PREFIX = "magnetar.schedule."
 
@@ -115,6 +124,10 @@ class ScheduleTarget(Protocol):
 class SchedulerTask(ShardWork):
     """A background task that publishes the due messages of one shard of a schedule topic.
 
+    Args:
+        prepare: Is awaited before the task starts or resumes. It returns a function for the offset below which messages
+            are *held*: the topic is no longer replicated, and the former primary publishes them.
+
     Attributes:
         source: The topic to which the messages are published.
     """
@@ -126,8 +139,11 @@ class SchedulerTask(ShardWork):
         target: ScheduleTarget,
         now_us: Callable[[], int],
         permit: Callable[[], Permit] = lambda: Permit.ALL,
+        prepare: Callable[[], Awaitable[Callable[[], int]]] | None = None,
     ) -> None:
         self._permit = permit
+        self._prepare = prepare
+        self._held_below: Callable[[], int] = lambda: 0
         self._is_paused = asyncio.Event()
         self.source = source
         self._log = shard_log
@@ -185,6 +201,8 @@ class SchedulerTask(ShardWork):
         """Runs until the shard is released. After a failure, a new run rebuilds its state from the cursor."""
         with suppress(LogReleased):
             while True:
+                if self._prepare is not None and self._permit() is not Permit.NOTHING:
+                    self._held_below = await self._prepare()
                 if self._permit() is not Permit.NOTHING:
                     await self._schedule()
                 await self._pause()
@@ -292,7 +310,11 @@ class SchedulerTask(ShardWork):
                 continue
             for time_us, offsets in core.delays(scheduled.due_times, now_us).items():
                 self._log.redeliver(SCHEDULE_SUBSCRIPTION, CursorRedelivery(offsets, due_us=time_us, time_us=now_us))
-            core.ready(scheduled.messages(now_us))
+            due, held_below = scheduled.messages(now_us), self._held_below()
+            if due and held_below and (batch.first_offset < held_below or is_replicated(batch.batch)):
+                self._delay(BitMap64(message.offset for message in due), HELD, HELD_AGAIN_US)
+            else:
+                core.ready(due)
 
     async def _batches(self, offset: int, *, alone: bool = False) -> list[EntryBatch]:
         """Returns the stored batches from this offset onward, or with `alone` only the batches of its entry.
@@ -322,7 +344,7 @@ class SchedulerTask(ShardWork):
         """Returns whether the log is large but sparse, so that its oldest scheduled message prevents much trimming."""
         floor = self._log.cursors[SCHEDULE_SUBSCRIPTION].floor
         is_sparse = 0 < self.messages * SPARSE < self._log.end_offset - floor
-        return is_sparse and self._log.backlog_bytes(floor) > SPARSE_BYTES_MIN
+        return is_sparse and floor >= self._held_below() and self._log.backlog_bytes(floor) > SPARSE_BYTES_MIN
 
     async def _oldest(self) -> list[ScheduledMessage]:
         """Returns the oldest messages that are still scheduled, about as many as fit into one outgoing list."""
@@ -417,10 +439,11 @@ class SchedulerTask(ShardWork):
     def _postpone(self, offsets: BitMap64, problem: str) -> None:
         """Delays messages that cannot be published. They are retried later, since an operator may fix the cause."""
         log.warning("scheduled messages were rejected", shard=self._log.shard_id, first=offsets.min(), problem=problem)
+        self._delay(offsets, problem, PUT_OFF_US)
+
+    def _delay(self, offsets: BitMap64, problem: str, delay_us: int) -> None:
         now_us = self._now_us()
-        self._log.redeliver(
-            SCHEDULE_SUBSCRIPTION, CursorRedelivery(offsets, due_us=look_at(now_us, now_us + PUT_OFF_US))
-        )
+        self._log.redeliver(SCHEDULE_SUBSCRIPTION, CursorRedelivery(offsets, due_us=look_at(now_us, now_us + delay_us)))
         if len(self._refused) >= REFUSED_MAX:
             self._refused = self.refused()  # Drop the entries of messages that were cancelled since.
         if len(self._refused) < REFUSED_MAX:

@@ -9,7 +9,7 @@ from typing import TypeVar
 
 from google.protobuf.message import Message
 
-from magnetar.broker.geo.callers import check_not_restored
+from magnetar.broker.geo.callers import check_chosen, check_not_restored
 from magnetar.broker.geo.control.parts import ControlParts
 from magnetar.catalog.errors import operation_refused
 from magnetar.metadata.model.geo_records import GeoNamespace, GeoPeer
@@ -71,6 +71,7 @@ async def call_peer_of(
     """Like `call_peer`, for the peer of a replicated namespace and with its term. A restored cluster is refused."""
     peer = await parts.connections.peer_of(record)
     check_not_restored(peer)
+    check_chosen(record)
     return await call_peer(parts, peer, request, response, term=record.term, timeout_s=LONG_CALL_S)
 
 

@@ -6,6 +6,7 @@ from typing import NamedTuple
 
 from magnetar.broker.geo.control.parts import ControlParts
 from magnetar.broker.stats.describe import describe_shard, records_suffice
+from magnetar.catalog.companion_topics import SCHEDULE_SUBSCRIPTION
 from magnetar.catalog.errors import RETRY_AFTER_MS
 from magnetar.metadata.cluster.cluster_records import ClusterRecords
 from magnetar.metadata.model.records import TopicRecord
@@ -43,3 +44,13 @@ async def contents_of(parts: ControlParts, record: TopicRecord) -> Contents:
         sum(shard.end_offset - shard.start_offset for shard in shards),
         sum(shard.evicted_bytes + sum(segment.bytes for segment in shard.segments) for shard in shards),
     )
+
+
+async def may_have_scheduled(parts: ControlParts, record: TopicRecord) -> bool:
+    """Returns False if the owners of a schedule topic's shards confirm that no message is waiting."""
+    requests = [
+        admin_pb2.DescribeShardRequest(topic=record.topic, shard_id=one.shard_id, subscriptions=[SCHEDULE_SUBSCRIPTION])
+        for one in record.shards
+    ]
+    found = await bounded_map(parts.owners.describe, requests)
+    return any(one is None or any(cursor.backlog_messages for cursor in one.subscriptions[0].shards) for one in found)

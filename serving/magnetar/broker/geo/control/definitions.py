@@ -11,6 +11,7 @@ from collections.abc import Sequence
 from contextlib import suppress
 from functools import partial
 
+from magnetar.broker.geo.callers import check_chosen
 from magnetar.broker.geo.control.calls import SharedRuns, call_peer_of
 from magnetar.broker.geo.control.markers import MarkerExchange
 from magnetar.broker.geo.control.namespace_policies import NamespacePolicies
@@ -46,10 +47,10 @@ class Definitions:
         self._parts = parts
         self._records = parts.topics.geo
         self.markers = MarkerExchange(parts)
-        self.states = StateExchange(parts)
+        self.states = StateExchange(parts, self.markers)
         self.schemas = SchemaIds(parts)
-        self.subjects = SubjectSync(parts, self.schemas.store)
-        self.topics = TopicSync(parts)
+        self.subjects = SubjectSync(parts, self.schemas.store, self.markers)
+        self.topics = TopicSync(parts, self.markers)
         self.policies = NamespacePolicies(parts)
         self._schema_runs: dict[str, SharedRuns] = {}
         self._copied: dict[str, tuple[int, int]] = {}
@@ -75,6 +76,7 @@ class Definitions:
     async def check_original(self, namespace: str) -> None:
         """Raises RpcError(GEO_CONFLICT) if this cluster is a copy of the cluster that the namespace's peer knows."""
         await self.markers.verify(await self._parts.connections.peer_of((await self.stored(namespace)).record))
+        check_chosen((await self.stored(namespace)).record)
 
     async def agree(self, record: GeoNamespace) -> GeoNamespace:
         """Exchanges the namespace's state with the peer, after checking that this cluster is not a copy."""
@@ -90,6 +92,7 @@ class Definitions:
         if not record.is_enabled:
             await self.attach(namespace, names)
         if (await self.agree(record)).is_enabled:
+            await self.check_original(namespace)
             failed = await self.sync_topics(namespace, names)
             await self.sync_namespace(namespace)
             if failed:

@@ -63,6 +63,7 @@ class Enabling:
             if is_new and not peer.without_schemas:
                 await self._check_subjects(namespace, peer)
             warnings = await self._definitions.policies.warnings(namespace, peer)
+            warnings += await self._definitions.topics.id_warnings(namespace, peer)
         response = pb.EnableGeoResponse(topics=len(topics), warnings=warnings)
         record = replace(record, merges=record.merges or request.merge)
         if not request.dry_run:

@@ -14,7 +14,7 @@ from typing import Any
 
 import structlog
 
-from magnetar.broker.geo.callers import check_not_restored
+from magnetar.broker.geo.callers import check_chosen, check_not_restored
 from magnetar.broker.geo.control.definitions import Definitions
 from magnetar.broker.geo.control.parts import ControlParts
 from magnetar.catalog.errors import rpc_error_of
@@ -105,6 +105,7 @@ class NamespaceWork:
         await self._attach_changed()
         if record.is_enabled:
             check_not_restored(await self._parts.connections.peer_of(record))
+            check_chosen(record)
             await self._sync()
         else:
             self._unsynced.clear()

@@ -24,6 +24,7 @@ from magnetar.broker.geo.control.parts import ControlParts
 from magnetar.catalog.errors import too_many_changes
 from magnetar.catalog.internal_topics import is_internal
 from magnetar.catalog.topic_cache import CAS_ATTEMPTS
+from magnetar.metadata.cluster.ids import IdBlocks
 from magnetar.metadata.model.geo_codec import (
     decode_markers,
     encode_markers,
@@ -33,6 +34,8 @@ from magnetar.metadata.model.geo_codec import (
     marker_to_message,
 )
 from magnetar.metadata.model.geo_records import GeoMarkers, GeoNamespace, GeoPeer, Marker, as_restored
+from magnetar.metadata.model.keyspace import COUNTER_SHARD
+from magnetar.metadata.model.records import IDS_SKIPPED
 from magnetar.metadata.store import Compare, Operation, Put, exists, unchanged
 from magnetar.node.authorization import Rule
 from magnetar.node.declarations import Changes, rpc
@@ -64,7 +67,10 @@ class MarkerExchange:
         self._runs: dict[GeoPeer, SharedRuns] = {}
 
     async def verify(self, peer: GeoPeer) -> None:
-        """Raises GEO_CONFLICT if this cluster is a copy. Only a broker's first call needs the peer."""
+        """Raises GEO_CONFLICT if this cluster is a copy. Only a broker's first call needs the peer.
+
+        A broker calls this before it sends anything, and before it lets the peer read any definition.
+        """
         check_not_restored(peer)
         if peer.instance not in self._verified:
             await self._runs.setdefault(peer, SharedRuns(partial(self._verify_once, peer))).run()
@@ -160,6 +166,7 @@ class MarkerExchange:
         for stored in await topics.geo.read_all():
             if stored.record.peer == peer.name:
                 await topics.geo.change(stored.record.namespace, restored)
+        await self._skip_used_ids(peer)
         async for record in topics.all():
             namespace = topics.geo.of_topic(record.topic)
             if not is_internal(record.topic) and (namespace is None or namespace.peer == peer.name):
@@ -171,6 +178,22 @@ class MarkerExchange:
         key = self._parts.keyspace.geo_peer(peer.name)
         await self._commit(exists(key), Put(key, encode_peer(replace(peer, is_restored=True))))
         self._verified.discard(peer.instance)
+
+    async def _skip_used_ids(self, peer: GeoPeer) -> None:
+        """Advances the counters of shards and schemas past the ids that the original may have given to the peer."""
+        parts, schemas = self._parts, SchemaStore(self._parts.store, self._parts.keyspace)
+        ids = IdBlocks(parts.store, parts.keyspace, rng=parts.rng)
+        await ids.next_id(COUNTER_SHARD, at_least=await ids.next_id(COUNTER_SHARD) + parts.rng.randrange(IDS_SKIPPED))
+        connection = await parts.connections.with_context(peer.context)
+        greeting = await connection.call("GreetPeer", pb.GreetPeerRequest(), pb.GreetPeerResponse)
+        for _ in range(CAS_ATTEMPTS):
+            change, residue = await schemas.begin(), await schemas.residue()
+            if residue is None or peer.without_schemas:
+                return
+            schemas.set_residue(change, residue, greeting.next_schema_id)
+            if await schemas.commit(change):
+                return
+        raise too_many_changes("schema", "next")
 
     async def _read(self, peer: GeoPeer) -> tuple[GeoMarkers, int]:
         found = await self._parts.store.get(self._parts.keyspace.geo_markers(peer.instance))

@@ -51,13 +51,23 @@ class NamespaceAdmin:
 
     @rpc("DisableGeo", needs=Rule.ADMIN, changes=Changes.AUDITED)
     async def disable(self, request: pb.DisableGeoRequest, _context: Context) -> pb.DisableGeoResponse:
-        """Stops replicating in both clusters. Each keeps its topics, and unsent messages stay unsent."""
+        """Stops replicating in both clusters. Each keeps its topics, and unsent messages stay unsent.
+
+        The primary stays in charge of the scheduled messages. A standby that cannot reach it therefore takes over.
+        """
         namespace = required_namespace(request.namespace)
+
+        stored, instance, lost = await self._records.read_current(namespace), await self._records.instance(), None
+        if stored is not None and stored.record.is_enabled and not stored.record.is_primary:
+            peer = await self._parts.connections.peer_of(stored.record)
+            lost = peer if stored.record.is_restored or not await self._is_reachable(namespace, peer) else None
 
         def change(record: GeoNamespace | None) -> GeoNamespace:
             if record is not None and not record.is_enabled:
                 return record
             record = enabled(namespace, record)
+            if lost is not None:
+                record = terms.failed_over(record, instance, lost)
             return terms.disabled(record, record.generation + 1)
 
         record = await self._change(namespace, change, dry_run=request.dry_run)
@@ -104,14 +114,12 @@ class NamespaceAdmin:
                 f"them: pass --accept-loss to fail over anyway (subscriptions=`{shown(unprotected)}`)"
             )
         peer, instance = await self._parts.connections.peer_of(record), await self._records.instance()
-        held_back = await self._held_back(record)
+        held_back, was_restored = await self._held_back(record), record.is_restored
         for topic in [] if request.dry_run else held_back:
             await self._parts.topics.mark_diverged(topic)
 
         def change(current: GeoNamespace | None) -> GeoNamespace:
-            before = replace(enabled(namespace, current), is_restored=False)
-            term = terms.next_own_term(before.term, instance, peer.instance)
-            return terms.in_term(before, term, is_primary=True, is_failover=True)
+            return terms.failed_over(enabled(namespace, current), instance, peer)
 
         record = await self._change(namespace, change, dry_run=request.dry_run)
         response = pb.FailOverResponse(record=namespace_to_message(record), unprotected=unprotected)
@@ -120,7 +128,7 @@ class NamespaceAdmin:
                 f"these compacted topics have older messages that {peer.name} has not accepted, so their replication "
                 f"stops until you run `magnetar geo reseed` there: {shown(held_back)}"
             )
-        if request.dry_run and await self._is_reachable(namespace, peer):
+        if request.dry_run and not was_restored and await self._is_reachable(namespace, peer):
             response.warnings.append(
                 f"{peer.name} responds, so you may be able to switch instead, which repeats and delays no message: see "
                 f"`magnetar geo status {namespace}`, and run `magnetar geo switch` there"

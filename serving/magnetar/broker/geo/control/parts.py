@@ -36,6 +36,7 @@ class ControlParts:
     senders: Senders
     subscriptions: ReplicatedSubscriptions
     tasks: Supervisor
+    keeps_identity: Callable[[], bool]
     finish_deletion: Callable[[str], Awaitable[None]]
     now_us: Callable[[], int]
     rng: random.Random

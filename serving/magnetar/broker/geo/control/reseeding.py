@@ -6,11 +6,13 @@ that the primary still retains, and copies the replicated subscriptions again.
 
 from __future__ import annotations
 
+from magnetar.broker.geo.callers import check_chosen
 from magnetar.broker.geo.control.calls import refusing_without_peer
 from magnetar.broker.geo.control.contents import contents_of
 from magnetar.broker.geo.control.definitions import Definitions
 from magnetar.broker.geo.control.namespaces import enabled
 from magnetar.broker.geo.control.parts import ControlParts
+from magnetar.broker.geo.control.stale_copies import why_orphaned
 from magnetar.broker.geo.terms import state_of
 from magnetar.catalog import layout
 from magnetar.catalog.errors import operation_refused, too_many_changes, topic_name, topic_not_found
@@ -56,14 +58,14 @@ class Reseeding:
         return response
 
     async def _checked(self, topic: str) -> tuple[StoredNamespace, StoredTopic]:
-        """Checks that this cluster is the standby, and that the primary has a topic to copy."""
+        """Checks that this cluster is the standby, and that the primary has a topic to copy or has lost it."""
         namespace = namespace_of(topic)
         before = await self._topics.geo.read(namespace)
         record = enabled(namespace, None if before is None else before.record)
         peer = await self._parts.connections.peer_of(record)
         with refusing_without_peer():
             await self._definitions.markers.verify(peer)
-            await self._definitions.agree(record)
+            check_chosen(await self._definitions.agree(record))
             stored = await self._definitions.stored(namespace)
             if enabled(namespace, stored.record).is_primary:
                 raise operation_refused(
@@ -75,7 +77,8 @@ class Reseeding:
             raise too_many_changes("namespace", namespace)
         if (found := await self._topics.find(topic)) is None:
             raise topic_not_found(topic)
-        if theirs is None or not theirs.is_included or not found.record.geo.is_linked:
+        has_source = bool(why_orphaned(found.record, b"")) if theirs is None else theirs.is_included
+        if not has_source or not found.record.geo.is_linked:
             raise operation_refused(
                 "the topic is not replicated in both clusters, so nothing would replace it: see `magnetar geo status "
                 f"{namespace}` (topic=`{topic}`)"

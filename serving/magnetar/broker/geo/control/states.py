@@ -5,8 +5,9 @@ from __future__ import annotations
 from typing import cast
 
 from magnetar.broker.geo import terms
-from magnetar.broker.geo.callers import check_counter
+from magnetar.broker.geo.callers import check_chosen, check_counter
 from magnetar.broker.geo.control.calls import call_peer
+from magnetar.broker.geo.control.markers import MarkerExchange
 from magnetar.broker.geo.control.parts import ControlParts
 from magnetar.broker.geo.terms import SharedState
 from magnetar.catalog.errors import geo_conflict, namespace_name
@@ -50,8 +51,9 @@ def required_namespace(text: str) -> str:
 class StateExchange:
     """Methods raise RpcError or MetadataError."""
 
-    def __init__(self, parts: ControlParts) -> None:
+    def __init__(self, parts: ControlParts, markers: MarkerExchange) -> None:
         self._parts = parts
+        self._markers = markers
         self._records = parts.topics.geo
 
     async def exchange(self, record: GeoNamespace) -> GeoNamespace:
@@ -61,7 +63,8 @@ class StateExchange:
         """
         peer = await self._parts.connections.peer_of(record)
         request = pb.ExchangeStateRequest(
-            namespace=record.namespace, state=None if peer.is_restored else state_to_message(record)
+            namespace=record.namespace,
+            state=None if peer.is_restored or record.is_restored else state_to_message(record),
         )
         response = await call_peer(self._parts, peer, request, pb.ExchangeStateResponse)
         theirs, instance = state_from_message(response.state), await self._records.instance()
@@ -91,15 +94,19 @@ class StateExchange:
             stored = await self._records.change(
                 namespace, lambda current: terms.merged(namespace, current, theirs, instance, peer) or first
             )
+        if stored is not None and stored.record.is_enabled and stored.record.is_primary:
+            await self._markers.verify(peer)  # The standby takes over the policy.
         policy, _ = resolved(await self._parts.topics.policies.over(f"{namespace}/"))
         return pb.ExchangeStateResponse(state=state_for(stored, peer), policy=encode_policy(policy))
 
 
 def state_for(stored: StoredNamespace | None, peer: GeoPeer) -> pb.GeoState:
-    """Returns the state to report to a peer. Raises RpcError if the namespace is replicated to another cluster."""
+    """Returns the state to report to a peer. Raises RpcError if that peer must not use this cluster's definitions."""
     if stored is not None and stored.record.is_enabled and stored.record.peer != peer.name:
         raise geo_conflict(
             f"the namespace is replicated to {stored.record.peer}, and it can have only one peer: run `magnetar geo "
             f"disable {stored.record.namespace}` at one of the clusters"
         )
+    if stored is not None:
+        check_chosen(stored.record, is_for_peer=True)
     return state_to_message(None if stored is None else stored.record)

@@ -11,6 +11,7 @@ from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field, replace
 
 from magnetar.broker.geo.control.calls import call_peer, shown
+from magnetar.broker.geo.control.markers import MarkerExchange
 from magnetar.broker.geo.control.parts import ControlParts
 from magnetar.broker.geo.control.states import required_namespace, state_for
 from magnetar.broker.geo.control.subjects import Subject, conflicting_version, is_contained, merged, without_withdrawn
@@ -63,8 +64,9 @@ def subject_conflict(own: Mapping[str, Subject], peer: Mapping[str, Subject]) ->
 class SubjectSync:
     """Methods raise RpcError or MetadataError."""
 
-    def __init__(self, parts: ControlParts, schemas: SchemaStore) -> None:
+    def __init__(self, parts: ControlParts, schemas: SchemaStore, markers: MarkerExchange) -> None:
         self._parts = parts
+        self._markers = markers
         self._keyspace = parts.keyspace
         self._schemas = schemas
 
@@ -181,6 +183,7 @@ class SubjectSync:
     ) -> pb.ListSubjectCopiesResponse:
         namespace = required_namespace(request.namespace)
         peer = await self._parts.callers.identify(request.sender)
+        await self._markers.verify(peer)
         # The record is read first. A standby that has the term can no longer register the versions of an older term.
         stored = await self._parts.topics.geo.read(namespace)
         follows = stored is not None and stored.record.subjects_term == stored.record.term

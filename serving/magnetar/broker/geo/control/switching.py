@@ -24,6 +24,7 @@ from functools import partial
 import structlog
 
 from magnetar.broker.geo import terms
+from magnetar.broker.geo.callers import check_chosen
 from magnetar.broker.geo.control import grants
 from magnetar.broker.geo.control.calls import call_peer_of, refusing_without_peer, shown
 from magnetar.broker.geo.control.definitions import Definitions
@@ -114,6 +115,7 @@ class Switching:
         if record.phase is GeoPhase.ACTIVE:
             with refusing_without_peer():
                 record = await self._definitions.agree(record)
+        check_chosen(record)
         if not enabled(namespace, record).is_primary or record.phase is GeoPhase.DRAINING:
             return pb.SwitchPrimaryResponse(record=namespace_to_message(record))
         with refusing_without_peer():
@@ -155,6 +157,7 @@ class Switching:
                 0, f"only {record.peer if standby.enforces_access else 'this cluster'} enforces access control"
             )
         peer = await self._parts.connections.peer_of(record)
+        warnings += await self._definitions.topics.id_warnings(namespace, peer)
         return [*await self._definitions.policies.warnings(namespace, peer), *warnings]
 
     async def _why_not_ready(self, namespace: str, step: pb.DrainStep) -> str:

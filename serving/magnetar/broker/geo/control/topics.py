@@ -1,7 +1,7 @@
 """Decides how a topic's record changes when it is compared with the record of the peer's topic of the same name.
 
 1. A topic is linked if its namespace is replicated and its policy does not leave it out. This needs no peer.
-2. A linked topic that exists in only one cluster is created in the other.
+2. A linked topic that exists in only one cluster is created in the other, unless it is stale (`stale_copies.py`).
 3. The standby's topic takes over the retention and replication settings of the primary's topic.
 4. Two linked topics without a conflict are paired. If the peer's topic has a new origin, the link starts again at the
    earliest message.
@@ -18,6 +18,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from dataclasses import dataclass, fields, replace
 
+from magnetar.broker.geo.control import stale_copies
 from magnetar.catalog.geo_topics import wants_link
 from magnetar.catalog.layout import SHARDS_MAX, even_ranges, open_shards
 from magnetar.catalog.policy import policy_of
@@ -46,6 +47,7 @@ class Definition:
         is_included: Whether the topic is linked, or is about to be linked.
         applied: The topic's effective policy in that cluster.
         has_messages: Whether the topic retains messages. It is determined only on request.
+        has_held: Whether scheduled messages wait in a topic with `held_before_us`. It is not sent to the peer.
     """
 
     record: TopicRecord
@@ -53,6 +55,7 @@ class Definition:
     is_included: bool
     applied: Policy
     has_messages: bool = False
+    has_held: bool = False
 
 
 def is_included(
@@ -88,6 +91,8 @@ def template_of(peer: Definition, namespace: GeoNamespace, policies: Mapping[str
     theirs = peer.record
     if not peer.is_included or not theirs.geo.is_linked or _why_not_copied(theirs):
         return None
+    if namespace.is_primary and stale_copies.why_orphaned(theirs, b""):
+        return None
     ranges = _partition_ranges(theirs) or even_ranges(min(len(open_shards(theirs)), SHARDS_MAX))
     record = TopicRecord(
         theirs.topic,
@@ -113,6 +118,9 @@ def compared(
 ) -> TopicRecord:
     """Returns the record after steps 3 to 5. `own` has passed step 1, and `peer` is None if the peer has no topic."""
     record = own.record
+    is_left_out = peer is not None and not peer.is_included
+    if record.geo.state in _LINKED and not is_left_out and (stale := _why_stale(own, peer, namespace)):
+        return replace(record, geo=replace(record.geo, conflict=stale))
     if peer is not None and not namespace.is_primary:
         record = _at_standby(record, peer, policies, namespace.mode)
     if record.geo.state is LinkState.LEAVING and (peer is None or not (peer.is_included or peer.record.geo.is_linked)):
@@ -130,6 +138,21 @@ def compared(
     return _paired(record, own.origin, peer, conflict_between(record, peer, namespace.mode))
 
 
+def _why_stale(own: Definition, peer: Definition | None, namespace: GeoNamespace) -> str:
+    if peer is None:
+        return "" if namespace.is_primary else stale_copies.why_orphaned(own.record, b"")
+    primary, standby = (own, peer) if namespace.is_primary else (peer, own)
+    return stale_copies.why_orphaned(standby.record, primary.origin) or _why_not_merged(primary, standby)
+
+
+def _why_not_merged(primary: Definition, standby: Definition) -> str:
+    return (
+        stale_copies.why_outdated_schedule(primary.record, standby.origin, has_waiting=primary.has_held)
+        or stale_copies.why_archived_twice(primary.record, primary.origin, standby.record, standby.origin)
+        or stale_copies.why_archived_twice(standby.record, standby.origin, primary.record, primary.origin)
+    )
+
+
 def _at_standby(record: TopicRecord, primary: Definition, policies: Mapping[str, Policy], mode: GeoMode) -> TopicRecord:
     if not primary.is_included:
         is_off = record.geo.state is LinkState.OFF
@@ -137,7 +160,9 @@ def _at_standby(record: TopicRecord, primary: Definition, policies: Mapping[str,
     # A topic that is left out here may be unrelated to the primary's topic, so only an operator may include it.
     if record.geo.state is LinkState.OFF and record.geo.peer_origins[-1:] != (primary.origin,):
         return record
-    return _linked(record if _why_different(record, primary.record) else _following(record, primary, policies, mode))
+    # The policy of a restored primary could delete messages before an operator has saved them.
+    is_apart = primary.record.geo.is_diverged or _why_different(record, primary.record)
+    return _linked(record if is_apart else _following(record, primary, policies, mode))
 
 
 def _paired(record: TopicRecord, origin: bytes, peer: Definition, conflict: str) -> TopicRecord:
@@ -153,7 +178,15 @@ def _paired(record: TopicRecord, origin: bytes, peer: Definition, conflict: str)
         earlier = [one for one in link.peer_origins if one != peer.origin]
         link_id = 0 if link.peer_origins else link.link_id
         link = replace(link, link_id=link_id, peer_origins=(*earlier, peer.origin)[-ORIGINS_KEPT:])
-    return replace(record, geo=replace(link, state=LinkState.PAIRED))
+    return replace(record, geo=replace(link, state=LinkState.PAIRED, held_before_us=0))
+
+
+def with_hold(before: TopicRecord, after: TopicRecord, namespace: GeoNamespace, now_us: int) -> TopicRecord:
+    """Returns `after` with `held_before_us`, if the change takes the standby's schedule topic out of replication."""
+    is_leaving = before.geo.state in _LINKED and after.geo.state not in _LINKED and bool(before.geo.peer_origins)
+    if not is_leaving or namespace.is_primary or after.purpose is not TopicPurpose.SCHEDULE:
+        return after
+    return replace(after, geo=replace(after.geo, held_before_us=after.geo.held_before_us or now_us))
 
 
 # --- policies ---
@@ -270,4 +303,4 @@ def why_not_enabled(own: Definition | None, peer: Definition | None, mode: GeoMo
         return conflict_between(own.record, peer, mode)
     if _why_different(own.record, peer.record):
         return "the topic is laid out differently in the two clusters: delete it in one, or set the policy --geo off"
-    return why_not_in_mode(own.record, mode) or why_not_in_mode(peer.record, mode)
+    return _why_not_merged(own, peer) or why_not_in_mode(own.record, mode) or why_not_in_mode(peer.record, mode)

@@ -11,8 +11,9 @@ from dataclasses import replace
 from functools import partial
 
 from magnetar.broker.geo.control import topics
-from magnetar.broker.geo.control.calls import LONG_CALL_S, call_peer
-from magnetar.broker.geo.control.contents import contents_of
+from magnetar.broker.geo.control.calls import LONG_CALL_S, call_peer, shown
+from magnetar.broker.geo.control.contents import contents_of, may_have_scheduled
+from magnetar.broker.geo.control.markers import MarkerExchange
 from magnetar.broker.geo.control.parts import ControlParts
 from magnetar.broker.geo.control.states import required_namespace, state_for, state_from_message
 from magnetar.broker.geo.control.topics import Definition
@@ -33,6 +34,7 @@ from magnetar.node.authorization import Rule
 from magnetar.node.declarations import Changes, rpc
 from magnetar.node.rpc import Context, invalid_argument, unavailable
 from magnetar.runtime.bounded import bounded_map
+from magnetar.shard.geo.identity import has_plain_ids
 from magnetar.v1 import geo_pb2 as pb
 from magnetar.wire.names import LINK, SCHEDULE_SUFFIX, is_name, schedule_of
 
@@ -82,8 +84,9 @@ def _is_in(topic: str, namespace: str) -> bool:
 class TopicSync:
     """Methods raise RpcError or MetadataError."""
 
-    def __init__(self, parts: ControlParts) -> None:
+    def __init__(self, parts: ControlParts, markers: MarkerExchange) -> None:
         self._parts = parts
+        self._markers = markers
         self._topics = parts.topics
 
     async def names(self, namespace: str) -> list[str]:
@@ -101,7 +104,9 @@ class TopicSync:
         source = await self._topics.find(record.source) if record.purpose is TopicPurpose.SCHEDULE else None
         is_included = topics.is_included(record, namespace, policies, None if source is None else source.record)
         origin = topic_origin(await self._topics.geo.instance(), record)
-        return Definition(record, origin, is_included, policy_of(record, policies))
+        is_held = bool(record.geo.held_before_us) and is_included and (namespace is None or namespace.is_primary)
+        has_held = is_held and await may_have_scheduled(self._parts, record)
+        return Definition(record, origin, is_included, policy_of(record, policies), has_held=has_held)
 
     # --- changing this cluster's topics ---
 
@@ -189,6 +194,8 @@ class TopicSync:
         """Stores a topic's record together with its link's subscription. Returns None if the record has changed."""
         if after == before.record:
             return before
+        if self._parts.keeps_identity():
+            after = topics.with_hold(before.record, after, stored.record, self._parts.now_us())
         keyspace, operations = self._parts.keyspace, list[Operation]()
         if after.geo.state in (LinkState.WAITING, LinkState.PAIRED) and not after.geo.is_linked:
             after, link = await self._topics.with_new_link(after)
@@ -218,6 +225,22 @@ class TopicSync:
                 return
         raise geo_conflict(f"the peer has too many topics: use several namespaces (namespace=`{namespace}`)")
 
+    async def id_warnings(self, namespace: str, peer: GeoPeer) -> list[str]:
+        """Returns a warning if both clusters can issue the same message id in some topics."""
+        own = {
+            record.topic async for record, _ in self._topics.beginning_with(f"{namespace}/") if has_plain_ids(record)
+        }
+        theirs = [one async for one in self.of_peer(namespace, peer, with_contents=False)] if own else []
+        names = sorted(
+            own.intersection(one.record.topic for one in theirs if one.is_included and has_plain_ids(one.record))
+        )
+        if not names:
+            return []
+        return [
+            "a message id can name different messages in the two clusters: if applications store ids, run `magnetar "
+            f"geo reseed` at the standby for {shown(names)}"
+        ]
+
     async def one_of_peer(self, topic: str, peer: GeoPeer) -> tuple[SharedState, Definition | None]:
         request = pb.ListDefinitionsRequest(namespace=namespace_of(topic), topics=[topic])
         state, found, _ = await self._ask(peer, request)
@@ -236,6 +259,7 @@ class TopicSync:
     ) -> pb.ListDefinitionsResponse:
         namespace = required_namespace(request.namespace)
         peer = await self._parts.callers.identify(request.sender)
+        await self._markers.verify(peer)
         stored, policies = await self._topics.geo.read(namespace), await self.policies(namespace)
         response = pb.ListDefinitionsResponse(state=state_for(stored, peer))
         names = checked_topics(request.topics, namespace)

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from functools import partial
 
 from magnetar.broker.geo.callers import PeerCallers
@@ -19,12 +19,14 @@ from magnetar.node.authorization import Rule
 from magnetar.node.declarations import Changes, rpc
 from magnetar.node.rpc import Context, RpcError, unavailable
 from magnetar.shard.exclusive_access import ProducerExcluded
+from magnetar.shard.geo import identity
 from magnetar.shard.geo.incoming import Piece, parse_piece
 from magnetar.shard.producers.frontier import Frontiers, OriginStep
 from magnetar.shard.producers.snapshot import step_to_message
 from magnetar.shard.shard import ServedShard
 from magnetar.v1 import geo_pb2 as pb
 from magnetar.wire.batch import MalformedBatch
+from magnetar.wire.replicated import SHARD_ID_BITS
 
 Request = pb.ReplicateRequest | pb.ResolveCopyRequest
 
@@ -36,7 +38,10 @@ class Receiver:
     because its positions would make the new topic skip all earlier messages.
     """
 
-    def __init__(self, topics: TopicCatalog, owners: ShardOwners, callers: PeerCallers) -> None:
+    def __init__(
+        self, topics: TopicCatalog, owners: ShardOwners, callers: PeerCallers, keeps_identity: Callable[[], bool]
+    ) -> None:
+        self._keeps_identity = keeps_identity
         self._topics = topics
         self._owners = owners
         self._callers = callers
@@ -63,6 +68,12 @@ class Receiver:
         if shard_of(record, shard.shard_id) is None:
             raise unavailable(f"the topic has changed: try again (topic=`{topic}`)", retry_after_ms=RETRY_AFTER_MS)
         pieces = _parsed(request, shard)
+        if record.geo.archived_us:
+            # The peer returns the archive's copies from other origins, for which this topic has no frontiers.
+            pieces = [piece for piece in pieces if piece.source.origin == request.origin]
+        if 0 < request.source_shard_id < 1 << SHARD_ID_BITS and self._keeps_identity():
+            periodic = set(request.periodic_positions)
+            pieces = list(identity.identified(pieces, record, request.origin, request.source_shard_id, periodic))
         known_end = _known_end(pieces, request.origin, shard.producers.frontiers)
         try:
             is_complete = await shard.store_pieces(pieces, partial(self._check_compaction, shard))

@@ -1,0 +1,150 @@
+"""The old state of a restored or copied cluster never replaces the newer state of its peer."""
+
+from __future__ import annotations
+
+import pytest
+from pydantic import BaseModel
+
+from magnetar.client import NotPrimary
+from magnetar.managed_log.tier_access import TierSettings
+from magnetar.tier.store import StoreUnavailable
+from testing.geo_admin import add_peer, call, enable, paired, restore_backup, roll_back, topic_when
+from testing.geo_links import drained, publish, restart
+from testing.geo_subscriptions import (
+    LATER,
+    acknowledge,
+    backlog,
+    cancel,
+    schedule,
+    subscribe,
+    switch,
+)
+from testing.geo_world import NAMESPACE, TOPIC, Regions, Site
+from testing.tier_world import DAY_US, URL, Bucket
+
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("prompt_reports")]
+
+
+OLD = "shop/eu/old"
+
+
+class Order(BaseModel):
+    amount: int
+
+
+class Click(BaseModel):
+    page: str
+
+
+async def send(site: Site, topic: str, value: BaseModel) -> None:
+    async with (await site.client()).producer(topic, schema=type(value)) as producer:
+        await producer.send(value)
+
+
+async def compare_definitions(regions: Regions) -> None:
+    for site in (regions.east, regions.west):
+        await site.broker.geo.control.definitions.try_sync(NAMESPACE, [OLD, TOPIC, LATER])
+
+
+async def lose_state(regions: Regions, go_back=restore_backup) -> None:
+    """Takes east back to a time at which OLD had a short TTL and no schema, and TOPIC did not exist."""
+    east = regions.east
+    await enable(regions)
+    topics = (await east.client()).admin.topics
+    await topics.create(OLD)
+    await topics.policy(OLD, ttl="1d")
+    await paired(regions, OLD)
+    past = east.store.inner.snapshot()
+    await topics.policy(OLD, ttl="30d")
+    await east.broker.geo.control.definitions.markers.renew(east.broker.topics.geo.peers["west"])
+    await send(east, OLD, Order(amount=1))
+    await publish(east, range(2))
+    await subscribe(east, type="queue")
+    await acknowledge(east, [0])
+    await cancel(east, (await schedule(east, 2, 3))[0])
+    await (await east.client()).admin.geo.wait(NAMESPACE)
+    await compare_definitions(regions)
+    await go_back(east, past)
+
+
+async def check_intact(site: Site) -> None:
+    assert (await backlog(site), await backlog(site, "schedule", LATER)) == ([1], [3])
+    assert (await site.broker.topics.keeping(OLD)).ttl_us == 30 * DAY_US
+    assert f"{OLD}-value" in [one.subject for one in await (await site.client()).admin.schemas.list()]
+
+
+@pytest.mark.parametrize("go_back", [restore_backup, roll_back])
+async def test_a_restored_primary_changes_nothing_at_its_peer_until_a_copy_is_chosen(regions: Regions, go_back) -> None:
+    east, west = regions.east, regions.west
+    await lose_state(regions, go_back)
+    await compare_definitions(regions)
+    await send(east, "shop/local/clicks", Click(page="a"))  # It must not get the id that Order has at the peer.
+    await add_peer(east)
+    await compare_definitions(regions)
+    await check_intact(west)
+    with pytest.raises(NotPrimary, match="whose copy you keep"):
+        async with (await east.client()).producer(OLD) as producer:
+            await producer.send(b"refused")
+    for site in (east, west):
+        assert "whose copy you keep" in (await call(site, "DescribeGeo")).peer_problem
+
+    await call(west, "FailOver", accept_loss=True)
+    await call(east, "ReseedTopic", topic=OLD, accept_loss=True)
+    await paired(regions, OLD)
+    await (await west.client()).admin.geo.wait(NAMESPACE)
+    await check_intact(west)
+    await check_intact(east)
+
+
+async def test_choosing_the_restored_cluster_discards_only_the_topics_that_are_reseeded(regions: Regions) -> None:
+    east, west = regions.east, regions.west
+    await lose_state(regions)
+    await add_peer(east)
+    await call(east, "FailOver", accept_loss=True)
+    await topic_when(west, lambda one: "deleted or lost" in one.geo.conflict)
+    await compare_definitions(regions)
+    await check_intact(west)
+    assert await east.broker.topics.find(TOPIC) is None
+    for topic in (OLD, TOPIC):
+        await call(west, "ReseedTopic", topic=topic, accept_loss=True)
+    await paired(regions, OLD)
+    await switch(east)
+    assert await west.broker.topics.find(TOPIC) is None
+
+
+async def test_a_restored_standby_brings_back_neither_a_deleted_topic_nor_its_subject(linked: Regions) -> None:
+    east, west, admin = linked.east, linked.west, (await linked.east.client()).admin
+    await send(east, TOPIC, Order(amount=1))
+    await admin.geo.wait(NAMESPACE)
+    past = west.store.inner.snapshot()
+    await admin.topics.policy(TOPIC, geo="off")
+    await admin.topics.delete(TOPIC)
+    await admin.schemas.delete(f"{TOPIC}-value")
+    await restore_backup(west, past)
+    await add_peer(west)
+    await topic_when(west, lambda one: one.geo.conflict)
+    await compare_definitions(linked)
+    assert await east.broker.topics.find(TOPIC) is None
+    assert not await admin.schemas.list()
+
+
+async def test_a_drill_contacts_no_peer_and_changes_no_archive(linked: Regions) -> None:
+    east, bucket = linked.east, Bucket()
+    tier = TierSettings(poll_s=0.02, open_store=lambda _: bucket)
+    await restart(east, crash=False, tier_settings=tier)
+    await (await east.client()).admin.tier.set(URL)
+    await subscribe(east, type="queue")
+    await publish(east, [0])
+    await drained(east)
+    await east.clients.aclose()
+    await east.brokers.pop().stop()
+    calls, objects = east.link.calls.total(), dict(bucket.objects)
+
+    await east.start_broker(tier_settings=tier, drill=True)
+    await publish(east, [1])
+    await acknowledge(east, [0, 1])
+    for site in (east, linked.west):
+        assert "drill=true" in (await call(site, "DescribeGeo")).peer_problem
+    with pytest.raises(StoreUnavailable, match="drill=true"):
+        await east.broker.tier.access.delete(next(iter(objects)))
+    assert (east.link.calls.total(), bucket.objects, await backlog(linked.west)) == (calls, objects, [0])

@@ -1,0 +1,142 @@
+"""A cancelled message is published in neither cluster, and any other scheduled message is published once."""
+
+from __future__ import annotations
+
+import asyncio
+
+import pytest
+
+from magnetar.broker.topics.schedules import refused_messages
+from magnetar.metadata.model.records import LinkState
+from testing.broker_world import eventually
+from testing.geo_admin import call, refused, topic_when
+from testing.geo_links import copied, numbers
+from testing.geo_subscriptions import (
+    LATER,
+    Held,
+    backlog,
+    cancel,
+    fail_over,
+    has_backlog,
+    pass_hours,
+    schedule,
+    switch,
+)
+from testing.geo_world import TOPIC, Regions, Site
+from testing.tier_world import DAY_US
+
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("prompt_reports")]
+
+
+async def waits_for(site: Site, *numbers: int) -> None:
+    await topic_when(site, bool, LATER)
+    await has_backlog(site, list(numbers), "schedule", LATER)
+
+
+async def unlinked(*sites: Site) -> None:
+    for site in sites:
+        await topic_when(site, lambda one: one.geo.state is LinkState.OFF, LATER)
+
+
+async def test_the_standby_has_a_cancellation_when_it_is_confirmed(
+    linked: Regions, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("magnetar.shard.geo.ack_reporter.REPORT_S", 3600)
+    monkeypatch.setattr("magnetar.shard.geo.cancellations.SHARE_S", 20)
+    ids = await schedule(linked.east, 0, 1)
+    await waits_for(linked.west, 0, 1)
+    assert await cancel(linked.east, ids[0])
+    linked.cut()
+    assert await backlog(linked.west, "schedule", LATER) == [1]
+
+
+async def test_a_former_primary_brings_its_cancellations_also_for_messages_that_are_overdue(linked: Regions) -> None:
+    east, west = linked.east, linked.west
+    [sent] = await schedule(east, 0, hours=5)
+    await waits_for(west, 0)
+    linked.cut()
+    unsent, _ = await schedule(east, 1, 2)
+    assert [await cancel(east, id) for id in (sent, unsent)] == [True, True]
+    await fail_over(west)
+    pass_hours(west, 2)
+    held = Held(east, "ReportAcks")
+    linked.cut(False)
+    await copied(west, 1)
+    await held.end()
+    await waits_for(west)
+    assert await numbers(west) == [2]
+
+
+async def test_a_returning_primary_does_not_publish_what_was_cancelled_in_its_absence(linked: Regions) -> None:
+    east, west = linked.east, linked.west
+    [sent] = await schedule(east, 0)
+    await waits_for(west, 0)
+    await east.clients.aclose()
+    await east.brokers.pop().stop()
+    await fail_over(west)
+    assert await cancel(west, sent)
+
+    async def distant(_method, _request, make):
+        await asyncio.sleep(0.1)
+        return await make()
+
+    east.ahead_us, east.link.intercept, west.link.is_cut = DAY_US, distant, True
+    await east.start_broker()
+    await waits_for(east, 0)
+    await eventually(lambda: not east.record().is_primary)
+    assert await numbers(east) == []
+
+
+@pytest.mark.parametrize("switches", [False, True])
+async def test_only_the_former_primary_publishes_shared_messages_until_a_merge(linked: Regions, switches: bool) -> None:
+    ids = await schedule(linked.east, 0, 1)
+    await waits_for(linked.west, 0, 1)
+    if switches:
+        await switch(linked.east)
+    primary = linked.west if switches else linked.east
+    standby = primary.peer
+    await call(primary, "DisableGeo")
+    await unlinked(primary, standby)
+    own = await schedule(standby, 2, 3)
+    assert [await cancel(primary, ids[0]), await cancel(standby, own[0])] == [True, True]
+    for site in (primary, standby):
+        pass_hours(site, 2)
+    await waits_for(primary)
+    await waits_for(standby, 0, 1)
+    assert "the former primary publishes" in next(refused_messages(standby.broker.served)).problem
+    assert "copy is outdated" in await refused(standby, "EnableGeo", peer=primary.name, merge=True)
+
+    await call(primary, "EnableGeo", peer=standby.name, merge=True)
+    await waits_for(standby)
+    await switch(primary)
+    assert await numbers(primary) == await numbers(standby) == [1, 3]
+
+
+@pytest.mark.parametrize("is_lost", [False, True])
+async def test_a_standby_publishes_its_copies_once_it_has_given_up_the_primary(linked: Regions, is_lost: bool) -> None:
+    await schedule(linked.east, 0)
+    await waits_for(linked.west, 0)
+    linked.cut(is_lost)
+    await call(linked.west, "DisableGeo")
+    await unlinked(linked.west)
+    if not is_lost:
+        await call(linked.west, "RemovePeer", name="east")
+        await eventually(lambda: not linked.west.broker.topics.geo.peers)
+    pass_hours(linked.west, 2)
+    await copied(linked.west, 1)
+
+
+@pytest.mark.parametrize("new", [[], [1]])
+async def test_a_deleted_schedule_does_not_come_back_from_the_standby(linked: Regions, new: list[int]) -> None:
+    east, west, topics = linked.east, linked.west, (await linked.east.client()).admin.topics
+    await schedule(east, 0)
+    await waits_for(west, 0)
+    await topics.policy(TOPIC, geo="off")
+    await topics.delete(LATER)
+    await schedule(east, *new)
+    await topics.policy(TOPIC, geo="on")
+    await topic_when(west, lambda one: f"geo reseed {LATER}" in one.geo.conflict, LATER)
+    await call(west, "ReseedTopic", topic=LATER, accept_loss=True)
+    await schedule(east, 2)
+    for site in (west, east):
+        await waits_for(site, *new, 2)

@@ -1,0 +1,148 @@
+"""Every copy of a message keeps the id that its producer received."""
+
+from __future__ import annotations
+
+import pickle
+import shutil
+from datetime import UTC, datetime
+from pathlib import Path
+
+import pytest
+
+from magnetar.client import MessageId, OrderRefused
+from testing.geo_admin import call, enable, paired, refused
+from testing.geo_links import copied, drained, messages, numbers, restart
+from testing.geo_subscriptions import (
+    LATER,
+    acknowledge,
+    backlog,
+    cancel,
+    fail_over,
+    has_backlog,
+    number_of,
+    pass_hours,
+    schedule,
+    subscribe,
+    switch,
+)
+from testing.geo_world import NAMESPACE, TOPIC, Regions, Site
+from testing.open_transaction import publish_aborted
+
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("prompt_reports")]
+
+
+async def send(site: Site, numbers: range) -> dict[int, MessageId]:
+    payloads = [f"{site.name} {number} ".encode() for number in numbers]
+    async with (await site.client()).producer(TOPIC) as producer:
+        return dict(zip(numbers, await producer.send_many(payloads, payloads), strict=True))
+
+
+async def original_ids(site: Site) -> dict[int, MessageId]:
+    found = await messages(site)
+    assert len(found) == len({one.original_id for one in found})
+    for one in found:
+        restored = pickle.loads(pickle.dumps(one))
+        assert (restored.original_id, restored.properties) == (one.original_id, {})
+    return {number_of(one): one.original_id for one in found}
+
+
+async def test_original_ids_are_equal_in_both_clusters_after_an_abort_a_split_and_a_failover(regions: Regions) -> None:
+    east, west = regions.east, regions.west
+    ids = await send(east, range(2))
+    assert not (await enable(regions)).warnings
+    await (await west.client()).admin.topics.split(TOPIC)
+    client = await east.client()
+    async with client.producer(TOPIC) as producer:
+        await publish_aborted(client, producer, b"east 99 ")
+    ids |= await send(east, range(2, 20))
+    await drained(east)
+    regions.cut()
+    ids |= await send(east, range(20, 30))
+    await fail_over(west)
+    ids |= await send(west, range(30, 60))
+    regions.cut(False)
+    for site in (east, west):
+        await copied(site, 60)
+        assert await original_ids(site) == ids
+    await call(east, "ReseedTopic", topic=TOPIC, accept_loss=True)
+    await copied(east, 60)
+    assert await original_ids(east) == ids
+
+
+async def test_a_stored_id_cancels_its_own_message_after_a_failover(linked: Regions) -> None:
+    east, west = linked.east, linked.west
+    ids = await schedule(east, *range(4))
+    await paired(linked, LATER)
+    await has_backlog(west, range(4), "schedule", LATER)
+    await (await west.client()).admin.topics.split(LATER)
+    linked.cut()
+    ids += await schedule(east, *range(4, 8))
+    await fail_over(west)
+    ids += await schedule(west, *range(8, 12))
+    assert not await cancel(west, ids[5])
+    linked.cut(False)
+    await has_backlog(west, range(12), "schedule", LATER)
+    assert [await cancel(west, ids[number]) for number in (1, 5, 9, 5)] == [True, True, True, False]
+    pass_hours(west, 2)
+    await copied(east, 9)
+    assert await original_ids(east) == {number: id for number, id in enumerate(ids) if number not in (1, 5, 9)}
+
+
+async def test_an_id_that_both_clusters_have_issued_cancels_nothing(regions: Regions) -> None:
+    east, west = regions.east, regions.west
+    assert await send(east, range(1)) == {0: (await send(west, range(1, 2)))[1]}
+    [id], [same] = await schedule(east, 2), await schedule(west, 3)
+    assert id == same
+    assert "can name different messages" in (await enable(regions, merge=True)).warnings[0]
+    await has_backlog(east, [2, 3], "schedule", LATER)
+    with pytest.raises(OrderRefused, match="both clusters have issued this id"):
+        await cancel(east, id)
+    await (await east.client()).admin.subscriptions.skip(LATER, "schedule", id=id)
+    assert await backlog(east, "schedule", LATER) == [3]
+    await copied(east, 2)
+    assert len(await original_ids(east)) == 2
+
+
+@pytest.mark.parametrize("event", ["none", "crash", "split"])
+async def test_a_periodic_message_is_not_stored_again_after_a_switch(linked: Regions, event: str) -> None:
+    async def publish_for(site: Site, day: int) -> None:
+        periodic = (await site.client()).periodic(TOPIC, f"day {day} ".encode(), name="sales", cron="0 0 * * *")
+        assert await periodic._publish(datetime(2026, 1, day, tzinfo=UTC))
+
+    await publish_for(linked.east, 1)
+    await switch(linked.east)
+    if event == "crash":
+        await restart(linked.west, crash=True)
+    elif event == "split":
+        await (await linked.west.client()).admin.topics.split(TOPIC)
+    for day in (1, 2):
+        await publish_for(linked.west, day)
+    await switch(linked.west)
+    for day in (2, 3):
+        await publish_for(linked.east, day)
+    assert await numbers(linked.east) == [1, 2, 3]
+
+
+async def test_a_topic_from_an_archive_keeps_its_ids_and_is_never_doubled(linked: Regions, tmp_path: Path) -> None:
+    east, west, admin = linked.east, linked.west, (await linked.west.client()).admin
+    ids = await send(east, range(3))
+    await switch(east)
+    ids |= await send(west, range(3, 6))
+    await drained(west)
+    (store := tmp_path / "store").mkdir()
+    await admin.tier.set(store.as_uri())
+    await admin.topics.policy(TOPIC, retention="30d", offload_after=0)
+    await admin.tier.offload(TOPIC, wait=True)
+    backup = shutil.copytree(store, tmp_path / "backup")
+    await admin.geo.disable(NAMESPACE)
+    await admin.topics.delete(TOPIC)
+    await admin.tier.restore(backup.as_uri(), TOPIC)
+    assert "restored the topic from an archive" in await refused(west, "EnableGeo", peer="east", merge=True)
+
+    await (await east.client()).admin.topics.delete(TOPIC)
+    await admin.geo.enable(NAMESPACE, "east")
+    await subscribe(west, type="queue")
+    await acknowledge(west, [1, 4])
+    await switch(west)
+    assert await original_ids(east) == await original_ids(west) == ids
+    assert await backlog(east) == [0, 2, 3, 5]
