@@ -261,6 +261,32 @@ async def test_a_new_owner_lets_consumers_come_back_before_the_ttl_takes_what_th
     assert cursor.backlog(3) == 0
 
 
+@pytest.mark.parametrize("kind", ["stream", "queue"])
+async def test_no_message_beyond_the_ttl_is_delivered_first_after_a_takeover(
+    cluster: Cluster, broker: Broker, kind: str
+) -> None:
+    async with connect(broker.address, timeout=PATIENCE_S) as client:
+        await client.admin.topics.create("short")
+        await client.admin.topics.policy("short", ttl=1e-6)
+        await client.admin.subscriptions.create("short", "s", type=kind, start=EARLIEST)
+        await publish(client, "short")
+    [former] = broker.served.of_topic("public/default/short")
+    await cluster.kill(broker)
+    await cluster.end_session(broker)
+    successor = await cluster.start_broker("broker1")
+    shard = await successor.shard("public/default/short", former.shard_id)
+    shard.grace_ends_at += PATIENCE_S
+    async with (
+        connect(successor.address, timeout=PATIENCE_S) as client,
+        getattr(client, f"{kind}_consumer")("short", subscription="s") as consumer,
+    ):
+        shard.subscriptions["s"].expect_consumers((), 0.0)
+        await client.admin.topics.policy("short", ttl=0)
+        await followed(successor, "short")
+        await publish(client, "short", [b"new"])
+        assert (await consumer.receive()).payload == b"new"
+
+
 async def test_the_ttl_and_retention_empty_shards_that_were_split(broker: Broker) -> None:
     async with connect(broker.address, timeout=PATIENCE_S) as client:
         await client.admin.topics.create("cut")

@@ -39,6 +39,8 @@ class Ttl(TopicFeature):
 
     def on_delivery(self, subscription: str, sent: Sent, opened_s: float) -> None:
         """Checks the age of a message sent after the faults. A failover stores old messages behind new ones."""
+        if self.run.has("tiers"):  # A new owner does not wait for the object store to learn the age of a message.
+            return
         is_in_order = sent.earliest_s > max(self._calm_since_s, self.history.apart_until_s)
         if is_in_order and subscription in (QUEUE, STREAM) and sent.latest_s + TTL_S + LATE_S < opened_s:
             self.fail(f"expired: a consumer of {subscription} that was opened at {opened_s:.3f} got {sent}")

@@ -176,8 +176,8 @@ class SubscribedShard:
             raise invalid_argument(
                 f"the start position lists more shards than a topic can have (subscription=`{name}`)"
             )
-        if self.log.keeping.ttl_us and self._is_replicated(name) and not self.log.archive.has_evicted:
-            await self.expire()  # Nothing has expired here while this cluster was the standby.
+        if self.log.keeping.ttl_us and not self.log.archive.has_evicted:
+            await self.expire()  # Nothing expires during a grace period, or while this cluster is the standby.
         load = partial(self._open_record, name, kind, start if create else None, former, is_local=is_local)
         async with self._subscription_changes:
             known = self.subscriptions.get(name)
@@ -216,6 +216,10 @@ class SubscribedShard:
         self._unused.used.add(record.name)
         opened = self._subscription(record)
         opened.is_new = record.created_us >= began_us
+        if isinstance(opened, QueueSubscription):
+            opened.after_grace = partial(self._drop_expired, record.name)
+        else:
+            self._drop_expired(record.name)
         return opened
 
     async def _open_record(
@@ -290,9 +294,13 @@ class SubscribedShard:
             self.expiry.wake_link()
         self.note_consumed(await self.quota.check())
         if self._expected != {} and asyncio.get_running_loop().time() < self.grace_ends_at:
-            return  # The former owner's consumers may still reconnect with messages that they hold.
-        if self.log.keeping.ttl_us:
+            # The former owner's queue consumers may still reconnect with messages that they hold.
+            await self.expiry.note_expired()
+        elif self.log.keeping.ttl_us:
             self.note_consumed(await self.expiry.expire())
+
+    def _drop_expired(self, name: str) -> None:
+        self.note_consumed(self.expiry.drop_noted(name))
 
     async def _delete_unused(self) -> None:
         """Deletes subscriptions that have had no consumer for the time that the policy specifies."""

@@ -139,7 +139,9 @@ class Subscription(ABC):
         """For a stream, the offset below which consumers may have acknowledged messages. See `holds.py`."""
         self._lineage: LineageTask | None = None
         self._on_consumed: Callable[[], None] | None = None
-        self._grace = GracePeriod(grace_ends_at, self._update_suspended)
+        self._grace = GracePeriod(grace_ends_at, self._grace_changed)
+        self.after_grace: Callable[[], None] = lambda: None
+        """Called when the grace period has ended, before delivery continues."""
         self._core = self._first_dispatcher()
         self._follow_holds()
         self._task = DispatchTask(
@@ -487,6 +489,11 @@ class Subscription(ABC):
         self._seeks += seeks
         self._update_suspended()
 
+    def _grace_changed(self) -> None:
+        if not self.in_grace_period:
+            self.after_grace()
+        self._update_suspended()
+
     def _update_suspended(self) -> None:
         self._task.suspended = self._seeks > 0 or self.in_grace_period
         self._task.wake()
@@ -623,6 +630,7 @@ class Subscription(ABC):
         self._task.stop()
         if self._lineage is not None:
             self._lineage.end()
+        self.after_grace = lambda: None
         self._grace.end()
         self._ids, self._named = {}, {}
         while self._ports:

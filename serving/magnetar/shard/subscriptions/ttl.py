@@ -59,6 +59,7 @@ class Expiry:
         self._metrics = metrics
         self._is_served = is_served
         self._ages: CopiedAges | None = None
+        self._noted: tuple[int, RetentionRules] | None = None
         self.lost: dict[str, int] = {}
         self.lost_at = -math.inf
         self.copies_end = 0
@@ -85,6 +86,22 @@ class Expiry:
                 edges = iter(copies ^ copies.shift(1))
                 lost |= self._drop(self._cursors(), list(zip(edges, edges, strict=True)), spares_pending=True)
         return lost
+
+    async def note_expired(self) -> None:
+        """Finds the messages that are older than the TTL, for `drop_noted`. Raises LogReleased."""
+        rules = self._log.keeping
+        floor = min((cursor.floor for cursor in self._cursors()), default=self._log.end_offset)
+        before_us = self._log.expiry_time_us() - rules.ttl_us
+        if rules.ttl_us and floor < self._log.end_offset and not self._log.is_younger(floor, before_us):
+            with suppress(ReadFailed, OffsetTrimmed):
+                self._noted = await self._log.offset_at(before_us), rules
+
+    def drop_noted(self, name: str) -> set[str]:
+        """Drops from one subscription what `note_expired` has found. It does not wait, so it can precede delivery."""
+        if self._noted is not None and (cursor := self._log.cursors.get(name)) is not None:
+            with suppress(LogReleased):
+                return self.pass_below(*self._noted, spares_pending=True, only=cursor)
+        return set()
 
     def pass_below(
         self, offset: int, rules: RetentionRules, *, spares_pending: bool, only: Cursor | None = None
