@@ -3,7 +3,7 @@
 It starts `magnetar standalone` with three bookies in a temporary directory on free ports, publishes the flights of
 January 2013 keyed by tail number while a stream subscription and a key-ordered queue subscription with three consumers
 read them, splits and merges the topic's shards meanwhile, and checks what was read. Then it kills the server, starts it
-again with a fourth bookie, and checks that every message is still there. Finally it rebalances segments onto the new
+again with a fourth bookie, and checks that every message is still there. Finally it watches segments flow to the new
 bookie, moves the flights to the archive, and reads them back from there. It exits with 1 if a check fails.
 """
 
@@ -34,6 +34,9 @@ SHARDS = 4
 PACED_OVER_S = 5.0
 GROUP = 100
 CUTS = 4
+SEGMENT_BYTES = 64 << 10
+"""Segments are small, so that a few megabytes can be spread evenly."""
+SKEW_MAX = 0.05
 START_TIMEOUT_S = 30.0
 FINISH_TIMEOUT_S = 30.0
 QUIET_S = 1.0
@@ -55,6 +58,7 @@ class Server:
         command = [
             str(Path(sys.executable).with_name("magnetar")), "standalone", "--data-dir", str(data_dir),
             "--port", "0", "--http-port", "0", "--bookies", str(bookies), "--output", "json",
+            "--set", f"segment_bytes={SEGMENT_BYTES}",
         ]  # fmt: skip
         process = subprocess.Popen(command, stdout=subprocess.PIPE, text=True)
         assert process.stdout is not None
@@ -241,10 +245,13 @@ async def bytes_by_bookie(client: Client) -> Counter[str]:
 
 
 async def rebalance(address: str) -> list[tuple[bool, str]]:
-    """Moves segments to the bookie that has none, and draws the bookies before and after."""
+    """Lets automatic balancing start without its usual delay, and draws the bookies before and after."""
     async with connect(address) as client, asyncio.timeout(FINISH_TIMEOUT_S):
         before = await bytes_by_bookie(client)
-        operation = await client.admin.rebalance.apply(await client.admin.rebalance.plan())
+        await client.admin.rebalance.auto(delay=0)
+        while not await client.admin.rebalance.list():  # noqa: ASYNC110  # The cluster decides when to start.
+            await asyncio.sleep(POLL_S)
+        operation = await client.admin.rebalance.status()
         while operation.ended is None:
             await asyncio.sleep(POLL_S)
             operation = await client.admin.rebalance.status(operation.operation)
@@ -255,8 +262,10 @@ async def rebalance(address: str) -> list[tuple[bool, str]]:
         sizes = (before[bookie], after[bookie])
         table.add_row(bookie, *(f"{'#' * round(16 * size / largest):<16} {size / 1e6:.2f} MB" for size in sizes))
     console.print(table)
+    skew = max(abs(size * len(after) / after.total() - 1) for size in after.values())
     return [
         (len(after) > len(before), f"{operation.moves_done} segments moved to the new bookie"),
+        (skew <= SKEW_MAX, f"every bookie is within {skew:.1%} of the average"),
         (verified.copies > 0 and not verified.problems, "all copies of the moved segments have the same checksums"),
     ]
 
@@ -329,7 +338,7 @@ def main() -> int:
             facts = asyncio.run(second_half(server.address, flights, published.ids))
             ok &= show(facts)
             console.print(f"  started and read everything in {time.perf_counter() - begin:.1f} s", highlight=False)
-            console.print("\nSegments are rebalanced onto the new bookie")
+            console.print("\nThe cluster balances its disks by itself")
             ok &= show(asyncio.run(rebalance(server.address)))
             console.print("\nThe flights move from the bookies to the archive, which here is a folder")
             ok &= show(asyncio.run(archive(server.address, flights)))

@@ -262,6 +262,22 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} does not trust its clock, so it deletes and expires nothing by age"
           description: Synchronise the clocks. `magnetar cluster health` shows which ones differ.
+      - alert: MagnetarBalancingBlocked
+        expr: magnetar_repair_balancing_state{state="blocked"} == 1
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: "automatic balancing is needed, but cannot move segments"
+          description: "`magnetar rebalance auto` shows why. If a disk is filling up, add a bookie or free space."
+      - alert: MagnetarBookiesUneven
+        expr: >-
+          magnetar_repair_balancing_skew > 0.25
+          and on (job, instance) magnetar_repair_balancing_state{state=~"waiting|held"} == 1
+        for: 3h
+        labels: {severity: warning}
+        annotations:
+          summary: "the bookies are uneven, and automatic balancing has not run for three hours"
+          description: "`magnetar rebalance auto` shows what it is waiting for."
       - alert: MagnetarRebalancingStalls
         expr: >-
           (magnetar_repair_rebalance_problems > 0

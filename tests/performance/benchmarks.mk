@@ -36,6 +36,15 @@ bench-repair: $(VENV)/.dev ## Measure how long re-replicating a lost bookie take
 bench-rebalance: $(VENV)/.dev ## Measure how long a new bookie takes to get its share of 5 GB
 	$(BIN)/python tests/performance/rebalance.py
 
+bench-planning: $(VENV)/.dev ## Measure the time and memory for planning a rebalance of 100 bookies; SEGMENTS='n m' sets the numbers of segments
+	$(BIN)/python tests/performance/planning.py $(SEGMENTS)
+
+bench-balancing: $(VENV)/.dev ## Measure how automatic balancing affects the latency of publishing
+	$(BIN)/python tests/performance/balancing.py
+
+bench-flush-rate: $(VENV)/.dev ## Measure how fast a bookie's store accepts data; DATA_DIR=path selects the disk
+	$(BIN)/python tests/performance/flush_rate.py --directory $(or $(DATA_DIR),.)
+
 bench-tiering: $(VENV)/.dev minio ## Check and measure tiered storage with MinIO: ONLY=faults, latency or throughput; SIZE=100MB for a short run; AGAINST=commit
 	status=0; for run in $(or $(ONLY),faults latency throughput); do \
 		$(BIN)/python tests/performance/tiering/run.py $$run $(if $(SIZE),--size $(SIZE)) $(if $(AGAINST),--against $(AGAINST)) --data-dir $(or $(DATA_DIR),.) || status=1; \

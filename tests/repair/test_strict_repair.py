@@ -10,7 +10,8 @@ from magnetar.metadata.model.codec import encode_copy
 from magnetar.metadata.model.records import BookieRegistration, CopyReason, CopyTask, LedgerRecord, RepairSettings
 from magnetar.metadata.store import Put
 from magnetar.repair import audit, audit_task
-from magnetar.repair.rebalance.planner import LedgerSnapshot, objection
+from magnetar.repair.rebalance.move_rules import objection
+from magnetar.repair.rebalance.snapshot import LedgerSnapshot
 from testing.repair_world import RepairWorld, closed_ledger
 
 

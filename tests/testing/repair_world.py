@@ -81,6 +81,7 @@ class RepairWorld(BookieCluster):
     def __init__(self, folder: Path) -> None:
         super().__init__(folder)
         self.replicators: dict[str, Replicator] = {}
+        self.free_bytes: dict[str, int] = {}
         self.auditors: list[AuditTask] = []
         self.now_us = 1_000_000_000_000_000
         self.directory = self.new_directory()
@@ -97,7 +98,7 @@ class RepairWorld(BookieCluster):
         bookie = await self.start_bookie(
             name,
             {"memory_bytes": 32 * MIB, "gc_interval_s": 3600, "lease_s": 1.0, "rack": rack},
-            gauge=lambda: DiskUsage(500 * MIB, 1000 * MIB),
+            gauge=lambda: DiskUsage(self.free_bytes.get(name, 500 * MIB), 1000 * MIB),
             now_us=lambda: self.now_us,
             **options,
         )
@@ -116,6 +117,7 @@ class RepairWorld(BookieCluster):
             RepairMetrics.of(self.registry),
             now_us=lambda: self.now_us,
             rng=random.Random(name),
+            room=self.bookies[name].room_bytes,
         )
         replicator.start()
         self.replicators[name] = replicator
@@ -126,6 +128,13 @@ class RepairWorld(BookieCluster):
             await self.replicators.pop(name).stop()
         await self.bookies.pop(name).stop()
         await self.until(lambda: name not in {b.bookie_id for b in self.directory.registered()}, f"{name} is gone")
+
+    async def set_free(self, name: str, free_bytes: int, *, registered: bool = True) -> None:
+        """Changes the free space of a disk of 1,000 MiB. Unless it is registered, only the bookie knows."""
+        self.free_bytes[name] = free_bytes
+        await self.bookies[name].check_disk()
+        if registered:
+            await self.bookies[name]._report()
 
     def start_auditor(self, candidate: str = "auditor") -> AuditTask:
         auditor = AuditTask(

@@ -10,7 +10,7 @@ Rules for bookies:
    auditor gives up on all lost bookies. To *give up* on a bookie is to stop waiting for it. It counts as given up until
    it returns.
 2. The copies on a given-up bookie are re-replicated to other bookies, and the copies on a draining bookie are moved
-   away.
+   away. If a rebalancing started the drain, the auditor moves only what is left when the rebalancing has ended.
 
 Rules for copy tasks. A replica slot must be moved if its bookie is given up or draining, or if a rebalancing asks for
 the move. Otherwise the slot may stay on its bookie.
@@ -18,7 +18,8 @@ the move. Otherwise the slot may stay on its bookie.
 3. To move a replica slot, the auditor assigns a target bookie. It applies three preferences in order: a rack that no
    other member will be in once the ledger's other tasks are done, the bookie that can take over the slot in the most
    fragments, and the most free space. If there is no possible target, the task waits and reports this as its problem.
-   It also waits while the best targets have reached their task limit.
+   It also waits while the best targets have reached their task limit. A drain uses only targets that have room for the
+   copy (see `space.py`).
 4. A target that is lost, draining or full is replaced. A rebalancing move is abandoned instead, because its plan is
    obsolete.
 5. If a replica slot may stay after all, because its bookie has returned or is no longer draining, its task is removed.
@@ -53,6 +54,7 @@ from magnetar.metadata.model.records import (
     RepairSettings,
 )
 from magnetar.metadata.txns.copies import fragments_to_fill, is_named
+from magnetar.repair.space import NO_SPACE, room_bytes
 
 TASKS_MAX = 512
 TARGET_TASKS_MAX = 64
@@ -76,6 +78,7 @@ class AuditSnapshot:
         known: The bookies that have a cookie.
         holding: The known bookies that have no session but store a replica of at least one ledger, or are the target of
             a copy.
+        planned: The draining bookies that a running rebalancing is emptying.
     """
 
     bookies: Mapping[str, BookieRegistration]
@@ -85,6 +88,7 @@ class AuditSnapshot:
     losses: Mapping[str, Loss]
     settings: RepairSettings
     now_us: int
+    planned: frozenset[str] = frozenset()
 
     @property
     def racks(self) -> dict[str, str]:
@@ -125,7 +129,7 @@ def next_due_us(cluster: AuditSnapshot) -> int | None:
 
 def emptied(cluster: AuditSnapshot) -> dict[str, CopyReason]:
     """Returns the bookies whose copies must be moved away, each with the reason."""
-    reasons = dict.fromkeys(cluster.drains, CopyReason.DRAINING)
+    reasons = dict.fromkeys(cluster.drains - cluster.planned, CopyReason.DRAINING)
     given_up = (bookie for bookie, loss in cluster.losses.items() if loss.given_up)
     return {**reasons, **dict.fromkeys(given_up, CopyReason.LOST)}
 
@@ -242,6 +246,8 @@ def _is_usable(cluster: AuditSnapshot, task: CopyTask) -> bool:
         # it has no cookie either.
         is_waited_for = loss is not None and not loss.given_up and cluster.now_us - loss.since_us < REASSIGN_US
         return is_waited_for and task.target not in cluster.drains
+    if task.reason is CopyReason.DRAINING and task.problem == NO_SPACE:
+        return False
     is_full = target.state is BookieState.READ_ONLY and task.problem != ""
     return task.target not in cluster.drains and not is_full
 
@@ -280,7 +286,14 @@ def _assigned(
     if not cluster.settings.enabled:
         return replace(task, target="", problem="")
     able = [bookie for bookie in _able(cluster) if _to_fill(cluster, record, task.replica_slot, bookie.bookie_id)]
+    size_bytes = max(1, record.bytes_held().get(task.replica_slot, 0))
+    refused = task.target if task.problem == NO_SPACE else ""
+    # The sizes of a target's other copies are not known here. The target itself checks again before it copies.
+    roomy = {bookie.bookie_id for bookie in able if room_bytes(bookie) >= size_bytes} - {refused}
+    if task.reason is CopyReason.DRAINING:
+        able = [bookie for bookie in able if bookie.bookie_id in roomy]
     best = _best(cluster, task.replica_slot, record, able, others)
+    best = [bookie for bookie in best if bookie.bookie_id in roomy] or best
     free = [bookie for bookie in best if load[bookie.bookie_id] < TARGET_TASKS_MAX]
     if not free:
         problem = NO_RACK if record.rack_members_max else NO_TARGET
@@ -322,7 +335,7 @@ def _best(
     Bookies that share a rack with no other member are preferred, if there are any. Among the remaining candidates, it
     returns the bookies that can take over the slot in the most fragments.
     """
-    leaving = {replica_slot, *emptied(cluster), *(task.replica_slot for task in others)}
+    leaving = {replica_slot, *emptied(cluster), *cluster.planned, *(task.replica_slot for task in others)}
     joining = {task.target for task in others}
 
     def rank(bookie: BookieRegistration) -> tuple[bool, int, int]:
@@ -364,6 +377,6 @@ def slots_in_need(cluster: AuditSnapshot, record: LedgerRecord) -> dict[str, Cop
     found: dict[str, CopyReason] = {}
     for replica_slot in sorted({bookie for fragment in record.fragments for bookie in fragment.bookies}):
         reason = CopyReason.UNREPLICATED if replica_slot == VACANT else _must_go(cluster, replica_slot)
-        if reason is not None:
+        if reason is not None and not (reason is CopyReason.DRAINING and replica_slot in cluster.planned):
             found[replica_slot] = reason
     return found

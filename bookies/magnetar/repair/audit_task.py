@@ -38,7 +38,14 @@ from magnetar.ledger.quorum import ENSEMBLE_SIZE_MAX
 from magnetar.metadata import listing
 from magnetar.metadata.cluster.cluster_records import ClusterRecords
 from magnetar.metadata.cluster.election import Election
-from magnetar.metadata.model.codec import DamagedRecord, decode_bookie, decode_loss, encode_loss
+from magnetar.metadata.model.codec import (
+    DamagedRecord,
+    decode_bookie,
+    decode_drain,
+    decode_loss,
+    decode_operation,
+    encode_loss,
+)
 from magnetar.metadata.model.keyspace import Keyspace, UnknownKey
 from magnetar.metadata.model.records import NO_ENTRY, VACANT, CopyReason, CopyTask, LedgerRecord, Loss
 from magnetar.metadata.store import (
@@ -240,7 +247,7 @@ class AuditTask:
             keys.parse_bookie(item.key): decode_bookie(item.value) for item in await self._all(keys.bookies_prefix())
         }
         known = frozenset([keys.parse_cookie(item.key) for item in await self._all(keys.cookies_prefix())])
-        drains = frozenset([keys.parse_bookie_drain(item.key) for item in await self._all(keys.bookie_drains_prefix())])
+        drains = [decode_drain(item.value) for item in await self._all(keys.bookie_drains_prefix())]
         losses = {
             keys.parse_loss(item.key): (decode_loss(item.value), item.mod_revision)
             for item in await self._all(keys.losses_prefix())
@@ -251,12 +258,17 @@ class AuditTask:
             bookies,
             known,
             frozenset(holding),
-            drains,
+            frozenset(drain.bookie_id for drain in drains),
             {bookie: loss for bookie, (loss, _) in losses.items()},
             settings,
             self._now_us(),
+            frozenset([drain.bookie_id for drain in drains if await self._is_unfinished(drain.operation)]),
         )
         return cluster, losses
+
+    async def _is_unfinished(self, operation_id: str) -> bool:
+        found = await self._store.get(self._keyspace.operation(operation_id)) if operation_id else None
+        return found is not None and not decode_operation(found.value).ended_us
 
     async def _holds(self, bookie: str) -> bool:
         return bool((await self._store.range(self._keyspace.index_prefix(bookie), limit=1)).items)
@@ -387,9 +399,11 @@ class AuditTask:
         """Returns whether to postpone a task that has no possible target, to leave room for tasks that have one.
 
         A ledger with strict placement or a large ensemble may have no possible target while other ledgers have one. If
-        such ledgers used up TASKS_MAX, the other ledgers would not be repaired.
+        such ledgers used up TASKS_MAX, the other ledgers would not be repaired. The same goes for a drain, which needs
+        more free space than a repair.
         """
         needs_more = record.rack_members_max > 0 or record.ensemble_size > self._ensemble_size_min
+        needs_more |= task.reason is CopyReason.DRAINING
         return needs_more and audit.is_blocked(task) and self._blocked >= audit.BLOCKED_TASKS_MAX
 
     def _because(self, cluster: AuditSnapshot, replica_slot: str, reason: CopyReason) -> list[Compare]:

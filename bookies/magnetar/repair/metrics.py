@@ -41,6 +41,12 @@ class RepairMetrics:
             "rebalance_remaining_bytes", "Bytes that rebalancing has yet to move, as seen by the elected process"
         )
         self.rebalance_problems = gauge("rebalance_problems", "Reasons why rebalancing makes no progress")
+        self.balancing_state = gauge("balancing_state", "1 for the current state of automatic balancing", "state")
+        self.balancing_skew = gauge("balancing_skew", "The skew of the bookies at the last automatic check")
+        self.balancing_skew.set(float("nan"))
+        self.balancing_rounds = Counter(
+            "magnetar_repair_balancing_rounds", "Rounds of automatic balancing", ("reason",), registry=registry
+        )
         self.last_audit = gauge("last_audit_timestamp_seconds", "When this process last completed an audit, 0 = never")
 
     @classmethod

@@ -13,6 +13,9 @@ Each task goes through these steps (see `metadata/txns/copies.py` for the rules)
 
 The claim is kept after an error. The copy is retried with a growing delay and resumes where it stopped. The task
 records why it is stalled. Only the auditor can assign the task to another bookie.
+
+A copy for a drain or a rebalancing needs room on the disk (see `space.py`), which is checked before the claim and after
+each chunk. Such a copy gives up its claim when the room runs out, so that it cannot block a repair of the ledger.
 """
 
 from __future__ import annotations
@@ -42,6 +45,7 @@ from magnetar.repair.copying import CopyStalled
 from magnetar.repair.copying_task import CopyingTask
 from magnetar.repair.metrics import RepairMetrics
 from magnetar.repair.operation_rates import OperationRates
+from magnetar.repair.space import NO_SPACE, UNLIMITED
 from magnetar.repair.throttle import Throttle
 
 COPIES_AT_ONCE = 2
@@ -57,10 +61,17 @@ class TaskChanged(Exception):
     """The task or the ledger has changed since it was read. Read both again."""
 
 
+class NoRoom(CopyStalled):
+    """The copy would use the disk's reserve."""
+
+
 class Replicator:
     """Watches the copy tasks and executes the tasks whose target is this bookie.
 
     Call `start` after the bookie has registered, and `stop` before the bookie stops.
+
+    Args:
+        room: Returns how many bytes drains and rebalances may still copy to this bookie.
     """
 
     def __init__(
@@ -74,7 +85,11 @@ class Replicator:
         *,
         now_us: Callable[[], int],
         rng: random.Random | None = None,
+        room: Callable[[], int] = lambda: UNLIMITED,
     ) -> None:
+        self._room = room
+        self._expected: dict[Key, int] = {}
+        """The bytes that each running copy has yet to store."""
         self._bookie_id = bookie_id
         self._target = target
         self._bookies = bookies
@@ -222,6 +237,7 @@ class Replicator:
 
     def _ended(self, key: Key) -> None:
         self._running.pop(key, None)
+        self._expected.pop(key, None)
         self._changed.set()
 
     @property
@@ -298,9 +314,25 @@ class Replicator:
                 await self._send(copies.give_up(self._keyspace, ledger, task, None))
                 self._count(task.task, "would lose a rack")
                 return
-            ledger = await self._claim(ledger, task)
-        await self._copying_task(ledger, task.task).run()
+        try:
+            if not task.task.completes:
+                self._reserve_room(key, ledger.record, task.task)
+                ledger = await self._claim(ledger, task)
+            await self._copying_task(ledger, task.task).run()
+        except NoRoom:
+            if copies.is_claim_of(ledger.record, task.task):
+                await self._send(copies.give_up(self._keyspace, ledger, task, task.task))
+            raise
         await self._finish(key, ledger, task)
+
+    def _reserve_room(self, key: Key, record: LedgerRecord, task: CopyTask) -> None:
+        """Counts the copy as pending. Raises NoRoom if it may wait and does not fit beside the other running copies."""
+        size_bytes = record.bytes_held().get(task.replica_slot, 0)
+        # A copy that is resumed has already stored an unknown part.
+        needed = 0 if copies.is_claim_of(record, task) else size_bytes
+        if _may_wait(task) and self._room() < max(1, needed) + sum(self._expected.values()):
+            raise NoRoom(NO_SPACE)
+        self._expected[key] = size_bytes
 
     def _with_own_rack(self, ledger: StoredLedger) -> StoredLedger:
         """Adds the current racks to a ledger with strict placement, so that the claim checks and stores them."""
@@ -330,7 +362,10 @@ class Replicator:
             self._throttle_of(task).spend(size_bytes, self._now())
             self._metrics.copied_entries.labels(self._bookie_id, task.reason.name.lower()).inc(entries)
             self._metrics.copied_bytes.labels(self._bookie_id, task.reason.name.lower()).inc(size_bytes)
+            self._expected[key] = max(0, self._expected.get(key, 0) - size_bytes)
             await self._wait_for_rate(task)
+            if self._expected[key] and _may_wait(self._tasks.get(key, task)) and self._room() <= 0:
+                raise NoRoom(NO_SPACE)
 
         def rate() -> float:
             return self._throttle_of(task).bytes_per_s
@@ -432,3 +467,8 @@ class Replicator:
     @staticmethod
     def _now() -> float:
         return asyncio.get_running_loop().time()
+
+
+def _may_wait(task: CopyTask) -> bool:
+    """Returns whether the ledger has all its replicas without this copy."""
+    return task.reason is CopyReason.DRAINING or (task.reason is CopyReason.REBALANCE and bool(task.operation))

@@ -3,12 +3,13 @@
 The bookie copies ledgers that need another replica, and scrubs its own entries (checks them for damage). It also takes
 part in the election of the auditor, which is the one bookie that looks for ledgers with missing replicas.
 
-The process of the elected auditor also runs the operations that rebalance bookies.
+The process of the elected auditor also runs the operations that rebalance bookies, and starts them automatically.
 """
 
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Collection
+from functools import partial
 
 from prometheus_client import CollectorRegistry
 
@@ -16,11 +17,13 @@ from magnetar.ledger.transport.bookie_rpc import BookieRpc, Bookies
 from magnetar.metadata.model.keyspace import Keyspace
 from magnetar.metadata.store import MetadataStore
 from magnetar.repair.audit_task import AuditTask
+from magnetar.repair.balancing.balancer_task import Lifetimes, balance
 from magnetar.repair.displaced_copies import DisplacedCopies
 from magnetar.repair.metrics import RepairMetrics
 from magnetar.repair.rebalance.operations_task import OperationsTask
 from magnetar.repair.replicator import Replicator
 from magnetar.repair.scrub import Scrubber
+from magnetar.repair.space import UNLIMITED
 from magnetar.runtime.clock import wall_clock_us
 
 
@@ -32,6 +35,8 @@ class RepairWorkers:
         note_gaps: Called once all those missing entries have a copy task. Returns False if it must be called again.
         displaced: Returns the ledgers that this bookie stores although their records assign them to other bookies.
         found_elsewhere: Called for each displaced ledger that is stored on all the bookies that its record lists.
+        room: Returns how many bytes drains and rebalances may still copy to this bookie.
+        lifetimes: The lifetimes of segments. Without them, this bookie does not balance automatically.
     """
 
     def __init__(
@@ -47,10 +52,12 @@ class RepairWorkers:
         note_gaps: Callable[[], Awaitable[bool]],
         displaced: Callable[[], Collection[int]] = tuple,
         found_elsewhere: Callable[[int], object] = lambda _: None,
+        room: Callable[[], int] = lambda: UNLIMITED,
+        lifetimes: Lifetimes | None = None,
         now_us: Callable[[], int] = wall_clock_us,
     ) -> None:
         metrics = RepairMetrics.of(registry)
-        self.replicator = Replicator(bookie_id, local, bookies, store, keyspace, metrics, now_us=now_us)
+        self.replicator = Replicator(bookie_id, local, bookies, store, keyspace, metrics, now_us=now_us, room=room)
         self.scrubber = Scrubber(
             bookie_id,
             local,
@@ -66,7 +73,10 @@ class RepairWorkers:
             bookie_id, local, self.replicator, bookies, store, keyspace, displaced, found_elsewhere, now_us
         )
         operations = OperationsTask(store, keyspace, metrics, now_us=now_us)
-        self.audit_task = AuditTask(bookie_id, store, keyspace, metrics, now_us=now_us, duties=[operations.run])
+        balancer = [] if lifetimes is None else [partial(balance, store, keyspace, metrics, lifetimes, now_us)]
+        self.audit_task = AuditTask(
+            bookie_id, store, keyspace, metrics, now_us=now_us, duties=[operations.run, *balancer]
+        )
 
     def start(self) -> None:
         self.replicator.start()

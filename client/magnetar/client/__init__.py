@@ -109,6 +109,7 @@ from magnetar.client._admin.periodic import Periodic
 from magnetar.client.positions import EARLIEST, LATEST, After, Edge, Position, ShardPosition, Start
 from magnetar.client.producer import Producer
 from magnetar.client._admin.rebalance_results import (
+    AutoBalancing,
     BookieShare,
     BookieTraffic,
     BrokerBalance,
@@ -146,6 +147,7 @@ __all__ = [
     "AlreadyExists",
     "ArchiveDamaged",
     "ArchiveReport",
+    "AutoBalancing",
     "Backoff",
     "Batching",
     "BookieDescription",

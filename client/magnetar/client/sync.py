@@ -321,6 +321,7 @@ class Rebalance(_Facade[rebalance.Rebalance]):
     __doc__ = rebalance.Rebalance.__doc__
 
     plan = _blocking(rebalance.Rebalance.plan)
+    auto = _blocking(rebalance.Rebalance.auto)
     apply = _blocking(rebalance.Rebalance.apply)
     list = _blocking(rebalance.Rebalance.list)
     status = _blocking(rebalance.Rebalance.status)

@@ -1,11 +1,29 @@
 from magnetar.v1 import metadata_pb2 as _metadata_pb2
 from google.protobuf.internal import containers as _containers
+from google.protobuf.internal import enum_type_wrapper as _enum_type_wrapper
 from google.protobuf import descriptor as _descriptor
 from google.protobuf import message as _message
 from collections.abc import Iterable as _Iterable, Mapping as _Mapping
 from typing import ClassVar as _ClassVar, Optional as _Optional, Union as _Union
 
 DESCRIPTOR: _descriptor.FileDescriptor
+
+class BalancingState(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
+    __slots__ = ()
+    BALANCING_STATE_UNSPECIFIED: _ClassVar[BalancingState]
+    BALANCING_STATE_OFF: _ClassVar[BalancingState]
+    BALANCING_STATE_WAITING: _ClassVar[BalancingState]
+    BALANCING_STATE_IDLE: _ClassVar[BalancingState]
+    BALANCING_STATE_MOVING: _ClassVar[BalancingState]
+    BALANCING_STATE_HELD: _ClassVar[BalancingState]
+    BALANCING_STATE_BLOCKED: _ClassVar[BalancingState]
+BALANCING_STATE_UNSPECIFIED: BalancingState
+BALANCING_STATE_OFF: BalancingState
+BALANCING_STATE_WAITING: BalancingState
+BALANCING_STATE_IDLE: BalancingState
+BALANCING_STATE_MOVING: BalancingState
+BALANCING_STATE_HELD: BalancingState
+BALANCING_STATE_BLOCKED: BalancingState
 
 class RebalanceMove(_message.Message):
     __slots__ = ("ledger_id", "source", "target", "size_bytes", "state", "reason", "shard_id", "load")
@@ -28,16 +46,20 @@ class RebalanceMove(_message.Message):
     def __init__(self, ledger_id: _Optional[int] = ..., source: _Optional[str] = ..., target: _Optional[str] = ..., size_bytes: _Optional[int] = ..., state: _Optional[_Union[_metadata_pb2.MoveState, str]] = ..., reason: _Optional[str] = ..., shard_id: _Optional[int] = ..., load: _Optional[float] = ...) -> None: ...
 
 class BookieShare(_message.Message):
-    __slots__ = ("bookie_id", "before", "after", "even")
+    __slots__ = ("bookie_id", "before", "after", "even", "used_before", "used_after")
     BOOKIE_ID_FIELD_NUMBER: _ClassVar[int]
     BEFORE_FIELD_NUMBER: _ClassVar[int]
     AFTER_FIELD_NUMBER: _ClassVar[int]
     EVEN_FIELD_NUMBER: _ClassVar[int]
+    USED_BEFORE_FIELD_NUMBER: _ClassVar[int]
+    USED_AFTER_FIELD_NUMBER: _ClassVar[int]
     bookie_id: str
     before: int
     after: int
     even: float
-    def __init__(self, bookie_id: _Optional[str] = ..., before: _Optional[int] = ..., after: _Optional[int] = ..., even: _Optional[float] = ...) -> None: ...
+    used_before: float
+    used_after: float
+    def __init__(self, bookie_id: _Optional[str] = ..., before: _Optional[int] = ..., after: _Optional[int] = ..., even: _Optional[float] = ..., used_before: _Optional[float] = ..., used_after: _Optional[float] = ...) -> None: ...
 
 class BrokerBalance(_message.Message):
     __slots__ = ("broker_id", "shards_before", "shards_after", "load_before", "load_after")
@@ -54,17 +76,19 @@ class BrokerBalance(_message.Message):
     def __init__(self, broker_id: _Optional[str] = ..., shards_before: _Optional[int] = ..., shards_after: _Optional[int] = ..., load_before: _Optional[float] = ..., load_after: _Optional[float] = ...) -> None: ...
 
 class PlanRebalanceRequest(_message.Message):
-    __slots__ = ("goal", "max_bytes", "topic")
+    __slots__ = ("goal", "max_bytes", "topic", "drain")
     GOAL_FIELD_NUMBER: _ClassVar[int]
     MAX_BYTES_FIELD_NUMBER: _ClassVar[int]
     TOPIC_FIELD_NUMBER: _ClassVar[int]
+    DRAIN_FIELD_NUMBER: _ClassVar[int]
     goal: _metadata_pb2.Goal
     max_bytes: int
     topic: str
-    def __init__(self, goal: _Optional[_Union[_metadata_pb2.Goal, str]] = ..., max_bytes: _Optional[int] = ..., topic: _Optional[str] = ...) -> None: ...
+    drain: _containers.RepeatedScalarFieldContainer[str]
+    def __init__(self, goal: _Optional[_Union[_metadata_pb2.Goal, str]] = ..., max_bytes: _Optional[int] = ..., topic: _Optional[str] = ..., drain: _Optional[_Iterable[str]] = ...) -> None: ...
 
 class PlanRebalanceResponse(_message.Message):
-    __slots__ = ("revision", "goal", "moves", "bookies", "skew_before", "skew_after", "notes", "brokers")
+    __slots__ = ("revision", "goal", "moves", "bookies", "skew_before", "skew_after", "notes", "brokers", "drain")
     REVISION_FIELD_NUMBER: _ClassVar[int]
     GOAL_FIELD_NUMBER: _ClassVar[int]
     MOVES_FIELD_NUMBER: _ClassVar[int]
@@ -73,6 +97,7 @@ class PlanRebalanceResponse(_message.Message):
     SKEW_AFTER_FIELD_NUMBER: _ClassVar[int]
     NOTES_FIELD_NUMBER: _ClassVar[int]
     BROKERS_FIELD_NUMBER: _ClassVar[int]
+    DRAIN_FIELD_NUMBER: _ClassVar[int]
     revision: int
     goal: _metadata_pb2.Goal
     moves: _containers.RepeatedCompositeFieldContainer[RebalanceMove]
@@ -81,23 +106,26 @@ class PlanRebalanceResponse(_message.Message):
     skew_after: float
     notes: _containers.RepeatedScalarFieldContainer[str]
     brokers: _containers.RepeatedCompositeFieldContainer[BrokerBalance]
-    def __init__(self, revision: _Optional[int] = ..., goal: _Optional[_Union[_metadata_pb2.Goal, str]] = ..., moves: _Optional[_Iterable[_Union[RebalanceMove, _Mapping]]] = ..., bookies: _Optional[_Iterable[_Union[BookieShare, _Mapping]]] = ..., skew_before: _Optional[float] = ..., skew_after: _Optional[float] = ..., notes: _Optional[_Iterable[str]] = ..., brokers: _Optional[_Iterable[_Union[BrokerBalance, _Mapping]]] = ...) -> None: ...
+    drain: _containers.RepeatedScalarFieldContainer[str]
+    def __init__(self, revision: _Optional[int] = ..., goal: _Optional[_Union[_metadata_pb2.Goal, str]] = ..., moves: _Optional[_Iterable[_Union[RebalanceMove, _Mapping]]] = ..., bookies: _Optional[_Iterable[_Union[BookieShare, _Mapping]]] = ..., skew_before: _Optional[float] = ..., skew_after: _Optional[float] = ..., notes: _Optional[_Iterable[str]] = ..., brokers: _Optional[_Iterable[_Union[BrokerBalance, _Mapping]]] = ..., drain: _Optional[_Iterable[str]] = ...) -> None: ...
 
 class ApplyRebalanceRequest(_message.Message):
-    __slots__ = ("revision", "goal", "moves", "bytes_per_s", "mark", "dry_run")
+    __slots__ = ("revision", "goal", "moves", "bytes_per_s", "mark", "dry_run", "drain")
     REVISION_FIELD_NUMBER: _ClassVar[int]
     GOAL_FIELD_NUMBER: _ClassVar[int]
     MOVES_FIELD_NUMBER: _ClassVar[int]
     BYTES_PER_S_FIELD_NUMBER: _ClassVar[int]
     MARK_FIELD_NUMBER: _ClassVar[int]
     DRY_RUN_FIELD_NUMBER: _ClassVar[int]
+    DRAIN_FIELD_NUMBER: _ClassVar[int]
     revision: int
     goal: _metadata_pb2.Goal
     moves: _containers.RepeatedCompositeFieldContainer[RebalanceMove]
     bytes_per_s: int
     mark: bytes
     dry_run: bool
-    def __init__(self, revision: _Optional[int] = ..., goal: _Optional[_Union[_metadata_pb2.Goal, str]] = ..., moves: _Optional[_Iterable[_Union[RebalanceMove, _Mapping]]] = ..., bytes_per_s: _Optional[int] = ..., mark: _Optional[bytes] = ..., dry_run: bool = ...) -> None: ...
+    drain: _containers.RepeatedScalarFieldContainer[str]
+    def __init__(self, revision: _Optional[int] = ..., goal: _Optional[_Union[_metadata_pb2.Goal, str]] = ..., moves: _Optional[_Iterable[_Union[RebalanceMove, _Mapping]]] = ..., bytes_per_s: _Optional[int] = ..., mark: _Optional[bytes] = ..., dry_run: bool = ..., drain: _Optional[_Iterable[str]] = ...) -> None: ...
 
 class ApplyRebalanceResponse(_message.Message):
     __slots__ = ("operation", "notes")
@@ -168,16 +196,18 @@ class DescribeRebalanceResponse(_message.Message):
     def __init__(self, operation: _Optional[_Union[RebalanceDescription, _Mapping]] = ...) -> None: ...
 
 class RebalanceDescription(_message.Message):
-    __slots__ = ("operation", "bookies", "skipped", "brokers")
+    __slots__ = ("operation", "bookies", "skipped", "brokers", "moves_deleted")
     OPERATION_FIELD_NUMBER: _ClassVar[int]
     BOOKIES_FIELD_NUMBER: _ClassVar[int]
     SKIPPED_FIELD_NUMBER: _ClassVar[int]
     BROKERS_FIELD_NUMBER: _ClassVar[int]
+    MOVES_DELETED_FIELD_NUMBER: _ClassVar[int]
     operation: _metadata_pb2.Operation
     bookies: _containers.RepeatedCompositeFieldContainer[BookieTraffic]
     skipped: _containers.RepeatedCompositeFieldContainer[RebalanceMove]
     brokers: _containers.RepeatedCompositeFieldContainer[BrokerTraffic]
-    def __init__(self, operation: _Optional[_Union[_metadata_pb2.Operation, _Mapping]] = ..., bookies: _Optional[_Iterable[_Union[BookieTraffic, _Mapping]]] = ..., skipped: _Optional[_Iterable[_Union[RebalanceMove, _Mapping]]] = ..., brokers: _Optional[_Iterable[_Union[BrokerTraffic, _Mapping]]] = ...) -> None: ...
+    moves_deleted: int
+    def __init__(self, operation: _Optional[_Union[_metadata_pb2.Operation, _Mapping]] = ..., bookies: _Optional[_Iterable[_Union[BookieTraffic, _Mapping]]] = ..., skipped: _Optional[_Iterable[_Union[RebalanceMove, _Mapping]]] = ..., brokers: _Optional[_Iterable[_Union[BrokerTraffic, _Mapping]]] = ..., moves_deleted: _Optional[int] = ...) -> None: ...
 
 class BrokerTraffic(_message.Message):
     __slots__ = ("broker_id", "shards_in", "shards_in_done", "shards_out", "shards_out_done")
@@ -226,6 +256,50 @@ class ListRebalanceMovesResponse(_message.Message):
     moves: _containers.RepeatedCompositeFieldContainer[RebalanceMove]
     more: bool
     def __init__(self, moves: _Optional[_Iterable[_Union[RebalanceMove, _Mapping]]] = ..., more: bool = ...) -> None: ...
+
+class BalancingSettings(_message.Message):
+    __slots__ = ("enabled", "bytes_per_s", "delay_s", "resumed_after")
+    ENABLED_FIELD_NUMBER: _ClassVar[int]
+    BYTES_PER_S_FIELD_NUMBER: _ClassVar[int]
+    DELAY_S_FIELD_NUMBER: _ClassVar[int]
+    RESUMED_AFTER_FIELD_NUMBER: _ClassVar[int]
+    enabled: bool
+    bytes_per_s: int
+    delay_s: float
+    resumed_after: int
+    def __init__(self, enabled: bool = ..., bytes_per_s: _Optional[int] = ..., delay_s: _Optional[float] = ..., resumed_after: _Optional[int] = ...) -> None: ...
+
+class BalancingStatus(_message.Message):
+    __slots__ = ("state", "reason", "skew", "settled")
+    STATE_FIELD_NUMBER: _ClassVar[int]
+    REASON_FIELD_NUMBER: _ClassVar[int]
+    SKEW_FIELD_NUMBER: _ClassVar[int]
+    SETTLED_FIELD_NUMBER: _ClassVar[int]
+    state: BalancingState
+    reason: str
+    skew: float
+    settled: int
+    def __init__(self, state: _Optional[_Union[BalancingState, str]] = ..., reason: _Optional[str] = ..., skew: _Optional[float] = ..., settled: _Optional[int] = ...) -> None: ...
+
+class ConfigureBalancingRequest(_message.Message):
+    __slots__ = ("enabled", "bytes_per_s", "delay_s", "dry_run")
+    ENABLED_FIELD_NUMBER: _ClassVar[int]
+    BYTES_PER_S_FIELD_NUMBER: _ClassVar[int]
+    DELAY_S_FIELD_NUMBER: _ClassVar[int]
+    DRY_RUN_FIELD_NUMBER: _ClassVar[int]
+    enabled: bool
+    bytes_per_s: int
+    delay_s: float
+    dry_run: bool
+    def __init__(self, enabled: bool = ..., bytes_per_s: _Optional[int] = ..., delay_s: _Optional[float] = ..., dry_run: bool = ...) -> None: ...
+
+class ConfigureBalancingResponse(_message.Message):
+    __slots__ = ("settings", "status")
+    SETTINGS_FIELD_NUMBER: _ClassVar[int]
+    STATUS_FIELD_NUMBER: _ClassVar[int]
+    settings: BalancingSettings
+    status: BalancingStatus
+    def __init__(self, settings: _Optional[_Union[BalancingSettings, _Mapping]] = ..., status: _Optional[_Union[BalancingStatus, _Mapping]] = ...) -> None: ...
 
 class VerifyLedgerRequest(_message.Message):
     __slots__ = ("ledger_id", "first_entry")

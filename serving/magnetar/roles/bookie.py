@@ -23,6 +23,7 @@ from magnetar.repair.workers import RepairWorkers
 from magnetar.roles.connections import bookie_directory
 from magnetar.roles.own_certificate import own_certificate
 from magnetar.roles.process import Ready, RoleError, join, run_role, start_http
+from magnetar.roles.segment_lifetimes import segment_lifetimes
 
 
 def run_bookie(settings: BookieSettings, on_ready: Callable[[Ready], None], repair_bookie: str | None = None) -> None:
@@ -119,6 +120,8 @@ def repair_workers(
         note_gaps=bookie.note_gaps,
         displaced=lambda: bookie.collector.displaced,
         found_elsewhere=bookie.collector.found_elsewhere,
+        room=bookie.room_bytes,
+        lifetimes=lambda: segment_lifetimes(store, keyspace),
     )
 
 

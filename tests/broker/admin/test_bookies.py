@@ -14,6 +14,7 @@ from magnetar.metadata.model.codec import (
     encode_bookie,
     encode_cookie,
     encode_drain,
+    encode_ledger,
     encode_loss,
 )
 from magnetar.metadata.model.keyspace import Keyspace
@@ -36,6 +37,7 @@ from magnetar.metadata.store import Delete, MetadataStore, MetadataUnavailable, 
 from magnetar.node.rpc import RpcError
 from magnetar.v1 import admin_pb2, common_pb2, metadata_pb2
 from magnetar.v1 import repair_pb2 as pb
+from testing import snapshots
 from testing.faulty_store import FaultyStore, before, lose_reply, lose_request
 from testing.memory_store import MemoryStore
 
@@ -126,6 +128,28 @@ async def test_a_drain_that_leaves_ledgers_in_fewer_racks_warns_and_is_recorded(
     assert not (await world.drain("r1a", dry_run=True)).warning, "another bookie of its rack accepts copies"
     await world.add("spare", rack="r4")
     assert not (await world.drain("only", dry_run=True)).warning, "three racks are left, for three copies"
+
+
+async def test_a_drain_is_refused_if_it_does_not_fit_beside_other_drains_and_open_segments(world: World) -> None:
+    await world.add(*"abcde")
+    for name in "cde":
+        await world.store.txn([], [Put(KEYS.bookie(name), encode_bookie(snapshots.bookie(name, disk=1000, free=260)))])
+    for number, name in enumerate("aaaabbbb", 1):
+        record = encode_ledger(snapshots.ledger(number, name, length=100))
+        await world.store.txn([], [Put(KEYS.ledger(number), record), Put(KEYS.index(name, number), b"")])
+    await world.drain("a")
+    for dry_run in (True, False):
+        with pytest.raises(RpcError, match=r"too little disk space .* missing_bytes=`200`"):
+            await world.drain("b", dry_run=dry_run)
+    await world.store.txn([], [Delete(KEYS.ledger(1)), Delete(KEYS.ledger(2))])
+    assert "will be 94% full" in (await world.drain("b", dry_run=True)).warning
+
+    async def open_bytes() -> dict[str, int]:
+        return {"b": 30}
+
+    world.admin.open_bytes = open_bytes
+    with pytest.raises(RpcError, match="missing_bytes=`30`"):
+        await world.drain("b")
 
 
 def with_change_before(store: MetadataStore, operation: Operation) -> FaultyStore:

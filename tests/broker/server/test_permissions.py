@@ -59,6 +59,7 @@ WHO_MAY: dict[frozenset[str], str] = {
     frozenset({ADMIN, OPERATE, OPERATOR}): "ChangeGrant ListGrants CheckAccess",
     frozenset({VIEW, OPERATE, OPERATOR}): """
         ClusterHealth DescribeTraffic DescribeUsage DescribeBroker ListBrokers ListBookies ConfigureRepair
+        ConfigureBalancing
         ListRebalances DescribeRebalance ListRebalanceMoves ConfigureLimits ListLimits ConfigureTier ListTransactions
         ListPeers ListGeo
         """,

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import time
 from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import replace
@@ -157,6 +158,30 @@ def test_an_operation_is_throttled_paused_resumed_and_cancelled(fresh: Any) -> N
     assert cluster.call("rebalance", "resume").is_refused(1, "there is no unfinished operation")
 
 
+def test_a_new_bookie_is_filled_automatically_and_a_plan_drains_an_old_one(fresh: Any, tmp_path: Path) -> None:
+    cluster = fresh
+    assert cluster.call("rebalance", "status").is_refused(1, "automatic balancing is waiting")
+    assert not asked(cluster, "rebalance", "auto", "--off", "--dry-run")["enabled"]
+    assert cluster.call("rebalance", "auto", "--delay", "1e9").is_refused(2, "the delay must be")
+    assert asked(cluster, "rebalance", "auto", "--delay", 0)["enabled"]
+    deadline = time.monotonic() + 30
+    while not asked(cluster, "rebalance", "status", "--all"):
+        assert time.monotonic() < deadline, asked(cluster, "rebalance", "auto")
+        time.sleep(0.2)
+    done = ended(cluster, "rebalance-1")
+    assert (done["trigger"], done["moves_done"]) == ("bookie3 holds 0% of its even share", 6)
+    assert "off (turn it on" in cluster.call("rebalance", "auto", "--off").out
+    assert "automatic    off" in cluster.call("rebalance", "status").out
+
+    assert cluster.call("rebalance", "plan", "--drain", "bookie0", "--drain", "bookie1").is_refused(1, "too few")
+    assert cluster.call("rebalance", "plan", "--drain", "nobody").is_refused(1, "there is no such bookie")
+    assert cluster.call("rebalance", "plan", "--drain", "bookie0", "--max-bytes", 5).is_refused(2, "leave out")
+    (tmp_path / "plan.json").write_text(json.dumps(asked(cluster, "rebalance", "plan", "--drain", "bookie0", code=3)))
+    assert ended(cluster, asked(cluster, "rebalance", "apply", tmp_path / "plan.json")["operation"])["moves_done"] == 6
+    drained = asked(cluster, "bookies", "list")[0]
+    assert (drained["draining"], drained["bytes"]) == (True, 0)
+
+
 def test_bad_input_is_refused_with_what_to_do(cluster: Any, tmp_path: Path) -> None:
     for text in ("", "{}", "[]", '{"moves": 3}', '{"revision": "x"}'):
         (tmp_path / "bad.json").write_text(text)
@@ -196,7 +221,7 @@ def test_skipped_moves_are_reported_with_their_reasons_and_the_next_step() -> No
         "rebalance-3 skipped 2 of 4 segments (it was trimmed or deleted): "
         "plan again with `magnetar rebalance plan --goal bytes`"
     )
-    assert not_moved(replace(found, moves_skipped=0)) == ""
+    assert not_moved(replace(found, moves_skipped=0)) == not_moved(replace(found, moves_deleted=2)) == ""
     shown = _as_json(found)
     assert shown["skipped"][0] == {
         "ledger": 7, "from": "a", "to": "b", "bytes": 10, "reason": "it was trimmed or deleted",

@@ -27,8 +27,8 @@ from magnetar.metadata.model.records import (
 )
 from magnetar.metadata.txns.copies import StoredLedger, StoredTask, moved
 from magnetar.repair.rebalance.operations import LOOK_MAX, Observed, OperationStep, RunningOperation
-from magnetar.repair.rebalance.planner import LedgerSnapshot
 from magnetar.repair.rebalance.progress import NEGLECTED_US, PROBLEMS_MAX, neglected, paged, reverse
+from magnetar.repair.rebalance.snapshot import LedgerSnapshot
 
 MIB = 1 << 20
 REVISION = 5

@@ -11,12 +11,23 @@ from contextlib import asynccontextmanager
 import pytest
 
 from magnetar.metadata.model.keyspace import Keyspace
-from magnetar.metadata.model.records import CopyMove, CopyOperation, Goal, LedgerRecord, MoveState, OperationState
+from magnetar.metadata.model.records import (
+    CopyMove,
+    CopyOperation,
+    CopyReason,
+    Goal,
+    LedgerRecord,
+    MoveState,
+    OperationState,
+    RepairSettings,
+)
 from magnetar.metadata.store import Compare, Delete, MetadataStore, exists
 from magnetar.repair.metrics import RepairMetrics
+from magnetar.repair.rebalance import computing
 from magnetar.repair.rebalance.operations_task import OperationsTask
 from magnetar.repair.rebalance.requests import InvalidOperation, RebalanceRequests
 from magnetar.repair.replicator import COPIES_AT_ONCE
+from magnetar.repair.space import NO_SPACE
 from testing.broker_world import eventually
 from testing.faulty_store import FaultyStore
 from testing.repair_world import MIB, RepairWorld, closed_ledger
@@ -87,7 +98,7 @@ class Rebalanced:
 
     async def check_all_complete(self) -> dict[str, int]:
         """Every copy is where its record says, byte for byte. Returns how many each bookie has."""
-        held: dict[str, int] = dict.fromkeys("abcd", 0)
+        held: dict[str, int] = dict.fromkeys(self.world.bookies, 0)
         for number in range(1, LEDGERS + 1):
             record = await self.world.check_complete(number)
             assert record.copy is None
@@ -283,9 +294,9 @@ async def test_invalid_requests_are_refused_with_the_reason_and_change_nothing(c
         await cluster.orders.change("rebalance-9", state=OperationState.PAUSED)
     with pytest.raises(InvalidOperation, match="there is no such operation"):
         await cluster.orders.roll_back("a/b", 0, b"1")
-    await cluster.world.put_record(closed_ledger(plan.moves[0].ledger_id, 60, (0, tuple("abc"))))
+    await cluster.world.put_record(closed_ledger(plan.moves[0].ledger_id, 60, (0, tuple("dbc"))))
     with pytest.raises(InvalidOperation, match=f"ledger {plan.moves[0].ledger_id}: it was closed, moved or repaired"):
-        await cluster.orders.apply(plan.goal, plan.revision, plan.moves, MIB, b"1")
+        await cluster.orders.apply(plan.goal, plan.revision, plan.moves[:1], MIB, b"1")
     assert await cluster.orders.operations() == []
 
 
@@ -354,3 +365,125 @@ async def test_a_copy_whose_source_is_drained_continues_at_the_rate_of_repair(cl
         return not any(record is not None and source in record.bookies() for record in records)
 
     await world.until(is_empty, f"{source} is empty")
+
+
+async def test_one_operation_moves_several_copies_of_a_ledger_and_can_be_rolled_back(cluster: Rebalanced) -> None:
+    for name in "ef":
+        await cluster.world.add_bookie(name)
+    await cluster.begin()
+    assert (await cluster.until_ended()).moves_done == 12
+    assert await cluster.check_all_complete() == dict.fromkeys("abcdef", 4)
+    await cluster.orders.roll_back("rebalance-1", 0, b"2")
+    assert (await cluster.until_ended("rebalance-2")).moves_done == 12
+    assert (await cluster.check_all_complete())["a"] == LEDGERS
+
+
+async def test_a_saved_plan_is_applied_without_its_deleted_ledgers(cluster: Rebalanced) -> None:
+    plan = await cluster.orders.plan(Goal.BYTES)
+    deleted = plan.moves[-1].ledger_id
+    await cluster.world.store.txn([], [Delete(cluster.world.keyspace.ledger(deleted))])
+    begun = await cluster.orders.apply(plan.goal, plan.revision, plan.moves, 100 * MIB, b"1")
+    assert (begun.moves, begun.notes) == (plan.moves[:-1], (f"ledger {deleted}: it was trimmed or deleted",))
+
+
+@pytest.mark.slow
+async def test_a_child_process_makes_the_same_plan(cluster: Rebalanced, monkeypatch: pytest.MonkeyPatch) -> None:
+    expected = await cluster.orders.plan(Goal.BYTES)
+    monkeypatch.setattr(computing, "IN_THREAD_LEDGERS_MAX", 0)
+    monkeypatch.delattr(LedgerRecord, "bytes_held")  # Planning in this process would fail.
+    assert (await cluster.orders.plan(Goal.BYTES)).moves == expected.moves
+    monkeypatch.setattr("sys.executable", "false")
+    with pytest.raises(computing.ComputationFailed, match="exit_code=`1`"):
+        await cluster.orders.plan(Goal.BYTES)
+
+
+# Drains in a plan.
+
+
+async def test_a_plan_drains_bookies_without_the_auditor_interfering(cluster: Rebalanced) -> None:
+    world = cluster.world
+    for name in "ef":
+        await world.add_bookie(name)
+    await cluster.kill_runner()
+    plan = await cluster.orders.plan(Goal.BYTES, drain=["a", "b"])
+    await cluster.orders.apply(plan.goal, plan.revision, plan.moves, 100 * MIB, b"1", drain=["a", "b"])
+    world.start_auditor()
+    await world.until(lambda: world.registry.get_sample_value("magnetar_repair_last_audit_timestamp_seconds"), "audit")
+    assert (await cluster.check_all_complete())["a"] == LEDGERS
+    await cluster.start_runner()
+    assert (await cluster.until_ended()).moves_done == 18
+    assert await cluster.check_all_complete() == {"a": 0, "b": 0, **dict.fromkeys("cdef", 6)}
+
+
+async def test_cancelling_a_plan_ends_only_its_own_drains(cluster: Rebalanced) -> None:
+    world = cluster.world
+    plan = await cluster.orders.plan(Goal.BYTES, drain=["a"])
+    await cluster.orders.apply(plan.goal, plan.revision, plan.moves, 1, b"1", drain=["a"])
+    await world.drain("b")
+    await cluster.orders.change("rebalance-1", state=OperationState.CANCELLED)
+    drains = (await world.store.range(world.keyspace.bookie_drains_prefix())).items
+    assert [item.key for item in drains] == [world.keyspace.bookie_drain("b")]
+
+
+# Disk space.
+
+NO_ROOM = 55 * MIB
+"""With this much free space, a bookie is still writable."""
+
+
+async def test_a_plan_and_a_rollback_are_refused_if_a_target_has_no_room(cluster: Rebalanced) -> None:
+    plan = await cluster.orders.plan(Goal.BYTES)
+    await cluster.world.set_free("d", NO_ROOM)
+    with pytest.raises(InvalidOperation, match="d has too little disk space"):
+        await cluster.orders.apply(plan.goal, plan.revision, plan.moves, MIB, b"1", dry_run=True)
+    await cluster.world.set_free("d", 500 * MIB)
+    await cluster.begin()
+    await cluster.until_ended()
+    await cluster.world.set_free("a", NO_ROOM)
+    with pytest.raises(InvalidOperation, match="a has too little disk space"):
+        await cluster.orders.roll_back("rebalance-1", 0, b"2")
+
+
+@pytest.mark.slow
+async def test_a_target_that_has_filled_up_since_the_plan_copies_nothing_until_it_has_room(cluster: Rebalanced) -> None:
+    await cluster.kill_runner()
+    await cluster.begin()
+    await cluster.world.set_free("d", NO_ROOM, registered=False)
+    await cluster.start_runner()
+
+    async def says_so() -> bool:
+        return any(NO_SPACE in problem for problem in (await cluster.operation()).problems)
+
+    await cluster.world.until(says_so, "the operation says why it waits")
+    assert not await cluster.world.bookies["d"].handlers.ledgers()
+    await cluster.world.set_free("d", 500 * MIB)
+    assert (await cluster.until_ended()).moves_done == 6
+
+
+@pytest.mark.slow
+async def test_a_drain_that_runs_out_of_room_releases_its_claim_and_uses_another_bookie(world: RepairWorld) -> None:
+    await world.start("ab")
+    await world.put_ledger(closed_ledger(1, 3000, (0, ("a",))))
+    await world.set_repair(RepairSettings(bytes_per_s=1))
+    await world.drain("a")
+    await world.put_task(1, "a", "b", CopyReason.DRAINING)
+    await world.until(world.bookies["b"].handlers.ledgers, "the copy has begun")
+    await world.set_free("b", NO_ROOM, registered=False)
+    await world.set_repair(RepairSettings(bytes_per_s=100 * MIB))
+
+    async def has_stopped() -> bool:
+        return [task.problem for task in await world.tasks()] == [NO_SPACE]
+
+    await world.until(has_stopped, "the copy stops")
+    assert await world.index(1) == {"a"}
+    await world.add_bookie("c")
+    world.start_auditor()
+    await world.until_no_tasks()
+    assert (await world.check_complete(1)).bookies() == {"c"}
+
+
+async def test_repair_may_use_the_room_that_moves_must_leave(cluster: Rebalanced) -> None:
+    await cluster.world.set_free("d", NO_ROOM)
+    await cluster.world.put_task(1, "a", "d", CopyReason.LOST)
+    await cluster.world.until_no_tasks()
+    assert (await cluster.check_all_complete())["d"] == 1

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import time
+from collections import Counter
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from fractions import Fraction
@@ -17,47 +18,18 @@ from magnetar.metadata.model.records import (
     BookieRegistration,
     BookieState,
     CopyMove,
-    Fragment,
     Goal,
-    LedgerPurpose,
     LedgerRecord,
-    LedgerState,
 )
-from magnetar.repair.rebalance.planner import TOLERANCE, LedgerSnapshot, objection, objections, plan
-
-REVISION = 1000
-DISK = 1 << 40
-
-
-def ledger(
-    number: int, *ensembles: Sequence[str], length: int = 64 << 20, shard_id: int = 1, created_us: int = 0
-) -> LedgerRecord:
-    """Of ten entries; each ensemble holds an equal part of them."""
-    step = 10 // len(ensembles)
-    fragments = tuple(Fragment(place * step, tuple(bookies)) for place, bookies in enumerate(ensembles))
-    quorum = len(ensembles[0])
-    return LedgerRecord(
-        number, shard_id, LedgerPurpose.DATA, LedgerState.CLOSED, 1, b"token", quorum, quorum // 2 + 1, fragments,
-        last_entry=9, length=length, created_us=created_us,
-    )  # fmt: skip
+from magnetar.repair.rebalance.move_rules import check_moves, objection
+from magnetar.repair.rebalance.planner import TOLERANCE, plan
+from magnetar.repair.rebalance.snapshot import LedgerSnapshot
+from testing.snapshots import DISK, REVISION, after, bookie, ledger, moved, snapshot
 
 
-def bookie(name: str, *, rack: str = "", state: BookieState = BookieState.WRITABLE, disk: int = DISK,
-           free: int | None = None, floor: int = 0) -> BookieRegistration:  # fmt: skip
-    return BookieRegistration(name, f"{name}:1", rack, state, disk if free is None else free, disk, floor)
-
-
-def snapshot(
-    bookies: Sequence[BookieRegistration], ledgers: Sequence[LedgerRecord], **kwargs: object
-) -> LedgerSnapshot:
-    return LedgerSnapshot(
-        REVISION,
-        {one.bookie_id: one for one in bookies},
-        {one.bookie_id: 1 for one in bookies},
-        ledgers,
-        {one.ledger_id: 500 for one in ledgers},
-        **kwargs,  # type: ignore[arg-type]
-    )
+def objections(cluster: LedgerSnapshot, moves: Sequence[CopyMove], revision: int) -> list[str]:
+    checked = check_moves(cluster, moves, revision)
+    return [*checked.objections, *checked.obsolete, *checked.short_bytes]
 
 
 def bookies_abcd(**racks: str) -> list[BookieRegistration]:
@@ -66,26 +38,6 @@ def bookies_abcd(**racks: str) -> list[BookieRegistration]:
 
 def three_filled_and_one_empty(ledgers: int = 400) -> LedgerSnapshot:
     return snapshot(bookies_abcd(), [ledger(n, "abc") for n in range(1, ledgers + 1)])
-
-
-def after(before: LedgerSnapshot, moves: Sequence[CopyMove]) -> LedgerSnapshot:
-    """The cluster when the moves are done."""
-    by_ledger = {move.ledger_id: move for move in moves}
-    return replace(before, ledgers=[moved(one, by_ledger.get(one.ledger_id)) for one in before.ledgers])
-
-
-def moved(record: LedgerRecord, move: CopyMove | None) -> LedgerRecord:
-    if move is None:
-        return record
-    return replace(
-        record,
-        fragments=tuple(
-            replace(f, bookies=tuple(move.target if b == move.source else b for b in f.bookies))
-            if move.target not in f.bookies
-            else f
-            for f in record.fragments
-        ),
-    )
 
 
 # The result, and its cost.
@@ -125,8 +77,8 @@ def test_by_segments_each_bookie_gets_the_same_number_and_the_small_ones_move() 
 def test_large_ledgers_move_first() -> None:
     ledgers = [ledger(n, "abc", length=(64 << 20) if n % 5 == 0 else (4 << 20)) for n in range(1, 501)]
     found = plan(snapshot(bookies_abcd(), ledgers))
-    assert len(found.moves) < 100
-    assert all(move.ledger_id % 5 == 0 for move in found.moves[:70])
+    sizes = Counter(move.size_bytes >> 20 for move in found.moves)
+    assert sizes == {64: 3 * 31, 4: 3 * 4}, "each source gives up 2,000 MiB"
 
 
 def test_ledgers_that_leave_a_bookie_were_written_together_and_last() -> None:
@@ -159,7 +111,8 @@ def test_bookies_of_one_rack_share_what_it_must_hold() -> None:
     assert [share.after // (64 << 20) for share in found.shares] == [100, 100, 50, 50]
     again = plan(after(start, found.moves))
     assert again.moves == ()
-    assert "create another plan" not in again.notes[-1]
+    assert again.skew_before == 0
+    assert not any("create another plan" in note for note in again.notes)
 
 
 def test_a_budget_of_bytes_is_kept() -> None:
@@ -184,16 +137,65 @@ def test_only_ledgers_of_the_topics_shards_move() -> None:
     assert all(move.ledger_id % 2 for move in found.moves)
 
 
-def test_more_new_bookies_than_old_ones_are_even_after_a_few_plans() -> None:
-    cluster = snapshot([bookie(name) for name in "abcdefg"], [ledger(n, "abc") for n in range(1, 401)])
-    skews = []
-    for _ in range(3):
-        found = plan(cluster)
-        assert len(found.moves) <= 400
-        skews.append(found.skew_after)
-        cluster = after(cluster, found.moves)
-    assert skews[-1] <= TOLERANCE < skews[0]
-    assert skews == sorted(skews, reverse=True)
+@pytest.mark.parametrize("bookies", [5, 6, 7, 9, 20])
+def test_one_plan_evens_out_any_number_of_new_bookies(bookies: int) -> None:
+    names = "abcdefghijklmnopqrst"[:bookies]
+    start = snapshot([bookie(name) for name in names], [ledger(n, "abc") for n in range(1, 421)])
+    found = plan(start)
+    assert {share.after // (64 << 20) for share in found.shares} == {1260 // bookies}
+    assert len(found.moves) == 1260 // bookies * (bookies - 3)
+    assert plan(after(start, found.moves)).moves == ()
+
+
+def test_a_small_disk_is_filled_like_the_large_disk_in_its_rack() -> None:
+    disks = {"a": ("r1", 1), "d": ("r1", 7), "b": ("r2", 28), "c": ("r3", 28)}
+    bookies = [bookie(name, rack=rack, disk=size * DISK) for name, (rack, size) in disks.items()]
+    found = plan(snapshot(bookies, [ledger(n, "dbc" if n % 4 else "abc") for n in range(1, 161)]))
+    assert [share.after // (64 << 20) for share in found.shares] == [20, 160, 160, 140]
+    assert found.skew_after == 0
+
+
+def test_equal_bookies_of_a_rack_get_equal_loads_whatever_the_amount_of_data() -> None:
+    bookies = [bookie(n, rack=r, disk=DISK if r == "x" else 6 * DISK) for n, r in zip("abcd", "xyzx", strict=True)]
+    for count in range(60, 80):
+        a, _, _, d = plan(snapshot(bookies, [ledger(n, "abc", length=70_001 + n) for n in range(count)])).shares
+        assert abs(a.after - d.after) < 71_000
+
+
+def test_a_disk_that_other_files_fill_gives_up_its_segments() -> None:
+    bookies = [bookie("a"), bookie("b", free=DISK // 7)]
+    found = plan(snapshot(bookies, [ledger(n, "a" if n % 4 else "b") for n in range(1, 41)]))
+    assert [move.target for move in found.moves] == ["a"] * 10
+    assert "b has a smaller share, because other files use more of its disk" in found.notes
+
+
+def test_space_that_a_source_has_not_freed_yet_causes_no_more_moves() -> None:
+    bookies = [replace(bookie("a", free=DISK // 2), disk_stored_bytes=DISK // 2), bookie("b")]
+    assert plan(snapshot(bookies, [ledger(n, "ab"[n % 2]) for n in range(40)])).moves == ()
+
+
+def test_bookies_that_share_a_disk_get_equal_loads() -> None:
+    stored = {"a": DISK // 4, "b": 0}
+    bookies = [replace(bookie(n, free=DISK // 2), disk_stored_bytes=stored[n], disk_id="one") for n in stored]
+    found = plan(snapshot(bookies, [ledger(n, "a", length=DISK // 160) for n in range(40)]))
+    assert len(found.moves) == 20
+    assert {share.used_after for share in found.shares} == {0.5}
+
+
+def test_open_segments_count_as_load_and_are_named() -> None:
+    ledgers = [ledger(n, "a", length=100) for n in range(10)]
+    found = plan(snapshot([bookie("a"), bookie("b")], ledgers, open_bytes={"a": 600}))
+    assert [(share.before, share.after) for share in found.shares] == [(1600, 800), (0, 800)]
+    assert found.notes[0].startswith("38% of the data is in open segments")
+
+
+def test_pending_copies_use_up_the_room_of_their_target() -> None:
+    bookies = [bookie("a"), bookie("b", disk=1000)]
+    start = snapshot(bookies, [ledger(1, "a", length=500), ledger(2, "a", length=500)])
+    moves = [CopyMove(1, "a", "b", 0)]
+    assert check_moves(start, moves, REVISION).short_bytes == {}
+    later = replace(start, in_progress={2: [CopyMove(2, "a", "b", 0)]})
+    assert check_moves(later, moves, REVISION).short_bytes == {"b": 60}
 
 
 # Forbidden moves.
@@ -341,14 +343,14 @@ def test_a_stale_plan_is_refused_with_what_has_changed_for_bookies() -> None:
     assert [move.ledger_id for move in moves] == [4, 3, 2]
     joined = {**start.bookies, "e": bookie("e")}
     later = replace(
-        start, revision=2000, ledgers=start.ledgers[:3], bookies=joined, sessions={**start.sessions, "e": 1500},
-        changed={**start.changed, 3: 1400}, busy={2: "operation 7 moves it"},
+        start, revision=2000, ledgers=after(start, moves[1:2]).ledgers[:3], bookies=joined,
+        sessions={**start.sessions, "e": 1500}, changed={**start.changed, 3: 1400}, busy={2: "operation 7 moves it"},
     )  # fmt: skip
     assert objections(later, moves, REVISION) == [
         "bookie e registered after the plan was created",
+        "ledger 2: operation 7 moves it",
         "ledger 4: it was trimmed or deleted",
         "ledger 3: it was closed, moved or repaired after the plan was created",
-        "ledger 2: operation 7 moves it",
     ]
     without_d = replace(start, bookies={name: b for name, b in start.bookies.items() if name != "d"})
     assert objections(without_d, moves[:1], REVISION) == ["ledger 4: d has no session"]
@@ -427,7 +429,8 @@ def test_every_plan_keeps_what_plans_keep(start: LedgerSnapshot, goal: Goal, max
         racks = zip(racks_of(before, start.bookies), racks_of(changed, start.bookies), strict=True)
         assert all(now >= then for then, now in racks)
         assert before.ledger_id not in start.busy or changed == before
-    assert len(found.moves) == len({move.ledger_id for move in found.moves}) <= len(start.ledgers)
+    ends = {(move.ledger_id, name) for move in found.moves for name in (move.source, move.target)}
+    assert len(ends) == 2 * len(found.moves), "no copy moves twice"
     for move in found.moves:
         target = start.bookies[move.target]
         assert target.state is BookieState.WRITABLE
@@ -440,30 +443,18 @@ def test_every_plan_keeps_what_plans_keep(start: LedgerSnapshot, goal: Goal, max
 @pytest.mark.slow
 @settings(max_examples=80, deadline=None)
 @given(clusters(), st.sampled_from(Goal))
-def test_each_move_brings_the_cluster_nearer_to_even_by_what_it_moves(start: LedgerSnapshot, goal: Goal) -> None:
+def test_a_plan_reports_its_effect_and_raises_the_fullest_disk_only_for_racks(
+    start: LedgerSnapshot, goal: Goal
+) -> None:
     found = plan(start, goal)
-    even = {share.bookie_id: share.even for share in found.shares}
-    loads = {share.bookie_id: share.before for share in found.shares}
-    evening = False
-
-    def squares() -> Fraction:
-        """Exact: a float of this size does not change when a few bytes move."""
-        return sum(((load - Fraction(even[name])) ** 2 for name, load in loads.items()), Fraction())
-
-    for move in found.moves:
-        unit = move.size_bytes if goal is Goal.BYTES else int(move.size_bytes > 0)
-        before = sum(abs(load - even[name]) for name, load in loads.items())
-        squares_before = squares()
-        loads[move.source] -= unit
-        loads[move.target] += unit
-        [record] = [one for one in start.ledgers if one.ledger_id == move.ledger_id]
-        gains = racks_of(moved(record, move), start.bookies) != racks_of(record, start.bookies)
-        assert not (evening and gains), "racks come first"
-        evening = not gains
-        distance = sum(abs(load - even[name]) for name, load in loads.items())
-        levels = squares() < squares_before and distance <= before + 1e-3
-        assert gains or levels or distance <= before - unit + 1e-3
-    assert loads == {share.bookie_id: share.after for share in found.shares}
+    held = [one.bytes_held() for one in after(start, found.moves).ledgers]
+    for share in found.shares:
+        sizes = [one.get(share.bookie_id, 0) for one in held]
+        assert share.after == sum(sizes if goal is Goal.BYTES else map(bool, sizes))
+    if found.shares and not any("over more racks" in note for note in found.notes):
+        disks = {name: one.disk_total_bytes if goal is Goal.BYTES else 1 for name, one in start.bookies.items()}
+        fullest = max(Fraction(share.before, disks[share.bookie_id]) for share in found.shares)
+        assert all(Fraction(share.after, disks[share.bookie_id]) <= fullest for share in found.shares)
 
 
 @pytest.mark.slow

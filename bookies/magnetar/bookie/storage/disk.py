@@ -22,7 +22,6 @@ no segment is ever deleted.
 from __future__ import annotations
 
 import os
-import socket
 from collections.abc import Callable
 from dataclasses import dataclass
 from pathlib import Path
@@ -79,7 +78,7 @@ def _disk_id(path: Path) -> str:
     """Identifies the file system. Hosts made from one image have the same file system ids, but not the same boot id."""
     try:
         status, device = os.statvfs(path), path.stat().st_dev
-        host = _BOOT_ID.read_text().strip() if _BOOT_ID.exists() else socket.gethostname()
+        host = _BOOT_ID.read_text().strip() if _BOOT_ID.exists() else os.uname().nodename
     except OSError:
         return ""
     # Project quotas make the directories of one file system behave like disks of their own, and change `f_blocks`.

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
-from dataclasses import dataclass, field
+from collections.abc import Collection, Sequence
+from dataclasses import dataclass, field, replace
 
 from magnetar.metadata import listing
 from magnetar.metadata.cluster.cluster_records import ClusterRecords
@@ -21,7 +21,6 @@ from magnetar.metadata.model.records import (
     CopyMove,
     CopyOperation,
     CopyTask,
-    LedgerRecord,
     Move,
     MoveState,
     Operation,
@@ -31,8 +30,8 @@ from magnetar.metadata.model.records import (
 from magnetar.metadata.store import MetadataStore
 from magnetar.metadata.txns.copies import StoredTask
 from magnetar.repair.rebalance.operation_txns import StoredOperation, number
-from magnetar.repair.rebalance.planner import LedgerSnapshot
 from magnetar.repair.rebalance.progress import MoveT
+from magnetar.repair.rebalance.snapshot import WAITING_FOR_COPY, EncodedLedgers, LedgerSnapshot
 
 MOVE_PAGES = 8
 """The number of pages read per request. A page of moves is at most a few hundred kilobytes."""
@@ -45,12 +44,13 @@ class BookieListing:
     Attributes:
         revision: The store's revision when the listing began. Anything that changed later has a higher revision.
         sessions: The revision at which each bookie's session began.
+        draining: The draining bookies, each with the operation that started its drain, or "".
     """
 
     revision: int
     bookies: dict[str, BookieRegistration] = field(default_factory=dict)
     sessions: dict[str, int] = field(default_factory=dict)
-    draining: set[str] = field(default_factory=set)
+    draining: dict[str, str] = field(default_factory=dict)
     given_up: set[str] = field(default_factory=set)
     settings: RepairSettings = field(default_factory=RepairSettings)
     tasks: list[StoredTask] = field(default_factory=list)
@@ -76,9 +76,8 @@ class OperationRecords:
             name = keys.parse_bookie(item.key)
             cluster.bookies[name] = decode_bookie(item.value)
             cluster.sessions[name] = item.create_revision
-        cluster.draining = {
-            decode_drain(item.value).bookie_id async for item in self._records.under(keys.bookie_drains_prefix())
-        }
+        drains = [decode_drain(item.value) async for item in self._records.under(keys.bookie_drains_prefix())]
+        cluster.draining = {drain.bookie_id: drain.operation for drain in drains}
         losses = [decode_loss(item.value) async for item in self._records.under(keys.losses_prefix())]
         cluster.given_up = {loss.bookie_id for loss in losses if loss.given_up}
         cluster.settings = await self._records.repair()
@@ -88,7 +87,10 @@ class OperationRecords:
     async def operations(self) -> list[StoredOperation[Operation]]:
         """Returns all operations, oldest first."""
         prefix = self._keyspace.operations_prefix()
-        found = [StoredOperation(decode_operation(i.value), i.mod_revision) async for i in self._records.under(prefix)]
+        found = [
+            StoredOperation(decode_operation(i.value), i.mod_revision, i.create_revision)
+            async for i in self._records.under(prefix)
+        ]
         return sorted(found, key=number)
 
     async def operation(self, operation_id: str) -> StoredOperation[Operation] | None:
@@ -115,25 +117,52 @@ class OperationRecords:
                 found += ((name, move) for move in pending if move.state is MoveState.PENDING)
         return found
 
-    async def snapshot(self) -> LedgerSnapshot:
-        """Reads the snapshot that the planner takes as input."""
+    async def copy_operations(self) -> list[StoredOperation[CopyOperation]]:
+        """Returns the operations that rebalance bookies, oldest first."""
+        return [
+            StoredOperation(one.operation, one.revision, one.created)
+            for one in await self.operations()
+            if isinstance(one.operation, CopyOperation)
+        ]
+
+    async def snapshot(self, *, ledgers: Collection[int] | None = None, on: Collection[str] = ()) -> LedgerSnapshot:
+        """Reads the snapshot that the planner takes as input.
+
+        A round of automatic balancing is left out, because it is cancelled when any other work starts.
+
+        Args:
+            ledgers: If given, the snapshot needs only these ledgers, those `on` some bookies, and those that move.
+        """
         cluster = await self.cluster()
-        busy = {one.task.ledger_id: "it is waiting to be copied" for one in cluster.tasks}
-        in_progress = {one.task.ledger_id: _move_of(one.task) for one in cluster.tasks if one.task.target}
+        rounds = {one.operation.operation_id for one in await self.copy_operations() if one.operation.trigger}
+        tasks = [one.task for one in cluster.tasks if one.task.operation not in rounds]
+        busy = {task.ledger_id: WAITING_FOR_COPY for task in tasks}
+        moves = {(t.ledger_id, t.replica_slot): _move_of(t) for t in tasks if t.target and not t.completes}
         for name, move in await self.pending_moves(CopyOperation, CopyMove):
-            busy[move.ledger_id] = f"{name} moves it"
-            in_progress[move.ledger_id] = move
-        ledgers: list[LedgerRecord] = []
-        changed: dict[int, int] = {}
-        async for stored in self._records.closed_ledgers():
-            ledger_id = stored.record.ledger_id
-            ledgers.append(stored.record)
-            changed[ledger_id] = stored.revision
-            if stored.revision > cluster.revision:
-                busy.setdefault(ledger_id, "it changed while the plan was created")
-        return LedgerSnapshot(
-            cluster.revision, cluster.bookies, cluster.sessions, ledgers, changed, cluster.draining, busy, in_progress
-        )
+            if name not in rounds:
+                busy[move.ledger_id] = f"{name} moves it"
+                moves.setdefault((move.ledger_id, move.source), move)
+        in_progress: dict[int, list[CopyMove]] = {}
+        for move in moves.values():
+            in_progress.setdefault(move.ledger_id, []).append(move)
+        found = EncodedLedgers({one.task.ledger_id for one in cluster.tasks} - busy.keys())
+        changed = await self._read_ledgers(found, None if ledgers is None else {*ledgers, *in_progress}, on)
+        return replace(cluster.snapshot(), ledgers=found, changed=changed, busy=busy, in_progress=in_progress)
+
+    async def _read_ledgers(
+        self, found: EncodedLedgers, wanted: set[int] | None, on: Collection[str]
+    ) -> dict[int, int]:
+        """Adds the records to `found`, and returns the revisions of the wanted ledgers."""
+        keys = {self._keyspace.ledger(ledger_id): ledger_id for ledger_id in wanted or ()}
+        names, changed = [name.encode() for name in on], {}
+        async for page in listing.pages(self._store, self._keyspace.ledgers_prefix()):
+            items = page.items
+            if wanted is not None:
+                # A stored record contains the ids of its bookies. A false match only adds a ledger.
+                items = tuple(i for i in items if i.key in keys or any(name in i.value for name in names))
+                changed.update({keys[item.key]: item.mod_revision for item in items if item.key in keys})
+            found.extend([item.value for item in items])
+        return changed
 
 
 def of_kind(moves: Sequence[Move], kind: type[MoveT]) -> list[MoveT]:

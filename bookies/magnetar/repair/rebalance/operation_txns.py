@@ -20,14 +20,14 @@ from typing import Generic
 
 from magnetar.metadata.model.codec import encode_moves, encode_operation
 from magnetar.metadata.model.keyspace import Keyspace
-from magnetar.metadata.model.records import CopyTask, Move, Operation
+from magnetar.metadata.model.records import CopyOperation, CopyTask, Move, Operation
 from magnetar.metadata.store import COMPARES_MAX, Compare, Delete, DeletePrefix, Put, absent, unchanged
 from magnetar.metadata.store import Operation as StoreOperation
 from magnetar.metadata.txns.copies import CopyTxn, StoredLedger, create_task
 from magnetar.repair.rebalance.progress import OperationT, paged
 
 KEPT_MAX = 50
-"""The number of finished operations that are kept."""
+"""The number of finished operations that are kept. Rounds of automatic balancing are counted separately."""
 ID_PREFIX = "rebalance-"
 TASKS_PER_TXN = (COMPARES_MAX - 2) // 2
 FORGOTTEN_PER_TXN = 10
@@ -35,15 +35,21 @@ FORGOTTEN_PER_TXN = 10
 
 @dataclass(frozen=True, slots=True)
 class StoredOperation(Generic[OperationT]):
-    """An operation as it was read, and the revision of its key."""
+    """An operation as it was read, the revision of its key, and the revision at which that key was created."""
 
     operation: OperationT
     revision: int
+    created: int = 0
 
 
-def number(stored: StoredOperation[Operation]) -> int:
+def number(stored: StoredOperation[OperationT]) -> int:
     """Returns the number in the operation's id. It gives the creation order, which the brokers' clocks cannot."""
     return int(stored.operation.operation_id.removeprefix(ID_PREFIX))
+
+
+def is_round(operation: Operation) -> bool:
+    """Returns whether automatic balancing started the operation."""
+    return isinstance(operation, CopyOperation) and bool(operation.trigger)
 
 
 def next_id(operations: Iterable[StoredOperation[Operation]]) -> str:
@@ -60,7 +66,8 @@ def create_operation(
     operations: list[StoreOperation] = [Put(keyspace.operation(name), encode_operation(record))]
     operations += (Put(keyspace.moves(name, number), encode_moves(page)) for number, page in enumerate(pages))
     compares = [absent(keyspace.operation(name))]
-    ended = sorted((one for one in known if one.operation.ended_us), key=number)
+    alike = (one for one in known if is_round(one.operation) == is_round(operation))
+    ended = sorted((one for one in alike if one.operation.ended_us), key=number)
     for one in ended[: max(0, len(ended) - KEPT_MAX)][:FORGOTTEN_PER_TXN]:
         key = keyspace.operation(one.operation.operation_id)
         compares.append(unchanged(key, one.revision))
@@ -68,7 +75,7 @@ def create_operation(
     return CopyTxn(compares, operations)
 
 
-def change_operation(keyspace: Keyspace, old: StoredOperation[Operation], new: Operation) -> CopyTxn:
+def change_operation(keyspace: Keyspace, old: StoredOperation[OperationT], new: Operation) -> CopyTxn:
     """Returns the transaction for an operator's change to the state or the rate of an operation."""
     key = keyspace.operation(new.operation_id)
     return CopyTxn([unchanged(key, old.revision)], [Put(key, encode_operation(new))])

@@ -19,7 +19,7 @@ A step does the following, in order:
 6. The operation is finished when it has no tasks and either has no moves left or was cancelled.
 
 Tasks are only created for examined moves, and a move stays among the examined moves until it is finished. Every task is
-therefore examined in every step.
+therefore examined in every step. A ledger can have several moves, which run one after another.
 
 Pure: this module does no I/O.
 """
@@ -41,8 +41,9 @@ from magnetar.metadata.model.records import (
     OperationState,
 )
 from magnetar.metadata.txns.copies import StoredLedger, StoredTask, fragments_to_fill, is_claim_of
-from magnetar.repair.rebalance.planner import LedgerSnapshot, objection
+from magnetar.repair.rebalance.move_rules import SKIPPED_DELETED, objection
 from magnetar.repair.rebalance.progress import MoveIndex, OperationProgress
+from magnetar.repair.rebalance.snapshot import LedgerSnapshot
 
 LOOK_MAX = 64
 """The number of moves per target that a step examines. This also limits a target's tasks from one operation."""
@@ -61,6 +62,7 @@ class Observed:
         enabled: Whether repair is enabled.
         tasks: All copy tasks of the cluster.
         ledgers: The ledgers that `to_read` asked for. None means that the ledger does not exist.
+        drained: The bookies that this operation drains.
     """
 
     now_us: int
@@ -69,6 +71,7 @@ class Observed:
     enabled: bool
     tasks: Sequence[StoredTask]
     ledgers: Mapping[int, StoredLedger | None]
+    drained: Collection[str] = ()
 
 
 @dataclass(slots=True)
@@ -91,13 +94,16 @@ class RunningOperation(OperationProgress[CopyOperation, CopyMove]):
 
     Attributes:
         _pending: The unfinished moves of each target, in order.
+        _by_ledger: The moves of each ledger, in order.
         _begun: The moves that had a task in the last step, whose ledgers must therefore be read.
     """
 
     def __init__(self, operation: CopyOperation, pages: Iterable[Sequence[CopyMove]]) -> None:
         super().__init__(operation, pages)
         self._pending: dict[str, dict[MoveIndex, None]] = {}
+        self._by_ledger: dict[int, list[MoveIndex]] = {}
         for index in self.pending():
+            self._by_ledger.setdefault(self.move(index).ledger_id, []).append(index)
             self._pending.setdefault(self.move(index).target, {})[index] = None
         # The process that previously ran the operation may have started any of the examined moves.
         self._begun = {index for indexes in self._examined().values() for index in indexes}
@@ -110,13 +116,13 @@ class RunningOperation(OperationProgress[CopyOperation, CopyMove]):
             feed = _TargetTasks(self._feed_bytes())
             for index in indexes:
                 move = self.move(index)
-                task = mine.get(move.ledger_id)
+                task = _task_of(move, mine)
                 if task is not None:
                     feed.add(move.size_bytes)
                     if self.is_running and not _lost_reason(target, observed):
                         continue
                 elif index not in self._begun:
-                    if not self.is_running or feed.is_full:
+                    if not self.is_running or feed.is_full or move.ledger_id in mine:
                         continue
                     feed.add(move.size_bytes)
                 wanted.append(move.ledger_id)
@@ -131,10 +137,12 @@ class RunningOperation(OperationProgress[CopyOperation, CopyMove]):
         problems: list[str] = []
         for target, indexes in self._examined().items():
             problems += self._examine(target, indexes, mine, others, observed, step)
-            begun.update(index for index in indexes if self.move(index).ledger_id in mine)
-        made = {task.ledger_id for _, task in step.create}
+            begun.update(index for index in indexes if _task_of(self.move(index), mine))
+        made = {(task.ledger_id, task.replica_slot) for _, task in step.create}
         examined = [index for indexes in self._examined().values() for index in indexes]
-        self._begun = begun.union(index for index in examined if self.move(index).ledger_id in made)
+        self._begun = begun.union(
+            index for index in examined if (self.move(index).ledger_id, self.move(index).source) in made
+        )
         self.keep(observed.now_us, problems if self.is_running else [])
         if not mine and not made and (self.is_cancelled or not any(self._pending.values())):
             self.end(observed.now_us)
@@ -152,10 +160,11 @@ class RunningOperation(OperationProgress[CopyOperation, CopyMove]):
         """Decides on the given moves to one target, and returns the problems that block them."""
         problems: list[str] = []
         wait_reason = _wait_reason(target, observed)
+        started = {task.ledger_id for _, task in step.create}
         feed = _TargetTasks(self._feed_bytes())
         for index in indexes:
             move = self.move(index)
-            task = mine.get(move.ledger_id)
+            task = _task_of(move, mine)
             if task is not None:
                 feed.add(move.size_bytes)
                 problems += [f"ledger {move.ledger_id}: {task.task.problem}"] if task.task.problem else []
@@ -164,10 +173,14 @@ class RunningOperation(OperationProgress[CopyOperation, CopyMove]):
                 ledger = observed.ledgers[move.ledger_id]
                 if self._is_finished(index, ledger, observed) or not self.is_running or ledger is None:
                     continue
+                if move.ledger_id in mine or move.ledger_id in started:
+                    continue
                 if move.ledger_id in others or ledger.record.copy is not None:
                     problems.append(f"ledger {move.ledger_id}: it is being copied for another reason")
                 elif not wait_reason and not feed.is_full:
-                    step.create.append((ledger, self._task(move, observed.now_us)))
+                    if objection(observed.snapshot, ledger.record, move.source, move.target):
+                        continue
+                    step.create.append((ledger, self._task(move, observed)))
                     feed.add(move.size_bytes)
         return [wait_reason, *problems] if wait_reason else problems
 
@@ -188,7 +201,7 @@ class RunningOperation(OperationProgress[CopyOperation, CopyMove]):
         """Finishes a move without a task if it is done or has become impossible. Returns whether it was finished."""
         move = self.move(index)
         if ledger is None:
-            return self._finish(index, MoveState.SKIPPED, "the ledger was trimmed or deleted")
+            return self._finish(index, MoveState.SKIPPED, SKIPPED_DELETED)
         named = ledger.record.bookies()
         if move.source not in named:
             if move.target in named:
@@ -200,6 +213,8 @@ class RunningOperation(OperationProgress[CopyOperation, CopyMove]):
         reason = _lost_reason(move.target, observed)
         if not reason and ledger.record.copy is None and not _wait_reason(move.target, observed):
             reason = objection(observed.snapshot, ledger.record, move.source, move.target)
+            if any(self.move(i).state is MoveState.PENDING for i in self._by_ledger[move.ledger_id] if i < index):
+                return False  # An earlier move of the ledger may remove the objection.
         return bool(reason) and self._finish(index, MoveState.SKIPPED, reason)
 
     def _feed_bytes(self) -> float:
@@ -207,14 +222,14 @@ class RunningOperation(OperationProgress[CopyOperation, CopyMove]):
         targets = sum(1 for indexes in self._pending.values() if indexes)
         return FEED_S * self.operation.bytes_per_s / max(1, targets)
 
-    def _task(self, move: CopyMove, now_us: int) -> CopyTask:
+    def _task(self, move: CopyMove, observed: Observed) -> CopyTask:
         return CopyTask(
             ledger_id=move.ledger_id,
             replica_slot=move.source,
             target=move.target,
-            reason=CopyReason.REBALANCE,
+            reason=CopyReason.DRAINING if move.source in observed.drained else CopyReason.REBALANCE,
             operation=self.operation.operation_id,
-            created_us=now_us,
+            created_us=observed.now_us,
         )
 
     # The moves.
@@ -241,6 +256,11 @@ class RunningOperation(OperationProgress[CopyOperation, CopyMove]):
 
     def _with_rate(self, done_per_s: int) -> CopyOperation:
         return replace(self.operation, copied_bytes_per_s=done_per_s)
+
+
+def _task_of(move: CopyMove, mine: Mapping[int, StoredTask]) -> StoredTask | None:
+    task = mine.get(move.ledger_id)
+    return task if task is not None and task.task.replica_slot == move.source else None
 
 
 def _has_moved_fragments(record: LedgerRecord, move: CopyMove, observed: Observed) -> bool:

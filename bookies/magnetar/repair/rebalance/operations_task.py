@@ -67,8 +67,9 @@ class OperationsTask(OperationLoop[CopyOperation, CopyMove, RunningOperation]):
 
     async def _advance(self, stored: StoredOperation[CopyOperation], cluster: BookieListing, leader: Compare) -> None:
         held = await self._held(stored)
+        drained = [name for name, by in cluster.draining.items() if by == stored.operation.operation_id]
         seen = Observed(
-            self._now_us(), cluster.snapshot(), cluster.given_up, cluster.settings.enabled, cluster.tasks, {}
+            self._now_us(), cluster.snapshot(), cluster.given_up, cluster.settings.enabled, cluster.tasks, {}, drained
         )
         before = held.core.operation
         ledger_ids = held.core.to_read(seen)

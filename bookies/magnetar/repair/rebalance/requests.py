@@ -8,26 +8,32 @@ from __future__ import annotations
 
 import asyncio
 import random
-from collections.abc import Awaitable, Callable, Collection, Sequence
+from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, replace
+from functools import partial
 
+from magnetar.metadata import listing
+from magnetar.metadata.model.codec import decode_drain, encode_drain
 from magnetar.metadata.model.keyspace import Keyspace
 from magnetar.metadata.model.records import (
     CopyMove,
     CopyOperation,
+    Drain,
     Goal,
-    LedgerRecord,
     Move,
     Operation,
     OperationState,
     ShardMove,
 )
-from magnetar.metadata.store import MetadataStore
+from magnetar.metadata.store import Compare, Delete, MetadataStore, Put, unchanged
 from magnetar.metadata.txns.copies import CopyTxn
 from magnetar.node.wording import by_reason
+from magnetar.repair.rebalance.computing import compute
+from magnetar.repair.rebalance.move_rules import Checked, check_moves
 from magnetar.repair.rebalance.operation_records import OperationRecords, of_kind
 from magnetar.repair.rebalance.operation_txns import StoredOperation, change_operation, create_operation, next_id
-from magnetar.repair.rebalance.planner import MOVES_MAX, LedgerSnapshot, Plan, objection, objections, plan
+from magnetar.repair.rebalance.planner import MOVES_MAX, Plan, plan
 from magnetar.repair.rebalance.progress import MoveT, neglected, reverse
 from magnetar.runtime.backoff import ExponentialBackoff
 
@@ -50,12 +56,17 @@ class UnknownOperation(InvalidOperation):
 class Ordered:
     """An operation and its moves, as stored or as a dry run would store them.
 
-    `notes` explains which moves were left out, and why.
+    Attributes:
+        notes: Which moves were left out, and why.
+        drain: The bookies whose drains start with the operation.
+        compares: Further conditions for starting the operation.
     """
 
     operation: Operation
     moves: tuple[Move, ...]
     notes: tuple[str, ...] = ()
+    drain: tuple[str, ...] = ()
+    compares: tuple[Compare, ...] = ()
 
 
 class RebalanceRequests:
@@ -72,11 +83,22 @@ class RebalanceRequests:
         self._operation_records = OperationRecords(store, keyspace)
         self._now_us = now_us
         self._rng = rng
+        self._planning = asyncio.Lock()
+        """Only one plan is computed at a time, because each holds all ledgers in memory."""
 
-    async def plan(self, goal: Goal, *, max_bytes: int | None = None, shards: Collection[int] | None = None) -> Plan:
-        """Returns a plan that would even out the load of the bookies."""
-        snapshot = await self._operation_records.snapshot()
-        return await asyncio.to_thread(plan, snapshot, goal, max_bytes=max_bytes, shards=shards)
+    async def plan(
+        self,
+        goal: Goal,
+        *,
+        max_bytes: int | None = None,
+        shards: Collection[int] | None = None,
+        drain: Collection[str] = (),
+        open_bytes: Mapping[str, int] | None = None,
+    ) -> Plan:
+        """Returns a plan that would even out the load of the bookies, and empty those in `drain`."""
+        async with self._planning:
+            snapshot = replace(await self._operation_records.snapshot(), open_bytes=open_bytes or {})
+            return await compute(partial(plan, goal=goal, max_bytes=max_bytes, shards=shards, drain=drain), snapshot)
 
     async def apply(
         self,
@@ -86,23 +108,52 @@ class RebalanceRequests:
         bytes_per_s: int,
         mark: bytes,
         *,
+        drain: Sequence[str] = (),
+        check_drain: Callable[[Sequence[str]], Awaitable[Sequence[Compare]]] | None = None,
         dry_run: bool = False,
     ) -> Ordered:
         """Starts a plan as an operation. A repeated request with the same `mark` (a unique request ID) gets the same
-        response.
+        response. Moves whose ledgers were deleted or have moved since are left out.
+
+        Args:
+            drain: The bookies whose drains start with the operation.
+            check_drain: Raises if they cannot be drained, and returns the conditions under which they can.
 
         Raises:
-            InvalidOperation: The plan is out of date. The message says what has changed.
+            InvalidOperation: The plan is out of date, or a target lacks disk space. The message gives the details.
         """
         _check_rate(bytes_per_s)
-        check_size(moves)
+        if moves or not drain:
+            check_size(moves)
 
         async def propose() -> Ordered:
-            snapshot = await self._operation_records.snapshot()
-            sized = await asyncio.to_thread(_checked, snapshot, moves, revision)
-            return Ordered(_new_operation(goal, revision, sized, bytes_per_s, mark), sized)
+            compares = await check_drain(drain) if drain and check_drain is not None else []
+            checked = await self._check(moves, revision, drain)
+            if checked.objections or not (checked.moves or drain):
+                check_fresh([*checked.objections, *checked.obsolete])
+            operation = new_operation(goal, revision, checked.moves, bytes_per_s, mark)
+            return Ordered(operation, tuple(checked.moves), tuple(checked.obsolete), tuple(drain), tuple(compares))
 
-        return await self.begin(mark, propose, dry_run=dry_run)
+        return await self._begin_copies(mark, propose, dry_run)
+
+    async def _check(self, moves: Sequence[CopyMove], revision: int | None, drain: Collection[str] = ()) -> Checked:
+        snapshot = await self._operation_records.snapshot(ledgers=[move.ledger_id for move in moves])
+        checked = await compute(partial(check_moves, moves=moves, revision=revision, drain=drain), snapshot)
+        for name, short_bytes in checked.short_bytes.items():
+            raise InvalidOperation(
+                f"{name} has too little disk space for its moves: free some space, or create a new plan "
+                f"(missing_bytes=`{short_bytes}`)"
+            )
+        return checked
+
+    async def _begin_copies(self, mark: bytes, propose: Callable[[], Awaitable[Ordered]], dry_run: bool) -> Ordered:
+        """Like `begin`, but also cancels a round of automatic balancing, whose moves could conflict."""
+        begun = await self.begin(mark, propose, dry_run=dry_run)
+        for stored in () if dry_run else await self._operation_records.copy_operations():
+            if stored.operation.trigger and not stored.operation.ended_us:
+                with suppress(InvalidOperation):  # The round may have ended meanwhile.
+                    await self.change(stored.operation.operation_id, state=OperationState.CANCELLED)
+        return begun
 
     async def roll_back(self, operation_id: str, bytes_per_s: int, mark: bytes, *, dry_run: bool = False) -> Ordered:
         """Starts an operation that reverses the moves of an earlier operation.
@@ -117,13 +168,13 @@ class RebalanceRequests:
         assert isinstance(operation, CopyOperation)
 
         async def propose() -> Ordered:
-            snapshot = await self._operation_records.snapshot()
-            kept, notes = await asyncio.to_thread(_undoable, snapshot, moves)
+            checked = await self._check(moves, None)
+            kept, notes = tuple(checked.moves), (*checked.obsolete, *checked.objections)
             rate = bytes_per_s or operation.bytes_per_s
-            new = _new_operation(operation.goal, operation.revision, kept, rate, mark, rollback_of=operation_id)
+            new = new_operation(operation.goal, operation.revision, kept, rate, mark, rollback_of=operation_id)
             return Ordered(new, kept, notes)
 
-        return await self.begin(mark, propose, dry_run=dry_run)
+        return await self._begin_copies(mark, propose, dry_run)
 
     async def reversal_of(self, operation_id: str, kind: type[MoveT]) -> tuple[Operation, list[MoveT]]:
         """Returns an operation and the moves that undo it. Raises InvalidOperation if it has not finished."""
@@ -155,10 +206,19 @@ class RebalanceRequests:
             changed = _changed(stored.operation, state, bytes_per_s)
             _check_changeable(stored.operation, state)
             txn = change_operation(self._keyspace, stored, changed)
+            if state is OperationState.CANCELLED:
+                await self._end_drains(operation_id, txn)
             if dry_run or await self._send(txn):
                 return stored.operation if dry_run else (await self._existing(operation_id)).operation
             await asyncio.sleep(backoff.next_s())
         raise InvalidOperation(f"too many concurrent changes to this operation; try again (operation=`{operation_id}`)")
+
+    async def _end_drains(self, operation_id: str, txn: CopyTxn) -> None:
+        """Makes the transaction end the operation's drains, which the auditor would otherwise continue."""
+        async for item in listing.items(self._store, self._keyspace.bookie_drains_prefix()):
+            if decode_drain(item.value).operation == operation_id:
+                txn.compares.append(unchanged(item.key, item.mod_revision))
+                txn.operations.append(Delete(item.key))
 
     async def operations(self) -> list[Operation]:
         """Returns all stored operations, oldest first."""
@@ -199,11 +259,16 @@ class RebalanceRequests:
             if mine is not None:
                 return Ordered(mine, tuple(await self._operation_records.moves(mine.operation_id)))
             new = await propose()
-            if not new.moves:
+            if not new.moves and not new.drain:
                 of = f" operation=`{new.operation.rollback_of}`"
                 raise InvalidOperation("; ".join(("there is nothing to roll back", *new.notes)) + of)
             operation = replace(new.operation, operation_id=next_id(known), created_us=self._now_us())
-            if dry_run or await self._send(create_operation(self._keyspace, operation, new.moves, known)):
+            txn = create_operation(self._keyspace, operation, new.moves, known)
+            txn.compares += new.compares
+            for name in new.drain:
+                drain = Drain(name, operation.created_us, operation.operation_id)
+                txn.operations.append(Put(self._keyspace.bookie_drain(name), encode_drain(drain)))
+            if dry_run or await self._send(txn):
                 return replace(new, operation=operation)
         raise InvalidOperation("too many operations are being started at once; try again")
 
@@ -262,7 +327,7 @@ def _check_changeable(operation: Operation, state: OperationState | None) -> Non
         )
 
 
-def _new_operation(
+def new_operation(
     goal: Goal, revision: int, moves: Sequence[CopyMove], bytes_per_s: int, mark: bytes, *, rollback_of: str = ""
 ) -> CopyOperation:
     return CopyOperation(
@@ -276,40 +341,6 @@ def _new_operation(
         mark=mark,
         rollback_of=rollback_of,
     )
-
-
-# A cluster may have a million ledgers, and a plan has up to MOVES_MAX moves, so these checks run in a thread, as
-# planning does.
-
-
-def _checked(snapshot: LedgerSnapshot, moves: Sequence[CopyMove], revision: int) -> tuple[CopyMove, ...]:
-    """Like `_sized`, but raises InvalidOperation if the plan is out of date."""
-    check_fresh(objections(snapshot, moves, revision))
-    return _sized(snapshot, moves)
-
-
-def _undoable(snapshot: LedgerSnapshot, moves: Sequence[CopyMove]) -> tuple[tuple[CopyMove, ...], tuple[str, ...]]:
-    """Returns the reverse moves that are still possible, and the reasons why the remaining moves are not."""
-    records = _records_of(snapshot, moves)
-    return possible(moves, lambda move: _objection_to(snapshot, records.get(move.ledger_id), move))
-
-
-def _records_of(snapshot: LedgerSnapshot, moves: Sequence[CopyMove]) -> dict[int, LedgerRecord]:
-    moved = {move.ledger_id for move in moves}
-    return {record.ledger_id: record for record in snapshot.ledgers if record.ledger_id in moved}
-
-
-def _sized(snapshot: LedgerSnapshot, moves: Sequence[CopyMove]) -> tuple[CopyMove, ...]:
-    """Returns the moves with their sizes taken from the ledger records, which may differ from a saved plan."""
-    held = {ledger_id: record.bytes_held() for ledger_id, record in _records_of(snapshot, moves).items()}
-    return tuple(replace(move, size_bytes=held[move.ledger_id].get(move.source, 0)) for move in moves)
-
-
-def _objection_to(snapshot: LedgerSnapshot, record: LedgerRecord | None, move: CopyMove) -> str:
-    if record is None:
-        return "it was trimmed or deleted"
-    busy = snapshot.busy.get(move.ledger_id, "")
-    return busy or objection(snapshot, record, move.source, move.target)
 
 
 def possible(moves: Sequence[MoveT], objection: Callable[[MoveT], str]) -> tuple[tuple[MoveT, ...], tuple[str, ...]]:

@@ -35,7 +35,7 @@ from magnetar.cli.framework.progress import steps_bar
 from magnetar.cli.framework.quantities import human_rate, parse_rate, parse_size
 
 if TYPE_CHECKING:
-    from magnetar.client import Client, RebalanceOperation, RebalancePlan, RebalanceVerification
+    from magnetar.client import AutoBalancing, Client, RebalanceOperation, RebalancePlan, RebalanceVerification
 
 app = typer.Typer(no_args_is_help=True)
 
@@ -60,6 +60,9 @@ MaxBytesOption = Annotated[
     typer.Option("--max-bytes", parser=parse_size, metavar="SIZE", help="Maximum size to move, such as 10GB."),
 ]
 TopicOption = Annotated[str | None, typer.Option("--topic", help="Move only segments or shards of this topic.")]
+DrainOption = Annotated[
+    list[str] | None, typer.Option("--drain", metavar="BOOKIE", help="Also drain this bookie. Can be repeated.")
+]
 ThrottleOption = Annotated[
     int | None,
     typer.Option(
@@ -89,6 +92,7 @@ def plan(
     goal: GoalOption = GoalChoice.bytes,
     max_bytes: MaxBytesOption = None,
     topic: TopicOption = None,
+    drain: DrainOption = None,
     throttle: ThrottleOption = None,
     moves: Annotated[bool, typer.Option("--moves", help="Also list every move.")] = False,
     output: OutputOption = Output.table,
@@ -102,10 +106,10 @@ def plan(
     rate = throttle or THROTTLE_DEFAULT
 
     async def body(client: Client) -> RebalancePlan:
-        return await client.admin.rebalance.plan(goal=goal.value, max_bytes=max_bytes, topic=topic)
+        return await client.admin.rebalance.plan(goal=goal.value, max_bytes=max_bytes, topic=topic, drain=drain or ())
 
     found = run_with_client(server, timeout, body)
-    with ending_with(EXIT_SOMETHING_TO_DO if found.moves else 0):
+    with ending_with(EXIT_SOMETHING_TO_DO if found.moves or found.drain else 0):
         if output is Output.json:
             emit_json(found.as_json(rate))
         else:
@@ -121,6 +125,7 @@ def apply(
     goal: GoalOption = GoalChoice.bytes,
     max_bytes: MaxBytesOption = None,
     topic: TopicOption = None,
+    drain: DrainOption = None,
     dry_run: DryRunOption = False,
     output: OutputOption = Output.table,
     server: ServerOption = DEFAULT_SERVER,
@@ -131,14 +136,16 @@ def apply(
         raise CommandFailed(
             "a saved plan has its own goal, size and topic: leave out --goal, --max-bytes and --topic", EXIT_USAGE
         )
+    if file is not None and drain:
+        raise CommandFailed("a saved plan has its own drains: pass --drain to `magnetar rebalance plan`", EXIT_USAGE)
     _check_bytes(goal, throttle, max_bytes)
     saved = None if file is None else _read_plan(file)
 
     async def body(client: Client) -> RebalanceOperation | tuple[str, ...]:
         """Returns the started operation, or the plan's notes if the plan has no moves."""
         rebalance = client.admin.rebalance
-        wanted = saved or await rebalance.plan(goal=goal.value, max_bytes=max_bytes, topic=topic)
-        if not wanted.moves:
+        wanted = saved or await rebalance.plan(goal=goal.value, max_bytes=max_bytes, topic=topic, drain=drain or ())
+        if not wanted.moves and not wanted.drain:
             return wanted.notes
         return await rebalance.apply(wanted, throttle=throttle, dry_run=dry_run)
 
@@ -193,6 +200,48 @@ def _as_json(found: RebalanceOperation) -> dict[str, Any]:
     return {rate if name == "rate" else name: value for name, value in fields.items()}
 
 
+# Automatic balancing.
+
+
+@app.command()
+def auto(
+    on: Annotated[bool | None, typer.Option("--on/--off", help="Turn automatic balancing on or off.")] = None,
+    throttle: Annotated[
+        int | None,
+        typer.Option("--throttle", parser=parse_rate, metavar="RATE", help="Copy rate of each receiving bookie."),
+    ] = None,
+    delay: Annotated[
+        float | None, typer.Option("--delay", min=0, help="Seconds to wait after a server has started or stopped.")
+    ] = None,
+    dry_run: DryRunOption = False,
+    output: OutputOption = Output.table,
+    server: ServerOption = DEFAULT_SERVER,
+    timeout: TimeoutOption = DEFAULT_TIMEOUT_S,
+) -> None:
+    """Shows the state of the automatic balancing of bookies, or changes its settings."""
+
+    async def body(client: Client) -> AutoBalancing:
+        return await client.admin.rebalance.auto(enabled=on, throttle=throttle, delay=delay, dry_run=dry_run)
+
+    found = run_with_client(server, timeout, body)
+    if output is Output.json:
+        emit_json({**plain(found), "dry_run": dry_run})
+        return
+    if dry_run:
+        note("after this change:")
+    shown.show_automatic(found)
+
+
+async def _automatic(client: Client) -> AutoBalancing | None:
+    """Returns the state of automatic balancing, or None if the broker does not report it."""
+    from magnetar.client import MagnetarError
+
+    try:
+        return await client.admin.rebalance.auto()
+    except MagnetarError:
+        return None
+
+
 # Progress.
 
 
@@ -209,23 +258,30 @@ def status(
 ) -> None:
     """Shows the progress of an operation, in total and for each server, and the reason if it is stalled.
 
-    With --watch, exits with 1 if the operation was cancelled or skipped moves.
+    With --watch, exits with 1 if the operation was cancelled or skipped segments that still exist.
     """
+    from magnetar.client import OrderRefused
+
     if every:
         if watch or operation is not None:
             raise CommandFailed("--all lists every operation: leave out the id and --watch", EXIT_USAGE)
         _list(output, server, timeout)
         return
 
-    async def body(client: Client) -> RebalanceOperation:
-        found = await client.admin.rebalance.status(operation)
-        return await _follow(client, found, output) if watch else found
+    async def body(client: Client) -> tuple[RebalanceOperation, AutoBalancing | None]:
+        try:
+            found = await client.admin.rebalance.status(operation)
+        except OrderRefused as refused:
+            if operation is not None or (automatic := await _automatic(client)) is None:
+                raise
+            raise CommandFailed(f"{refused}; automatic balancing is {shown.state_of(automatic)}") from None
+        return await _follow(client, found, output) if watch else found, await _automatic(client)
 
-    found = run_with_client(server, timeout, body)
+    found, automatic = run_with_client(server, timeout, body)
     if output is Output.json:
-        emit_json(_as_json(found))
+        emit_json({**_as_json(found), "automatic": None if automatic is None else plain(automatic)})
     else:
-        shown.show_status(found)
+        shown.show_status(found, automatic)
     if watch and (not_moved := shown.not_moved(found)):
         raise CommandFailed(not_moved)
 
@@ -338,7 +394,8 @@ def _send_request(
 
 async def _live(client: Client) -> str:
     """Returns the id of the unfinished operation. Raises CommandFailed unless there is exactly one."""
-    live = [one.operation for one in await client.admin.rebalance.list() if one.ended is None]
+    unfinished = [one for one in await client.admin.rebalance.list() if one.ended is None]
+    live = [one.operation for one in unfinished if not one.trigger or len(unfinished) == 1]
     if len(live) != 1:
         problem = (
             f"choose one of the unfinished operations {', '.join(live)}" if live else "there is no unfinished operation"

@@ -13,7 +13,13 @@ from magnetar.cli.framework.progress import progress_bar
 from magnetar.cli.framework.quantities import human_rate
 
 if TYPE_CHECKING:
-    from magnetar.client import LedgerVerification, RebalanceOperation, RebalancePlan, RebalanceVerification
+    from magnetar.client import (
+        AutoBalancing,
+        LedgerVerification,
+        RebalanceOperation,
+        RebalancePlan,
+        RebalanceVerification,
+    )
 
 PROBLEMS_SHOWN_MAX = 20
 REASONS_SHOWN_MAX = 3
@@ -33,6 +39,7 @@ def show_plan(found: RebalancePlan, throttle: int, moves: bool) -> None:
         [
             ("revision", str(found.revision)),
             ("goal", found.goal),
+            *(("drain", name) for name in found.drain),
             *to_move,
             ("skew before", _percent(found.skew_before)),
             ("skew after", _percent(found.skew_after)),
@@ -74,8 +81,18 @@ def _show_broker_plan(found: RebalancePlan, moves: bool) -> None:
 def _show_bookie_plan(found: RebalancePlan, moves: bool) -> None:
     amount: Callable[[float], object] = (lambda n: Size(round(n))) if found.goal == "bytes" else round
     emit_table(
-        ["bookie", "before", "after", "even share"],
-        [(b.bookie, amount(b.before), amount(b.after), amount(b.even)) for b in found.bookies],
+        ["bookie", "before", "after", "even share", "disk used", "disk after"],
+        [
+            (
+                b.bookie,
+                amount(b.before),
+                amount(b.after),
+                amount(b.even),
+                _percent(b.used_before),
+                _percent(b.used_after),
+            )
+            for b in found.bookies
+        ],
     )
     if not found.moves:
         return
@@ -112,19 +129,35 @@ def show_started(started: RebalanceOperation, dry_run: bool) -> None:
 
 def show_operations(found: Sequence[RebalanceOperation]) -> None:
     emit_table(
-        ["operation", "goal", "state", "percent", "moves", "bytes", "created", "rollback of"],
+        ["operation", "goal", "state", "percent", "moves", "bytes", "created", "rollback of", "trigger"],
         [
             (
                 one.operation, one.goal, one.state, one.percent, one.moves,
                 None if one.of_brokers else Size(one.bytes),
-                one.created.isoformat(timespec="seconds"), one.rollback_of,
+                one.created.isoformat(timespec="seconds"), one.rollback_of, one.trigger,
             )
             for one in found
         ],
     )  # fmt: skip
 
 
-def show_status(found: RebalanceOperation) -> None:
+def state_of(automatic: AutoBalancing) -> str:
+    return f"{automatic.state.lower()} ({automatic.reason})"
+
+
+def show_automatic(found: AutoBalancing) -> None:
+    emit_facts(
+        [
+            ("automatic", "on" if found.enabled else "off"),
+            ("state", state_of(found)),
+            ("skew", _percent(found.skew)),
+            ("throttle", f"{human_rate(found.throttle)} per bookie"),
+            ("delay", human_seconds(found.delay)),
+        ]
+    )
+
+
+def show_status(found: RebalanceOperation, automatic: AutoBalancing | None = None) -> None:
     copies = () if found.of_brokers else (
         ("moved", human_bytes(found.bytes_done)),
         ("remaining", human_bytes(found.bytes_remaining)),
@@ -135,6 +168,7 @@ def show_status(found: RebalanceOperation) -> None:
             ("operation", found.operation),
             ("state", found.state),
             ("goal", found.goal),
+            *([("trigger", found.trigger)] if found.trigger else []),
             ("rollback of", found.rollback_of),
             ("done", f"{found.percent:.1f} %, {found.moves_done:,} of {_things(found, found.moves)}"),
             *copies,
@@ -144,6 +178,7 @@ def show_status(found: RebalanceOperation) -> None:
             ("created", found.created.isoformat(timespec="seconds")),
             ("ended", None if found.ended is None else found.ended.isoformat(timespec="seconds")),
             *(("stalled", problem) for problem in found.problems),
+            *([("automatic", state_of(automatic))] if automatic and not found.of_brokers else []),
         ]
     )
     print()
@@ -178,7 +213,7 @@ def not_moved(found: RebalanceOperation) -> str:
             f"{found.operation} was cancelled after moving {found.moves_done:,} of {all_of_it}: "
             f"{rollback if found.moves_done else ''}plan again with {plan_again}"
         )
-    if not found.moves_skipped:
+    if found.moves_skipped <= found.moves_deleted:
         return ""
     reasons = list(dict.fromkeys(move.reason for move in found.skipped))
     more = ", ..." if len(reasons) > REASONS_SHOWN_MAX else ""
@@ -201,8 +236,8 @@ def _rate(found: RebalanceOperation) -> str:
     return f"{found.rate:,} shards/s" if found.of_brokers else human_rate(found.rate)
 
 
-def _percent(share: float) -> str:
-    return f"{share * 100:.1f} %"
+def _percent(share: float | None) -> str:
+    return "unknown" if share is None else f"{share * 100:.1f} %"
 
 
 # Progress.

@@ -3,16 +3,18 @@
 from __future__ import annotations
 
 import secrets
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from dataclasses import replace
 from typing import Literal
 
 from magnetar.client._admin.ledger_verification import LedgerVerification, LedgerVerifier
 from magnetar.client._admin.rebalance_results import (
     THROTTLE_DEFAULT,
+    AutoBalancing,
     RebalanceOperation,
     RebalancePlan,
     RebalanceVerification,
+    balancing_of,
     described_operation,
     goal_message,
     move_of,
@@ -42,7 +44,12 @@ class Rebalance(LedgerVerifier):
     """
 
     async def plan(
-        self, *, goal: RebalanceGoal = "bytes", max_bytes: int | None = None, topic: str | None = None
+        self,
+        *,
+        goal: RebalanceGoal = "bytes",
+        max_bytes: int | None = None,
+        topic: str | None = None,
+        drain: Sequence[str] = (),
     ) -> RebalancePlan:
         """Returns a plan of moves, based on the cluster's current state.
 
@@ -50,11 +57,42 @@ class Rebalance(LedgerVerifier):
             goal: "bytes" and "segments" balance bookies. "brokers" balances brokers.
             max_bytes: If set, the maximum number of bytes to move. Does not apply to the goal "brokers".
             topic: If set, the plan covers only this topic.
+            drain: The bookies to empty. Their drains start when the plan is applied.
         """
         request = rebalance_pb2.PlanRebalanceRequest(
-            goal=goal_message(goal), max_bytes=max_bytes, topic="" if topic is None else full_topic(topic)
+            goal=goal_message(goal),
+            max_bytes=max_bytes,
+            topic="" if topic is None else full_topic(topic),
+            drain=[drain] if isinstance(drain, str) else drain,
         )
-        return plan_of(await self._ask("PlanRebalance", request, rebalance_pb2.PlanRebalanceResponse))
+        found = plan_of(await self._ask("PlanRebalance", request, rebalance_pb2.PlanRebalanceResponse))
+        if drain and not found.drain:
+            raise InvalidArgument("the broker's version cannot drain bookies in a plan: upgrade it first")
+        return found
+
+    async def auto(
+        self,
+        *,
+        enabled: bool | None = None,
+        throttle: int | None = None,
+        delay: float | None = None,
+        dry_run: bool = False,
+    ) -> AutoBalancing:
+        """Returns the state of automatic balancing, after changing the settings that are given.
+
+        Args:
+            enabled: Turns balancing on or off. True also lets it change what earlier operations have done.
+            throttle: The copy rate for each bookie that receives data, in bytes per second, from the next round on.
+            delay: The seconds for which the servers must be unchanged before segments move.
+            dry_run: If true, nothing is changed.
+        """
+        request = rebalance_pb2.ConfigureBalancingRequest(
+            bytes_per_s=_throttle(throttle) or None, delay_s=delay, dry_run=dry_run
+        )
+        if enabled is not None:
+            request.enabled = enabled
+        call = self._ask if (enabled, throttle, delay) == (None, None, None) else self._call
+        return balancing_of(await call("ConfigureBalancing", request, rebalance_pb2.ConfigureBalancingResponse))
 
     async def apply(
         self, plan: RebalancePlan, *, throttle: int | None = None, dry_run: bool = False
@@ -71,10 +109,11 @@ class Rebalance(LedgerVerifier):
             The new operation.
 
         Raises:
-            OrderRefused: The cluster has changed too much since the plan was created.
+            OrderRefused: The cluster has changed too much since the plan was created, or a bookie lacks disk space.
         """
         request = rebalance_pb2.ApplyRebalanceRequest(
             revision=plan.revision,
+            drain=plan.drain,
             goal=goal_message(plan.goal),
             moves=[
                 rebalance_pb2.RebalanceMove(
@@ -171,12 +210,13 @@ class Rebalance(LedgerVerifier):
                 f"the operation moved shards and copied nothing, so there is nothing to verify (operation=`{name}`)"
             )
         found = RebalanceVerification(name, 0, 0, 0, 0, 0, ())
-        skip, more = 0, True
+        skip, more, verified = 0, True, set()
         while more:
             request = rebalance_pb2.ListRebalanceMovesRequest(operation_id=name, skip=skip, limit=MOVES_PAGE)
             page = await self._ask("ListRebalanceMoves", request, rebalance_pb2.ListRebalanceMovesResponse)
             for move in page.moves:
-                if move.state == metadata_pb2.MOVE_STATE_DONE:
+                if move.state == metadata_pb2.MOVE_STATE_DONE and move.ledger_id not in verified:
+                    verified.add(move.ledger_id)
                     found = await self._verify_one(found, move.ledger_id, on_ledger)
             skip, more = skip + len(page.moves), page.more and bool(page.moves)
         return found

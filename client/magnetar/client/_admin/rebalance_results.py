@@ -50,15 +50,18 @@ class RebalanceMove:
 
 @dataclass(frozen=True, slots=True)
 class BookieShare:
-    """A bookie's usage before and after a plan, and the usage that it would have in a perfectly even cluster.
+    """A bookie's usage before and after a plan, and the usage that it would have in the best possible distribution.
 
-    The unit is bytes or replicas, depending on the plan's goal.
+    The unit is bytes or replicas, depending on the plan's goal. `used_before` and `used_after` are the used fractions
+    of the bookie's disk, or None if they are not known.
     """
 
     bookie: str
     before: int
     after: int
     even: float
+    used_before: float | None = None
+    used_after: float | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -84,6 +87,7 @@ class RebalancePlan:
         brokers: The effect on each broker, if the goal balances brokers.
         notes: What the plan does not move, and why.
         throttle: The rate limit of a saved plan in bytes per second, which `apply` uses by default.
+        drain: The bookies that the plan drains.
     """
 
     revision: int
@@ -96,6 +100,7 @@ class RebalancePlan:
     brokers: tuple[BrokerBalance, ...] = ()
     notes: tuple[str, ...] = ()
     throttle: int | None = None
+    drain: tuple[str, ...] = ()
 
     @property
     def of_brokers(self) -> bool:
@@ -122,6 +127,7 @@ class RebalancePlan:
             **shares,
             "notes": list(self.notes),
             "throttle": None if self.of_brokers else throttle,
+            **({"drain": list(self.drain)} if self.drain else {}),
         }
 
     @classmethod
@@ -133,10 +139,11 @@ class RebalancePlan:
             moves = tuple(_saved_move(move, of_brokers=goal == "brokers") for move in saved["moves"])
             skews = float(saved["skew_before"]), float(saved["skew_after"])
             throttle = None if saved.get("throttle") is None else _saved_number(saved, "throttle")
+            drain = _saved_names(saved.get("drain", []))
         except (ValueError, TypeError, KeyError, OverflowError, RecursionError) as error:
             remedy = "create one with `magnetar rebalance plan --output json`"
             raise InvalidArgument(f"this is not a saved plan: {remedy} ({_what_is_wrong(error)})") from None
-        return cls(revision, goal, moves, sum(move.bytes for move in moves), *skews, throttle=throttle)
+        return cls(revision, goal, moves, sum(move.bytes for move in moves), *skews, throttle=throttle, drain=drain)
 
 
 def _what_is_wrong(error: Exception) -> str:
@@ -180,6 +187,8 @@ class RebalanceOperation:
         problems: Why the operation is making no progress. Empty while it is making progress.
         skipped: The first moves that were not possible, with their reasons.
         notes: The moves of the plan that were left out when the operation started.
+        trigger: Why automatic balancing started the operation. Empty if an operator started it.
+        moves_deleted: How many moves were skipped because their segments were deleted. `list` leaves this at 0.
     """
 
     operation: str
@@ -206,6 +215,8 @@ class RebalanceOperation:
     brokers: tuple[BrokerTraffic, ...] = ()
     skipped: tuple[RebalanceMove, ...] = ()
     notes: tuple[str, ...] = ()
+    trigger: str = ""
+    moves_deleted: int = 0
 
     @property
     def of_brokers(self) -> bool:
@@ -223,6 +234,26 @@ class RebalanceVerification:
     copies: int
     bytes: int
     problems: tuple[str, ...]
+
+
+@dataclass(frozen=True, slots=True)
+class AutoBalancing:
+    """The settings and the state of automatic balancing of bookies.
+
+    Attributes:
+        state: OFF, WAITING, IDLE, MOVING, HELD (it would undo an operator's decision) or BLOCKED.
+        reason: Why it is in this state.
+        skew: The skew of the bookies at the last check, or None if it is not known.
+        throttle: The copy rate for each bookie that receives data, in bytes per second.
+        delay: The seconds for which the servers must be unchanged before segments move.
+    """
+
+    enabled: bool
+    state: str
+    reason: str
+    skew: float | None
+    throttle: int
+    delay: float
 
 
 # --- protobuf conversions ---
@@ -247,13 +278,26 @@ def plan_of(plan: rebalance_pb2.PlanRebalanceResponse) -> RebalancePlan:
         sum(move.bytes for move in moves),
         plan.skew_before,
         plan.skew_after,
-        tuple(BookieShare(b.bookie_id, b.before, b.after, b.even) for b in plan.bookies),
+        tuple(map(_share_of, plan.bookies)),
         tuple(
             BrokerBalance(b.broker_id, b.shards_before, b.shards_after, b.load_before, b.load_after)
             for b in plan.brokers
         ),
         tuple(plan.notes),
+        drain=tuple(plan.drain),
     )
+
+
+def _share_of(share: rebalance_pb2.BookieShare) -> BookieShare:
+    used = (share.used_before, share.used_after) if share.HasField("used_before") else (None, None)
+    return BookieShare(share.bookie_id, share.before, share.after, share.even, *used)
+
+
+def balancing_of(response: rebalance_pb2.ConfigureBalancingResponse) -> AutoBalancing:
+    settings, status = response.settings, response.status
+    state = rebalance_pb2.BalancingState.Name(status.state).removeprefix("BALANCING_STATE_")
+    skew = status.skew if status.HasField("skew") else None
+    return AutoBalancing(settings.enabled, state, status.reason, skew, settings.bytes_per_s, settings.delay_s)
 
 
 def move_of(move: rebalance_pb2.RebalanceMove) -> RebalanceMove:
@@ -273,7 +317,13 @@ def described_operation(description: rebalance_pb2.RebalanceDescription) -> Reba
         for b in description.brokers
     )
     skipped = tuple(move_of(move) for move in description.skipped)
-    return replace(operation_of(description.operation), bookies=traffic, brokers=brokers, skipped=skipped)
+    return replace(
+        operation_of(description.operation),
+        bookies=traffic,
+        brokers=brokers,
+        skipped=skipped,
+        moves_deleted=description.moves_deleted,
+    )
 
 
 def operation_of(operation: metadata_pb2.Operation) -> RebalanceOperation:
@@ -309,6 +359,7 @@ def operation_of(operation: metadata_pb2.Operation) -> RebalanceOperation:
         created=from_microseconds(operation.created_us),
         updated=_time(operation.updated_us),
         ended=_time(operation.ended_us),
+        trigger=operation.trigger,
     )
 
 
@@ -332,9 +383,15 @@ def _saved_move(move: Any, *, of_brokers: bool) -> RebalanceMove:
     return RebalanceMove(_saved_number(move, "ledger"), source, target, _saved_number(move, "bytes"))
 
 
-def _saved_name(saved: Any, name: str) -> str:
+def _saved_name(saved: Any, name: str | int) -> str:
     """Returns a name from a saved plan. Raises ValueError if it cannot be encoded because of a lone surrogate."""
     return str(saved[name]).encode().decode()
+
+
+def _saved_names(saved: Any) -> tuple[str, ...]:
+    if not isinstance(saved, list):
+        raise TypeError("not a list")
+    return tuple(_saved_name(saved, index) for index in range(len(saved)))
 
 
 def _saved_number(saved: Any, name: str) -> int:

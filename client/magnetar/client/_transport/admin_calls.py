@@ -16,7 +16,7 @@ ResponseT = TypeVar("ResponseT", bound=ProtobufMessage)
 SCANS = frozenset(
     {
         "ClusterHealth", "DescribeBroker", "DescribeUsage", "ListBookies", "ListBrokers", "ListLedgers",
-        "SearchSubscriptions",
+        "PlanRebalance", "SearchSubscriptions",
     }
 )  # fmt: skip
 """The methods that read the records of all topics. In a large cluster they take seconds, and sending them to a further

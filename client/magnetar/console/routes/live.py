@@ -239,8 +239,9 @@ class LivePages:
         repair = get("repair", lambda: admin.cluster.repair(dry_run=True))
         moves = get("rebalancing", admin.rebalance.list)
         tier = get("tier", admin.tier.status, LISTS_S)
+        automatic = get("automatic balancing", admin.rebalance.auto)
         return storage_page(
-            *await asyncio.gather(bookies, repair, moves, self._traffic(), self._usage(), tier),
+            *await asyncio.gather(bookies, repair, moves, self._traffic(), self._usage(), tier, automatic),
             may_change=self._may_change_servers,
         )
 

@@ -13,6 +13,7 @@ from magnetar.console.widgets.page import (
     Cell,
     Page,
     Section,
+    Tone,
     bar,
     change_path,
     command,
@@ -27,18 +28,31 @@ from magnetar.text.format import human_bytes, human_seconds
 from magnetar.text.quantities import human_rate
 
 if TYPE_CHECKING:
-    from magnetar.client import RebalanceMove, RebalanceOperation
+    from magnetar.client import AutoBalancing, RebalanceMove, RebalanceOperation
     from magnetar.console.data.query_cache import Seen
 
 OPERATIONS_MAX = 5
 """The number of operations that the Storage page lists."""
 
 
+def automatic_section(automatic: Seen[AutoBalancing]) -> Section:
+    title, columns, found = "Automatic balancing", ("state", "skew", "throttle per bookie"), automatic.value
+    if found is None:
+        return Section(title, columns, [], empty(automatic, ""))
+    tone: Tone = "warn" if found.state in ("HELD", "BLOCKED") else "muted" if found.state == "OFF" else ""
+    row = (
+        Cell(found.state.lower(), tone=tone, is_state=True),
+        Cell("unknown", tone="muted") if found.skew is None else measured(f"{100 * found.skew:.0f} %"),
+        measured(human_rate(found.throttle)),
+    )
+    return Section(title, columns, [row], "", [remark("warn" if tone == "warn" else "", found.reason)])
+
+
 def operations_section(operations: Seen[list[RebalanceOperation]]) -> Section:
     newest = (operations.value or [])[: -OPERATIONS_MAX - 1 : -1]
     return Section(
         "Rebalancing",
-        ("operation", "state", "progress", "moves", "throttle", "time left"),
+        ("operation", "state", "progress", "moves", "throttle", "time left", "reason"),
         [
             (
                 Cell(one.operation, href=operation_path(one.operation)),
@@ -51,6 +65,7 @@ def operations_section(operations: Seen[list[RebalanceOperation]]) -> Section:
                 number(one.moves),
                 measured(human_rate(one.throttle) if one.throttle else "-"),
                 Cell(_time_left(one)),
+                Cell(one.trigger or "started by an operator", tone="muted"),
             )
             for one in newest
         ],
@@ -89,9 +104,10 @@ def operation_page(
     sections.append(
         moves_section("All moves", moves.value or (), empty(moves, ""), of_brokers=found.of_brokers, states=True)
     )
+    because = f", because {found.trigger}" if found.trigger else ""
     return Page(
         f"Operation {name}",
-        f"{found.state.capitalize()}. Started at {found.created:%Y-%m-%d %H:%M:%S} UTC",
+        f"{found.state.capitalize()}. Started at {found.created:%Y-%m-%d %H:%M:%S} UTC{because}",
         remarks=[*missing([operation, active, moves]), *(remark("warn", problem) for problem in found.problems)],
         actions=_actions(found) if may_change else [],
         figures=figures,

@@ -9,7 +9,7 @@ from collections.abc import Sequence
 from typing import TYPE_CHECKING
 from urllib.parse import quote
 
-from magnetar.console.views.rebalance import operations_section
+from magnetar.console.views.rebalance import automatic_section, operations_section
 from magnetar.console.views.staleness import empty, missing
 from magnetar.console.views.traffic import kept_section
 from magnetar.console.widgets.page import (
@@ -36,6 +36,7 @@ from magnetar.text.quantities import human_rate
 
 if TYPE_CHECKING:
     from magnetar.client import (
+        AutoBalancing,
         BookieDescription,
         BrokerDescription,
         BrokerDetails,
@@ -106,6 +107,7 @@ def storage_page(
     traffic: Seen[ClusterTraffic],
     usage: Seen[ClusterUsage],
     tier: Seen[TierStatus],
+    automatic: Seen[AutoBalancing],
     *,
     may_change: bool = False,
 ) -> Page:
@@ -123,6 +125,7 @@ def storage_page(
             usage_section(usage, LARGEST_SHOWN),
             kept_section(traffic),
             _repair(repair),
+            automatic_section(automatic),
             operations_section(moves),
         ],
         command=command("bookies", "list"),

@@ -10,6 +10,7 @@ import uuid
 from magnetar.metadata.cluster.feature_level import check_level
 from magnetar.metadata.model.access_codec import encode_mode
 from magnetar.metadata.model.access_records import AccessMode
+from magnetar.metadata.model.balancing import BalancingSettings, encode_settings
 from magnetar.metadata.model.codec import decode_text, encode_counter, encode_text
 from magnetar.metadata.model.keyspace import CLUSTERS_PREFIX, Keyspace, cluster_of
 from magnetar.metadata.model.levels import NEWEST_LEVEL
@@ -60,7 +61,8 @@ async def cluster_instance(store: MetadataStore, keyspace: Keyspace, *, is_secur
         mode = [Put(keyspace.access_mode(), encode_mode(AccessMode.ENFORCE))] if is_secure else []
         created = Put(key, encode_text(uuid.uuid4().hex))
         isolation = Put(keyspace.tenant_isolation(), b"")
-        await store.txn([absent(key), absent(keyspace.restored())], [created, level, isolation, *mode])
+        balancing = Put(keyspace.balancing(), encode_settings(BalancingSettings(enabled=True)))
+        await store.txn([absent(key), absent(keyspace.restored())], [created, level, isolation, balancing, *mode])
         found = await store.get(key)
     if found is None:
         raise MetadataError(f"the metadata store did not keep the cluster's instance id: check the store: key=`{key}`")

@@ -44,6 +44,8 @@ copies/<ledger>/<replica slot>      CopyTask                    the closing owne
 drains/bookies/<bookie>             Drain                       any broker, for an operator, CAS    undrained, removed
 losses/<bookie>                     Loss                        the auditor, CAS                    bookie back, removed
 repair                              RepairSettings              any broker, for an operator, CAS    never
+balancing/settings                  BalancingSettings           first server; any broker, CAS       never
+balancing/status                    BalancingStatus             the auditor                         never
 tier                                TierRecord                  any broker, CAS                     never
 geo/peers/<peer>                    GeoPeer                     any broker, for an operator, CAS    removed
 geo/markers/<peer instance>         GeoMarkers                  any broker, CAS                     never
@@ -124,6 +126,8 @@ class KeyKind(Enum):
     BOOKIE_DRAIN = ("drains", "bookies", NAME)
     LOSS = ("losses", NAME)
     REPAIR = ("repair",)
+    BALANCING = ("balancing", "settings")
+    BALANCING_STATUS = ("balancing", "status")
     TIER = ("tier",)
     GEO_PEER = ("geo", "peers", NAME)
     GEO_MARKERS = ("geo", "markers", NAME)
@@ -304,6 +308,12 @@ class Keyspace:
 
     def repair(self) -> str:
         return self._key(KeyKind.REPAIR)
+
+    def balancing(self) -> str:
+        return self._key(KeyKind.BALANCING)
+
+    def balancing_status(self) -> str:
+        return self._key(KeyKind.BALANCING_STATUS)
 
     def operation(self, operation_id: str) -> str:
         return self._key(KeyKind.OPERATION, operation_id)

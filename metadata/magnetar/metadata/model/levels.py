@@ -49,6 +49,9 @@ LIMITS = "limits"
 TIMESTAMP_BOUNDS = "timestamp-bounds"
 """The record of a segment has bounds for the timestamps of its messages."""
 
+BALANCING = "balancing"
+"""Bookies are balanced automatically, and a rebalance can drain bookies."""
+
 PLACEMENT = "placement"
 """Policies set the quorums of ledgers, and a ledger's record can limit how many of its bookies share a rack."""
 
@@ -109,11 +112,12 @@ FEATURE_LEVELS = {
     GEO: 7,
     LEASES: 8,
     IDENTITY: 8,
+    BALANCING: 8,
 }
 """The minimum feature level of each feature."""
 
 FEATURES = tuple(FEATURE_LEVELS)
-BOOKIE_FEATURES = (PLACEMENT,)
+BOOKIE_FEATURES = (PLACEMENT, BALANCING)
 """The features that bookies must support, too.
 
 Bookies rewrite ledger records during repair, and an older bookie would drop the fields that it does not know.

@@ -10,6 +10,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
 from dataclasses import replace
+from functools import partial
 
 from magnetar.catalog.errors import RETRY_AFTER_MS, operation_refused
 from magnetar.catalog.placement import CLUSTER, replications_in_use
@@ -23,6 +24,11 @@ from magnetar.metadata.store import Compare, Delete, MetadataStore, Operation, P
 from magnetar.node.authorization import Rule
 from magnetar.node.declarations import Changes, rpc
 from magnetar.node.rpc import Context, invalid_argument, unavailable
+from magnetar.node.wording import number_of
+from magnetar.repair.rebalance.computing import compute
+from magnetar.repair.rebalance.drain_space import DrainSpace, drain_space
+from magnetar.repair.rebalance.operation_records import OperationRecords
+from magnetar.repair.rebalance.planner import FREE_SHARE_MIN
 from magnetar.v1 import admin_pb2, repair_pb2
 
 
@@ -47,7 +53,7 @@ class BookieAdmin:
         self._records = ClusterRecords(store, keyspace)
         self._replicas = replicas
         self._now_us = now_us
-        self._open_bytes = open_bytes
+        self.open_bytes = open_bytes
 
     @rpc("ListBookies", needs=Rule.VIEW, changes=Changes.NOTHING)
     async def list_bookies(
@@ -57,7 +63,7 @@ class BookieAdmin:
         known = set(registered)
         async for item in self._records.under(self._keyspace.cookies_prefix()):
             known.add(self._keyspace.parse_cookie(item.key))
-        held = Counter(await self._open_bytes())
+        held = Counter(await self.open_bytes())
         ledgers: Counter[str] = Counter()
         async for item in self._records.under(self._keyspace.index_prefix()):
             ledgers[self._keyspace.parse_index(item.key)[0]] += 1
@@ -81,30 +87,59 @@ class BookieAdmin:
 
     @rpc("DrainBookie", needs=Rule.OPERATE, changes=Changes.AUDITED)
     async def drain(self, request: repair_pb2.DrainBookieRequest, _context: Context) -> repair_pb2.DrainBookieResponse:
-        """Drains a bookie. Fails if too few other bookies accept new ledgers, unless the bookie is already drained.
-
-        The transaction verifies that those other bookies are still available. If two simultaneous drains would leave
-        too few bookies, one of them fails.
-        """
+        """Drains a bookie. Unless the bookie is already drained, this fails if `check_drain` does."""
         bookie, key = request.bookie_id, self._drain_key(request.bookie_id)
         await self._check_known(bookie)
         changed = await self._store.get(key) is None
-        registered = await self._registered()
-        staying = await self._staying(registered, bookie)
-        scopes = (await replications_in_use(self._store, self._keyspace, self._replicas)).scopes
-        needed: set[str] = set()
-        if changed:
-            for wanted, scope in scopes.items():
-                needed.update(_needed_for(wanted, scope, [registered[name] for name in staying], bookie))
+        compares, warnings = await self.check_drain([bookie]) if changed else ([], await self._rack_warnings([bookie]))
         ledgers = await self._count_ledgers(bookie)
         if changed and not request.dry_run:
-            compares = [absent(key), exists(self._keyspace.cookie(bookie))]
-            for other in sorted(needed):
-                compares += [absent(self._keyspace.bookie_drain(other)), exists(self._keyspace.bookie(other))]
             await self._change(compares, [Put(key, encode_drain(Drain(bookie, self._now_us())))])
-        ensemble_size = max(wanted.replicas.ensemble_size for wanted in scopes)
-        warning = self._rack_warning(registered, bookie, staying, ensemble_size) if ledgers else ""
+        warning = "; ".join(warnings) if ledgers else ""
         return repair_pb2.DrainBookieResponse(changed=changed, ledgers=ledgers, warning=warning)
+
+    async def check_drain(self, bookies: Sequence[str]) -> tuple[list[Compare], list[str]]:
+        """Raises RpcError if the other bookies would be too few for new ledgers, or have no room for the copies.
+
+        Returns the conditions for starting the drains, and warnings. The conditions verify that those other bookies are
+        still available. If two simultaneous drains would leave too few bookies, one of them fails.
+        """
+        keys, compares = self._keyspace, []
+        for bookie in bookies:
+            compares += [absent(self._drain_key(bookie)), exists(keys.cookie(bookie))]
+            await self._check_known(bookie)
+        registered = await self._registered()
+        staying = [registered[name] for name in await self._staying(registered, bookies)]
+        needed: set[str] = set()
+        for wanted, scope in (await replications_in_use(self._store, keys, self._replicas)).scopes.items():
+            needed.update(_needed_for(wanted, scope, staying, ", ".join(bookies)))
+        for other in sorted(needed):
+            compares += [absent(keys.bookie_drain(other)), exists(keys.bookie(other))]
+        space, warnings = await self._check_space(bookies), await self._rack_warnings(bookies)
+        if space.crowded and not warnings:
+            warnings.append(f"{number_of(space.crowded, 'ledger')} will be in fewer racks: add a bookie or disk space")
+        if space.fullest[0] > 1 - FREE_SHARE_MIN:
+            warnings.append(f"little disk space will be left: {space.fullest[1]} will be {space.fullest[0]:.0%} full")
+        return compares, warnings
+
+    async def _check_space(self, bookies: Sequence[str]) -> DrainSpace:
+        leaving = {*bookies, *await self._drained()}
+        open_bytes = await self.open_bytes()
+        snapshot = await OperationRecords(self._store, self._keyspace).snapshot(ledgers=(), on=leaving)
+        space = await compute(partial(drain_space, leaving=leaving), replace(snapshot, open_bytes=open_bytes))
+        if space.short_bytes:
+            raise operation_refused(
+                "the other bookies have too little disk space for the data: start another bookie or free some space "
+                f"first (bookie=`{', '.join(bookies)}` missing_bytes=`{space.short_bytes}`)"
+            )
+        return space
+
+    async def _rack_warnings(self, bookies: Sequence[str]) -> list[str]:
+        registered = await self._registered()
+        staying = await self._staying(registered, bookies)
+        scopes = (await replications_in_use(self._store, self._keyspace, self._replicas)).scopes
+        ensemble_size = max(wanted.replicas.ensemble_size for wanted in scopes)
+        return [text for name in bookies if (text := self._rack_warning(registered, name, staying, ensemble_size))]
 
     @rpc("UndrainBookie", needs=Rule.OPERATE, changes=Changes.AUDITED)
     async def undrain(
@@ -191,9 +226,9 @@ class BookieAdmin:
             async for i in self._records.under(self._keyspace.bookie_drains_prefix())
         }
 
-    async def _staying(self, registered: Mapping[str, BookieRegistration], bookie: str) -> list[str]:
-        """Returns the bookies that would still accept new ledgers after this bookie is drained."""
-        excluded = {*await self._drained(), bookie}
+    async def _staying(self, registered: Mapping[str, BookieRegistration], bookies: Sequence[str]) -> list[str]:
+        """Returns the bookies that would still accept new ledgers after these bookies are drained."""
+        excluded = {*await self._drained(), *bookies}
         return sorted(n for n, one in registered.items() if one.state is BookieState.WRITABLE and n not in excluded)
 
     def _rack_warning(

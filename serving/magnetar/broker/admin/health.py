@@ -19,7 +19,7 @@ from magnetar.metadata.cluster.cluster_records import ClusterRecords
 from magnetar.metadata.cluster.feature_level import read_versions
 from magnetar.metadata.model.codec import decode_broker, decode_restored, decode_topic
 from magnetar.metadata.model.keyspace import Keyspace
-from magnetar.metadata.model.levels import COMPACTION
+from magnetar.metadata.model.levels import BALANCING, COMPACTION
 from magnetar.metadata.model.records import BrokerRegistration, Owner, Replicas, ShardRecord
 from magnetar.metadata.store import MetadataStore
 from magnetar.node.authorization import Rule
@@ -114,6 +114,12 @@ class HealthAdmin:
         restored = await self._store.get(self._keyspace.restored())
         findings.restored = None if restored is None else decode_restored(restored.value)
         findings.of_bookies = [f"bookie {b.bookie_id}: {notice}" for b in bookies.values() for notice in b.notices]
+        can_balance = len(bookies) > 1 and not versions.obstacle(BALANCING)
+        if can_balance and await self._store.get(self._keyspace.balancing()) is None:
+            findings.of_bookies.append(
+                "bookies are not balanced automatically: turn that on with `magnetar rebalance auto --on`, or choose "
+                "--off to hide this notice"
+            )
         findings.of_brokers += without_kafka_port(brokers.values())
         sealed = SealedShards()
         async for record in self._records.shards():

@@ -9,11 +9,16 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Iterable, Sequence
+from dataclasses import asdict, replace
 
+from magnetar.broker.admin.bookies import BookieAdmin
 from magnetar.catalog.errors import topic_name
 from magnetar.catalog.topics import TopicCatalog
 from magnetar.metadata.cluster.cluster_records import ClusterRecords
+from magnetar.metadata.cluster.feature_level import feature_blocker
 from magnetar.metadata.model.codec import encode_operation
+from magnetar.metadata.model.keyspace import Keyspace
+from magnetar.metadata.model.levels import BALANCING
 from magnetar.metadata.model.records import (
     CopyMove,
     Goal,
@@ -24,11 +29,13 @@ from magnetar.metadata.model.records import (
     ShardMove,
     ShardOperation,
 )
+from magnetar.metadata.store import Compare, MetadataStore
 from magnetar.node.authorization import Rule
 from magnetar.node.declarations import Changes, rpc
 from magnetar.node.rpc import Context, invalid_argument
 from magnetar.placement.balancing.operations import ShardOperations
 from magnetar.placement.balancing.planner import ShardPlan
+from magnetar.repair.rebalance.move_rules import SKIPPED_DELETED
 from magnetar.repair.rebalance.planner import Plan
 from magnetar.repair.rebalance.requests import InvalidOperation, Ordered, RebalanceRequests, no_throttle
 from magnetar.v1 import metadata_pb2
@@ -37,6 +44,8 @@ from magnetar.v1 import rebalance_pb2 as pb
 MOVES_PAGE_MAX = 5_000
 SKIPPED_SHOWN_MAX = 20
 MARK_BYTES_MAX = 64
+DRAINS_MAX = 20
+"""The drains of a plan start in one transaction."""
 
 
 class RebalanceAdmin:
@@ -45,9 +54,14 @@ class RebalanceAdmin:
         topics: TopicCatalog,
         rebalances: RebalanceRequests,
         shard_operations: ShardOperations,
-        records: ClusterRecords,
+        bookies: BookieAdmin,
+        store: MetadataStore,
+        keyspace: Keyspace,
     ) -> None:
-        self._records = records
+        self._bookies = bookies
+        self._store = store
+        self._keyspace = keyspace
+        self._records = ClusterRecords(store, keyspace)
         self._topics = topics
         self._requests = rebalances
         self._shard_operations = shard_operations
@@ -61,20 +75,48 @@ class RebalanceAdmin:
             layout = await self._topics.get(topic_name(request.topic))
             shards = {shard.shard_id for shard in layout.shards}
         max_bytes = request.max_bytes if request.HasField("max_bytes") else None
+        drain = _drain(request)
+        if drain and (request.topic or max_bytes is not None):
+            raise invalid_argument("a drain moves everything off a bookie: leave out --max-bytes and --topic")
         if request.goal != metadata_pb2.GOAL_BROKERS:
-            goal = _goal(request.goal)
-            return _plan(await self._requests.plan(goal, max_bytes=max_bytes, shards=shards))
+            goal, open_bytes = _goal(request.goal), await self._bookies.open_bytes()
+            warnings = (await self._check_drain(drain))[1] if drain else ()
+            found = await self._requests.plan(
+                goal, max_bytes=max_bytes, shards=shards, drain=drain, open_bytes=open_bytes
+            )
+            return _plan(replace(found, notes=(*warnings, *found.notes)), drain)
         if max_bytes is not None:
             raise InvalidOperation("shards move by hand-off, which copies no bytes: use --topic instead of --max-bytes")
         return _shard_plan(await self._shard_operations.plan(shards))
 
+    async def _check_drain(self, bookies: Sequence[str]) -> tuple[Sequence[Compare], Sequence[str]]:
+        if obstacle := await feature_blocker(self._store, self._keyspace, BALANCING):
+            raise InvalidOperation(f"a plan cannot drain bookies yet: {obstacle}")
+        checked = await self._bookies.check_drain(bookies)
+        for name in bookies:
+            if await self._store.get(self._keyspace.bookie_drain(name)) is not None:
+                raise InvalidOperation(f"the bookie is already draining: leave it out, or undrain it (bookie=`{name}`)")
+        return checked
+
+    async def _drain_conditions(self, bookies: Sequence[str]) -> Sequence[Compare]:
+        return (await self._check_drain(bookies))[0]
+
     @rpc("ApplyRebalance", needs=Rule.OPERATE, changes=Changes.AUDITED)
     async def apply(self, request: pb.ApplyRebalanceRequest, _context: Context) -> pb.ApplyRebalanceResponse:
-        mark, dry_run = _mark(request.mark), request.dry_run
+        mark, dry_run, drain = _mark(request.mark), request.dry_run, _drain(request)
         if request.goal != metadata_pb2.GOAL_BROKERS:
             goal, rate = _goal(request.goal), request.bytes_per_s
             copies = [_copy_move(move, goal) for move in request.moves]
-            ordered = await self._requests.apply(goal, request.revision, copies, rate, mark, dry_run=dry_run)
+            ordered = await self._requests.apply(
+                goal,
+                request.revision,
+                copies,
+                rate,
+                mark,
+                drain=drain,
+                check_drain=self._drain_conditions,
+                dry_run=dry_run,
+            )
         elif request.bytes_per_s:
             raise no_throttle()
         else:
@@ -147,6 +189,15 @@ def _goal(value: int) -> Goal:
         raise invalid_argument(f"unknown goal: use bytes, segments or brokers (goal=`{value}`)") from None
 
 
+def _drain(request: pb.PlanRebalanceRequest | pb.ApplyRebalanceRequest) -> list[str]:
+    drain = sorted(set(request.drain))
+    if drain and request.goal == metadata_pb2.GOAL_BROKERS:
+        raise invalid_argument("a plan can only drain bookies: use `magnetar brokers drain` for brokers")
+    if len(drain) > DRAINS_MAX:
+        raise invalid_argument(f"a plan drains at most {DRAINS_MAX} bookies: use several (bookies=`{len(drain)}`)")
+    return drain
+
+
 def _new_state(value: int) -> OperationState | None:
     if value == metadata_pb2.OPERATION_STATE_UNSPECIFIED:
         return None
@@ -187,15 +238,13 @@ def _check_move(move: pb.RebalanceMove, has_its_id: bool, rule: str) -> None:
 # Responses.
 
 
-def _plan(plan: Plan) -> pb.PlanRebalanceResponse:
+def _plan(plan: Plan, drain: Sequence[str]) -> pb.PlanRebalanceResponse:
     return pb.PlanRebalanceResponse(
+        drain=drain,
         revision=plan.revision,
         goal=plan.goal.value,  # type: ignore[arg-type]  # same numbers
         moves=[_move(move) for move in plan.moves],
-        bookies=[
-            pb.BookieShare(bookie_id=share.bookie_id, before=share.before, after=share.after, even=share.even)
-            for share in plan.shares
-        ],
+        bookies=[pb.BookieShare(**asdict(share)) for share in plan.shares],
         skew_before=plan.skew_before,
         skew_after=plan.skew_after,
         notes=plan.notes,
@@ -251,6 +300,7 @@ def _description(ordered: Ordered) -> pb.RebalanceDescription:
         bookies=_traffic([move for move in ordered.moves if isinstance(move, CopyMove)]),
         brokers=_shard_traffic([move for move in ordered.moves if isinstance(move, ShardMove)]),
         skipped=[_move(move) for move in skipped[:SKIPPED_SHOWN_MAX]],
+        moves_deleted=sum(move.reason == SKIPPED_DELETED for move in skipped),
     )
 
 

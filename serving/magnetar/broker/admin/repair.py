@@ -1,30 +1,47 @@
-"""Admin handler for repair: its settings, and the copies that it still has to make."""
+"""Admin handlers for the copies that bookies make by themselves: the settings and state of repair and balancing."""
 
 from __future__ import annotations
 
 import asyncio
 from collections import Counter
 from dataclasses import replace
+from typing import Any
 
 from magnetar.broker.health.checks import unknown_copies
+from magnetar.catalog.errors import operation_refused
 from magnetar.catalog.updates import RecordUpdater
 from magnetar.managed_log.tier_access import TierAccess
 from magnetar.metadata.cluster.backup_archives import unknown_archives
 from magnetar.metadata.cluster.cluster_records import ClusterRecords
+from magnetar.metadata.cluster.feature_level import feature_blocker
+from magnetar.metadata.model.balancing import (
+    BalancingSettings,
+    BalancingState,
+    BalancingStatus,
+    decode_settings,
+    decode_status,
+    encode_settings,
+    encode_status,
+)
 from magnetar.metadata.model.codec import decode_bookie, decode_copy, decode_loss, decode_repair, encode_repair
 from magnetar.metadata.model.keyspace import Keyspace
+from magnetar.metadata.model.levels import BALANCING
 from magnetar.metadata.model.records import CopyTask, RepairSettings
 from magnetar.metadata.store import Delete, MetadataStore
 from magnetar.node.authorization import Rule
 from magnetar.node.declarations import rpc
 from magnetar.node.rpc import Context, invalid_argument
+from magnetar.repair.audit_task import ELECTION
+from magnetar.repair.rebalance.operation_records import OperationRecords
+from magnetar.repair.rebalance.operation_txns import number
 from magnetar.tier.location import InvalidLocation, open_store
 from magnetar.tier.store import StoreError
-from magnetar.v1 import metadata_pb2
+from magnetar.v1 import metadata_pb2, rebalance_pb2
 from magnetar.v1 import repair_pb2 as pb
 
 PROBLEMS_MAX = 20
 LIST_ARCHIVES_S = 10.0
+BALANCING_BYTES_PER_S_MAX = 10**12
 DELAY_S_MAX = 7 * 24 * 3600.0
 
 
@@ -68,6 +85,46 @@ class RepairAdmin:
             loss = decode_loss(item.value)
             response.lost.add(bookie_id=loss.bookie_id, since_us=loss.since_us, given_up=loss.given_up)
         return response
+
+    @rpc(
+        "ConfigureBalancing",
+        needs=Rule.VIEW,
+        changes=lambda request: not request.dry_run and bool(_balancing_changes(request)),
+        to_change=Rule.OPERATE,
+    )
+    async def configure_balancing(
+        self, request: rebalance_pb2.ConfigureBalancingRequest, _context: Context
+    ) -> rebalance_pb2.ConfigureBalancingResponse:
+        store, keys, changes = self._store, self._keyspace, _balancing_changes(request)
+        if not 0 <= request.delay_s <= DELAY_S_MAX:
+            raise invalid_argument(f"the delay must be from 0 seconds to 7 days (delay_s=`{request.delay_s}`)")
+        if not 0 < changes.get("bytes_per_s", 1) <= BALANCING_BYTES_PER_S_MAX:
+            raise invalid_argument("the throttle must be above zero and at most 1TB/s: use --off to stop balancing")
+        obstacle = await feature_blocker(store, keys, BALANCING)
+        if changes and obstacle:
+            raise operation_refused(f"automatic balancing is not available yet: {obstacle}")
+        if request.enabled:
+            changes["resumed_after"] = max(map(number, await OperationRecords(store, keys).operations()), default=0)
+        updater = RecordUpdater(store, keys, "setting", decode_settings, encode_settings, BalancingSettings())
+        settings, _ = await updater.update(
+            keys.balancing(), "balancing", lambda old: replace(old, **changes), dry_run=request.dry_run or not changes
+        )
+        status = await self._balancing_status(settings, obstacle, is_resumed=request.enabled)
+        return rebalance_pb2.ConfigureBalancingResponse(
+            settings=rebalance_pb2.BalancingSettings.FromString(encode_settings(settings)),
+            status=rebalance_pb2.BalancingStatus.FromString(encode_status(status)),
+        )
+
+    async def _balancing_status(self, settings: BalancingSettings, obstacle: str, is_resumed: bool) -> BalancingStatus:
+        """Returns the status that the balancer has stored, unless that is known to be out of date."""
+        if obstacle or not settings.enabled:
+            return BalancingStatus(BalancingState.OFF, obstacle or "turn it on with `magnetar rebalance auto --on`")
+        if await self._store.get(self._keyspace.election(ELECTION)) is None:
+            return BalancingStatus(reason="no bookie has been elected to run it")
+        found = await self._store.get(self._keyspace.balancing_status())
+        status = BalancingStatus() if found is None else decode_status(found.value)
+        is_outdated = status.state is BalancingState.OFF or (is_resumed and status.state is BalancingState.HELD)
+        return BalancingStatus() if is_outdated else status
 
     async def _add_unknown_archives(self, response: pb.ConfigureRepairResponse) -> None:
         await self._tier.refresh()
@@ -123,3 +180,7 @@ def _configured(before: RepairSettings, request: pb.ConfigureRepairRequest) -> R
 def _problem(task: CopyTask) -> str:
     replica = f"the copy on {task.replica_slot}" if task.replica_slot else "a vacant replica slot"
     return f"ledger {task.ledger_id}, {replica}: {task.problem}"
+
+
+def _balancing_changes(request: rebalance_pb2.ConfigureBalancingRequest) -> dict[str, Any]:
+    return {field.name: value for field, value in request.ListFields() if field.name != "dry_run"}

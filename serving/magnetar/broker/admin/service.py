@@ -106,6 +106,7 @@ def admin_parts(
         return [*broker.placement.autoscale_task.notices, *broker.policy_notices.notices()]
 
     replicas = Replicas(settings.ensemble_size, settings.write_quorum, settings.ack_quorum)
+    bookie_admin = BookieAdmin(store, keyspace, replicas, now_us, open_ledgers.bytes_held)
     groups, own_loads = broker.group_reports, broker.placement.balance_task.load_report
     storage = StorageReports(lambda: broker.served, bookies, store, reports, notices, broker.clock)
     tier = TierAdmin(broker.tier, topics, store, keyspace, reports, now_us, rng)
@@ -128,12 +129,12 @@ def admin_parts(
         LedgerAdmin(topics, records, bookies),
         LossAdmin(store, keyspace, bookies, owners, broker.idle_shards, broker.tier.access, topics),
         BrokerAdmin(store, keyspace),
-        BookieAdmin(store, keyspace, replicas, now_us, open_ledgers.bytes_held),
+        bookie_admin,
         RepairAdmin(store, keyspace, broker.tier.access),
         LevelAdmin(store, keyspace),
         TrafficAdmin(reports, own_loads, broker.lag_task.unattended),
         OverviewAdmin(settings, records, keyspace, reports, open_ledgers, groups, own_loads),
-        RebalanceAdmin(topics, rebalances, shard_operations, records),
+        RebalanceAdmin(topics, rebalances, shard_operations, bookie_admin, store, keyspace),
         HealthAdmin(
             store,
             keyspace,

@@ -5,6 +5,7 @@ from __future__ import annotations
 from magnetar.catalog.errors import rpc_error_of
 from magnetar.catalog.geo_roles import NotPrimary
 from magnetar.node.rpc import RpcError, invalid_argument, unavailable
+from magnetar.repair.rebalance.computing import ComputationFailed
 from magnetar.repair.rebalance.requests import InvalidOperation
 from magnetar.schema_registry.errors import RegistryCode, SchemaProblem
 from magnetar.schema_registry.replicated import ChangeAtStandby
@@ -13,7 +14,7 @@ from magnetar.v1 import common_pb2
 
 def rejection_of(error: Exception) -> RpcError | None:
     """Returns the error for the caller, or None if the error is unexpected."""
-    if isinstance(error, InvalidOperation):
+    if isinstance(error, InvalidOperation | ComputationFailed):
         return RpcError(common_pb2.ERROR_REASON_REFUSED, str(error))
     return _of_registry(error) if isinstance(error, SchemaProblem) else rpc_error_of(error)
 

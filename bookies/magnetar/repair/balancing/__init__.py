@@ -1,0 +1,1 @@
+"""Starts rebalances automatically. Start with `balancer_task.py`."""

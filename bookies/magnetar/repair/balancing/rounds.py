@@ -1,0 +1,149 @@
+"""Decides whether automatic balancing has anything to do, and plans the moves of one round.
+
+A round has one of three triggers:
+
+1. A disk is filling up, and its bookie holds more than its even share. Segments that will soon be deleted move only if
+   no others can, and segments that an operator placed move only if the bookie is about to become read-only.
+2. Segments that will be kept span fewer racks than they could.
+3. The bookies are uneven, and will still be uneven without the segments that will soon be deleted.
+
+Balancing starts at a larger skew than it ends with, so that it does not react to every new segment.
+
+Pure: this module does no I/O.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection, Mapping
+from dataclasses import dataclass, field, replace
+
+from magnetar.metadata.model.records import BookieRegistration, CopyMove, Goal, LedgerRecord
+from magnetar.node.wording import number_of
+from magnetar.repair import space
+from magnetar.repair.balancing.expiry import Expiry, History, observe
+from magnetar.repair.rebalance.planner import TOLERANCE, Draft
+from magnetar.repair.rebalance.snapshot import LedgerSnapshot
+
+SKEW_START = 0.10
+SEGMENTS_START = 2
+"""A bookie must also be more than this many segments from its even share."""
+FILLING_ROOM_SHARE = 0.14
+"""A disk is filling up once its room is below this fraction. With the default reserve, it is then 80 % full."""
+URGENT_ROOM_SHARE = 0.04
+FREE_SHARE_MIN = 0.25
+"""Unless a disk is filling up, a round leaves this much of each target free, so that it does not trigger another."""
+
+
+@dataclass(frozen=True, slots=True)
+class RoundInput:
+    """What a round depends on besides the snapshot.
+
+    Attributes:
+        pinned: The ledgers that an operator has moved.
+        stalled: The ledgers that earlier rounds failed to copy.
+        continues: Whether the previous check started a round, whose work should be finished.
+    """
+
+    now_us: int
+    delay_us: int
+    max_bytes: int
+    lifetimes_us: Mapping[int, int] = field(default_factory=dict)
+    history: History = field(default_factory=dict)
+    pinned: Collection[int] = ()
+    stalled: Collection[int] = ()
+    continues: bool = False
+
+
+@dataclass(frozen=True, slots=True)
+class Round:
+    """The result of a check.
+
+    Attributes:
+        reason: The trigger, or why there are no moves.
+        is_filling: Whether the reason is a disk that is filling up.
+        is_even: Whether the bookies are even, regardless of what may move.
+    """
+
+    reason: str
+    skew: float
+    history: History
+    moves: tuple[CopyMove, ...] = ()
+    is_filling: bool = False
+    is_even: bool = False
+
+
+def filling(bookies: Mapping[str, BookieRegistration], room_share: float = FILLING_ROOM_SHARE) -> list[str]:
+    """Returns the bookies whose disks are filling up, unless all share one disk, on which moves would free nothing."""
+    if len(space.file_systems(bookies)) < 2:
+        return []
+    return sorted(name for name, one in bookies.items() if space.room_bytes(one) < room_share * one.disk_total_bytes)
+
+
+def plan_round(snapshot: LedgerSnapshot, given: RoundInput) -> Round:
+    horizons, history = observe(snapshot.ledgers, given.history, given.now_us, given.delay_us)
+    expiry = Expiry(given.now_us, given.lifetimes_us, horizons)
+    whole = Draft(snapshot, Goal.BYTES, lambda _: True)
+    is_even = not _trigger(whole, given)
+    found = Round("the bookies are even", whole.skew_before, history, is_even=is_even)
+    full = [name for name in filling(snapshot.bookies) if snapshot.is_counted(name)]
+    overfull = _with_excess(whole, full)
+    del whole  # Keep only one layout in memory.
+    if overfull and (moves := _relief(snapshot, given, expiry, overfull)):
+        return replace(found, reason=_how_full(snapshot, overfull[0]), moves=moves, is_filling=True)
+    if not is_even:
+        lasting = replace(snapshot, ledgers=filter(expiry.is_lasting, snapshot.ledgers))
+        draft = Draft(lasting, Goal.BYTES, _except(given.pinned, given.stalled), given.max_bytes, (), FREE_SHARE_MIN)
+        if (reason := _trigger(draft, given)) and (moves := draft.finish().moves):
+            return replace(found, reason=reason, moves=moves)
+        reason = "the segments that could move will soon be deleted, were placed by an operator, or fit nowhere else"
+        found = replace(found, reason=reason)
+    if full:
+        reason = f"{_how_full(snapshot, full[0])}, and moving segments does not help: add a bookie or free disk space"
+        return replace(found, reason=reason, is_filling=True)
+    return found
+
+
+def _trigger(draft: Draft, given: RoundInput) -> str:
+    if draft.racks.gained:
+        return f"{number_of(draft.racks.gained, 'replica')} can move to a rack that has none"
+    nodes, skew = draft.layout.nodes, TOLERANCE if given.continues else SKEW_START
+    least = SEGMENTS_START * draft.largest_bytes
+    # Other files come and go, and the even shares change with them.
+    noise = space.OTHER_SHARE_MIN if any(node.offset for node in nodes) else 0.0
+    uneven = [n for n in nodes if abs(n.load - n.even) > max(least, skew * n.even, noise * n.weight)]
+    if not uneven:
+        return ""
+    worst = max(uneven, key=lambda node: abs(node.load - node.even) / node.weight)
+    if not worst.even:
+        return f"other files make the disk of {worst.name} fuller than the others"
+    return f"{worst.name} holds {worst.load / worst.even:.0%} of its even share"
+
+
+def _with_excess(draft: Draft, names: Collection[str]) -> list[str]:
+    """Returns those of the bookies that can give up a useful amount of data."""
+    least = draft.largest_bytes
+    nodes = (node for node in draft.layout.nodes if node.name in names)
+    return [
+        n.name for n in nodes if n.load - n.even >= max(1, min(n.load, max(least, space.OTHER_SHARE_MIN * n.weight)))
+    ]
+
+
+def _relief(snapshot: LedgerSnapshot, given: RoundInput, expiry: Expiry, names: list[str]) -> tuple[CopyMove, ...]:
+    """Returns the moves that take segments off these bookies."""
+    unpinned = _except(given.pinned, given.stalled)
+    choices = [lambda record: unpinned(record) and expiry.is_lasting(record), unpinned]
+    if set(names) & set(filling(snapshot.bookies, URGENT_ROOM_SHARE)):
+        choices.append(_except(given.stalled))
+    for may_move in choices:
+        moves = Draft(snapshot, Goal.BYTES, may_move, given.max_bytes).finish(tolerance=0.0).moves
+        if any(move.source in names for move in moves):
+            return tuple(sorted(moves, key=lambda move: move.source not in names))
+    return ()
+
+
+def _except(*excluded: Collection[int]) -> Callable[[LedgerRecord], bool]:
+    return lambda record: not any(record.ledger_id in ledgers for ledgers in excluded)
+
+
+def _how_full(snapshot: LedgerSnapshot, name: str) -> str:
+    return f"the disk of {name} is {space.used_share(snapshot.bookies[name]):.0%} full"

@@ -1,0 +1,54 @@
+"""Checks whether the copies on the bookies that are drained fit on the other bookies.
+
+Pure: this module does no I/O.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+from dataclasses import dataclass, replace
+
+from magnetar.metadata.model.records import BookieState, Goal
+from magnetar.repair.rebalance.layout import members_of
+from magnetar.repair.rebalance.required_moves import evacuate
+from magnetar.repair.rebalance.snapshot import LedgerSnapshot
+from magnetar.repair.rebalance.survey import Survey
+
+
+@dataclass(frozen=True, slots=True)
+class DrainSpace:
+    """The projected result of all drains together.
+
+    Attributes:
+        short_bytes: The size of the copies for which no disk has room.
+        fullest: The used fraction and the id of the fullest bookie that receives copies.
+        crowded: The number of ledgers that would span fewer racks.
+    """
+
+    short_bytes: int
+    fullest: tuple[float, str]
+    crowded: int
+
+
+def drain_space(snapshot: LedgerSnapshot, leaving: Collection[str]) -> DrainSpace:
+    """Places the copies as the auditor would. The snapshot needs only the leaving bookies' and the moving ledgers."""
+    # Unlike a rebalance, the auditor also copies to bookies that have lost data.
+    bookies = {name: replace(one, ledger_floor=0) for name, one in snapshot.bookies.items()}
+    moving = {n: "it is moving" for n, moves in snapshot.in_progress.items() if any(m.source in leaving for m in moves)}
+    survey = Survey(replace(snapshot, bookies=bookies, busy=moving), Goal.BYTES, leaving, lambda _: True, 0.0)
+    layout = survey.layout
+    staying = [layout.nodes[bookie] for bookie in members_of(layout.staying)]
+    for node in staying:
+        one = bookies[node.name]
+        node.weight, node.load = max(1, one.disk_total_bytes), 0
+        node.offset = one.disk_total_bytes - one.disk_free_bytes + survey.pending[node.name]
+    short_bytes = evacuate(layout, may_crowd=True)
+    room = sum(node.room for node in staying if bookies[node.name].state is BookieState.WRITABLE)
+    short_bytes += max(0, sum(snapshot.open_bytes.get(name, 0) for name in leaving) - room)
+    fills = [(node.fill(), node.name) for node in staying if node.load and bookies[node.name].disk_total_bytes]
+
+    def racks(members: tuple[int, ...]) -> int:
+        return len({layout.nodes[bookie].rack for bookie in members})
+
+    crowded = sum(racks(segment.at) < racks(segment.origin) for segment in layout.touched if not segment.pieces)
+    return DrainSpace(short_bytes, max(fills, default=(0.0, "")), crowded)

@@ -1,0 +1,142 @@
+"""Decides whether given moves are allowed: those of a saved plan, of a rollback, or of a running operation.
+
+Pure: this module does no I/O.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Collection, Sequence
+from dataclasses import dataclass, field, replace
+
+from magnetar.ledger.ensemble import gains_rack, is_eligible, loses_rack
+from magnetar.metadata.model.racks import with_racks
+from magnetar.metadata.model.records import BookieState, CopyMove, LedgerRecord
+from magnetar.metadata.txns.copies import fragments_to_fill, moved
+from magnetar.node.wording import by_reason
+from magnetar.repair.rebalance.snapshot import WAITING_FOR_COPY, LedgerSnapshot
+from magnetar.repair.space import room_bytes
+
+SKIPPED_DELETED = "the ledger was trimmed or deleted"
+"""The reason that a running operation records for a move whose ledger is gone."""
+_DELETED = "it was trimmed or deleted"
+_CHANGED = "it was closed, moved or repaired after the plan was created"
+
+
+def target_objection(snapshot: LedgerSnapshot, ledger_id: int, target: str) -> str:
+    """Returns why the bookie does not accept the ledger, or an empty string if it does."""
+    bookie = snapshot.bookies.get(target)
+    if bookie is None:
+        return f"{target} has no session"
+    if not snapshot.is_counted(target):
+        return f"{target} is draining"
+    if bookie.state is BookieState.READ_ONLY:
+        return f"{target} is read-only"
+    if not is_eligible(bookie, ledger_id):
+        return f"{target} lost its data, and accepts no ledgers that were created before the loss"
+    return ""
+
+
+def objection(snapshot: LedgerSnapshot, record: LedgerRecord, source: str, target: str) -> str:
+    """Returns why the copy on `source` must not move to `target`, or an empty string if it may."""
+    if refusal := target_objection(snapshot, record.ledger_id, target):
+        return refusal
+    racks = _racks(snapshot, record, target)
+    if target in record.roles() and not gains_rack(record, source, target, racks):
+        return f"{target} already has a copy of it"
+    if source not in record.bookies():
+        return f"{source} has no copy of it"
+    if source not in snapshot.draining and loses_rack(record, source, target, racks):
+        return f"without {source} it would be in fewer racks"
+    if record.rack_members_max:
+        allowed = fragments_to_fill(with_racks(record, racks, target), source, target)
+        if allowed != fragments_to_fill(replace(record, rack_members_max=0), source, target):
+            return f"strict placement does not allow a copy of it on {target}"
+    return ""
+
+
+def after_move(snapshot: LedgerSnapshot, record: LedgerRecord, move: CopyMove) -> tuple[LedgerRecord, int]:
+    """Returns the ledger's record after the move, and the number of bytes that the move copies."""
+    after = moved(with_racks(record, _racks(snapshot, record, move.target), move.target), move.source, move.target)
+    kept_bytes = after.bytes_held().get(move.source, 0) if move.source in after.bookies() else 0
+    return after, record.bytes_held().get(move.source, 0) - kept_bytes
+
+
+def _racks(snapshot: LedgerSnapshot, record: LedgerRecord, target: str) -> dict[str, str]:
+    return {name: snapshot.bookies[name].rack for name in (*record.bookies(), target) if name in snapshot.bookies}
+
+
+@dataclass(slots=True)
+class Checked:
+    """The result of checking moves.
+
+    Attributes:
+        moves: The moves that can be made, with their sizes taken from the ledger records.
+        obsolete: Why other moves are no longer needed. This is normal on a cluster that is in use.
+        objections: Why the remaining moves are forbidden, and how the bookies have changed.
+        short_bytes: For each target that has too little room for its moves, the bytes that it lacks.
+    """
+
+    moves: list[CopyMove] = field(default_factory=list)
+    obsolete: list[str] = field(default_factory=list)
+    objections: list[str] = field(default_factory=list)
+    short_bytes: dict[str, int] = field(default_factory=dict)
+
+
+def check_moves(
+    snapshot: LedgerSnapshot, moves: Sequence[CopyMove], revision: int | None, drain: Collection[str] = ()
+) -> Checked:
+    """Checks the moves of a plan that was made at `revision`, or those of a rollback if `revision` is None."""
+    if revision is not None and revision > snapshot.revision:
+        facts = f"it was created at metadata revision {revision}, but this cluster has only reached {snapshot.revision}"
+        return Checked(objections=[f"the plan belongs to another cluster: {facts}"])
+    snapshot = replace(snapshot, draining={*snapshot.draining, *drain})
+    records, pending = _read(snapshot, {move.ledger_id for move in moves})
+    found, incoming = Checked(), Counter[str]()
+    involved: set[tuple[int, str]] = set()
+    problems: list[tuple[str, int, str]] = []
+    for move in moves:
+        ends = {(move.ledger_id, move.source), (move.ledger_id, move.target)}
+        problem = _problem(snapshot, records.get(move.ledger_id), move, revision, drain)
+        if problem := "the plan moves it more than once" if ends & involved else problem:
+            problems.append(("ledger", move.ledger_id, problem))
+            continue
+        involved |= ends
+        records[move.ledger_id], size_bytes = after_move(snapshot, records[move.ledger_id], move)
+        found.moves.append(replace(move, size_bytes=size_bytes))
+        incoming[move.target] += size_bytes
+    for name, size_bytes in sorted(incoming.items()):
+        if (short := size_bytes - room_bytes(snapshot.bookies[name], pending[name])) > 0:
+            found.short_bytes[name] = short
+    joined = sorted(name for name, session in snapshot.sessions.items() if revision is not None and session > revision)
+    found.objections = [f"bookie {name} registered after the plan was created" for name in joined]
+    found.objections += by_reason(one for one in problems if one[2] not in (_DELETED, _CHANGED))
+    found.obsolete = by_reason(one for one in problems if one[2] in (_DELETED, _CHANGED))
+    return found
+
+
+def _read(snapshot: LedgerSnapshot, wanted: Collection[int]) -> tuple[dict[int, LedgerRecord], Counter[str]]:
+    """Returns the records of the wanted ledgers, and the bytes that other work is going to copy to each bookie."""
+    records, pending = {}, Counter[str]()
+    for record in snapshot.ledgers:
+        if record.ledger_id in wanted:
+            records[record.ledger_id] = record
+        for _, target, size_bytes in snapshot.pending_moves(record):
+            pending[target] += size_bytes
+    return records, pending
+
+
+def _problem(
+    snapshot: LedgerSnapshot, record: LedgerRecord | None, move: CopyMove, revision: int | None, drain: Collection[str]
+) -> str:
+    if record is None:
+        return _DELETED
+    # The operation waits for a single copy of the ledger, but not for another operation.
+    if (busy := snapshot.busy.get(move.ledger_id, WAITING_FOR_COPY)) != WAITING_FOR_COPY:
+        return busy
+    problem = objection(snapshot, record, move.source, move.target)
+    if revision is None:
+        return problem
+    if away := sorted(name for name in record.bookies() if not snapshot.is_counted(name) and name not in drain):
+        return f"{', '.join(away)}, which has a copy of it, is draining or has no session"
+    return _CHANGED if problem and snapshot.changed.get(move.ledger_id, 0) > revision else problem

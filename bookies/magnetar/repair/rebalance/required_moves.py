@@ -1,0 +1,147 @@
+"""Plans the moves that are needed whatever the loads are: off the bookies that leave, and into missing racks.
+
+Each copy goes to the emptiest disk that may have it. `leveling.py` can still change these choices.
+
+Pure: this module does no I/O.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterator
+from dataclasses import replace
+
+from magnetar.ledger.ensemble import gains_rack, lacks_racks
+from magnetar.metadata.model.records import CopyMove, LedgerRecord
+from magnetar.repair.rebalance.layout import Layout, Segment, mask_of, members_of
+from magnetar.repair.rebalance.move_rules import after_move, objection, target_objection
+from magnetar.repair.rebalance.survey import Survey
+
+_STRICT = "strict placement allows no other rack"
+
+
+def evacuate(layout: Layout, *, may_crowd: bool) -> int:
+    """Moves the copies off the bookies that leave. Returns the bytes for which no disk has room.
+
+    Like the auditor, this puts a copy into a rack that already has one if there is no other choice. Segments with many
+    copies go first, because they have the fewest possible targets.
+
+    Args:
+        may_crowd: Whether a lack of room in the other racks is enough reason for that. Otherwise the copy stays.
+    """
+    nodes, unplaced_bytes = layout.nodes, 0
+    affected = [segment for segment in layout.segments if mask_of(segment.at) & ~layout.staying]
+    for segment in sorted(affected, key=lambda segment: (-len(segment.at), -max(segment.sizes))):
+        for source in members_of(mask_of(segment.at) & ~layout.staying):
+            size_bytes = segment.size_on(source)
+            if layout.moves_left <= 0:
+                return unplaced_bytes
+            allowed = list(members_of(layout.targets(segment, source, keep_racks=False)))
+            together = (bookie for members in segment.ensembles() if source in members for bookie in members)
+            used = {nodes[bookie].rack for bookie in together if layout.staying >> bookie & 1}
+            if not may_crowd:
+                allowed = [bookie for bookie in allowed if nodes[bookie].rack not in used] or allowed
+            fitting = [bookie for bookie in allowed if size_bytes <= nodes[bookie].room]
+            if not fitting:
+                unplaced_bytes += size_bytes if allowed else 0
+                continue
+            unit = layout.unit(size_bytes)
+            layout.relocate(segment, source, min(fitting, key=lambda b: (nodes[b].rack in used, nodes[b].fill(unit))))
+    return unplaced_bytes
+
+
+class RackSpreading:
+    """Spreads each fragment over as many racks as it has members, or as the cluster has.
+
+    Attributes:
+        gained: The number of moves that add a rack.
+        lacking: The number of ledgers that still span too few racks, by reason.
+        fixed_moves: The moves of ledgers with different ensembles. Such a move may take only some fragments, to a
+            bookie that already has the others. The layout cannot express that, so these ledgers are removed from it.
+    """
+
+    def __init__(self, survey: Survey) -> None:
+        self._survey = survey
+        self._layout = layout = survey.layout
+        self._nodes = layout.nodes
+        staying = [layout.nodes[bookie].name for bookie in members_of(layout.staying)]
+        self._racks = {name: survey.snapshot.bookies[name].rack for name in staying}
+        self.gained = 0
+        self.lacking: Counter[str] = Counter()
+        self.fixed_moves: list[CopyMove] = []
+
+    def run(self) -> None:
+        layout, racks = self._layout, set(self._racks.values())
+        named_racks = len(racks - {""})
+        for segment in layout.segments if len(racks) > 1 else ():
+            if segment.pieces:
+                reason = self._spread_fragments(self._survey.irregular[segment.ledger_id])
+            else:
+                reason = self._spread(segment, named_racks if segment.rack_members_max else len(racks))
+            if reason:
+                self.lacking[reason] += 1
+        if fixed := {move.ledger_id for move in self.fixed_moves}:
+            for segments in (layout.segments, *(node.own for node in layout.nodes)):
+                segments[:] = [segment for segment in segments if segment.ledger_id not in fixed]
+
+    def _spread(self, segment: Segment, racks: int) -> str:
+        """Returns why the segment cannot span enough racks, or "" once it does."""
+        layout, nodes = self._layout, self._nodes
+        while len(set(used := [nodes[bookie].rack for bookie in segment.at])) < min(len(used), racks):
+            sharing = [bookie for bookie in segment.at if used.count(nodes[bookie].rack) > 1]
+            source = max(sharing, key=lambda bookie: (bookie not in segment.origin, nodes[bookie].fill()))
+            targets = [bookie for bookie in members_of(layout.staying) if nodes[bookie].rack not in used]
+            targets.sort(key=lambda bookie: nodes[bookie].fill(layout.unit(segment.sizes[0])))
+            allowed = layout.targets(segment, source)
+            target = next((b for b in targets if allowed >> b & 1 and layout.fits(segment, source, b)), None)
+            if target is None:
+                refusal = target_objection(self._survey.snapshot, segment.ledger_id, nodes[targets[0]].name)
+                return self._limit(targets[0], segment.sizes[0]) or refusal or _STRICT
+            layout.relocate(segment, source, target)
+            self.gained += 1
+        return ""
+
+    def _limit(self, target: int, size_bytes: int) -> str:
+        if self._layout.moves_left <= 0:
+            return "the plan has reached its maximum number of moves"
+        if size_bytes > self._layout.bytes_left:
+            return "it exceeds what is left of --max-bytes"
+        node = self._nodes[target]
+        return f"{node.name} has no disk space for it" if size_bytes > node.room else ""
+
+    def _spread_fragments(self, record: LedgerRecord) -> str:
+        """Like `_spread`, for a ledger with different ensembles. Each bookie takes part in at most one of its moves."""
+        snapshot, involved = self._survey.snapshot, set[str]()
+        while lacks_racks(record, self._racks):
+            reasons = []
+            for source, target in self._rack_gains(record, involved):
+                move = CopyMove(record.ledger_id, source, target, 0)
+                after, size_bytes = after_move(snapshot, record, move)
+                limit = self._limit(self._survey.numbers[target], size_bytes)
+                reasons.append(limit or objection(snapshot, record, source, target))
+                if not reasons[-1]:
+                    self._add_fixed(replace(move, size_bytes=size_bytes), record, after)
+                    involved |= {source, target}
+                    record = after
+                    break
+            else:
+                return reasons[0] if reasons else "its other fragments need another plan"
+        return ""
+
+    def _rack_gains(self, record: LedgerRecord, involved: set[str]) -> Iterator[tuple[str, str]]:
+        fills = {node.name: node.fill() for node in self._nodes}
+        names = sorted((name for name in self._racks if name not in involved), key=fills.__getitem__)
+        members = record.bookies()
+        for source in (name for name in sorted(names, key=lambda name: -fills[name]) if name in members):
+            yield from ((source, target) for target in names if gains_rack(record, source, target, self._racks))
+
+    def _add_fixed(self, move: CopyMove, before: LedgerRecord, after: LedgerRecord) -> None:
+        layout, numbers = self._layout, self._survey.numbers
+        for sign, record in ((-1, before), (1, after)):
+            for name, size_bytes in record.bytes_held().items():
+                layout.nodes[numbers[name]].load += sign * layout.unit(size_bytes)
+        layout.nodes[numbers[move.target]].room -= move.size_bytes
+        layout.bytes_left -= move.size_bytes
+        layout.moves_left -= 1
+        self.fixed_moves.append(move)
+        self.gained += 1

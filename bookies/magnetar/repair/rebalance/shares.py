@@ -1,0 +1,157 @@
+"""Computes the even shares: the loads that make the fullest disk as empty as possible, then the next one, and so on.
+
+Segments are treated as divisible here. Those with the same rules form a *class*, and the copies of a class are a flow
+from the class through the racks to the bookies. For a class whose segments have the total size S, and E copies each in
+K racks, the capacities are:
+
+| Edge | Capacity | Rule |
+|---|---|---|
+| class to rack | S | This edge carries the first copy in each rack. |
+| class to spare | (E - K) S | Only this many copies may be a rack's second or later copy. |
+| spare to rack | (limit - 1) S | Strict placement limits the copies in one rack. |
+| rack to bookie | at most S | A bookie has at most one copy, and only of segments that it accepts or already has. |
+
+The current placement is such a flow, which is improved as follows:
+
+1. Find the loads with which all disks of a group would be equally full. At first, all bookies are one group.
+2. Push as much flow as possible from the bookies above these loads to the bookies below.
+3. If an excess remains, the bookies that it can reach have to be fuller than the rest. Repeat with both groups.
+
+The size of the network does not depend on the number of segments.
+
+Pure: this module does no I/O.
+"""
+
+from __future__ import annotations
+
+from collections import Counter, defaultdict
+from collections.abc import Hashable, Mapping, Sequence
+from dataclasses import dataclass, field
+
+from magnetar.repair.rebalance.layout import Layout, Node, mask_of, members_of
+from magnetar.repair.space import UNLIMITED
+
+_Network = defaultdict[Hashable, Counter[Hashable]]
+"""The remaining capacity of each edge. A bookie's vertex is its number."""
+
+
+@dataclass(slots=True)
+class _Class:
+    """The total size of a class, its load on each bookie, and its size by the set of bookies that may store it."""
+
+    size: int = 0
+    loads: Counter[int] = field(default_factory=Counter)
+    by_allowed: Counter[int] = field(default_factory=Counter)
+
+
+def set_even_shares(layout: Layout) -> None:
+    """Sets `even` and `level` of the bookies that stay."""
+    nodes, network = layout.nodes, _network(layout)
+    groups = [list(members_of(layout.staying))] if layout.staying else []
+    ceilings = {}
+    for bookie in members_of(layout.staying):
+        node = nodes[bookie]
+        node.even = node.load
+        ceilings[bookie] = node.load + (max(0, node.room) if layout.by_bytes or node.room <= 0 else UNLIMITED)
+    while groups:
+        group = groups.pop()
+        level, wanted = _equal_fill(nodes, group, ceilings)
+        reached = _push(network, nodes, wanted)
+        if fuller := [bookie for bookie in group if bookie in reached]:
+            groups += [fuller, [bookie for bookie in group if bookie not in reached]]
+        for bookie in group:
+            nodes[bookie].level = level
+
+
+def _classes(layout: Layout) -> dict[tuple[int, int, int], _Class]:
+    """Returns the classes by their number of copies, number of racks, and limit per rack."""
+    alike: Counter[tuple[int, int, int]] = Counter()
+    for segment in layout.segments:
+        at = mask_of(segment.at)
+        others = (segment.eligible | mask_of(segment.origin)) & ~at
+        if segment.pieces and layout.by_bytes:
+            for members, (_, size_bytes) in zip(segment.ensembles(), segment.pieces, strict=True):
+                alike[mask_of(members), others, segment.rack_members_max] += size_bytes
+        else:
+            alike[at, others, segment.rack_members_max] += layout.unit(min(segment.sizes))
+    classes: defaultdict[tuple[int, int, int], _Class] = defaultdict(_Class)
+    for (at, others, limit), size in alike.items():
+        members = list(members_of(at & layout.staying))
+        found = classes[len(members), len({layout.nodes[bookie].rack for bookie in members}), limit or len(members)]
+        found.size += size
+        found.by_allowed[(at | others) & layout.staying] += size
+        for bookie in members:
+            found.loads[bookie] += size
+    return classes
+
+
+def _network(layout: Layout) -> _Network:
+    network: _Network = defaultdict(Counter)
+
+    def connect(start: Hashable, end: Hashable, capacity: int, flow: int) -> None:
+        network[start][end], network[end][start] = capacity - flow, flow
+
+    racks = dict.fromkeys(node.rack & layout.staying for node in layout.nodes)
+    for key, found in _classes(layout).items():
+        copies, spanned, limit = key
+        refused: Counter[int] = Counter()
+        for allowed, size in found.by_allowed.items():
+            for bookie in members_of(layout.staying & ~allowed):
+                refused[bookie] += size
+        spare, spare_flow = (key, "spare"), 0
+        for rack in racks:
+            load = sum(found.loads[bookie] for bookie in members_of(rack))
+            first = min(load, found.size)
+            spare_flow += load - first
+            connect(key, (key, rack), found.size, first)
+            connect(spare, (key, rack), (limit - 1) * found.size, load - first)
+            for bookie in members_of(rack):
+                connect((key, rack), bookie, found.size - refused[bookie], found.loads[bookie])
+        connect(key, spare, (copies - spanned) * found.size, spare_flow)
+    return network
+
+
+def _equal_fill(
+    nodes: Sequence[Node], group: Sequence[int], ceilings: Mapping[int, int]
+) -> tuple[float, dict[int, int]]:
+    """Divides the group's load so that all disks below their ceilings are equally full. Returns that fill, too."""
+    used = sum(nodes[bookie].even + nodes[bookie].offset for bookie in group)
+    weight = sum(nodes[bookie].weight for bookie in group)
+    level, loads = 0.0, {}
+    order = sorted(group, key=lambda bookie: (ceilings[bookie] + nodes[bookie].offset) / nodes[bookie].weight)
+    for bookie in order:
+        node, level = nodes[bookie], used / weight
+        loads[bookie] = min(ceilings[bookie], used * node.weight // weight - node.offset)
+        used -= loads[bookie] + node.offset
+        weight -= node.weight
+    loads[order[-1]] += used
+    return level, loads
+
+
+def _push(network: _Network, nodes: Sequence[Node], wanted: Mapping[int, int]) -> set[Hashable]:
+    """Brings `even` as close to the wanted loads as possible. Returns the vertices that any excess still reaches."""
+    while True:
+        queue: list[Hashable] = [bookie for bookie, load in wanted.items() if nodes[bookie].even > load]
+        previous = {vertex: vertex for vertex in queue}
+        for vertex in queue:
+            if isinstance(vertex, int) and nodes[vertex].even < wanted.get(vertex, 0):
+                break
+            for following, capacity in network[vertex].items():
+                if capacity > 0 and following not in previous:
+                    previous[following] = vertex
+                    queue.append(following)
+        else:
+            return set(previous)
+        edges: list[tuple[Hashable, Hashable]] = []
+        source: Hashable = vertex
+        while previous[source] != source:
+            edges.append((previous[source], source))
+            source = previous[source]
+        assert isinstance(source, int)
+        excess, deficit = nodes[source].even - wanted[source], wanted[vertex] - nodes[vertex].even
+        amount = min(excess, deficit, *(network[start][end] for start, end in edges))
+        nodes[source].even -= amount
+        nodes[vertex].even += amount
+        for start, end in edges:
+            network[start][end] -= amount
+            network[end][start] += amount

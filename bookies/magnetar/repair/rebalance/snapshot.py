@@ -1,0 +1,75 @@
+"""The state of a cluster from which moves are planned and checked.
+
+Pure: this module does no I/O.
+"""
+
+from __future__ import annotations
+
+import pickle
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+from dataclasses import dataclass, field, replace
+
+from magnetar.metadata.model.codec import decode_ledger
+from magnetar.metadata.model.records import BookieRegistration, BookieState, CopyMove, LedgerRecord
+
+WAITING_FOR_COPY = "it is waiting to be copied"
+
+
+@dataclass(slots=True)
+class EncodedLedgers:
+    """Stored ledger records, which take little memory and are decoded during each iteration.
+
+    Attributes:
+        unclaimed: The ledgers whose copies in progress are ignored.
+    """
+
+    unclaimed: Collection[int] = ()
+    pages: list[bytes] = field(default_factory=list)
+    count: int = 0
+
+    def extend(self, values: list[bytes]) -> None:
+        self.pages.append(pickle.dumps(values))
+        self.count += len(values)
+
+    def __iter__(self) -> Iterator[LedgerRecord]:
+        for page in self.pages:
+            for record in map(decode_ledger, pickle.loads(page)):
+                yield replace(record, copy=None) if record.ledger_id in self.unclaimed else record
+
+
+@dataclass(frozen=True, slots=True)
+class LedgerSnapshot:
+    """The records of a cluster as of `revision`.
+
+    Attributes:
+        bookies: The bookies that have a session.
+        sessions: The revision at which each of these sessions began.
+        ledgers: Every CLOSED ledger. Each iteration may decode the records again.
+        changed: The revision at which each ledger's record was last changed. Only needed to check given moves.
+        draining: The bookies that an operator is draining.
+        busy: The ledgers that a task or an operation is moving or completing, each with a description of that work.
+        in_progress: The pending moves of busy ledgers whose target is known. Loads are computed as if these moves were
+            done.
+        open_bytes: What each bookie stores in open ledgers.
+    """
+
+    revision: int
+    bookies: Mapping[str, BookieRegistration]
+    sessions: Mapping[str, int]
+    ledgers: Iterable[LedgerRecord]
+    changed: Mapping[int, int]
+    draining: Collection[str] = ()
+    busy: Mapping[int, str] = field(default_factory=dict)
+    in_progress: Mapping[int, Sequence[CopyMove]] = field(default_factory=dict)
+    open_bytes: Mapping[str, int] = field(default_factory=dict)
+
+    def is_counted(self, bookie_id: str) -> bool:
+        """Returns whether the bookie has a session and is not draining."""
+        bookie = self.bookies.get(bookie_id)
+        return bookie is not None and bookie.state is not BookieState.DRAINING and bookie_id not in self.draining
+
+    def pending_moves(self, record: LedgerRecord) -> list[tuple[str, str, int]]:
+        """Returns the source, target and size of the ledger's moves that are in progress."""
+        moves = self.in_progress.get(record.ledger_id, ())
+        held = record.bytes_held() if moves else {}
+        return [(move.source, move.target, held[move.source]) for move in moves if move.source in held]

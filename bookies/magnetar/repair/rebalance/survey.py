@@ -1,0 +1,139 @@
+"""Builds the planner's layout from a snapshot, in one pass over the ledgers.
+
+Pure: this module does no I/O.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Callable, Collection
+from dataclasses import replace
+
+from magnetar.metadata.model.records import VACANT, BookieState, Fragment, Goal, LedgerRecord
+from magnetar.repair import space
+from magnetar.repair.rebalance.layout import Layout, Node, Piece, Segment, mask_of
+from magnetar.repair.rebalance.snapshot import LedgerSnapshot
+
+
+class Survey:
+    """A layout, and what was left out of it.
+
+    Args:
+        leaving: The bookies to empty.
+        may_move: Selects the ledgers that may move. The others still count as load.
+        free_share_min: The fraction of each disk that must stay free, if that is more than the bookie's reserve.
+
+    Attributes:
+        busy: The number of ledgers that other work is moving, by the description of that work.
+        incomplete: The number of ledgers that are left to repair.
+        pending: The bytes that other work is going to copy to each bookie.
+        irregular: The records of the movable ledgers that have different ensembles, by id.
+    """
+
+    def __init__(
+        self,
+        snapshot: LedgerSnapshot,
+        goal: Goal,
+        leaving: Collection[str],
+        may_move: Callable[[LedgerRecord], bool],
+        free_share_min: float,
+    ) -> None:
+        self.snapshot = snapshot
+        self.busy: Counter[str] = Counter()
+        self.incomplete = 0
+        self.pending: Counter[str] = Counter()
+        self.irregular: dict[int, LedgerRecord] = {}
+        names = sorted(name for name in snapshot.bookies if snapshot.is_counted(name) or name in leaving)
+        self.numbers = {name: number for number, name in enumerate(names)}
+        bookies = list(enumerate(snapshot.bookies[name] for name in names))
+        nodes = [Node(one.bookie_id, mask_of([n for n, b in bookies if b.rack == one.rack])) for _, one in bookies]
+        staying = mask_of([n for n, one in bookies if one.bookie_id not in leaving])
+        self.layout = Layout(nodes, staying, goal is Goal.BYTES, space.UNLIMITED, space.UNLIMITED)
+        self._writable = mask_of([n for n, one in bookies if one.state is BookieState.WRITABLE])
+        self._with_rack = mask_of([n for n, one in bookies if one.rack])
+        self._floors = [(n, one.ledger_floor) for n, one in bookies if one.ledger_floor]
+        self._held = Counter(snapshot.open_bytes)
+        for record in snapshot.ledgers:
+            self._add(record, may_move)
+        self._add_disks(free_share_min)
+        self._order_segments()
+
+    def _add(self, record: LedgerRecord, may_move: Callable[[LedgerRecord], bool]) -> None:
+        held = record.bytes_held()
+        for name, size_bytes in held.items():
+            self._held[name] += size_bytes
+            self._add_load(name, size_bytes, 1)
+        for source, target, size_bytes in self.snapshot.pending_moves(record):
+            self.pending[target] += size_bytes
+            self._add_load(source, size_bytes, -1)
+            self._add_load(target, size_bytes, 1)
+        members = list(dict.fromkeys(name for fragment in record.fragments for name in fragment.bookies))
+        if record.ledger_id in self.snapshot.busy:
+            self.busy[self.snapshot.busy[record.ledger_id]] += 1
+        elif record.copy is not None or VACANT in members or any(name not in self.numbers for name in members):
+            self.incomplete += 1
+        elif may_move(record):
+            self._add_segment(record, members, tuple([held.get(name, 0) for name in members]))
+
+    def _add_load(self, name: str, size_bytes: int, sign: int) -> None:
+        if name in self.numbers:
+            self.layout.nodes[self.numbers[name]].load += sign * self.layout.unit(size_bytes)
+
+    def _add_segment(self, record: LedgerRecord, members: list[str], sizes: tuple[int, ...]) -> None:
+        at = tuple([self.numbers[name] for name in members])
+        eligible = self._writable
+        if record.rack_members_max:
+            # A member without a rack could be in any rack, so no target is known to be within the limit.
+            eligible &= 0 if mask_of(at) & ~self._with_rack else self._with_rack
+        for bookie, floor in self._floors:
+            if record.ledger_id < floor:
+                eligible &= ~(1 << bookie)
+        pieces: tuple[Piece, ...] = ()
+        if len(members) > record.ensemble_size:
+            pieces = _pieces(record, members)
+            self.irregular[record.ledger_id] = record
+        self.layout.segments.append(
+            Segment(record.ledger_id, record.created_us, at, at, sizes, eligible, record.rack_members_max, pieces)
+        )
+
+    def _add_disks(self, free_share_min: float) -> None:
+        bookies = self.snapshot.bookies
+        disks = space.disks(bookies, self._held)
+        for node in self.layout.nodes:
+            node.room = space.room_bytes(bookies[node.name], self.pending[node.name], free_share_min)
+            if self.layout.by_bytes:
+                node.load += self.snapshot.open_bytes.get(node.name, 0)
+                node.weight, node.offset = disks[node.name].size_bytes, disks[node.name].other_bytes
+
+    def _order_segments(self) -> None:
+        """Puts large segments first, which keeps the moves few, and then new ones, which will be kept longest.
+
+        When balancing by segments, every move counts the same, so the small ones come first. The age is taken from the
+        creation time, because brokers reserve ids in blocks and use a block for a long time.
+        """
+        layout = self.layout
+        layout.segments.sort(key=lambda segment: segment.ledger_id, reverse=True)
+        layout.segments.sort(key=lambda segment: segment.created_us, reverse=True)
+        layout.segments.sort(key=lambda segment: _size_class(max(segment.sizes)), reverse=layout.by_bytes)
+        for segment in layout.segments:
+            for bookie in segment.origin:
+                layout.nodes[bookie].own.append(segment)
+
+
+def _pieces(record: LedgerRecord, members: list[str]) -> tuple[Piece, ...]:
+    # With a made-up bookie in each fragment, `bytes_held` returns the sizes by fragment.
+    vacant = (VACANT,) * (record.ensemble_size - 1)
+    numbered = tuple(Fragment(one.first_entry, (str(n), *vacant)) for n, one in enumerate(record.fragments))
+    sizes = replace(record, fragments=numbered).bytes_held()
+    return tuple(
+        (tuple(map(members.index, one.bookies)), sizes.get(str(n), 0)) for n, one in enumerate(record.fragments)
+    )
+
+
+def _size_class(size_bytes: int) -> int:
+    """Returns a size class that grows by one each time the size doubles.
+
+    The size of a full segment is about a power of two. The class boundaries lie between such sizes, so that all full
+    segments are in the same class.
+    """
+    return (size_bytes + size_bytes // 2).bit_length()
