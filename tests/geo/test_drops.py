@@ -7,7 +7,7 @@ import pytest
 from magnetar.client import EARLIEST, OrderRefused
 from magnetar.metadata.model.geo_records import GeoMode
 from magnetar.wire.names import LINK
-from testing.geo_admin import topic_when
+from testing.geo_admin import call, paired, topic_when
 from testing.geo_links import copied, drained, link_topic, messages, numbers, open_shards, publish, restart
 from testing.geo_subscriptions import (
     BILLING,
@@ -184,3 +184,19 @@ async def test_the_link_cannot_skip_a_message_that_a_replicated_subscription_nee
     await subscriptions.skip(TOPIC, BILLING, id=message.id)
     await subscriptions.skip(TOPIC, LINK, id=message.id)
     await drained(regions.east)
+
+
+@pytest.mark.slow
+async def test_a_skipped_batch_prevents_a_switch_until_the_topic_is_reseeded(linked: Regions) -> None:
+    east = linked.east
+    linked.cut()
+    await publish(east, [0])
+    await (await east.client()).admin.subscriptions.skip(TOPIC, LINK, id=(await messages(east))[0].id)
+    linked.cut(False)
+    await restart(east, crash=True)
+    with pytest.raises(OrderRefused, match="lacks a batch that was skipped"):
+        await switch(east)
+    await call(linked.west, "ReseedTopic", topic=TOPIC)
+    await paired(linked)
+    await switch(east)
+    assert await numbers(linked.west) == [0]

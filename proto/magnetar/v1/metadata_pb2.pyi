@@ -648,7 +648,14 @@ class GeoPolicy(_message.Message):
     def __init__(self, replicated: bool = ..., subscriptions: _Optional[str] = ...) -> None: ...
 
 class TopicLink(_message.Message):
-    __slots__ = ("state", "link_id", "peer_origins", "is_diverged", "conflict", "held_before_us", "archived_us")
+    __slots__ = ("state", "link_id", "peer_origins", "is_diverged", "conflict", "held_before_us", "archived_us", "gaps")
+    class GapsEntry(_message.Message):
+        __slots__ = ("key", "value")
+        KEY_FIELD_NUMBER: _ClassVar[int]
+        VALUE_FIELD_NUMBER: _ClassVar[int]
+        key: int
+        value: int
+        def __init__(self, key: _Optional[int] = ..., value: _Optional[int] = ...) -> None: ...
     STATE_FIELD_NUMBER: _ClassVar[int]
     LINK_ID_FIELD_NUMBER: _ClassVar[int]
     PEER_ORIGINS_FIELD_NUMBER: _ClassVar[int]
@@ -656,6 +663,7 @@ class TopicLink(_message.Message):
     CONFLICT_FIELD_NUMBER: _ClassVar[int]
     HELD_BEFORE_US_FIELD_NUMBER: _ClassVar[int]
     ARCHIVED_US_FIELD_NUMBER: _ClassVar[int]
+    GAPS_FIELD_NUMBER: _ClassVar[int]
     state: LinkState
     link_id: int
     peer_origins: _containers.RepeatedScalarFieldContainer[bytes]
@@ -663,7 +671,8 @@ class TopicLink(_message.Message):
     conflict: str
     held_before_us: int
     archived_us: int
-    def __init__(self, state: _Optional[_Union[LinkState, str]] = ..., link_id: _Optional[int] = ..., peer_origins: _Optional[_Iterable[bytes]] = ..., is_diverged: bool = ..., conflict: _Optional[str] = ..., held_before_us: _Optional[int] = ..., archived_us: _Optional[int] = ...) -> None: ...
+    gaps: _containers.ScalarMap[int, int]
+    def __init__(self, state: _Optional[_Union[LinkState, str]] = ..., link_id: _Optional[int] = ..., peer_origins: _Optional[_Iterable[bytes]] = ..., is_diverged: bool = ..., conflict: _Optional[str] = ..., held_before_us: _Optional[int] = ..., archived_us: _Optional[int] = ..., gaps: _Optional[_Mapping[int, int]] = ...) -> None: ...
 
 class Policy(_message.Message):
     __slots__ = ("scaling", "keeping", "tiering", "placement", "geo")

@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import hashlib
 from collections.abc import Mapping
+from dataclasses import replace
 
 from magnetar.catalog.errors import RETRY_AFTER_MS, operation_refused
 from magnetar.catalog.internal_topics import is_internal
@@ -44,6 +45,24 @@ def why_stopped(record: TopicRecord) -> str:
             f"cluster whose copy you keep the primary, and run `magnetar geo reseed {record.topic}` at the other"
         )
     return record.geo.conflict
+
+
+def with_gap(record: TopicRecord, shard_id: int, end_offset: int) -> TopicRecord:
+    """Returns the record after the link has skipped a batch that ends at this offset."""
+    shards = {shard.shard_id for shard in record.shards}
+    gaps = {one: end for one, end in record.geo.gaps if one in shards}
+    gaps[shard_id] = max(end_offset, gaps.get(shard_id, 0))
+    return replace(record, geo=replace(record.geo, gaps=tuple(sorted(gaps.items()))))
+
+
+def why_incomplete(record: TopicRecord, shard_id: int, start_offset: int) -> str:
+    """Returns the problem if a shard that begins at this offset stores a batch that the link has skipped, or ""."""
+    if dict(record.geo.gaps).get(shard_id, 0) <= start_offset:
+        return ""
+    return (
+        "the peer lacks a batch that was skipped, which prevents a switch: wait until retention has deleted the batch, "
+        f"run `magnetar geo reseed {record.topic}` at the standby, or fail over"
+    )
 
 
 def check_compaction(record: TopicRecord, namespace: GeoNamespace) -> None:

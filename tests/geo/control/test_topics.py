@@ -75,8 +75,7 @@ async def test_the_standby_gets_the_effective_retention_and_cannot_change_it(reg
     await there.topics.create("shop/eu/local")
     await here.topics.create("shop/eu/local")
     await here.topics.policy("shop/eu/local", geo="off")
-    warning, about_ids = (await enable(regions)).warnings
-    assert "a message id can name different messages" in about_ids
+    [warning] = (await enable(regions)).warnings
     assert "other values for retention, ttl" in warning
     await here.topics.create(TOPIC)
     await paired(regions)

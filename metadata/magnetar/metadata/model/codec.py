@@ -599,6 +599,7 @@ def _link_to_message(link: TopicLink) -> pb.TopicLink:
         conflict=link.conflict,
         held_before_us=link.held_before_us,
         archived_us=link.archived_us,
+        gaps=dict(link.gaps),
     )
 
 
@@ -613,6 +614,7 @@ def _link_from_message(message: pb.TopicLink) -> TopicLink:
         message.conflict,
         message.held_before_us,
         message.archived_us,
+        tuple(sorted(message.gaps.items())),
     )
 
 

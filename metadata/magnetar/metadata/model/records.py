@@ -616,6 +616,7 @@ class TopicLink:
         held_before_us: The time at which this schedule topic left replication at the standby, or 0. The peer publishes
             the messages that were stored until then.
         archived_us: If the topic was restored from an archive, the creation time of the topic that was first archived.
+        gaps: Shard ids, each with the end of the last batch that an operator has kept from the peer's present topic.
     """
 
     state: LinkState = LinkState.OFF
@@ -625,6 +626,7 @@ class TopicLink:
     conflict: str = ""
     held_before_us: int = 0
     archived_us: int = 0
+    gaps: tuple[tuple[int, int], ...] = ()
 
     @property
     def is_linked(self) -> bool:

@@ -14,6 +14,7 @@ from magnetar.broker.stats.group_reports import GroupReports
 from magnetar.broker.stats.shard_owners import ShardOwners
 from magnetar.catalog.companion_topics import SCHEDULE_SUBSCRIPTION
 from magnetar.catalog.errors import RETRY_AFTER_MS, checked_name, operation_refused, topic_name
+from magnetar.catalog.geo_topics import with_gap
 from magnetar.catalog.replicated_subscriptions import shadow_of
 from magnetar.catalog.topics import TopicCatalog
 from magnetar.metadata.model.records import SubscriptionRecord, SubscriptionType, TopicPurpose
@@ -139,6 +140,9 @@ class MessageAdmin:
         return local
 
     async def _skip_here(self, shard: ServedShard, name: str, part: pb.SkipMessagesRequest) -> pb.SkipMessagesResponse:
+        if name == LINK and part.ranges and not part.dry_run and self._geo().keeps_identity():
+            end = max(one.end_offset for one in part.ranges)
+            await self._topics.change(shard.topic, lambda record: with_gap(record, shard.shard_id, end))
         response = await _skip(shard, name, part)
         if response.messages and not part.dry_run and SchedulerTask in shard.work:
             await self._geo().subscriptions.share_cancellation(shard)

@@ -9,6 +9,7 @@ from typing import NamedTuple
 from magnetar.broker.geo.control.parts import ControlParts
 from magnetar.catalog.errors import rpc_error_of, topic_name
 from magnetar.catalog.geo_records import namespace_of
+from magnetar.catalog.geo_topics import why_incomplete
 from magnetar.metadata.model.geo_records import GeoMode, GeoPhase
 from magnetar.metadata.model.records import TopicPurpose, TopicRecord
 from magnetar.node.authorization import Rule
@@ -77,9 +78,9 @@ class Draining:
     async def _take(self, shard: ServedShard, step: pb.DrainStep) -> str:
         try:
             async with asyncio.timeout(STEP_S):
-                await self._parts.topics.read(shard.topic)
+                topic = (await self._parts.topics.read(shard.topic)).record
                 if step == pb.DRAIN_STEP_CHECK_LAG:
-                    return self._lag(shard)
+                    return why_incomplete(topic, shard.shard_id, shard.log.start_offset) or self._lag(shard)
                 if step == pb.DRAIN_STEP_CHECK_SENT:
                     return self._unsent(shard)
                 problem = await (self._stop(shard) if step == pb.DRAIN_STEP_STOP else self._catch_up(shard))

@@ -177,7 +177,12 @@ def _paired(record: TopicRecord, origin: bytes, peer: Definition, conflict: str)
     if link.peer_origins[-1:] != (peer.origin,):
         earlier = [one for one in link.peer_origins if one != peer.origin]
         link_id = 0 if link.peer_origins else link.link_id
-        link = replace(link, link_id=link_id, peer_origins=(*earlier, peer.origin)[-ORIGINS_KEPT:])
+        link = replace(
+            link,
+            link_id=link_id,
+            gaps=link.gaps if link_id else (),
+            peer_origins=(*earlier, peer.origin)[-ORIGINS_KEPT:],
+        )
     return replace(record, geo=replace(link, state=LinkState.PAIRED, held_before_us=0))
 
 

@@ -227,9 +227,10 @@ class TopicSync:
 
     async def id_warnings(self, namespace: str, peer: GeoPeer) -> list[str]:
         """Returns a warning if both clusters can issue the same message id in some topics."""
-        own = {
-            record.topic async for record, _ in self._topics.beginning_with(f"{namespace}/") if has_plain_ids(record)
-        }
+        policies, own = await self.policies(namespace), set[str]()
+        async for record, _ in self._topics.beginning_with(f"{namespace}/"):
+            if has_plain_ids(record) and (await self.definition(record, None, policies)).is_included:
+                own.add(record.topic)
         theirs = [one async for one in self.of_peer(namespace, peer, with_contents=False)] if own else []
         names = sorted(
             own.intersection(one.record.topic for one in theirs if one.is_included and has_plain_ids(one.record))
