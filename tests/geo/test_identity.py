@@ -10,6 +10,7 @@ from pathlib import Path
 import pytest
 
 from magnetar.client import MessageId, OrderRefused
+from magnetar.metadata.model.levels import FEATURE_LEVELS, IDENTITY, NEWEST_LEVEL
 from testing.geo_admin import call, enable, paired, refused
 from testing.geo_links import copied, drained, messages, numbers, restart
 from testing.geo_subscriptions import (
@@ -146,3 +147,17 @@ async def test_a_topic_from_an_archive_keeps_its_ids_and_is_never_doubled(linked
     await switch(west)
     assert await original_ids(east) == await original_ids(west) == ids
     assert await backlog(east) == [0, 2, 3, 5]
+
+
+async def test_copies_keep_the_released_format_below_the_feature_level(
+    regions: Regions, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setitem(FEATURE_LEVELS, IDENTITY, NEWEST_LEVEL + 1)
+    await restart(regions.west, crash=False)
+    await enable(regions)
+    await send(regions.east, range(1))
+    [scheduled] = await schedule(regions.east, 1)
+    await switch(regions.east)
+    [copy] = await messages(regions.west)
+    assert (copy.batch._header.epoch, copy.original_id) == (0, copy.id)
+    assert not await cancel(regions.west, scheduled)

@@ -99,8 +99,7 @@ def test_replication_works_in_both_directions_at_each_step_of_an_upgrade(
         west.work(2)
         west.switch_to(east, 2)
 
-        assert east.admin.cluster.level().level == 7
-        east.admin.cluster.raise_level()
+        assert east.admin.cluster.level().level > west.admin.cluster.level().level == 7
         east.admin.topics.split("jobs")
         west.kill()
         east.work(3)
@@ -113,7 +112,6 @@ def test_replication_works_in_both_directions_at_each_step_of_an_upgrade(
         east.admin.geo.failover(NAMESPACE)
         last = east.work(5)
         west.start({})
-        west.admin.cluster.raise_level()
         west.admin.geo.reseed("jobs", accept_loss=True)
         east.switch_to(west, 5)
         assert {(1, first), (5, last)} <= set(east.original_ids()) & set(west.original_ids())

@@ -291,6 +291,9 @@ async def roll_back(drill: Drill) -> None:
     await sites.restore_data(site, copy)
     await asyncio.sleep(REPORTED_S)
     await sites.add_peer(site)
+    if was_primary:
+        await sites.until(lambda: sites.try_failover(site, accept_loss=True))
+        await sites.agreed()
     await asyncio.sleep(REPORTED_S)
     for _ in range(2):
         await drill.publish(2)
