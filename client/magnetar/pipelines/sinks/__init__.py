@@ -32,6 +32,12 @@ MIXED = b"magnetar.mixed"
 MISSING = b"magnetar.missing"
 """Metadata key of a field that some results lack. Its value has one byte per row, which is 1 for those results."""
 
+DOCUMENT = b"magnetar.document"
+"""Metadata key of a field whose text is that of JSON documents, as in a mirrored `jsonb` column.
+
+A JSON column stores the text `42` of such a field as a number. Other columns treat it like any text.
+"""
+
 LAKE_PAUSE_S = 60.0
 """Minimum time between writes to a data lake. Each write creates a file, and many small files slow a lake down."""
 
@@ -65,8 +71,8 @@ class Sink(Protocol):
     """A table or folder that receives the results of a pipeline. All methods block.
 
     A sink may also have a method `columns(writer)`, which returns a `Column` for each column of its table and raises
-    the same errors as `last`. Results are then checked against these columns, and their fields may be marked as MIXED
-    or MISSING.
+    the same errors as `last`. Results are then checked against these columns, and their fields may be marked as MIXED,
+    MISSING or DOCUMENT.
 
     Attributes:
         name: Identifies the target in the pipeline's state and in errors. It contains no secrets. It also omits the

@@ -6,10 +6,14 @@ store duplicates if another instance had written the same rows in the meantime.
 
 from __future__ import annotations
 
+import json
 import re
 from collections.abc import Mapping, Sequence
 from datetime import UTC, datetime
+from pathlib import Path
 from typing import TYPE_CHECKING, Any
+from urllib.parse import unquote, urlsplit
+from urllib.request import url2pathname
 
 import pyarrow as pa
 
@@ -18,6 +22,7 @@ from magnetar.pipelines.sinks import LAKE_PAUSE_S, Conflict, RowsRejected, SinkR
 from magnetar.pipelines.sinks.column_types import INTERVAL, TIME, Column, columns_of, needed_columns, schema_of
 from magnetar.pipelines.sinks.fitting import Changes, changes_of, key_values
 from magnetar.pipelines.sinks.kept_columns import check_not_kept, checked_replace, mark_of, replaced_columns
+from magnetar.pipelines.sinks.local_files import sync_files
 from magnetar.pipelines.sinks.messages import conflict, missing_library, one_line
 from magnetar.pipelines.sinks.new_fields import adding_fields
 from magnetar.pipelines.sinks.sql import quoted
@@ -34,8 +39,14 @@ _SUBSTITUTES["uint64"] = pa.decimal128(20, 0)
 
 _CONFLICT = re.compile("Failed to commit transaction|Tried committing existing table version")
 _REJECTED = re.compile("append-only|([Tt]able|[Ww]riter|[Rr]eader) features|Schema error")
+_DENIED = re.compile("Permission denied|lacked the necessary privileges|Not a directory|NoSuchBucket|AccessDenied")
+_STORAGE = re.compile(
+    r"object.?store|storage|\bI/?O\b|os error|request|timed? ?out|connection|exhausted", re.IGNORECASE
+)
 _INVALID_ROWS = re.compile("Invalid data found|[Ii]nvariant|failed validation|declared as non-nullable")
 """Patterns that classify failures by message, because the library uses one exception for many causes."""
+
+_GENERATED = "delta.generationExpression"
 
 _ACTION = "_magnetar_action"
 _UPSERT, _DELETE, _RECREATE = range(3)
@@ -77,7 +88,10 @@ class Delta:
         """Returns the number of the writer's last stored result, or 0. See `Sink.last`."""
         try:
             table = self._table()
-            return 0 if table is None else self._number(table, writer)
+            if table is None:
+                return 0
+            _sync(table, table.version())  # An earlier instance may have been killed right after its commit.
+            return self._number(table, writer)
         except Exception as error:
             raise self._failure(error) from error
 
@@ -101,9 +115,19 @@ class Delta:
                 replaced = replaced_columns(self.name, self._replace, columns)
                 changes = changes_of(self.name, self.key, rows, deleted, columns, replaced=replaced)
                 marks = self._new_marks(table, changes, replaced, writer) if changes.key and len(changes.rows) else []
-                _commit(table, changes, writer, last, marks)
+                if new := [column.name for column in columns if column not in existing]:
+                    self._check_evolution(table, new[0])
+                _commit(table, changes, writer, last, marks, evolves=bool(new))
+            _sync(table, table.version())
         except Exception as error:
             raise self._failure(error) from error
+
+    def _check_evolution(self, table: DeltaTable, column: str) -> None:
+        if table.metadata().configuration.get("delta.columnMapping.mode", "none") != "none":
+            raise SinkRejected(
+                f"{self.name}: deltalake cannot add columns or fields to a table with column mapping: add them with "
+                f"another engine, or leave them out of the results (column=`{column}`)"
+            )
 
     def _new_marks(self, table: DeltaTable, changes: Changes, replaced: set[str], writer: str) -> list[str]:
         """Returns the marks for the columns that this write keeps (see `kept_columns.py`). Raises SinkRejected."""
@@ -113,7 +137,8 @@ class Delta:
 
         written, stored = changes.rows.column_names, [field.name for field in table.schema().fields]
         check_not_kept(self.name, [name for name in written if name not in changes.key], replaced, is_kept)
-        others = [name for name in stored if name not in written and not is_kept(name)]
+        replaced_anyway = {*written, *_generated(table)}
+        others = [name for name in stored if name not in replaced_anyway and not is_kept(name)]
         has_keys = {*changes.key} <= {*stored}
         return [mark_of(writer, name) for name in _with_values(table, changes, others)] if others and has_keys else []
 
@@ -152,7 +177,9 @@ class Delta:
     def _created(self, columns: pa.Schema) -> DeltaTable:
         from deltalake import DeltaTable
 
-        return DeltaTable.create(self._uri, schema_of(needed_columns([], columns, _SUBSTITUTES)), mode="ignore")
+        table = DeltaTable.create(self._uri, schema_of(needed_columns([], columns, _SUBSTITUTES)), mode="ignore")
+        _sync(table, 0)
+        return table
 
     def _failure(self, error: Exception) -> Exception:
         """Maps any exception to a sink error. The library raises plain exceptions as well as its own types."""
@@ -169,7 +196,9 @@ class Delta:
                 return SinkRejected(f"{self.name}: {one_line(error)}")
             case DeltaProtocolError() | SchemaMismatchError():
                 return SinkRejected(f"{self.name}: {one_line(error)}")
-            case OSError() | DeltaError():
+            case _ if _DENIED.search(str(error)):
+                return SinkRejected(f"{self.name}: {one_line(error)}")
+            case OSError() | DeltaError() if isinstance(error, OSError) or _STORAGE.search(str(error)):
                 return SinkUnavailable(f"{self.name}: {one_line(error)}")
         return SinkRejected(f"{self.name}: {one_line(error)}")
 
@@ -181,6 +210,21 @@ def _columns(table: DeltaTable) -> list[Column]:
         column._replace(convert=converters.get(column.type)) if column.name in partitions else column
         for column in columns_of(pa.schema(table.schema().to_arrow()))
     ]
+
+
+def _generated(table: DeltaTable) -> list[str]:
+    return [field.name for field in table.schema().fields if _GENERATED in field.metadata]
+
+
+def _sync(table: DeltaTable, version: int) -> None:
+    """Makes a commit durable if the table is on a local disk."""
+    if (address := urlsplit(table.table_uri)).scheme == "file":
+        folder = Path(url2pathname(address.path))
+        commit = folder / "_delta_log" / f"{version:020}.json"
+        actions = map(json.loads, filter(None, commit.read_bytes().splitlines())) if commit.exists() else ()
+        added = [folder / unquote(one[kind]["path"]) for one in actions for kind in ("add", "cdc") if kind in one]
+        checkpoint = commit.with_suffix(".checkpoint.parquet"), commit.with_name("_last_checkpoint")
+        sync_files([*added, commit, *checkpoint], folder)
 
 
 def _partition_text(value: object) -> str:
@@ -241,7 +285,9 @@ def _with_values(table: DeltaTable, changes: Changes, names: Sequence[str]) -> l
     return sorted(found)
 
 
-def _commit(table: DeltaTable, changes: Changes, writer: str, last: int, marks: Sequence[str]) -> None:
+def _commit(
+    table: DeltaTable, changes: Changes, writer: str, last: int, marks: Sequence[str], *, evolves: bool
+) -> None:
     from deltalake import CommitProperties, Transaction, write_deltalake
 
     numbers = [Transaction(writer, last), *(Transaction(mark, 1) for mark in marks)]
@@ -249,27 +295,32 @@ def _commit(table: DeltaTable, changes: Changes, writer: str, last: int, marks: 
         custom_metadata={_marker(writer): str(last)}, app_transactions=numbers, max_commit_retries=0
     )
     if changes.key and len(changes.keys):
-        _merge(table, changes, commit)
+        _merge(table, changes, commit, evolves=evolves)
         if table.transaction_version(writer) == last:
             return
         # The merge committed nothing, which happens only if it merely deletes keys that the table lacks.
         assert not len(changes.rows)
-    write_deltalake(table, changes.rows, mode="append", schema_mode="merge", commit_properties=commit)
+    rows, skipped = changes.rows, {*changes.rows.column_names, *_generated(table)}
+    for field in () if evolves else pa.schema(table.schema().to_arrow()):
+        if field.name not in skipped:  # The library fills in the missing columns only as a part of schema evolution.
+            rows = rows.append_column(field.name, pa.nulls(len(rows), field.type))
+    write_deltalake(table, rows, mode="append", schema_mode="merge" if evolves else None, commit_properties=commit)
 
 
-def _merge(table: DeltaTable, changes: Changes, commit: CommitProperties) -> None:
+def _merge(table: DeltaTable, changes: Changes, commit: CommitProperties, *, evolves: bool) -> None:
     stored, deleted = key_values(changes.rows.select(changes.key)), key_values(changes.deleted)
     recreated = set(stored) & set(deleted)
     gone = changes.deleted.filter(pa.array([key not in recreated for key in deleted], pa.bool_()))
     actions = [_RECREATE if key in recreated else _UPSERT for key in stored] + [_DELETE] * len(gone)
     source = pa.concat_tables([changes.rows, gone], promote_options="default")
-    values = {_quoted(name): f"new.{_quoted(name)}" for name in changes.rows.column_names}
+    # The library adds the generated columns to the source, but an update assigns them only if they are listed.
+    values = {_quoted(name): f"new.{_quoted(name)}" for name in (*changes.rows.column_names, *_generated(table))}
     merge = table.merge(
         source.append_column(_ACTION, pa.array(actions, pa.int8())),
         " AND ".join(f"old.{name} = new.{name}" for name in map(_quoted, changes.key)),
         source_alias="new",
         target_alias="old",
-        merge_schema=True,
+        merge_schema=evolves,
         commit_properties=commit,
     )
     if len(gone):

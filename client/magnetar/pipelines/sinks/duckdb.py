@@ -7,6 +7,7 @@ programs can read it between writes. Within this process, a lock serializes acce
 from __future__ import annotations
 
 import os
+import re
 import secrets
 import threading
 from collections.abc import Hashable, Iterator, Sequence
@@ -18,21 +19,21 @@ import pyarrow as pa
 
 from magnetar.pipelines.sinks import RowsRejected, SinkRejected, SinkUnavailable, checked_key, key_columns
 from magnetar.pipelines.sinks.column_types import Column, matching_names, needed_columns, wider_columns
+from magnetar.pipelines.sinks.duckdb_changes import TableChanges, registered
 from magnetar.pipelines.sinks.duckdb_types import column_of, sql_type
 from magnetar.pipelines.sinks.fitting import changes_of
 from magnetar.pipelines.sinks.messages import conflict, missing_library, one_line
 from magnetar.pipelines.sinks.new_fields import adding_fields
+from magnetar.pipelines.sinks.ordering import Order
 from magnetar.pipelines.sinks.sql import (
     NUMBERS,
     POSITION,
     ResultNumbers,
-    delete_keys,
     find_inexact,
     quoted,
     quoted_list,
     quoted_table,
     select_ranks,
-    with_defaults,
     with_positions,
 )
 
@@ -54,6 +55,14 @@ WHERE is_generated AND lower(table_name) = lower($2)
 """Lists the generated columns of a table. The first part of a table's name is a schema or the database."""
 
 _HAS_COLLATION = "SELECT 1 FROM duckdb_tables() WHERE lower(table_name) = lower($1) AND sql ILIKE '%COLLATE%'"
+
+_HAS_TRIGGER = "SELECT 1 FROM duckdb_triggers() WHERE lower(table_name) = lower($1)"
+
+_REFUSED = re.compile(
+    "not a valid DuckDB|version number|newer version|Permission denied|(Is|Not) a directory|[Cc]orrupt"
+    "|constraint violat"
+)
+"""The messages of I/O and transaction errors for which retrying does not help."""
 
 _one_at_a_time = threading.Lock()
 
@@ -106,20 +115,41 @@ class DuckDB:
     def write(self, writer: str, after: int, last: int, rows: pa.Table, deleted: Sequence[bool] | None = None) -> None:
         """Stores the rows, the deletions and the result number in one transaction. See `Sink.write`."""
         with self._opened(create=True) as database:
-            numbers = self._numbers(database)
-            database.execute("BEGIN")
-            types = self._types(database)
-            if not types:
-                numbers.mark_created_by_sink()
-            elif not after and not numbers.has_writers():
-                numbers.mark_created_by_user()
-            if not numbers.advance(writer, after, last):
-                raise conflict(self.name)
-            columns = self._columns(database, types)
-            with adding_fields(columns, rows) as fields:
-                if self._prepare_table(database, types, columns, needed_columns(columns, fields, {}), rows, numbers):
-                    columns = self._columns(database, self._types(database))
-                self._apply(database, columns, rows, deleted)
+            has_triggers = database.execute(_HAS_TRIGGER, self._name_parts[1:]).fetchall()
+            for order in [] if has_triggers and self.key else [Order.NET_EFFECT, Order.RUNS]:
+                try:
+                    return self._write(database, writer, after, last, rows, deleted, order)
+                except RowsRejected as error:
+                    # Only a foreign key can reject the net effect of valid changes, because all old rows go first.
+                    if "foreign key" not in str(error):
+                        raise
+                    database.execute("ROLLBACK")
+            return self._write(database, writer, after, last, rows, deleted, Order.ONE_BY_ONE)
+
+    def _write(
+        self,
+        database: duckdb.DuckDBPyConnection,
+        writer: str,
+        after: int,
+        last: int,
+        rows: pa.Table,
+        deleted: Sequence[bool] | None,
+        order: Order,
+    ) -> None:
+        numbers = self._numbers(database)
+        database.execute("BEGIN")
+        types = self._types(database)
+        if not types:
+            numbers.mark_created_by_sink()
+        elif not after and not numbers.has_writers():
+            numbers.mark_created_by_user()
+        if not numbers.advance(writer, after, last):
+            raise conflict(self.name)
+        columns = self._columns(database, types)
+        with adding_fields(columns, rows) as fields:
+            if self._prepare_table(database, types, columns, needed_columns(columns, fields, {}), rows, numbers):
+                columns = self._columns(database, self._types(database))
+            self._apply(database, columns, rows, deleted, order)
 
     def _numbers(self, database: duckdb.DuckDBPyConnection) -> ResultNumbers:
         numbers = ResultNumbers(database.execute, NUMBERS, self._table)
@@ -159,7 +189,7 @@ class DuckDB:
     ) -> Sequence[Hashable]:
         """Ranks keys in a temporary table, whose columns inherit the collations of the key columns."""
         empty = f"SELECT {quoted_list(keys.column_names)}, 0 AS {POSITION} FROM {self._table} LIMIT 0"
-        source = _registered(database, "_magnetar_keys", with_positions(keys), columns)
+        source = registered(database, "_magnetar_keys", with_positions(keys), columns)
         database.execute(f"CREATE TEMP TABLE _magnetar_ranks AS {empty}")
         database.execute(f"INSERT INTO _magnetar_ranks {source}")
         return database.execute(select_ranks("_magnetar_ranks", keys.column_names)).fetchall()
@@ -198,6 +228,7 @@ class DuckDB:
         columns: Sequence[Column],
         rows: pa.Table,
         deleted: Sequence[bool] | None,
+        order: Order,
     ) -> None:
         """Applies the rows and deletions, and commits. Raises RowsRejected."""
         import duckdb
@@ -205,13 +236,7 @@ class DuckDB:
         try:
             rank_keys = partial(self._ranks, database, columns)
             changes = changes_of(self.name, self.key, rows, deleted, columns, rank_keys=rank_keys)
-            if changes.key:
-                keys = _registered(database, "_magnetar_keys", changes.keys, columns)
-                database.execute(delete_keys(self._table, f"({keys})", changes.key))
-            staged, selected = with_defaults(changes, columns)
-            source = _registered(database, "_magnetar_rows", staged, columns)
-            names = quoted_list(changes.rows.column_names)
-            database.execute(f"INSERT INTO {self._table} ({names}) SELECT {selected} FROM ({source})")
+            TableChanges(database, self._table, columns).apply(changes, order)
         except (duckdb.DataError, duckdb.IntegrityError, duckdb.InvalidInputException) as error:
             reason = one_line(error).partition(" LINE 1: ")[0]  # The rest quotes the sink's own statement.
             raise RowsRejected(f"{self.name}: {reason}") from None
@@ -230,7 +255,8 @@ class DuckDB:
                 with duckdb.connect(self._file, config=OFFLINE) as database:
                     yield database
         except (duckdb.IOException, duckdb.OutOfMemoryException, duckdb.TransactionException) as error:
-            raise SinkUnavailable(f"{self.name}: {one_line(error)}") from None
+            kind = SinkRejected if _REFUSED.search(str(error)) else SinkUnavailable
+            raise kind(f"{self.name}: {one_line(error)}") from None
         except duckdb.Error as error:
             raise SinkRejected(f"{self.name}: {one_line(error)}") from None
 
@@ -247,11 +273,3 @@ class DuckDB:
         finally:
             with suppress(FileNotFoundError):
                 os.unlink(aside)
-
-
-def _registered(database: duckdb.DuckDBPyConnection, view: str, rows: pa.Table, columns: Sequence[Column]) -> str:
-    """Registers rows as a view, and returns the query that selects them with the types of the table's columns."""
-    database.register(view, rows)
-    casts = {column.name: f"CAST({quoted(column.name)} AS {column.declared})" for column in columns}
-    selected = ", ".join(f"{casts.get(name, quoted(name))} AS {quoted(name)}" for name in rows.column_names)
-    return f"SELECT {selected} FROM {view}"

@@ -6,15 +6,17 @@ Pure: this module does no I/O.
 from __future__ import annotations
 
 import json
-from collections.abc import Callable, Collection, Hashable, Mapping, Sequence
+from collections.abc import Callable, Collection, Hashable, Iterator, Mapping, Sequence
 from contextlib import suppress
+from functools import partial
 from typing import Any, NamedTuple
 
 import pyarrow as pa
 
-from magnetar.pipelines.sinks import MISSING, MIXED, RowsRejected, SinkRejected, key_columns
+from magnetar.pipelines.sinks import DOCUMENT, MISSING, MIXED, RowsRejected, SinkRejected, key_columns
 from magnetar.pipelines.sinks.column_types import Column, matching_names, schema_of, storage_type, type_of
-from magnetar.pipelines.sinks.values import TIME_TEXT, UNFIT, JsonText, converter, tagger
+from magnetar.pipelines.sinks.ordering import History, Order
+from magnetar.pipelines.sinks.values import TIME_TEXT, UNFIT, JsonText, as_documents, converter, tagger
 
 SHOWN_CHARACTERS_MAX = 60
 """Errors show at most this much of a value."""
@@ -23,24 +25,35 @@ GENERATED = "is a generated column, so remove it from the results"
 
 
 class Changes(NamedTuple):
-    """What a write does to a table. The deletions apply first.
+    """The net effect of a write on a table. The deletions apply first.
 
     Attributes:
         key: The table's names for the key columns. Empty if rows are appended.
         rows: The rows to store. With a key, only the last row of each key, unless a deletion follows it.
         deleted: The key columns of the rows to delete.
         missing: For each column whose default some of the rows need, which rows these are. Their values are NULL.
+        history: With a key, the changes that have this effect.
     """
 
     key: list[str]
     rows: pa.Table
     deleted: pa.Table
     missing: Mapping[str, pa.Array] = {}
+    history: History | None = None
 
     @property
     def keys(self) -> pa.Table:
         """The key columns of all rows that are replaced or deleted."""
         return pa.concat_tables([self.rows.select(self.key), self.deleted])
+
+    def in_steps(self, order: Order) -> Iterator[Changes]:
+        """Yields the changes in their order. Each step has either rows or deletions."""
+        count = len(self.rows)
+        history = self.history or History(self.rows, self.deleted, self.missing, range(count), [False] * count)
+        for deletes, start, end in history.steps(order):
+            rows, deleted = (slice(0), slice(start, end)) if deletes else (slice(start, end), slice(0))
+            missing = {name: flags[rows] for name, flags in history.missing.items()}
+            yield Changes(self.key, history.rows[rows], history.deleted[deleted], missing)
 
 
 def changes_of(
@@ -101,10 +114,11 @@ def changes_of(
     key_table = pa.table({name: arrays[name] for name in keys}, schema_of([_named(columns, name) for name in keys]))
     arrays |= {name: _taken(arrays[name], kept) for name in keys}
     identify = rank_keys if rank_keys and any(_named(columns, name).has_spellings for name in keys) else key_values
-    newest, deletions = _net_effect(identify(key_table), deleted)
-    stored = _taken(pa.table(arrays, schema=schema_of(columns)), newest)
+    gone = key_table.filter(pa.array(deleted, pa.bool_())) if len(kept) < len(rows) else key_table[:0]
+    history = History(pa.table(arrays, schema=schema_of(columns)), gone, missing, identify(key_table), deleted)
+    newest, deletions = _net_effect(history.identities, deleted)
     missing = {name: _taken(flags, newest) for name, flags in missing.items()}
-    return Changes(keys, stored, _taken(key_table, deletions), missing)
+    return Changes(keys, _taken(history.rows, newest), _taken(key_table, deletions), missing, history)
 
 
 def misfit(column: Column, value: object) -> str | None:
@@ -192,6 +206,8 @@ def _fitted(values: pa.ChunkedArray, field: pa.Field, column: Column, *, is_key:
         with suppress(pa.ArrowInvalid):
             return values.cast(column.type), {}
     tag = _mixed_value if is_mixed else tagger(type)
+    if DOCUMENT in (field.metadata or {}) and (column.declared or "").lower().removesuffix("[]") in ("json", "jsonb"):
+        tag = partial(as_documents, tag)
     convert = converter(column.type, nullable=nullable, convert=column.convert)
     converted, unfit = [], {}
     for index, value in enumerate(_python_values(values)):
@@ -246,4 +262,6 @@ def problem_with(column: Column, value: object) -> str:
     shown = text if len(text) <= SHOWN_CHARACTERS_MAX else f"{text[:SHOWN_CHARACTERS_MAX]}..."
     is_rounded = column.type == pa.float32() and isinstance(value, float)
     remedy = " (use a 64-bit column, or round the value to 32 bits)" if is_rounded else ""
+    if (column.declared or "").lower().startswith("interval") and text.strip("'-").replace(".", "").isdigit():
+        remedy = " (give the number a unit, as in '90 seconds')"
     return f"has type {column.declared or column.type}, and this value does not fit: {shown}{remedy}"

@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from functools import cache
+from pathlib import Path
 from typing import TYPE_CHECKING, Any
 from uuid import UUID
 
@@ -19,6 +20,7 @@ from magnetar.client.errors import InvalidArgument
 from magnetar.pipelines.sinks import LAKE_PAUSE_S, Conflict, SinkRejected, SinkUnavailable, checked_key
 from magnetar.pipelines.sinks.column_types import INTERVAL, Column, columns_of, needed_columns, schema_of, storage_type
 from magnetar.pipelines.sinks.fitting import Changes, changes_of, key_values
+from magnetar.pipelines.sinks.local_files import sync_files
 from magnetar.pipelines.sinks.messages import conflict, missing_library, one_line
 from magnetar.pipelines.sinks.new_fields import adding_fields
 
@@ -95,7 +97,7 @@ class Iceberg:
                 changes = _with_defaults(
                     changes_of(self.name, self.key, rows, deleted, columns, complete=True), columns
                 )
-            with table.transaction() as transaction, _tidy(table.io):
+            with table.transaction() as transaction, _tidy(table.io) as written:
                 if columns != existing:
                     with transaction.update_schema() as schema:
                         schema.union_by_name(_without_ids(changes.rows.schema))
@@ -104,6 +106,8 @@ class Iceberg:
                 summary = {_property(writer): f"{after}-{last}"}
                 transaction.append(changes.rows.cast(_without_ids(changes.rows.schema)), snapshot_properties=summary)
                 transaction.set_properties({_property(writer): str(last)})
+                _sync(table, written)
+            _sync(table, [table.metadata_location])
         except Exception as error:
             raise self._failure(error) from error
 
@@ -147,6 +151,10 @@ class Iceberg:
                 | exceptions.ForbiddenError()
                 | exceptions.UnauthorizedError()
                 | exceptions.NotInstalledError()
+                | exceptions.BadRequestError()
+                | exceptions.ResolveError()
+                | NotImplementedError()
+                | PermissionError()
                 | ValueError()
                 | TypeError()
             ):
@@ -195,8 +203,8 @@ def _keep_null_collections() -> None:
 
 
 @contextmanager
-def _tidy(files: FileIO) -> Iterator[None]:
-    """Deletes the files written inside the block if the block fails, in which case no snapshot was committed.
+def _tidy(files: FileIO) -> Iterator[list[str]]:
+    """Lists the files written inside the block. If the block fails, no snapshot was committed, and they are deleted.
 
     Otherwise, on a full disk, each attempt would use up more of the space that the next attempt needs.
     """
@@ -208,12 +216,19 @@ def _tidy(files: FileIO) -> Iterator[None]:
 
     files.new_output = noted  # type: ignore[method-assign]
     try:
-        yield
+        yield written
     except Exception:
         for location in written:
             with suppress(Exception):  # The original error is more informative.
                 files.delete(location)
         raise
+
+
+def _sync(table: Table, locations: Sequence[str]) -> None:
+    """Makes files durable if the table is on a local disk."""
+    folder, *files = (Path(one.removeprefix("file://")) for one in (table.location(), *locations))
+    if folder.is_absolute():
+        sync_files(files, folder)
 
 
 def _property(writer: str) -> str:

@@ -9,9 +9,8 @@ from __future__ import annotations
 
 import hashlib
 import re
-from collections.abc import Hashable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
-from functools import partial
 from typing import TYPE_CHECKING, Any
 from urllib.parse import urlsplit
 
@@ -21,29 +20,22 @@ from magnetar.client._core.names import checked_name
 from magnetar.client.errors import InvalidArgument
 from magnetar.pipelines.sinks import RowsRejected, SinkRejected, SinkUnavailable, checked_key, key_columns
 from magnetar.pipelines.sinks.column_types import Column, matching_names, needed_columns, wider_columns
-from magnetar.pipelines.sinks.fitting import Changes, changes_of, problem_with
+from magnetar.pipelines.sinks.fitting import changes_of
 from magnetar.pipelines.sinks.kept_columns import check_not_kept, checked_replace, mark_of, replaced_columns
 from magnetar.pipelines.sinks.messages import conflict, missing_library, one_line
-from magnetar.pipelines.sinks.postgres_parsing import changed_by_parsing
+from magnetar.pipelines.sinks.postgres_changes import TableChanges
 from magnetar.pipelines.sinks.postgres_types import (
     SUBSTITUTES,
     column_of,
-    is_parsed_unchecked,
     sql_type,
-    unlimited_type,
 )
 from magnetar.pipelines.sinks.sql import (
     NUMBERS,
-    POSITION,
     ResultNumbers,
-    delete_keys,
     find_inexact,
     quoted,
     quoted_list,
     quoted_table,
-    select_ranks,
-    with_defaults,
-    with_positions,
 )
 
 if TYPE_CHECKING:
@@ -55,9 +47,27 @@ DEFAULTS = {"connect_timeout": "10", "tcp_user_timeout": "30000", "application_n
 NAME_BYTES_MAX = 63
 """The maximum length of a name in PostgreSQL, which truncates longer names."""
 
-_REFUSED = ("28", "3D", "54")
-"""SQLSTATE classes for which retrying does not help: bad credentials, unknown database, limit exceeded."""
-_REFUSED_AT_LOGIN = re.compile(r"authentication failed|no password supplied|(database|role) .* does not exist")
+_OUTAGES = ("08", "25006", "25P03", "40", "53", "55006", "55P03", "57", "58030")
+"""SQLSTATEs for which retrying can help: a lost connection, a standby, no resources, a lock, a shutdown, bad I/O."""
+_REFUSED_AT_LOGIN = re.compile(
+    r"authentication failed|no password supplied|(database|role) .* does not exist|pg_hba\.conf|not permitted to log in"
+    r"|permission denied for database|unrecognized configuration parameter|invalid .*value|certificate verify failed"
+)
+
+_SETTINGS = """
+SELECT
+    CASE current_setting('synchronous_commit') WHEN 'off' THEN set_config('synchronous_commit', 'local', true) END,
+    set_config('statement_timeout', '0', true),
+    CASE WHEN current_setting('transaction_timeout', true) <> '0' THEN set_config('transaction_timeout', '0', true) END
+"""
+"""Prepares a write. The pipeline discards the results once they are committed, so the commit must be on disk. A write
+that exceeds a timeout would be retried forever.
+"""
+
+_UNLOGGED = """
+SELECT oid::regclass::text FROM pg_class WHERE relpersistence = 'u' AND relkind = 'r'
+    AND oid IN (SELECT to_regclass($1) UNION SELECT relid FROM pg_partition_tree(to_regclass($1)))
+"""
 
 _ROW_ERRORS = ("22", "23", "54000", "P0001")
 """SQLSTATEs that a single row can cause: a bad value, a constraint, an oversized index entry, a trigger's exception."""
@@ -94,10 +104,6 @@ A domain is replaced by its base type, also in an array. The type money gets the
 """
 
 _REQUIRED = "SELECT attname FROM pg_attribute WHERE attrelid = to_regclass($1) AND (attnotnull OR attgenerated <> '')"
-
-_READABLE = """
-SELECT attname FROM pg_attribute WHERE attrelid = to_regclass($1) AND has_column_privilege(attrelid, attnum, 'SELECT')
-"""
 
 _NUMBERS_ACCESS = """
 SELECT
@@ -170,6 +176,11 @@ class Postgres:
     def columns(self, writer: str) -> list[Column]:
         """Returns the columns of the table, or an empty list if it does not exist. See `Sink`."""
         with self._connected() as database:
+            for (table,) in database.execute(_UNLOGGED, (self._table,)):
+                raise SinkRejected(
+                    f"{self.name}: a crash would empty this unlogged table, and its results would not be written "
+                    f"again: run ALTER TABLE {table} SET LOGGED"
+                )
             numbers, exists = self._numbers(database)
             widens = exists and numbers.has_writers() and numbers.is_created_by_sink()
             required = {name for (name,) in database.execute(_REQUIRED, (self._table,))}
@@ -178,6 +189,7 @@ class Postgres:
     def write(self, writer: str, after: int, last: int, rows: pa.Table, deleted: Sequence[bool] | None = None) -> None:
         """Stores the rows, the deletions and the result number in one transaction. See `Sink.write`."""
         with self._connected() as database, database.transaction():
+            database.execute(_SETTINGS)
             numbers, has_numbers = self._numbers(database)
             columns = self._columns(database)
             is_ready = has_numbers and not self._alterations(database, columns, rows, numbers)
@@ -276,89 +288,21 @@ class Postgres:
         import psycopg
 
         try:
-            rank_keys = partial(self._ranks, database, columns)
+            table = TableChanges(database, self._table, columns, self.name)
             replaced = replaced_columns(self.name, self._replace, columns)
-            changes = changes_of(self.name, self.key, rows, deleted, columns, replaced=replaced, rank_keys=rank_keys)
-            if len(changes.deleted):
-                keys = self._staged(database, "_magnetar_keys", changes.deleted, columns)
-                database.execute(delete_keys(self._table, keys, changes.key))
-            if len(changes.rows):
-                self._check_precision(database, columns, changes.rows)
-                if changes.key:
-                    marks = numbers.writers()
-                    unmarked = [column for column in columns if mark_of(writer, column.name) not in marks]
-                    written = changes.rows.column_names
-                    check_not_kept(self.name, written, replaced, lambda name: mark_of(writer, name) in marks)
-                    for name in self._kept(database, unmarked, changes):
-                        numbers.advance(mark_of(writer, name), 0, 1)
-                self._insert(database, columns, changes)
-            database.execute("SET CONSTRAINTS ALL IMMEDIATE")  # Otherwise deferred constraints fail at the commit.
+            changes = changes_of(self.name, self.key, rows, deleted, columns, replaced=replaced, rank_keys=table.ranks)
+            if changes.key and len(changes.rows):
+                marks = numbers.writers()
+                unmarked = [column for column in columns if mark_of(writer, column.name) not in marks]
+                written = changes.rows.column_names
+                check_not_kept(self.name, written, replaced, lambda name: mark_of(writer, name) in marks)
+                for name in table.kept(unmarked, changes):
+                    numbers.advance(mark_of(writer, name), 0, 1)
+            table.apply(changes)
         except psycopg.Error as error:
             if (error.sqlstate or "").startswith(_ROW_ERRORS):
                 raise RowsRejected(f"{self.name}: {one_line(error)}") from None
             raise
-
-    def _kept(self, database: psycopg.Connection[Any], columns: Sequence[Column], changes: Changes) -> list[str]:
-        """Returns those of these columns in which a replaced row will keep a value that a reset would remove."""
-        written = changes.rows.column_names
-        others = [column for column in columns if column.name not in written and not column.is_generated]
-        if not others:
-            return []
-        readable = {name for (name,) in database.execute(_READABLE, (self._table,))}
-        differs = ", ".join(f"bool_or({_differs(one) if one.name in readable else 'true'})" for one in others)
-        keys = self._staged(database, "_magnetar_replaced", changes.rows.select(changes.key), columns)
-        [found] = database.execute(
-            f"SELECT {differs} FROM {self._table} AS stored JOIN {keys} USING ({quoted_list(changes.key)})"
-        )
-        return [column.name for column, is_kept in zip(others, found, strict=True) if is_kept]
-
-    def _ranks(
-        self, database: psycopg.Connection[Any], columns: Sequence[Column], keys: pa.Table
-    ) -> Sequence[Hashable]:
-        staged = self._staged(database, "_magnetar_ranks", with_positions(keys), columns)
-        return database.execute(select_ranks(staged, keys.column_names)).fetchall()
-
-    def _check_precision(self, database: psycopg.Connection[Any], columns: Sequence[Column], rows: pa.Table) -> None:
-        """Raises RowsRejected if PostgreSQL would round a value that it parses from text, such as an interval."""
-        for column in columns:
-            if column.name in rows.column_names and (wide := unlimited_type(column)):
-                query = f"SELECT v FROM unnest($1::text[]) v WHERE v::{wide} <> v::{column.declared} LIMIT 1"
-                if found := database.execute(query, (rows.column(column.name).unique().to_pylist(),)).fetchone():
-                    raise RowsRejected(f"column {column.name} of {self.name} {problem_with(column, found[0])}")
-        texts = {one.name: one for one in columns if one.name in rows.column_names and is_parsed_unchecked(one)}
-        for name, column in texts.items():
-            values = rows.column(name).drop_null().unique().to_pylist()
-            if (changed := changed_by_parsing(database, self._table, name, values)) is not None:
-                raise RowsRejected(f"column {name} of {self.name} {problem_with(column, changed)}")
-
-    def _insert(self, database: psycopg.Connection[Any], columns: Sequence[Column], changes: Changes) -> None:
-        rows, key = changes.rows, changes.key
-        # COPY is the fastest way, but it cannot replace rows, use a default for some rows, or apply row-level security.
-        is_plain = not key and not changes.missing
-        if is_plain and database.execute("SELECT row_security_active($1)", (self._table,)).fetchone() == (False,):
-            _copy(database, self._table, rows)
-            return
-        flagged, selected = with_defaults(changes, columns)
-        names, staged = quoted_list(rows.column_names), self._staged(database, "_magnetar_rows", flagged, columns)
-        kept = {column.name for column in columns if column.name in key and not column.has_spellings}
-        updates = ", ".join(
-            f"{quoted(name)} = EXCLUDED.{quoted(name)}" for name in rows.column_names if name not in kept
-        )
-        action = f"UPDATE SET {updates}" if updates else "NOTHING"
-        replacing = f"ON CONFLICT ({quoted_list(key)}) DO {action}" if key else ""
-        database.execute(
-            f"INSERT INTO {self._table} ({names}) OVERRIDING SYSTEM VALUE SELECT {selected} FROM {staged} {replacing}"
-        )
-
-    def _staged(self, database: psycopg.Connection[Any], name: str, rows: pa.Table, columns: Sequence[Column]) -> str:
-        """Copies rows to a temporary table, and returns its name. Additional columns are flags, except POSITION."""
-        # COALESCE gives the staged column the base type of a PostgreSQL domain. The domain itself might reject the NULL
-        # that is staged in place of a default.
-        typed = {column.name: f"COALESCE({quoted(column.name)}, NULL)" for column in columns} | {POSITION: "0"}
-        selected = ", ".join(f"{typed.get(one, 'true')} AS {quoted(one)}" for one in rows.column_names)
-        database.execute(f"CREATE TEMP TABLE {name} ON COMMIT DROP AS SELECT {selected} FROM {self._table} LIMIT 0")
-        _copy(database, name, rows)
-        return name
 
     @contextmanager
     def _connected(self) -> Iterator[psycopg.Connection[Any]]:
@@ -379,12 +323,13 @@ class Postgres:
                 yield database
         except (psycopg.errors.SerializationFailure, psycopg.errors.DeadlockDetected):
             raise conflict(self.name) from None
-        except (psycopg.OperationalError, psycopg.errors.ReadOnlySqlTransaction) as error:
-            text = one_line(error)
-            refused = (error.sqlstate or "").startswith(_REFUSED) or _REFUSED_AT_LOGIN.search(text)
-            raise (SinkRejected if refused else SinkUnavailable)(f"{self.name}: {text}") from None
         except psycopg.Error as error:
-            raise SinkRejected(f"{self.name}: {one_line(error)}") from None
+            text = one_line(error)
+            if error.sqlstate:
+                is_outage = error.sqlstate.startswith(_OUTAGES)
+            else:
+                is_outage = isinstance(error, psycopg.OperationalError) and not _REFUSED_AT_LOGIN.search(text)
+            raise (SinkUnavailable if is_outage else SinkRejected)(f"{self.name}: {text}") from None
 
 
 def _database(dsn: str) -> str:
@@ -393,21 +338,3 @@ def _database(dsn: str) -> str:
         return urlsplit(dsn).path.strip("/")
     named = re.search(r"\bdbname\s*=\s*('[^']*'|\S+)", dsn)
     return named[1].strip("'") if named else ""
-
-
-def _differs(column: Column) -> str:
-    """Returns the condition that a column of the row `stored` differs from the column's default.
-
-    A default that calls a function is not evaluated, because it may have side effects, as `nextval` has.
-    """
-    default = column.default or "NULL"
-    if re.search(r'[\w"]\(', default.removeprefix("CAST")):
-        return "true"
-    return f"stored.{quoted(column.name)}::text IS DISTINCT FROM ({default})::text"
-
-
-def _copy(database: psycopg.Connection[Any], table: str, rows: pa.Table) -> None:
-    columns = [column.to_pylist() for column in rows.columns]
-    with database.cursor().copy(f"COPY {table} ({quoted_list(rows.column_names)}) FROM STDIN") as copy:
-        for row in zip(*columns, strict=True):
-            copy.write_row(row)

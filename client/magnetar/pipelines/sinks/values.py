@@ -15,6 +15,7 @@ import math
 import re
 import struct
 from collections.abc import Callable, Collection, Sequence
+from contextlib import suppress
 from datetime import UTC, date, datetime, time, timedelta
 from decimal import Context, Decimal
 from functools import partial
@@ -69,6 +70,20 @@ def tagger(type: pa.DataType) -> Converter | None:
         fields = {field.name: _optional(tagger(field.type)) for field in type}
         return lambda values: {name: fields[name](value) for name, value in values.items()}
     return None
+
+
+def as_documents(tag: Converter | None, value: Any) -> Any:
+    """Applies `tag`, and marks the text of a value, or of the items of a list, as JSON if it is valid JSON."""
+    value = value if tag is None else tag(value)
+    if value.__class__ is JsonText and value.startswith(('"', '["', "[null")):  # The text was passed inside JSON.
+        value = parsed(value)
+    if value.__class__ is list:
+        return [as_documents(None, one) for one in value]
+    with suppress(*UNFIT):
+        if value.__class__ is str:
+            json.loads(value, parse_constant=_unsupported, parse_int=str)
+            return JsonText(value)
+    return value
 
 
 def _optional(convert: Converter | None) -> Converter:
@@ -244,10 +259,13 @@ def _in_microseconds(text: str) -> str:
 def to_time_text(value: Any) -> str | None:
     """Converts a value to text that a database parses as an interval or a time.
 
-    A value with nanoseconds is rejected, because the database would round them off.
+    A value with nanoseconds is rejected, because the database would round them off. So is a number, which
+    PostgreSQL takes for seconds, whereas Debezium means microseconds.
     """
     if (value := parsed(value)) is None:
         return None
+    if isinstance(value, int | float | Decimal) and value:
+        raise TypeError("the number has no unit")
     if "\0" in (text := to_text(value)) or _TIME_BELOW_MICROSECONDS.search(text):
         raise ValueError("the text has too many digits or contains NUL")
     return text
