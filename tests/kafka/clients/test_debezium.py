@@ -103,15 +103,20 @@ def block_of_the_manual(word: str) -> str:
     return block
 
 
-ITEMS = """CREATE TABLE items (
+ITEMS = """CREATE TYPE size AS (width int, height int); CREATE TYPE mood AS ENUM ('ok');
+CREATE TABLE visits AS SELECT 1 AS n;
+CREATE TABLE items (
     id int PRIMARY KEY, name text, state text DEFAULT 'new', price numeric(38,18), ratio numeric, story text,
-    day date, seen timestamp, paid timestamptz, opens time, photo bytea, big bigint, code uuid, details jsonb
-)"""
+    day date, seen timestamp, paid timestamptz, opens time, photo bytea, big bigint, code uuid, details jsonb,
+    wait interval, size size, mood mood, tags text[], host inet, share float8
+) PARTITION BY RANGE (id);
+CREATE TABLE all_items PARTITION OF items DEFAULT"""
 FULL_ROW = """INSERT INTO items VALUES (
     {}, 'a', NULL, 12345678901234567890.123456789012345678, 0.10,
     (SELECT string_agg(md5(n::text), '') FROM generate_series(1, 1000) AS n),
     '2026-01-02', '2026-01-02 03:04:05.678901', '2026-01-02 03:04:05.678901+05', '10:00:00.5', '\\x00ff',
-    9007199254740993, gen_random_uuid(), '{{"a": [1, null]}}'
+    9007199254740993, gen_random_uuid(), '{{"a": [1, null]}}',
+    '1 mon -2 days 2.000001 seconds', '(3,4)', 'ok', '{{a,NULL}}', '127.0.0.1/8', 0.30000000000000004
 )"""
 
 
@@ -130,6 +135,7 @@ async def test_a_pipeline_sees_and_copies_the_rows_that_a_table_has_now(bootstra
             database.execute("UPDATE items SET name = 'c' WHERE id = 1", "DELETE FROM items WHERE id = 2")
             database.execute(FULL_ROW.format(3), "INSERT INTO items (id) VALUES (4)")
             until(lambda: stored() >= 6)
+            database.execute("UPDATE visits SET n = 2")  # This would fail if the table were published.
 
     def stored() -> int:
         async def count() -> int:
@@ -144,6 +150,7 @@ async def test_a_pipeline_sees_and_copies_the_rows_that_a_table_has_now(bootstra
         await asyncio.to_thread(capture, database)
         await asyncio.to_thread(database.execute, "CREATE TABLE copies (LIKE items INCLUDING ALL)")
         program = block_of_the_manual("copy-items").replace("shop.public.items", items)
+        program = program.replace("SELECT *", "SELECT * REPLACE (decode(unhex(size)) AS size)")
         names = {}
         exec(program.replace("dbname=reports", database.dsn), names)
         await PipelineRun(native, names["pipeline"], wait=False).run()
