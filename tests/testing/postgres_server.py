@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import shutil
 import subprocess
 import tempfile
@@ -12,20 +13,23 @@ from pathlib import Path
 PROGRAMS = max(Path("/usr/lib/postgresql").glob("*/bin"), key=lambda path: float(path.parent.name), default=None)
 """None: it is not installed."""
 
+NEWEST = Path(os.environ.get("NEWEST_POSTGRES", "/opt/magnetar-tests/postgresql"), "bin")
+"""The newest version, which `make postgresql` installs where the user `postgres` can read it."""
+
 START_S = 60
 
 
 class PostgresServer:
     """It listens on a Unix socket in its folder, and on this port of 127.0.0.1 if it has one."""
 
-    def __init__(self, folder: Path, port: int | None = None) -> None:
-        self.folder = folder
+    def __init__(self, folder: Path, port: int | None = None, programs: Path | None = PROGRAMS) -> None:
+        self.folder, self.programs = folder, programs
         self.host, self.port = ("127.0.0.1", port) if port else (str(folder), 5432)
         self.dsn = f"host={self.host} port={self.port} user=postgres dbname=postgres"
 
     def run(self, program: str, *arguments: str) -> str:
         """What the program prints."""
-        command = ["runuser", "-u", "postgres", "--", str(PROGRAMS / program), *arguments]
+        command = ["runuser", "-u", "postgres", "--", str(self.programs / program), *arguments]
         # A server that starts keeps the files that it inherits: a pipe would never end.
         with (self.folder / "out").open("w+") as out:
             ended = subprocess.run(
@@ -54,10 +58,12 @@ class PostgresServer:
 
 
 @contextmanager
-def postgres_server(port: int | None = None, options: str = "") -> Iterator[PostgresServer]:
+def postgres_server(
+    port: int | None = None, options: str = "", programs: Path | None = PROGRAMS
+) -> Iterator[PostgresServer]:
     folder = Path(tempfile.mkdtemp(prefix="postgres-"))
     shutil.chown(folder, "postgres", "postgres")
-    server = PostgresServer(folder, port)
+    server = PostgresServer(folder, port, programs)
     try:
         server.run("initdb", "-D", str(folder / "data"), "-A", "trust", "--no-sync", "-E", "UTF8", "--locale=C")
         server.start(options)

@@ -33,6 +33,7 @@ FILES = {
         "console/test_in_a_browser.py",
         "pipelines/sinks/test_full_sinks.py",
         "pipelines/mirror/test_m*",
+        "pipelines/mirror/test_source_database.py",
     ),
     "process": (
         "cli/servers/test_roles.py",

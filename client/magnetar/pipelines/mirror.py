@@ -18,7 +18,7 @@ from magnetar.pipelines.sinks.messages import one_line
 from magnetar.runtime.extras import install_command
 
 if TYPE_CHECKING:
-    from magnetar.pipelines._mirror.session import MirrorRun
+    from magnetar.pipelines._mirror.run import MirrorRun
 
 TABLES_MAX = 200
 RETRY_S = 1.0
@@ -72,7 +72,7 @@ class PostgresMirror:
             raise InvalidArgument(f"a mirror needs psycopg: run {install_command('postgres')}")
         import psycopg
 
-        from magnetar.pipelines._mirror.session import MirrorRun
+        from magnetar.pipelines._mirror.run import MirrorRun
 
         try:
             psycopg.conninfo.conninfo_to_dict(dsn)
@@ -94,8 +94,12 @@ class PostgresMirror:
         with _database_errors():
             async with AsyncExitStack() as stack:
                 database = await self._run.database(stack)
-                await database.check()
-                return {one.table.name: topic for topic, one in (await self._run.find_tables(database)).items()}
+                found = await self._run.check(database)
+                for one in found.values():
+                    one.check_snapshot()
+                if found:
+                    await database.publish([one.table for one in found.values()], dry_run=True)
+                return {one.table.name: topic for topic, one in found.items()}
 
     async def run(self, *, wait: bool = True, resnapshot: bool = False) -> int:
         """Runs the mirror until it is cancelled. It resumes where the last run with its name stopped.
@@ -112,13 +116,27 @@ class PostgresMirror:
         Raises:
             MagnetarError: The mirror cannot continue. The message gives the cause and the remedy.
         """
+        from magnetar.pipelines._mirror.cleanup import clean_up
+        from magnetar.pipelines._mirror.run import Created
+
+        if not self._run.tables:
+            raise InvalidArgument("a mirror needs at least one table")
+        self._run.created = Created()
+        try:
+            return await self._run_sessions(wait=wait, resnapshot=resnapshot)
+        except MagnetarError as error:
+            if isinstance(error, ProducerFenced):
+                self._run.created.topics.clear()  # They belong to the other mirror now.
+            if self._run.has_connected:
+                await clean_up(self._run)
+            raise
+
+    async def _run_sessions(self, *, wait: bool, resnapshot: bool) -> int:
         import psycopg
 
         from magnetar.pipelines._mirror.session import InUse, MirrorSession, Restart
 
         run, shown, failed_at = self._run, "", None
-        if not run.tables:
-            raise InvalidArgument("a mirror needs at least one table")
         run.waits, run.resnapshots, run.stop_lsn, before = wait, resnapshot, None, run.counts.total()
         with _database_errors():
             while True:

@@ -5,7 +5,8 @@ from __future__ import annotations
 import pytest
 
 from magnetar.pipelines._mirror.pgoutput import UNCHANGED, Change, parse
-from magnetar.pipelines._mirror.state import MirrorFailed, MirrorState, Position, TableState
+from magnetar.pipelines._mirror.requirements import is_synchronous
+from magnetar.pipelines._mirror.state import Landmark, MirrorFailed, MirrorState, Position, TableState
 from magnetar.pipelines._mirror.tables import Column, RowFormat, Table
 
 ID, TEXT = Column("id", 23, -1, 23, -1, False, 1, False, "7", ""), Column("t", 25, -1, 25, -1, False, 2, False, "8", "")
@@ -20,6 +21,9 @@ STORED = (
 def test_the_stored_forms_are_fixed():
     state = MirrorState("1/5", 300, {"a": TableState(TABLE, 200, 3, 4)})
     assert (state.encode(), MirrorState.decode(STORED)) == (STORED, state)
+    state.note(Landmark(5, 6, "x"))
+    marked = STORED[:-1] + b',"landmark":[5,6,"x"]}'
+    assert (state.encode(), MirrorState.decode(marked)) == (marked, state)
     position = Position(0x16_0000_00AB, 2, 1)
     assert (position.text, Position.parse("16/AB:2:1")) == ("16/AB:2:1", position)
     with pytest.raises(MirrorFailed, match="newer version"):
@@ -38,3 +42,9 @@ def test_a_payload_without_a_new_column_is_the_row_in_which_that_column_is_null(
     rows = RowFormat(TABLE._replace(columns=(ID, TEXT)))
     assert rows.is_same(rows.payload(["12", None]), former) == is_same
     assert not rows.is_same(rows.payload(["12", ""]), former)
+
+
+def test_the_names_of_synchronous_standbys_are_read_in_each_syntax():
+    matching = ["*", "a,*", 'FIRST 1 (a, "*")', 'any 2(a,"Magnetar Mirror")']
+    others = ["", "magnetar, mirror", '1 ("a*")']
+    assert [one for one in matching + others if is_synchronous("magnetar mirror", one)] == matching

@@ -3,77 +3,47 @@
 from __future__ import annotations
 
 import hashlib
-from collections.abc import AsyncIterator, Collection, Sequence
+import secrets
+from collections.abc import AsyncIterator, Collection, Iterable, Sequence
 from contextlib import asynccontextmanager
 from typing import Any, NamedTuple
 
 import psycopg
 from psycopg.conninfo import conninfo_to_dict
 
-from magnetar.pipelines._mirror.pgoutput import Values, lsn_of
-from magnetar.pipelines._mirror.state import MirrorFailed
+from magnetar.pipelines._mirror import catalog
+from magnetar.pipelines._mirror.pgoutput import TOKEN_PREFIX, Values, lsn_of
+from magnetar.pipelines._mirror.requirements import (
+    SESSION,
+    SINCE_VERSION,
+    VERSION_MIN,
+    ServerFacts,
+    StoredPart,
+    TableFacts,
+)
+from magnetar.pipelines._mirror.state import Landmark, MirrorFailed
 from magnetar.pipelines._mirror.tables import Column, Table
-from magnetar.pipelines._mirror.values import SETTINGS
 from magnetar.pipelines._model.value_types import quoted
 
-VERSION_MIN = 15
+LOCK_TIMEOUT_MS = 500
+"""How long the mirror waits for a table while it has locked others.
 
-_SESSION = {
-    **SETTINGS,
-    **dict.fromkeys(("statement_timeout", "lock_timeout"), "0"),
-    **dict.fromkeys(("idle_in_transaction_session_timeout", "idle_session_timeout"), "0"),
-    "row_security": "off",  # A row security policy then makes the snapshot fail instead of hiding rows from it.
-    "synchronous_commit": "local",
-    # The server releases the lock of a mirror whose host has disappeared after about a minute.
-    "tcp_keepalives_idle": "30",
-    "tcp_keepalives_interval": "10",
-    "tcp_keepalives_count": "3",
-}
+This is less than the default `deadlock_timeout`, so in a deadlock the mirror gives way before a migration is cancelled.
+"""
+
 _CLIENT = {"connect_timeout": 10, "keepalives_idle": 30, "keepalives_interval": 10, "keepalives_count": 3}
-
-_TABLE = """
-SELECT c.oid, format('%%I.%%I', n.nspname, c.relname), n.nspname, c.relname, c.relkind, c.relpersistence,
-  c.relreplident, c.relfilenode, has_table_privilege(c.oid, 'SELECT'),
-  ARRAY(SELECT a.attname::text FROM pg_index i, unnest(i.indkey) WITH ORDINALITY k(number, place), pg_attribute a
-        WHERE i.indrelid = c.oid AND i.indimmediate AND i.indisvalid AND k.place <= i.indnkeyatts
-          AND CASE c.relreplident WHEN 'i' THEN i.indisreplident ELSE i.indisprimary END
-          AND (a.attrelid, a.attnum) = (c.oid, k.number) ORDER BY k.place),
-  ARRAY(SELECT attname::text FROM pg_attribute WHERE attrelid = c.oid AND attgenerated <> '' AND NOT attisdropped),
-  concat(c.oid, ' ', (SELECT xmin FROM pg_publication WHERE pubname = %(publication)s), ' ',
-    (SELECT r.oid FROM pg_publication_rel r JOIN pg_publication p ON p.oid = r.prpubid
-     WHERE r.prrelid = c.oid AND p.pubname = %(publication)s), ' ',
-    (SELECT md5(string_agg(p.oid || ':' || p.relfilenode, ' ' ORDER BY p.oid))
-     FROM pg_partition_tree(c.oid) t JOIN pg_class p ON p.oid = t.relid WHERE c.relkind = 'p')),
-  ARRAY(SELECT p.oid::regclass::text FROM pg_partition_tree(c.oid) t JOIN pg_class p ON p.oid = t.relid
-        WHERE t.isleaf AND (p.relpersistence <> 'p' OR p.relreplident = 'n'
-          OR (p.relreplident <> 'f' AND (p.relreplident = 'i') <> (c.relreplident = 'i'))))
-FROM pg_class c JOIN pg_namespace n ON n.oid = c.relnamespace WHERE c.oid = to_regclass(%(name)s)
-"""
-
-_COLUMNS = """
-WITH RECURSIVE resolved(number, depth, type, modifier, is_array) AS (
-  SELECT attnum, 0, atttypid, atttypmod, false FROM pg_attribute
-  WHERE attrelid = %(oid)s AND attnum > 0 AND NOT attisdropped AND attgenerated = ''
-  UNION ALL
-  SELECT number, depth + 1, CASE t.typtype WHEN 'd' THEN t.typbasetype ELSE t.typelem END,
-    greatest(modifier, t.typtypmod), is_array OR t.typtype <> 'd'
-  FROM resolved JOIN pg_type t ON t.oid = type
-  WHERE t.typtype = 'd' OR (NOT is_array AND t.typoutput = 'array_out'::regproc AND t.typdelim = ',')
-)
-SELECT DISTINCT ON (number) attname::text, atttypid, atttypmod, type, modifier, is_array, number,
-  EXISTS (SELECT FROM pg_attribute m WHERE m.attname = a.attname AND m.atthasmissing
-          AND m.attrelid IN (SELECT a.attrelid UNION SELECT relid FROM pg_partition_tree(a.attrelid))),
-  a.xmin::text, coalesce((SELECT md5(string_agg(enumlabel, ',' ORDER BY oid)) FROM pg_enum WHERE enumtypid = type), '')
-FROM resolved JOIN pg_attribute a ON (attrelid, attnum) = (%(oid)s, number) ORDER BY number, depth DESC
-"""
 
 
 class FoundTable(NamedTuple):
-    """A table, the unquoted parts of its name, and its generated columns, which logical replication does not send."""
+    """A table, the unquoted parts of its name, and its other properties."""
 
     table: Table
     parts: tuple[str, str]
-    generated: Sequence[str]
+    facts: TableFacts
+
+    def check_snapshot(self) -> None:
+        """Raises MirrorFailed if a snapshot of the table would fail."""
+        _refuse(self.facts.snapshot_problems(), self.table.name)
 
 
 class Slot(NamedTuple):
@@ -90,9 +60,10 @@ async def open_connection(dsn: str, **parameters: Any) -> psycopg.AsyncConnectio
     given = {**_CLIENT, "fallback_application_name": "magnetar mirror", **conninfo_to_dict(dsn), **parameters}
     connection = await psycopg.AsyncConnection.connect(autocommit=True, prepare_threshold=None, **given)
     try:
-        if connection.info.server_version < VERSION_MIN * 10_000:
+        if (version := connection.info.server_version // 10_000) < VERSION_MIN:
             raise MirrorFailed(f"a mirror needs PostgreSQL {VERSION_MIN} or newer: upgrade the server")
-        await connection.execute("; ".join(f"SET {name} = '{value}'" for name, value in _SESSION.items()))
+        names = [name for name in SESSION if SINCE_VERSION.get(name, 0) <= version]
+        await connection.execute("; ".join(f"SET {name} = '{SESSION[name]}'" for name in names))
     except BaseException:
         await connection.close()
         raise
@@ -120,22 +91,11 @@ class Database:
         )
         return f"{server}/{database}"
 
-    async def check(self) -> None:
+    async def check(self) -> ServerFacts:
         """Raises MirrorFailed if the database cannot be mirrored."""
-        [[level, is_standby, may_replicate, role]] = await self._rows(
-            "SELECT current_setting('wal_level'), pg_is_in_recovery(), rolreplication OR rolsuper OR EXISTS "
-            "(SELECT FROM pg_roles r WHERE r.rolname = 'rds_replication' AND pg_has_role(r.oid, 'member')), "
-            "quote_ident(rolname) FROM pg_roles WHERE rolname = user"
-        )
-        if level != "logical":
-            raise MirrorFailed(
-                f"PostgreSQL has wal_level={level}, but a mirror needs logical: run ALTER SYSTEM SET wal_level = "
-                "logical, and restart PostgreSQL"
-            )
-        if is_standby:
-            raise MirrorFailed("this PostgreSQL server is a standby: connect the mirror to the primary")
-        if not may_replicate:
-            raise MirrorFailed(f"the role may not use replication: run ALTER ROLE {role} REPLICATION")
+        facts = ServerFacts(*(await self._rows(catalog.SERVER, name=self.name))[0])
+        _refuse(facts.problems())
+        return facts
 
     async def try_lock(self) -> bool:
         """Takes the lock that one instance of the mirror holds for as long as it is connected."""
@@ -144,52 +104,63 @@ class Database:
 
     async def table(self, name: str) -> FoundTable:
         """Returns the current definition of a table. Raises MirrorFailed if the table cannot be mirrored."""
+        async with self._connection.transaction():
+            # Otherwise the key could come from before an ALTER TABLE, and the columns from after it.
+            await self._rows("SET TRANSACTION ISOLATION LEVEL REPEATABLE READ")
+            return await self._table(name)
+
+    async def _table(self, name: str) -> FoundTable:
         try:
-            found = await self._rows(_TABLE, name=name, publication=self.name)
+            found = await self._rows(catalog.TABLE, name=name, publication=self.name)
         except (psycopg.errors.InvalidName, psycopg.errors.SyntaxError):
             found = []
         if not found:
             raise MirrorFailed(
                 f"""the table does not exist: write its name as in SQL, such as 'sales."Orders"' (table=`{name}`)"""
             )
-        oid, name, schema, plain, kind, persistence, identity, file, may_read, key, generated, lineage, odd = found[0]
-        if kind not in "rp" or persistence != "p":
-            raise MirrorFailed(f"PostgreSQL logs no changes of a view or an unlogged table: omit it (table=`{name}`)")
-        if not key or not {*key}.isdisjoint(generated):
-            raise MirrorFailed(
-                "the table has no key that identifies its rows: add a primary key that is neither deferrable nor "
-                f"computed, or run ALTER TABLE {name} REPLICA IDENTITY USING INDEX with a unique index (table=`{name}`)"
-            )
-        for part in [name] if identity == "n" else odd:
-            raise MirrorFailed(
-                f"PostgreSQL does not log the table's key for changed rows: run ALTER TABLE {part} SET LOGGED, REPLICA "
-                f"IDENTITY {'FULL' if identity == 'i' else 'DEFAULT'} (table=`{name}`)"
-            )
-        if not may_read:
-            raise MirrorFailed(f"the role may not read the table: run GRANT SELECT ON {name} TO the mirror's role")
-        columns = tuple(Column(*row) for row in await self._rows(_COLUMNS, oid=oid))
-        return FoundTable(Table(oid, name, kind == "p", tuple(key), columns, file, lineage), (schema, plain), generated)
+        oid, schema, plain, is_partitioned, file, lineage, *rest = found[0]
+        facts = TableFacts(*rest)
+        _refuse(facts.problems(await self._parts(oid)), facts.name)
+        columns = tuple(Column(*row) for row in await self._rows(catalog.COLUMNS, oid=oid))
+        table = Table(oid, facts.name, is_partitioned, tuple(facts.key), columns, file, lineage)
+        return FoundTable(table, (schema, plain), facts)
+
+    async def _parts(self, oid: int) -> list[StoredPart]:
+        return [StoredPart(*row) for row in await self._rows(catalog.PARTS, oid=oid)]
 
     async def has_publication(self) -> bool:
         return bool(await self._rows("SELECT 1 FROM pg_publication WHERE pubname = %(name)s", name=self.name))
 
-    async def publish(self, tables: Sequence[Table], removed: Collection[int]) -> None:
-        """Makes the publication send all changes of these tables, and none of the tables with the `removed` ids."""
-        name = quoted(self.name)
-        if not await self.has_publication():
-            listed = ", ".join(f"ONLY {one.name}" for one in tables)
-            await self._alter(f"CREATE PUBLICATION {name} FOR TABLE {listed} WITH (publish_via_partition_root)")
-        published = await self._published()
-        if added := [f"ONLY {one.name}" for one in tables if one.oid not in published]:
-            await self._alter(f"ALTER PUBLICATION {name} ADD TABLE {', '.join(added)}")
-        members = await self._rows(
-            "SELECT prrelid, prrelid::regclass::text FROM pg_publication_rel r JOIN pg_publication p "
-            "ON p.oid = r.prpubid WHERE pubname = %(name)s AND pg_has_role(pubowner, 'usage')",
-            name=self.name,
-        )
-        if dropped := [f"ONLY {table}" for oid, table in members if oid in removed]:
-            await self._alter(f"ALTER PUBLICATION {name} DROP TABLE {', '.join(dropped)}")
-        await self.check_publication(tables)
+    async def publish(self, tables: Sequence[Table], removed: Collection[int] = (), *, dry_run: bool = False) -> None:
+        """Makes the publication send all changes of these tables, and none of the tables with the `removed` ids.
+
+        Raises MirrorFailed or psycopg.Error, and then changes nothing.
+        """
+        name, published = quoted(self.name), await self._published()
+        added = [one.name for one in tables if one.oid not in published]
+        listed = ", ".join(f"ONLY {one}" for one in added)
+        async with self._connection.transaction(force_rollback=dry_run):
+            if not await self.has_publication():
+                await self._alter(f"CREATE PUBLICATION {name} FOR TABLE {listed} WITH (publish_via_partition_root)")
+            elif added:
+                await self._alter(f"ALTER PUBLICATION {name} ADD TABLE {listed}")
+            for oid, table, may_remove in await self._rows(catalog.MEMBERS, name=self.name):
+                if oid in removed and may_remove:
+                    await self._alter(f"ALTER PUBLICATION {name} DROP TABLE ONLY {table}")
+            for table in added:  # They may have changed since they were checked, and are locked now.
+                await self._table(table)
+            await self.check_publication(tables)
+
+    async def unblock_writes(self) -> AsyncIterator[str]:
+        """Removes the tables whose updates the publication blocks. Yields a notice for each of them."""
+        for oid, table, may_remove in await self._rows(catalog.MEMBERS, name=self.name):
+            if any(part.blocks_writes for part in await self._parts(oid)):
+                statement = f"ALTER PUBLICATION {quoted(self.name)} DROP TABLE ONLY {table}"
+                if may_remove:
+                    await self._alter(statement)
+                    yield f"{table} was removed from the publication, so that PostgreSQL accepts its updates again"
+                else:
+                    yield f"PostgreSQL rejects the updates of {table} until it is fixed or a superuser runs {statement}"
 
     async def check_publication(self, tables: Sequence[Table]) -> None:
         """Raises MirrorFailed if the publication would withhold changes of these tables."""
@@ -197,20 +168,13 @@ class Database:
         for table in (one for one in tables if not published.get(one.oid)):
             raise MirrorFailed(
                 f"the publication {self.name} does not send all changes of the table under its name: remove its row "
-                "filter, column list and publish option, set publish_via_partition_root, and do not mirror both a "
-                f"table and its partition (table=`{table.name}`)"
+                "filter, its column list and the options publish and publish_generated_columns, set "
+                f"publish_via_partition_root, and do not mirror both a table and its partition (table=`{table.name}`)"
             )
 
     async def _published(self) -> dict[int, bool]:
         """Returns for each table of the publication whether all its changes are sent."""
-        rows = await self._rows(
-            "SELECT c.oid, pubinsert AND pubupdate AND pubdelete AND pubtruncate AND r.prqual IS NULL AND r.prattrs IS "
-            "NULL FROM pg_publication p JOIN pg_publication_tables t USING (pubname) JOIN pg_namespace n ON nspname = "
-            "schemaname JOIN pg_class c ON (relnamespace, relname) = (n.oid, tablename) LEFT JOIN pg_publication_rel r "
-            "ON (prpubid, prrelid) = (p.oid, c.oid) WHERE pubname = %(name)s",
-            name=self.name,
-        )
-        return dict(rows)
+        return dict(await self._rows(catalog.PUBLISHED, name=self.name))
 
     async def _alter(self, statement: str) -> None:
         try:
@@ -241,20 +205,23 @@ class Database:
     async def current_lsn(self) -> int:
         return lsn_of((await self._rows("SELECT pg_current_wal_lsn()::text"))[0][0])
 
-    async def mark(self) -> int:
-        """Returns a position that follows all commits so far, and that replication is certain to reach.
+    async def mark(self) -> Landmark:
+        """Logs a random token at a position that follows all commits so far, and that replication is certain to reach.
 
         The current position of the log is not sufficient, because transactions with `synchronous_commit = off` may lie
         beyond it.
         """
-        return lsn_of((await self._rows("SELECT pg_logical_emit_message(true, 'magnetar', '')::text"))[0][0])
+        token, query = secrets.token_hex(16), "SELECT pg_logical_emit_message(true, %(prefix)s, %(token)s::text)::text"
+        [[lsn]] = await self._rows(query, prefix=TOKEN_PREFIX, token=token)
+        return Landmark(lsn_of(lsn), await self.current_lsn(), token)
 
     @asynccontextmanager
     async def in_snapshot(self, snapshot: str, tables: Sequence[Table]) -> AsyncIterator[None]:
-        """Makes queries see an exported snapshot, and keeps the tables from being altered."""
+        """Makes queries see an exported snapshot, and keeps the tables from being altered. Raises LockNotAvailable."""
         async with self._connection.transaction():
             await self._rows("SET TRANSACTION ISOLATION LEVEL REPEATABLE READ, READ ONLY")
             await self._rows(f"SET TRANSACTION SNAPSHOT '{snapshot}'")
+            await self._rows(f"SET LOCAL lock_timeout = {LOCK_TIMEOUT_MS}")
             await self._rows(f"LOCK TABLE {', '.join(map(_source, tables))} IN ACCESS SHARE MODE")
             yield
 
@@ -264,6 +231,11 @@ class Database:
         query = f"COPY (SELECT {', '.join(quoted(one.name) for one in table.columns)} FROM {_source(table)}) TO STDOUT"
         async with self._connection.cursor().copy(query) as copy:
             yield (list(row) async for row in copy.rows())
+
+
+def _refuse(problems: Iterable[str], table: str = "") -> None:
+    for problem in problems:
+        raise MirrorFailed(f"{problem} (table=`{table}`)" if table else problem)
 
 
 def _source(table: Table) -> str:

@@ -8,7 +8,7 @@ from prometheus_client import CollectorRegistry, start_http_server
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metric
 from prometheus_client.registry import Collector
 
-from magnetar.pipelines._mirror.session import MirrorRun
+from magnetar.pipelines._mirror.run import MirrorRun
 
 HOST = "127.0.0.1"
 

@@ -15,6 +15,9 @@ from typing import NamedTuple, TypeAlias
 EPOCH_US = 946_684_800_000_000
 """PostgreSQL counts time from the year 2000."""
 
+TOKEN_PREFIX = "magnetar"
+"""The prefix of the messages that mirrors write to the log."""
+
 
 class Missing(Enum):
     UNCHANGED = "unchanged"
@@ -40,10 +43,15 @@ class Commit(NamedTuple):
 
 
 class Relation(NamedTuple):
-    """The name, type and type modifier of each column that the following changes of a table have."""
+    """The name, type and type modifier of each column that the following changes of a table have.
+
+    Attributes:
+        identity: The columns whose former values those changes have if they modify one of them.
+    """
 
     oid: int
     columns: tuple[tuple[str, int, int], ...]
+    identity: frozenset[str]
 
 
 class Change(NamedTuple):
@@ -65,14 +73,20 @@ class Truncate(NamedTuple):
     oids: tuple[int, ...]
 
 
-Event: TypeAlias = Begin | Commit | Relation | Change | Truncate
+class Token(NamedTuple):
+    """A message that a mirror has written to the log."""
+
+    content: bytes
+
+
+Event: TypeAlias = Begin | Commit | Relation | Change | Truncate | Token
 
 _OPERATIONS = {b"I": "insert", b"U": "update", b"D": "delete"}
 _NULL, _UNCHANGED, _TEXT, _OLD_KEY, _OLD_ROW = b"nutKO"
 
 
 def parse(data: bytes) -> Event | None:
-    """Returns the event in a message, or None for a message about an origin or a type. Raises ValueError."""
+    """Returns the event in a message, or None if a mirror has no use for it. Raises ValueError."""
     kind = data[:1]
     if kind in _OPERATIONS:
         return _change(data, _OPERATIONS[kind])
@@ -85,6 +99,9 @@ def parse(data: bytes) -> Event | None:
         return _relation(data)
     if kind == b"T":
         return Truncate(struct.unpack_from(f">{int.from_bytes(data[1:5])}I", data, 6))
+    if kind == b"M":
+        prefix, _, rest = data[10:].partition(b"\0")
+        return Token(rest[4:]) if prefix == TOKEN_PREFIX.encode() else None
     if kind in (b"O", b"Y"):
         return None
     raise ValueError(f"unknown pgoutput message {kind!r}")
@@ -93,12 +110,15 @@ def parse(data: bytes) -> Event | None:
 def _relation(data: bytes) -> Relation:
     at = data.index(0, data.index(0, 5) + 1) + 2  # Skips the schema, the name and the replica identity.
     count, at, columns = int.from_bytes(data[at : at + 2]), at + 2, []
+    identity = set()
     for _ in range(count):
         end = data.index(0, at + 1)
         type, modifier = struct.unpack_from(">Ii", data, end + 1)
         columns.append((data[at + 1 : end].decode(), type, modifier))
+        if data[at] & 1:
+            identity.add(columns[-1][0])
         at = end + 9
-    return Relation(int.from_bytes(data[1:5]), tuple(columns))
+    return Relation(int.from_bytes(data[1:5]), tuple(columns), frozenset(identity))
 
 
 def _change(data: bytes, operation: str) -> Change:

@@ -6,6 +6,7 @@ The messages are described in the PostgreSQL manual, under "Streaming Replicatio
 from __future__ import annotations
 
 import asyncio
+import socket
 import struct
 import uuid
 from collections.abc import AsyncIterator
@@ -56,8 +57,8 @@ class ChangeStream:
         self._libpq = connection.pgconn
         self._confirmed_lsn = 0
 
-    async def start(self, slot: str, lsn: int) -> None:
-        options = f"proto_version '1', publication_names '{slot}'"
+    async def start(self, slot: str, lsn: int, *, with_tokens: bool) -> None:
+        options = f"proto_version '1', publication_names '{slot}', messages '{with_tokens}'"
         self._libpq.send_query(f"START_REPLICATION SLOT {slot} LOGICAL {lsn_text(lsn)} ({options})".encode())
         while self._libpq.flush() or self._libpq.is_busy():
             await self._read(STATUS_S)
@@ -67,14 +68,14 @@ class ChangeStream:
             raise error_from_result(result)
 
     async def _read(self, timeout_s: float) -> None:
-        loop, readable, socket = asyncio.get_running_loop(), asyncio.Event(), self._libpq.socket
-        loop.add_reader(socket, readable.set)
+        loop, readable, number = asyncio.get_running_loop(), asyncio.Event(), self._libpq.socket
+        loop.add_reader(number, readable.set)
         try:
             with suppress(TimeoutError):
                 async with asyncio.timeout(timeout_s):
                     await readable.wait()
         finally:
-            loop.remove_reader(socket)
+            loop.remove_reader(number)
         self._libpq.consume_input()
 
     async def receive(self, timeout_s: float) -> list[bytes | int]:
@@ -112,6 +113,11 @@ class ChangeStream:
         self._confirmed_lsn = lsn
         self.send_status()
 
+    def disconnect(self) -> None:
+        """Ends the connection at once. Another task may be using it, and gets psycopg.Error."""
+        with suppress(OSError, psycopg.Error), socket.socket(fileno=socket.dup(self._libpq.socket)) as duplicate:
+            duplicate.shutdown(socket.SHUT_RDWR)
+
     def send_status(self) -> None:
         """Repeats the confirmed position, and asks for the server's position."""
         self._libpq.put_copy_data(struct.pack(">cQQQq?", b"r", *[self._confirmed_lsn] * 3, 0, True))
@@ -119,7 +125,7 @@ class ChangeStream:
 
 
 @asynccontextmanager
-async def change_stream(dsn: str, slot: str, lsn: int) -> AsyncIterator[ChangeStream]:
+async def change_stream(dsn: str, slot: str, lsn: int, *, with_tokens: bool = False) -> AsyncIterator[ChangeStream]:
     """Yields the changes from a position on. The slot has a publication with the same name."""
 
     async def keep_alive() -> None:
@@ -131,7 +137,7 @@ async def change_stream(dsn: str, slot: str, lsn: int) -> AsyncIterator[ChangeSt
     connection = await open_connection(dsn, replication="database")
     try:
         stream = ChangeStream(connection)
-        await stream.start(slot, lsn)
+        await stream.start(slot, lsn, with_tokens=with_tokens)
         task = asyncio.create_task(keep_alive())
         try:
             yield stream

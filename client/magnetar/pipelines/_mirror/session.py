@@ -2,7 +2,8 @@
 
 1. Check the server and the tables. Nothing is created unless all tables can be mirrored, because PostgreSQL rejects
    the updates of a table without a key once that table is in a publication.
-2. Take over the topics, and load the state. Create the publication, and then the replication slot.
+2. Take over the topics, and load the state. Check that the database still has the history that the topics were filled
+   from. Create the publication, and then the replication slot.
 3. Take one snapshot of the tables that need it: those that were never copied, and those with changes that the
    replication slot has not sent.
 4. Publish the slot's changes, except those that a table's snapshot or topic already has.
@@ -12,23 +13,23 @@
 from __future__ import annotations
 
 import asyncio
-import re
 import time
 from collections import Counter
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Iterable, Sequence
 from contextlib import AsyncExitStack, suppress
-from dataclasses import dataclass, field
-from datetime import UTC, datetime, timedelta
+from datetime import timedelta
 
-from magnetar.client import Client, InvalidArgument
-from magnetar.client._core.names import full_topic
-from magnetar.pipelines._mirror.database import Database, FoundTable, open_connection
+import psycopg
+
+from magnetar.pipelines._mirror.continuity import finds
+from magnetar.pipelines._mirror.database import Database
 from magnetar.pipelines._mirror.pgoutput import Begin, Change, Commit, Event, Relation, Truncate, parse
 from magnetar.pipelines._mirror.replication import ChangeStream, change_stream, exported_snapshot
-from magnetar.pipelines._mirror.state import MirrorFailed, MirrorState, Position, TableState
+from magnetar.pipelines._mirror.run import Created, MirrorRun
+from magnetar.pipelines._mirror.state import Landmark, MirrorFailed, MirrorState, Position, TableState
 from magnetar.pipelines._mirror.table_writer import NeedsSnapshot, TableWriter
 from magnetar.pipelines._mirror.tables import Table
-from magnetar.pipelines._mirror.topics import StateTopic, TableTopic
+from magnetar.pipelines._mirror.topics import EPOCH, StateTopic, TableTopic
 
 CONFIRM_S = 2.0
 """The interval at which the slot advances and the definitions of the tables are checked."""
@@ -36,7 +37,6 @@ CONFIRM_S = 2.0
 RECEIVE_S = 0.2
 LOCK_WAIT_S = 10.0
 
-_EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
 _RESNAPSHOT = "run the mirror once with --resnapshot, which brings the topics up to date from a new snapshot"
 
 
@@ -46,59 +46,6 @@ class InUse(Exception):
 
 class Restart(Exception):
     """The session must end, so that the next session takes a snapshot."""
-
-
-@dataclass(slots=True)
-class MirrorRun:
-    """The settings of a run, and what it keeps from one session to the next.
-
-    Attributes:
-        resnapshots: Whether the slot and the state still have to be replaced.
-        stop_lsn: The position at which a run that does not wait ends, once it is known.
-        has_started: Whether a session has got as far as checking the server.
-        counts: The published messages by topic and operation.
-        lag_bytes: The amount of log after the slot's position, as last measured.
-    """
-
-    client: Client
-    name: str
-    dsn: str
-    tables: Sequence[str]
-    namespace: str
-    report: Callable[[str], None]
-    waits: bool = True
-    resnapshots: bool = False
-    stop_lsn: int | None = None
-    has_started: bool = False
-    counts: Counter[tuple[str, str]] = field(default_factory=Counter)
-    lag_bytes: int | None = None
-    confirmed_at: float | None = None
-    snapshots: int = 0
-
-    @property
-    def slot(self) -> str:
-        return f"magnetar_{self.name}"
-
-    @property
-    def state_topic(self) -> str:
-        return f"{self.namespace}/{self.name}.mirror"
-
-    async def database(self, stack: AsyncExitStack) -> Database:
-        connection = await open_connection(self.dsn)
-        stack.push_async_callback(connection.close)
-        return Database(connection, self.slot)
-
-    async def find_tables(self, database: Database) -> dict[str, FoundTable]:
-        """Returns the tables by topic. Raises MirrorFailed or InvalidArgument."""
-        found: dict[str, FoundTable] = {}
-        for name in self.tables:
-            one = await database.table(name)
-            topic = re.sub(r"[^\w.-]", "_", ".".join((self.name, *one.parts)), flags=re.ASCII)
-            if (other := found.setdefault(full_topic(f"{self.namespace}/{topic}"), one).table).oid != one.table.oid:
-                raise InvalidArgument(
-                    f"two tables would have the same topic: use two mirrors (tables=`{other.name}, {one.table.name}`)"
-                )
-        return found
 
 
 class MirrorSession:
@@ -112,7 +59,7 @@ class MirrorSession:
         self._relations: dict[int, Relation] = {}
         """The columns that the server has announced for each table, and that have not been checked yet."""
         self._transaction: Begin | None = None
-        self._time = _EPOCH
+        self._time = EPOCH
         self._changes: Counter[int] = Counter()
         self._sent_lsn = 0
         """The messages of all transactions that ended before this position were passed to the producers."""
@@ -121,33 +68,49 @@ class MirrorSession:
         """Returns when the run is complete. Raises InUse, Restart, MagnetarError or psycopg.Error."""
         run = self._run
         self._database = await run.database(self._stack)
-        await self._database.check()
-        found = await run.find_tables(self._database)
+        found = await run.check(self._database)
         run.has_started = True
         if not await self._database.try_lock():
+            run.created = Created()  # The other instance may be using what this one has created.
             raise InUse
         identity = await self._database.identity()
-        await self._check_owner(identity)
-        await self._store.open(self._stack)
+        former = await self._store.load()
+        await self._check_owner(former, identity)
+        for name, one in found.items():
+            if run.resnapshots or name not in former.tables:
+                one.check_snapshot()
+        created = Created() if former.tables else run.created
+        await self._store.open(self._stack, created.topics)
         self._state = await self._store.load()
         await self._check_slot(identity)
-        await self._open_tables(found)
+        for name, one in found.items():
+            self._writers[one.table.oid] = TableWriter(one.table, TableTopic(run.client, name), run.counts)
+            await self._writers[one.table.oid].topic.open(self._stack, created.topics)
+        await self._check_history()
+        created.publication |= not await self._database.has_publication()
+        await self._open_tables()
         if await self._database.slot() is None:
             run.report(f"creating the slot {run.slot}, which waits for the open transactions in PostgreSQL to end")
+            created.slot = True
             self._state.confirmed_lsn = await self._database.create_slot()
         if missing := [one for one in self._writers.values() if one.topic.name not in self._state.tables]:
             await self._snapshot(missing)
+        run.created = Created()
         if not run.waits and run.stop_lsn is None:
-            run.stop_lsn = await self._database.mark()
+            run.stop_lsn = (await self._database.mark()).lsn
         self._sent_lsn = max(self._state.confirmed_lsn, min(one.snapshot_lsn for one in self._state.tables.values()))
+        watched = await run.database(self._stack)
         async with change_stream(run.dsn, run.slot, self._sent_lsn) as stream:
-            await self._follow(stream)
+            watching = asyncio.create_task(_watch(watched, stream))
+            try:
+                await self._follow(stream)
+            finally:
+                watching.cancel()
+                await asyncio.wait([watching])
 
-    async def _check_owner(self, identity: str) -> None:
+    async def _check_owner(self, state: MirrorState, identity: str) -> None:
         """Raises MirrorFailed if the slot or the topics belong to another mirror, before that mirror is disturbed."""
-        run, state, slot = self._run, await self._store.load(), await self._database.slot()
-        if slot is not None and not slot.is_here:
-            raise MirrorFailed(f"the slot {run.slot} belongs to another database or program: choose another name")
+        run, slot = self._run, await self._database.slot()
         if slot is not None and slot.is_active:
             raise InUse
         if run.resnapshots or state.database == identity:
@@ -178,15 +141,35 @@ class MirrorSession:
                 f"has used the slot or a backup was restored: {_RESNAPSHOT}"
             )
 
-    async def _open_tables(self, found: dict[str, FoundTable]) -> None:
-        """Opens the topics, updates the publication, and removes the tables that need a snapshot from the state."""
-        run, known, tables = self._run, self._state.tables, [one.table for one in found.values()]
-        for name, one in found.items():
-            self._writers[one.table.oid] = TableWriter(one.table, TableTopic(run.client, name), run.counts)
-            await self._writers[one.table.oid].topic.open(self._stack)
-            if one.generated and name not in known:
-                listed = ", ".join(one.generated)
-                run.report(f"{one.table.name}: PostgreSQL does not replicate the generated columns {listed}")
+    async def _check_history(self) -> None:
+        """Raises MirrorFailed if the topics have changes that the database has lost. See `continuity.py`."""
+        run, state, slot = self._run, self._state, await self._database.slot()
+        for topic in (one.topic for one in self._writers.values()):
+            if topic.name in state.tables and topic.has_message_from(state.tables[topic.name].snapshot_offset):
+                state.note(topic.last_transaction)
+        if slot is None or (landmark := state.landmark) is None:
+            return
+        if slot.confirmed_lsn <= landmark.lsn and not await self._log_has(landmark):
+            raise MirrorFailed(
+                f"the replication slot {run.slot} does not continue where the mirror stopped, because PostgreSQL was "
+                f"restored to an earlier state: {_RESNAPSHOT}"
+            )
+        # After the landmark, a restored database may have new changes at positions that the mirror has passed.
+        state.confirmed_lsn = max(slot.confirmed_lsn, min(state.confirmed_lsn, landmark.lsn))
+
+    async def _log_has(self, landmark: Landmark) -> bool:
+        if (await self._database.mark()).lsn <= landmark.lsn_max:
+            return False
+        async with change_stream(self._run.dsn, self._run.slot, landmark.lsn, with_tokens=True) as stream:
+            is_found = await finds(stream, landmark)
+        deadline = time.monotonic() + LOCK_WAIT_S  # The server releases the slot when it notices the closed connection.
+        while (slot := await self._database.slot()) and slot.is_active and time.monotonic() < deadline:  # noqa: ASYNC110
+            await asyncio.sleep(RECEIVE_S / 10)
+        return is_found
+
+    async def _open_tables(self) -> None:
+        """Updates the publication, and removes the tables that need a snapshot from the state."""
+        run, known, tables = self._run, self._state.tables, [one.table for one in self._writers.values()]
         await self._database.publish(tables, {one.table.oid for one in known.values()} - self._writers.keys())
         self._state.tables = {}
         for writer in self._writers.values():
@@ -203,7 +186,7 @@ class MirrorSession:
                 self._state.tables[topic.name] = former._replace(table=writer.table)
                 # A message from before the snapshot may come from another PostgreSQL server, whose log positions cannot
                 # be compared with those of this server.
-                is_new = topic.last is not None and (topic.last.id.offset or 0) >= former.snapshot_offset
+                is_new = topic.has_message_from(former.snapshot_offset)
                 writer.position = max(Position(former.snapshot_lsn), (is_new and topic.last_position) or Position(0))
         await self._store.save(self._state)
 
@@ -213,7 +196,11 @@ class MirrorSession:
         async with AsyncExitStack() as stack:
             copying = await run.database(stack)
             async with exported_snapshot(run.dsn) as snapshot:
-                await stack.enter_async_context(copying.in_snapshot(snapshot.name, tables))
+                try:
+                    await stack.enter_async_context(copying.in_snapshot(snapshot.name, tables))
+                except psycopg.errors.LockNotAvailable:
+                    raise Restart from None
+            self._state.note(await self._database.mark())
             for table in tables:
                 # A table that was rewritten or truncated after the snapshot began would seem to be empty.
                 if not await self._is_current(table):
@@ -265,9 +252,11 @@ class MirrorSession:
                     await self._store.save(self._state)
                     raise Restart from None
             case Begin():
-                self._transaction, self._time = event, _EPOCH + timedelta(microseconds=event.time_us)
+                self._transaction, self._time = event, EPOCH + timedelta(microseconds=event.time_us)
                 self._changes.clear()
             case Commit():
+                if self._transaction and self._changes:
+                    self._state.note(Landmark.of(self._transaction))
                 self._transaction, self._sent_lsn = None, max(self._sent_lsn, event.end_lsn)
             case Relation() if event.oid in self._writers:
                 self._relations[event.oid] = event
@@ -287,15 +276,19 @@ class MirrorSession:
         return Position(self._transaction.lsn, self._changes[oid])
 
     async def _check_columns(self, writer: TableWriter, relation: Relation) -> None:
-        if not writer.table.accepts(relation.columns):
+        if not writer.table.accepts(relation.columns) or not relation.identity.issuperset(writer.table.key):
             await self._check_tables([writer])
         if not writer.table.accepts(relation.columns):
             raise NeedsSnapshot("the columns in its logged changes differ from its current columns")
+        if not relation.identity.issuperset(writer.table.key):
+            raise NeedsSnapshot("its logged changes identify rows by other columns than its current key")
 
     async def _check_tables(self, writers: Iterable[TableWriter] | None = None) -> None:
         """Adopts the current definitions of the tables. Raises Restart if a table needs a snapshot."""
         for writer in writers or self._writers.values():
-            table, name = (await self._database.table(writer.table.name)).table, writer.topic.name
+            found = await self._database.table(writer.table.name)
+            table, name = found.table, writer.topic.name
+            self._run.report_once(found.facts.notices())
             if not table.keeps_rows_of(writer.table):
                 raise Restart
             if table != writer.table:
@@ -310,6 +303,20 @@ class MirrorSession:
             self._state.tables[writer.topic.name] = known._replace(end_offset=end)
         self._state.confirmed_lsn = self._sent_lsn
         await self._store.save(self._state)
+        await self._database.check()  # The confirmation must not count as that of a synchronous standby.
         stream.confirm(self._sent_lsn)
         self._run.lag_bytes = max(0, await self._database.current_lsn() - self._sent_lsn)
         self._run.confirmed_at = time.time()
+
+
+async def _watch(database: Database, stream: ChangeStream) -> None:
+    """Disconnects the stream once the server shuts down or is no longer suitable, even while publishing is stalled.
+
+    PostgreSQL's shutdown waits for a connected stream to confirm everything, and commits wait for a stream that has
+    become a synchronous standby. The next session finds the cause.
+    """
+    with suppress(psycopg.Error, MirrorFailed):
+        while True:
+            await asyncio.sleep(CONFIRM_S)
+            await database.check()
+    stream.disconnect()

@@ -10,7 +10,7 @@ from dataclasses import dataclass, field
 from typing import NamedTuple
 
 from magnetar.client.errors import MagnetarError
-from magnetar.pipelines._mirror.pgoutput import lsn_of, lsn_text
+from magnetar.pipelines._mirror.pgoutput import Begin, lsn_of, lsn_text
 from magnetar.pipelines._mirror.tables import Table
 
 FORMAT = 1
@@ -43,6 +43,23 @@ class Position(NamedTuple):
         return cls(lsn_of(lsn), int(change), int(step))
 
 
+class Landmark(NamedTuple):
+    """A transaction that no other history of the database has. See `continuity.py`.
+
+    Attributes:
+        lsn: Its commit lies between this position and `lsn_max`.
+        content: The time of its commit in microseconds, or a random token that it has logged.
+    """
+
+    lsn: int
+    lsn_max: int
+    content: str
+
+    @classmethod
+    def of(cls, transaction: Begin) -> Landmark:
+        return cls(transaction.lsn, transaction.lsn, str(transaction.time_us))
+
+
 class TableState(NamedTuple):
     """A table whose snapshot is complete.
 
@@ -67,14 +84,22 @@ class MirrorState:
         confirmed_lsn: All earlier transactions are in the topics. It is stored before the slot advances, so a slot
             that is further ahead was advanced by something else.
         tables: The tables by topic.
+        landmark: It follows all snapshots and confirmed changes. Versions that do not know this field ignore it.
     """
 
     database: str = ""
     confirmed_lsn: int = 0
     tables: dict[str, TableState] = field(default_factory=dict)
+    landmark: Landmark | None = None
+
+    def note(self, landmark: Landmark | None) -> None:
+        """Keeps the newer of two landmarks."""
+        self.landmark = max(filter(None, (self.landmark, landmark)), default=None)
 
     def encode(self) -> bytes:
-        stored = {"database": self.database, "confirmed_lsn": self.confirmed_lsn, "tables": self.tables}
+        tables = {topic: (one.table.to_stored(), *one[1:]) for topic, one in self.tables.items()}
+        stored = {"database": self.database, "confirmed_lsn": self.confirmed_lsn, "tables": tables}
+        stored |= {"landmark": self.landmark} if self.landmark else {}
         return json.dumps({"format": FORMAT, **stored}, separators=(",", ":")).encode()
 
     @classmethod
@@ -86,4 +111,5 @@ class MirrorState:
         if found["format"] != FORMAT:
             raise MirrorFailed("a newer version of Magnetar has run this mirror: upgrade this installation")
         tables = {topic: TableState(Table.from_stored(one), *rest) for topic, (one, *rest) in found["tables"].items()}
-        return cls(found["database"], found["confirmed_lsn"], tables)
+        landmark = Landmark(*found["landmark"]) if "landmark" in found else None
+        return cls(found["database"], found["confirmed_lsn"], tables, landmark)

@@ -9,7 +9,7 @@ from datetime import datetime
 from magnetar.pipelines._mirror.pgoutput import UNCHANGED, Change, Values
 from magnetar.pipelines._mirror.state import Position
 from magnetar.pipelines._mirror.tables import RowFormat, Table
-from magnetar.pipelines._mirror.topics import TableTopic
+from magnetar.pipelines._mirror.topics import TableTopic, TopicRows
 
 
 class NeedsSnapshot(Exception):
@@ -36,8 +36,10 @@ class TableWriter:
         self.table, self._format = table, RowFormat(table)
         await self.topic.use_schema(self._format.schema)
 
-    async def _publish(self, key: str, row: bytes | None, operation: str, at: Position, time: datetime | None) -> None:
-        await self.topic.publish(key, row, operation, at, time)
+    async def _publish(
+        self, key: str, row: bytes | None, operation: str, at: Position, time: datetime | None, new_key: str = ""
+    ) -> None:
+        await self.topic.publish(key, row, operation, at, time, new_key)
         self._counts[self.topic.name, operation] += 1
 
     async def snapshot(self, rows: AsyncIterator[Values], lsn: int) -> int:
@@ -47,16 +49,32 @@ class TableWriter:
             self.topic.forget_rows()
         async for values in rows:
             key, row, count = self._format.key(values), self._format.payload(values), count + 1
-            if has_rows:
-                known.unmark(key)
-            if not has_rows or not self._format.is_same(row, known.get(key)):
+            if not has_rows:
                 await self._publish(key, row, "snapshot", at, None)
-        for key in known.take_marked() if has_rows else ():
-            await self._publish(key, None, "snapshot", at, None)
+                continue
+            known.unmark(key)
+            if not self._format.is_same(row, known.get(key)):
+                known.add_changed(key, row)
+        if has_rows:
+            await self._publish_differences(known, at)
         self.topic.forget_rows()
         await self.topic.flush()
         self.position = at
         return count
+
+    async def _publish_differences(self, known: TopicRows, at: Position) -> None:
+        """Publishes the changed rows, and tombstones for the marked keys.
+
+        Tombstones come last, because in a copy with foreign keys a deletion could cascade to rows that have moved to
+        another parent. But a tombstone precedes a row whose key resembles its own, as `{"id":"1"}` does `{"id":1}`. A
+        copy that compares keys by value would otherwise delete the row that it has just received.
+        """
+        async for key, row, alike in known.changed():
+            for former in alike:
+                await self._publish(former, None, "snapshot", at, None, key)
+            await self._publish(key, row, "snapshot", at, None)
+        for key in known.take_marked():
+            await self._publish(key, None, "snapshot", at, None)
 
     async def truncate(self, at: Position, time: datetime) -> None:
         """Deletes all keys. If an earlier run has deleted some of them, this deletes the rest."""

@@ -12,6 +12,7 @@ from typing import Any, NamedTuple
 
 from magnetar.pipelines._mirror.pgoutput import UNCHANGED, Values
 from magnetar.pipelines._mirror.values import column_type
+from magnetar.pipelines._model.evolution.mirrored import TABLE
 from magnetar.pipelines._model.json_values import from_json, json_text
 
 
@@ -23,7 +24,8 @@ class Column(NamedTuple):
         number: The column's number, which differs if a column is dropped and added again.
         fills_rows: Whether the rows that existed when the column was added have a value other than NULL in it.
         version: Changes with every ALTER of the column.
-        labels: A digest of the labels of an enum.
+        labels: A digest of the enum labels and composite attributes at any depth of its type.
+        type_name: The name of `base_type`. It is not stored.
     """
 
     name: str
@@ -36,6 +38,7 @@ class Column(NamedTuple):
     fills_rows: bool
     version: str
     labels: str
+    type_name: str = ""
 
 
 class Table(NamedTuple):
@@ -63,6 +66,13 @@ class Table(NamedTuple):
         table = cls(*stored)
         return table._replace(key=tuple(table.key), columns=tuple(Column(*one) for one in table.columns))
 
+    def to_stored(self) -> list[Any]:
+        return list((self._asdict() | {"columns": self._stored_columns}).values())
+
+    @property
+    def _stored_columns(self) -> list[tuple[Any, ...]]:
+        return [one[:-1] for one in self.columns]
+
     def accepts(self, columns: Sequence[tuple[str, int, int]]) -> bool:
         """Returns whether changes with these columns are rows of this table. They may lack the newest columns."""
         return [one[:3] for one in self.columns[: len(columns)]] == list(columns)
@@ -78,11 +88,11 @@ class Table(NamedTuple):
         if list(map(_meaning, kept)) != list(map(_meaning, former.columns)):
             return False
         # A rewrite that comes with an altered or added column may have computed new values.
-        return self.file == former.file or self.columns == former.columns
+        return self.file == former.file or self._stored_columns == former._stored_columns
 
 
 def _meaning(column: Column) -> Column:
-    return column._replace(fills_rows=False, version="")
+    return column._replace(fills_rows=False, version="", type_name="")
 
 
 class RowFormat:
@@ -90,7 +100,9 @@ class RowFormat:
 
     def __init__(self, table: Table) -> None:
         self._names = [one.name for one in table.columns]
-        self._types = [column_type(one.base_type, one.base_modifier, is_array=one.is_array) for one in table.columns]
+        self._types = [
+            column_type(one.base_type, one.base_modifier, one.type_name, is_array=one.is_array) for one in table.columns
+        ]
         self._fields = [(f"{quoted(name)}:", type.to_json) for name, type in zip(self._names, self._types, strict=True)]
         self._key_places = [self._names.index(name) for name in table.key]
 
@@ -98,7 +110,7 @@ class RowFormat:
     def schema(self) -> str:
         """The JSON Schema of the payloads."""
         fields = {name: type.schema for name, type in zip(self._names, self._types, strict=True)}
-        return json.dumps({"type": "object", "properties": fields})
+        return json.dumps({"type": "object", "sourceType": TABLE, "properties": fields})
 
     def key(self, values: Values) -> str:
         """Returns the message key, a JSON object with the key columns."""

@@ -12,7 +12,7 @@ import asyncio
 import sqlite3
 from collections.abc import AsyncIterator, Iterator
 from contextlib import AsyncExitStack, suppress
-from datetime import datetime
+from datetime import UTC, datetime, timedelta
 from typing import Any
 
 from magnetar.client import (
@@ -30,14 +30,19 @@ from magnetar.client._producer.batching import TOMBSTONE
 from magnetar.client._schema.registry import VALUE_SUFFIX
 from magnetar.client.positions import Start
 from magnetar.client.schema import PREFIX_BYTES, prefix_of
-from magnetar.pipelines._mirror.state import MirrorFailed, MirrorState, Position
+from magnetar.pipelines._mirror.keys import loose_form
+from magnetar.pipelines._mirror.pgoutput import Begin
+from magnetar.pipelines._mirror.state import Landmark, MirrorFailed, MirrorState, Position
+from magnetar.pipelines._model.evolution.mirrored import NEW_KEY, OPERATION, POSITION
 
 PRODUCER = "postgres-mirror"
-OPERATION, POSITION = "postgres.operation", "postgres.position"
-"""The properties of each message."""
 
 YIELD_MESSAGES = 1000
 """Other tasks get a turn after this many messages."""
+
+EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
+
+_UNKNOWN_ROW = b"unknown"
 
 
 class OwnTopic:
@@ -54,14 +59,19 @@ class OwnTopic:
         self.end_offset = 0
         self.last: Message[bytes] | None = None
 
-    async def open(self, stack: AsyncExitStack) -> None:
-        """Creates the topic if necessary, and takes it over. Raises MirrorFailed if the topic is not suitable."""
+    async def open(self, stack: AsyncExitStack, created: list[str]) -> None:
+        """Takes the topic over. Raises MirrorFailed if it is not suitable.
+
+        Args:
+            created: Receives the name of the topic if it had to be created.
+        """
         topics = self._client.admin.topics
         try:
             shards = (await topics.describe(self.name)).shards
         except TopicNotFound:
             with suppress(AlreadyExists):
                 await topics.create(self.name)
+                created.append(self.name)
             shards = (await topics.describe(self.name)).shards
         if len(shards) != 1:
             raise MirrorFailed(f"a mirror needs a topic with one shard: delete the topic (topic=`{self.name}`)")
@@ -142,9 +152,19 @@ class TableTopic(OwnTopic):
         text = self.last and self.last.properties.get(POSITION)
         return Position.parse(text) if text else None
 
-    async def open(self, stack: AsyncExitStack) -> None:
+    @property
+    def last_transaction(self) -> Landmark | None:
+        """The transaction of the last message. None for a message of a snapshot or of another program."""
+        if self.last is None or self.last.event_time is None or (at := self.last_position) is None:
+            return None
+        return Landmark.of(Begin(at.lsn, (self.last.event_time - EPOCH) // timedelta(microseconds=1)))
+
+    def has_message_from(self, offset: int) -> bool:
+        return self.last is not None and (self.last.id.offset or 0) >= offset
+
+    async def open(self, stack: AsyncExitStack, created: list[str]) -> None:
         stack.callback(self.forget_rows)
-        await super().open(stack)
+        await super().open(stack, created)
 
     async def use_schema(self, text: str) -> None:
         """Registers the schema of the following rows. The database decides how it changes, so any change is allowed."""
@@ -157,11 +177,16 @@ class TableTopic(OwnTopic):
             registered = await schemas.register(subject, Schema.json(text))
         self._prefix = prefix_of(registered.id)
 
-    async def publish(self, key: str, row: bytes | None, operation: str, at: Position, time: datetime | None) -> None:
+    async def publish(
+        self, key: str, row: bytes | None, operation: str, at: Position, time: datetime | None, new_key: str = ""
+    ) -> None:
         """Sends a row, or a tombstone if `row` is None. Raises MirrorFailed if the row is too large."""
         payload = TOMBSTONE if row is None else self._prefix + row
+        properties = {OPERATION: operation, POSITION: at.text}
+        if new_key:
+            properties[NEW_KEY] = new_key
         try:
-            await self.send(key, payload, properties={OPERATION: operation, POSITION: at.text}, event_time=time)
+            await self.send(key, payload, properties=properties, event_time=time)
         except MessageTooLarge:
             raise MirrorFailed(
                 "a row is larger than a message can be: shorten or delete the row, and run the mirror once with "
@@ -184,11 +209,15 @@ class TableTopic(OwnTopic):
             rows = self._rows = sqlite3.connect("")
             rows.executescript(
                 "PRAGMA journal_mode = OFF; CREATE TABLE rows (key PRIMARY KEY, row); "
-                "CREATE TABLE marked (key PRIMARY KEY) WITHOUT ROWID"
+                "CREATE TABLE marked (key PRIMARY KEY) WITHOUT ROWID; CREATE TABLE changed (key, row); "
+                "CREATE TABLE alike (form, key, PRIMARY KEY (form, key)) WITHOUT ROWID"
             )
             async for messages in self.stored():
                 for one in messages:
                     self._store(rows, one.key, None if one.deleted else one.payload[PREFIX_BYTES:])
+                    if one.deleted and NEW_KEY in one.properties:
+                        # A sink has kept the row. If the mirror stopped here, the new key needs a row or a tombstone.
+                        self._store(rows, one.properties[NEW_KEY], _UNKNOWN_ROW)
         return TopicRows(self._rows)
 
     def forget_rows(self) -> None:
@@ -214,6 +243,23 @@ class TopicRows:
 
     def unmark(self, key: str) -> None:
         self._rows.execute("DELETE FROM marked WHERE key = ?", (key,))
+
+    def add_changed(self, key: str, row: bytes) -> None:
+        self._rows.execute("INSERT INTO changed VALUES (?, ?)", (key, row))
+
+    async def changed(self) -> AsyncIterator[tuple[str, bytes, list[str]]]:
+        """Yields each changed key and row, with the marked keys that resemble the key. Those lose their marks."""
+        marked = self._rows.execute("SELECT key FROM marked")
+        while some := marked.fetchmany(YIELD_MESSAGES):
+            self._rows.executemany("INSERT INTO alike VALUES (?, ?)", [(loose_form(key), key) for (key,) in some])
+            await asyncio.sleep(0)
+        has_marked = self._rows.execute("SELECT 1 FROM marked LIMIT 1").fetchall()
+        query = "SELECT key FROM alike JOIN marked USING (key) WHERE form = ?"
+        for key, row in self._rows.execute("SELECT key, row FROM changed ORDER BY rowid"):
+            alike = [one for (one,) in self._rows.execute(query, (loose_form(key),))] if has_marked else []
+            for one in alike:
+                self.unmark(one)
+            yield key, row, alike
 
     def take_marked(self) -> Iterator[str]:
         """Yields the marked keys and removes their marks. Rows may be deleted meanwhile."""

@@ -1,7 +1,8 @@
 """Maps PostgreSQL's types to the types of pipelines, and converts the text of a value to JSON.
 
 A value that its type in a pipeline cannot hold, such as the date `infinity`, keeps PostgreSQL's text. So does every
-value of a type that is not listed here. No value is changed or dropped.
+value of a type that is not listed here, and its schema names that type as `sourceType`. No value is changed or
+dropped.
 
 Pure: this module does no I/O.
 """
@@ -64,6 +65,7 @@ _DOUBLE = _type("number string", _float, sqlType="DOUBLE")
 _BY_OID: Mapping[int, ColumnType] = {
     16: _type("boolean", lambda text: "true" if text == "t" else "false"),
     17: _type("string", lambda text: f'"{text[2:]}"', sqlType="BLOB"),
+    **dict.fromkeys((18, 19, 25, 1042, 1043), _TEXT),
     **dict.fromkeys((20, 21, 23, 26), _INTEGER),
     **dict.fromkeys((700, 701), _DOUBLE),
     1082: _type("string", format="date"),
@@ -74,9 +76,9 @@ _BY_OID: Mapping[int, ColumnType] = {
 }
 
 
-def column_type(oid: int, modifier: int, *, is_array: bool) -> ColumnType:
+def column_type(oid: int, modifier: int, name: str, *, is_array: bool) -> ColumnType:
     """Returns the type of a column. For a domain, pass its base type. For an array, pass the type of its items."""
-    item = _numeric(modifier) if oid == _NUMERIC else _BY_OID.get(oid, _TEXT)
+    item = (_numeric(modifier) if oid == _NUMERIC else _BY_OID.get(oid)) or _type("string", sourceType=name)
     if not is_array:
         return item
 
@@ -86,14 +88,14 @@ def column_type(oid: int, modifier: int, *, is_array: bool) -> ColumnType:
     return ColumnType({"type": ["array", "null"], "items": item.schema}, to_json, to_json)
 
 
-def _numeric(modifier: int) -> ColumnType:
-    """A number is published as text, because most JSON parsers would round it."""
+def _numeric(modifier: int) -> ColumnType | None:
+    """Returns None if DECIMAL is too narrow. A number is published as text, because most JSON parsers round it."""
     found = _type("string", format="decimal")
     if modifier >= 4:
         precision, scale = (modifier - 4) >> 16, ((modifier - 4 & 0x7FF) ^ 0x400) - 0x400
         digits = max(precision, scale) - min(scale, 0)
         if digits > DIGITS_MAX:
-            return _TEXT
+            return None
         found = _type("string", format="decimal", sqlType=f"DECIMAL({digits},{max(scale, 0)})")
     return found._replace(to_key=lambda text: json_text(Decimal(text)))
 

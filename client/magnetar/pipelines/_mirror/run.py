@@ -1,0 +1,97 @@
+"""The settings and the progress of a mirror, which outlast its connections."""
+
+from __future__ import annotations
+
+import re
+from collections import Counter
+from collections.abc import Callable, Iterable, Sequence
+from contextlib import AsyncExitStack
+from dataclasses import dataclass, field
+
+from magnetar.client import Client, InvalidArgument
+from magnetar.client._core.names import full_topic
+from magnetar.pipelines._mirror.database import Database, FoundTable, open_connection
+from magnetar.pipelines._mirror.state import MirrorFailed
+
+
+@dataclass(slots=True)
+class Created:
+    """What a first run has created, until its snapshots are complete."""
+
+    slot: bool = False
+    publication: bool = False
+    topics: list[str] = field(default_factory=list)
+
+
+@dataclass(slots=True)
+class MirrorRun:
+    """The settings of a run, and what it keeps from one session to the next.
+
+    Attributes:
+        resnapshots: Whether the slot and the state still have to be replaced.
+        stop_lsn: The position at which a run that does not wait ends, once it is known.
+        has_started: Whether a session has got as far as checking the server.
+        counts: The published messages by topic and operation.
+        lag_bytes: The amount of log after the slot's position, as last measured.
+    """
+
+    client: Client
+    name: str
+    dsn: str
+    tables: Sequence[str]
+    namespace: str
+    report: Callable[[str], None]
+    waits: bool = True
+    resnapshots: bool = False
+    stop_lsn: int | None = None
+    has_connected: bool = False
+    has_started: bool = False
+    counts: Counter[tuple[str, str]] = field(default_factory=Counter)
+    lag_bytes: int | None = None
+    confirmed_at: float | None = None
+    snapshots: int = 0
+    created: Created = field(default_factory=Created)
+    _notices: set[str] = field(default_factory=set)
+
+    @property
+    def slot(self) -> str:
+        return f"magnetar_{self.name}"
+
+    @property
+    def state_topic(self) -> str:
+        return f"{self.namespace}/{self.name}.mirror"
+
+    def report_once(self, notices: Iterable[str]) -> None:
+        for notice in notices:
+            if notice not in self._notices:
+                self._notices.add(notice)
+                self.report(notice)
+
+    async def database(self, stack: AsyncExitStack) -> Database:
+        connection = await open_connection(self.dsn)
+        stack.push_async_callback(connection.close)
+        self.has_connected = True
+        return Database(connection, self.slot)
+
+    async def check(self, database: Database) -> dict[str, FoundTable]:
+        """Checks the server and the tables, and returns the tables by topic. Raises MagnetarError or psycopg.Error."""
+        server, found, slot = await database.check(), await self._find_tables(database), await database.slot()
+        if slot is not None and not slot.is_here:
+            raise MirrorFailed(f"the slot {self.slot} belongs to another database or program: choose another name")
+        if slot is None:
+            await (await open_connection(self.dsn, replication="database")).close()
+        for one in found.values():
+            self.report_once(one.facts.notices())
+        self.report_once(server.notices())
+        return found
+
+    async def _find_tables(self, database: Database) -> dict[str, FoundTable]:
+        found: dict[str, FoundTable] = {}
+        for name in self.tables:
+            one = await database.table(name)
+            topic = re.sub(r"[^\w.-]", "_", ".".join((self.name, *one.parts)), flags=re.ASCII)
+            if (other := found.setdefault(full_topic(f"{self.namespace}/{topic}"), one).table).oid != one.table.oid:
+                raise InvalidArgument(
+                    f"two tables would have the same topic: use two mirrors (tables=`{other.name}, {one.table.name}`)"
+                )
+        return found

@@ -1,0 +1,1 @@
+"""How columns and keys follow the changes of a schema. Start with `versions.py`."""

@@ -1,0 +1,15 @@
+"""What a mirror tells pipelines through the schemas and messages of its topics.
+
+Pure: this module does no I/O.
+"""
+
+from __future__ import annotations
+
+TABLE = "table"
+"""The `sourceType` of a schema that is the definition of a table. It replaces all earlier versions."""
+
+OPERATION, POSITION = "postgres.operation", "postgres.position"
+"""The properties of each message."""
+
+NEW_KEY = "postgres.new-key"
+"""A property of a tombstone: the key of the next row, which may be another spelling of the deleted key."""
