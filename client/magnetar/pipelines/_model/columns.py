@@ -22,6 +22,8 @@ import pyarrow as pa
 
 from magnetar.client.errors import InvalidArgument
 from magnetar.pipelines._model.converters import Rules, to_array
+from magnetar.pipelines._model.evolution.mirrored import TABLE
+from magnetar.pipelines._model.evolution.versions import recast, replaces, respelled
 from magnetar.pipelines._model.field_paths import Field, fields_in
 from magnetar.pipelines._model.functions import InputRow
 from magnetar.pipelines._model.inference import Inference, large_fields
@@ -80,6 +82,7 @@ class TopicColumns:
         hidden: The fields that cannot be columns. Queries do not see them.
         shape: The defaults and aliases of the topic's newest schema.
         guarded: The paths of the fields that reject the values that a query would change. See `Rules.guarded`.
+        schema: The topic's newest schema, with the spelling of the columns.
     """
 
     types: Mapping[str, str]
@@ -90,6 +93,7 @@ class TopicColumns:
     hidden: frozenset[str] = frozenset()
     shape: Shape = NO_RULES
     guarded: frozenset[str | Guard] = frozenset()
+    schema: TopicSchema = field(default=NO_SCHEMA, compare=False)
 
     def encode(self) -> bytes:
         stored = {"types": dict(self.types), "time": self.time, "units": dict(self.units), "large": sorted(self.large)}
@@ -106,6 +110,15 @@ class TopicColumns:
         """The types of the columns that neither a declaration nor the schema defines."""
         defined = self.fixed.union(self.shape.fields, *(one.aliases for one in self.shape.fields.values()))
         return {name: arrow_type(type) for name, type in self.types.items() if name not in defined}
+
+    @property
+    def is_mirrored(self) -> bool:
+        return self.shape.source_type == TABLE
+
+    @property
+    def dropped(self) -> list[str]:
+        """The undeclared columns that a mirrored table no longer has."""
+        return list(self.inferred) if self.is_mirrored else []
 
     @property
     def infers_nested(self) -> bool:
@@ -139,15 +152,21 @@ class TopicColumns:
         return replace(self, types=types, time=time, fixed=frozenset([*columns, *([time] if time else [])]))
 
     def with_schema(self, schema: TopicSchema) -> TopicColumns:
-        """Returns the columns with the new fields, wider types, defaults and aliases of a schema."""
+        """Returns the columns with the new fields, types, defaults and aliases of a schema. See `versions.py`."""
+        fields = respelled(dict(schema.shape.fields), self.types, ())
+        schema = replace(
+            schema, types=respelled(dict(schema.types), self.types, ()), shape=schema.shape._replace(fields=fields)
+        )
         types, names = dict(self.types), {name.lower() for name in self.types}
         for name, type in schema.types.items():
             if name in types and name not in self.fixed:
-                types[name] = type_name(self._evolved(arrow_type(types[name]), type, name))
+                known = arrow_type(types[name])
+                is_replaced = schema.shape.source_type == TABLE and replaces(known, type)
+                types[name] = type_name(type if is_replaced else self._evolved(known, type, name))
             elif name.lower() not in names and _can_be_column(name):
                 names.add(name.lower())
                 types[name] = type_name(type)
-        return replace(self, types=types, shape=schema.shape)
+        return replace(self, types=types, shape=schema.shape, schema=schema)
 
     def _evolved(self, known: ValueType, new: ValueType, path: str) -> ValueType:
         """Merges a schema's type into a known type. The known type stays if it would become JSON or lose values."""
@@ -198,6 +217,8 @@ class TopicColumns:
     def fields(self, row: dict[str, Any]) -> dict[str, Any]:
         """Returns a row with the defaults and aliases of the schema, and with the spelling of declared columns."""
         if self.shape.fields:
+            if not row.keys() <= self.types.keys():
+                row = respelled(row, self.types, self.shape.fields)
             row = completed(row, self.shape)
             for name, rules in self.shape.fields.items():  # A query may still read a field under its former name.
                 row |= {one: row[name] for one in rules.aliases if one in self.types and one not in row and name in row}
@@ -341,6 +362,10 @@ def _one_by_one(
     for name, type in columns.types.items():
         values = [one.get(name) for one in objects]
         arrays[name], failed = to_array(arrow_type(type), values, name, columns.rules(name, stored=stored))
+        if failed and columns.is_mirrored:
+            for at, _ in failed:
+                values[at] = recast(arrow_type(type), values[at])
+            arrays[name], failed = to_array(arrow_type(type), values, name, columns.rules(name, stored=stored))
         for at, reason in failed:
             dead.setdefault(readable[at], reason)
     times = _times(rows, readable, arrays[columns.time] if columns.time else None)

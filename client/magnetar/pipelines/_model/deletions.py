@@ -12,10 +12,12 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
-from datetime import datetime
+from datetime import date, datetime
 from decimal import Decimal
 from typing import Any
+from uuid import UUID
 
+from magnetar.pipelines._model.evolution.versions import respelled
 from magnetar.pipelines._model.json_values import key_text, object_of, text_of
 
 
@@ -44,6 +46,8 @@ def named_values(key: str | bytes | None, columns: Sequence[str]) -> dict[str, A
             found = object_of(encoded)
             if found.keys() == {"schema", "payload"} and isinstance(found["payload"], dict):
                 found = found["payload"]
+            if found.keys() != set(columns):  # The source may have changed the case of a name.
+                found = respelled(found, columns, ())
             if found.keys() == set(columns) and None not in found.values():
                 return found
     return None
@@ -62,7 +66,9 @@ def _is_same(value: Any, in_key: Any) -> bool:
     if isinstance(value, datetime) and isinstance(in_key, str):
         with suppress(ValueError):
             return text_of(value) == text_of(datetime.fromisoformat(in_key))
-    if isinstance(value, Decimal) and not isinstance(in_key, bool):
+    if key_text(value) == key_text(in_key):
+        return True
+    if isinstance(value, int | float | Decimal):
         with suppress(ArithmeticError):
-            return value == Decimal(str(in_key))
-    return key_text(value) == key_text(in_key)
+            return Decimal(str(value)) == Decimal(str(in_key))
+    return isinstance(value, date | UUID) and text_of(value) == str(in_key).removesuffix("T00:00:00Z").lower()

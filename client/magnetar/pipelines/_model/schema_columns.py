@@ -16,6 +16,7 @@ from typing import Any, NamedTuple
 import pyarrow as pa
 
 from magnetar.client.schema import DECIMAL_TITLE, Schema
+from magnetar.pipelines._model.evolution.mirrored import TABLE
 from magnetar.pipelines._model.protobuf_columns import ProtobufTypes
 from magnetar.pipelines._model.topic_schema import NO_RULES, NO_SCHEMA, Shape, TopicSchema
 from magnetar.pipelines._model.value_types import (
@@ -309,7 +310,9 @@ _SQL_TYPES = {
 
 class _JsonTypes(_Types):
     def of(self, schema: Any) -> _Part:
-        return self._type(schema, schema, 0)
+        found = self._type(schema, schema, 0)
+        is_table = isinstance(schema, dict) and schema.get("sourceType") == TABLE
+        return found._replace(shape=found.shape._replace(source_type=TABLE)) if is_table else found
 
     def _type(self, schema: Any, document: Any, depth: int) -> _Part:
         """Describes a schema. References without a name are resolved in `document`."""

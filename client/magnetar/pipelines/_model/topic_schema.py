@@ -54,6 +54,8 @@ class TopicSchema:
 
     types: Mapping[str, ValueType] = field(default_factory=dict)
     shape: Shape = NO_RULES
+    accepts: Callable[[object], bool] | None = field(default=None, compare=False)
+    """Returns whether a decoded row is valid. None if every row that can be decoded is valid."""
 
 
 NO_SCHEMA = TopicSchema()

@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import replace
+from functools import cache
 from typing import NamedTuple
 
-from magnetar.client import Client, TopicNotFound
+from magnetar.client import Client, MagnetarError, Schema, SchemaMismatch, TopicNotFound
+from magnetar.client._schema.codecs import JsonValues
 from magnetar.pipelines._model.functions import InputRow
 from magnetar.pipelines._model.schema_columns import columns_in
 from magnetar.pipelines._model.topic_schema import NO_SCHEMA, TopicSchema
@@ -42,4 +45,21 @@ async def sample_if_exists(client: Client, topic: str) -> TopicSample:
 async def registered_columns(client: Client, topic: str) -> TopicSchema:
     """Returns the columns of the topic's newest schema."""
     newest = await client.admin.schemas._newest_of(topic)
-    return NO_SCHEMA if newest is None else columns_in(*newest)
+    if newest is None:
+        return NO_SCHEMA
+    found = columns_in(*newest)
+    return replace(found, accepts=_validator(*newest)) if newest[0].type == "JSON" else found
+
+
+def _validator(schema: Schema, named: Mapping[str, Schema]) -> Callable[[object], bool]:
+    """Returns a test for the rows of a JSON Schema. If the schema cannot be evaluated, every row counts as valid."""
+    values = cache(lambda: JsonValues(schema, named))
+
+    def accepts(row: object) -> bool:
+        try:
+            values().encoded(row)
+        except MagnetarError as error:
+            return not isinstance(error, SchemaMismatch)
+        return True
+
+    return accepts

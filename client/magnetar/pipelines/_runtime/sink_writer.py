@@ -90,6 +90,8 @@ class SinkWriter:
         _rows_max: Limits the size of writes while the writer searches for a row that violates a constraint.
         _counted: The last result number whose size is included in `pending_bytes`.
         _existing: The lowercase names of the columns that the table had when the writer was opened.
+        _removed: The result columns that the table lacked then, and that have not been written since.
+        _omitted: Those of them that the source has dropped too. They are left out while they have only NULL.
     """
 
     def __init__(
@@ -112,6 +114,9 @@ class SinkWriter:
         self._writer, self._state, self._columns, self._report = writer, state, columns, report
         self._counted = 0
         self._existing: set[str] = set()
+        self._documents: list[str] = []
+        self._removed: set[str] = set()
+        self._omitted: set[str] = set()
         self.task: asyncio.Task[int] | None = None
         self._wrote_at = time.monotonic()
         self._reported_at = -REPORT_S
@@ -148,6 +153,7 @@ class SinkWriter:
                 return
             self._columns.use_table(name, columns)
             self._existing = {column.name.lower() for column in columns}
+            self._removed = {one for one in self._columns.types(name) if one.lower() not in self._existing}
         # The table can have a higher result number than the state, if the pipeline wrote to it under another name, such
         # as another path. Continue from the table's number.
         if has > newest:
@@ -195,6 +201,8 @@ class SinkWriter:
         self._wrote_at = time.monotonic()
         self._columns.fix(self.sink.name)
         types, firsts = dict(self._columns.types(self.sink.name)), first_numbers(self._state, self.sink.name)
+        self._documents = self._columns.documents(self.sink.name)
+        self._omitted = self._removed & self._columns.dropped.get(self.sink.name, set())
         self.task = asyncio.create_task(self._write(self._next_rows(), types, firsts))
         return True
 
@@ -269,7 +277,7 @@ class SinkWriter:
         return bool(self.rejected)
 
     def _write_once(self, types: dict[str, str], has: int, results: list[tuple[int, StateRow]]) -> None:
-        """Makes one attempt to write. Raises RowsRejected only if the rejected results may become dead letters."""
+        """Makes one attempt to write. Raises RowsRejected only if a smaller write or a dead letter may help."""
         pending = [row for _, row in results if row != _PLACEHOLDER]
         deleted = [not row.value for row in pending]
         try:
@@ -280,7 +288,9 @@ class SinkWriter:
                 self.sink.write(self._writer, has, results[-1][0], rows)
         except SinkRejected as error:  # A restart would fail in the same way, so suggest a remedy.
             is_about_rows = isinstance(error, RowsRejected) and bool(pending)
-            if is_about_rows and self.dead_letters is not None:
+            # DuckDB rejects some valid changes within one transaction, such as deleting a row and then its parent.
+            may_divide = isinstance(error, RowsRejected) and not error.reasons and len(pending) > 1
+            if may_divide or (is_about_rows and self.dead_letters is not None):
                 raise
             skip = 'set errors="dead-letter" on the steps that write to it, ' if is_about_rows else ""
             raise SinkRejected(
@@ -289,9 +299,13 @@ class SinkWriter:
 
     def _table(self, types: dict[str, str], rows: list[bytes]) -> pa.Table:
         try:
-            return to_table(types, rows, marks=hasattr(self.sink, "columns"))
+            table = to_table(types, rows, marks=hasattr(self.sink, "columns"), documents=self._documents)
         except ValueError as error:
             raise SinkRejected(f"{self.sink.name}: {error}") from None
+        omitted = self._omitted & self._removed & types.keys()
+        table = table.drop_columns([name for name in omitted if table[name].null_count == len(table)])
+        self._removed -= {*table.column_names}
+        return table
 
     def _report_gap(self, has: int, known: int) -> None:
         if has < known:

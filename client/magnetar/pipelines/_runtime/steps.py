@@ -18,6 +18,7 @@ from magnetar.pipelines._model.event_time import SECOND_US, closed_at
 from magnetar.pipelines._model.functions import FunctionState, InputRow, StepFailed, StepResult, call
 from magnetar.pipelines._model.steps import EachStep
 from magnetar.pipelines._model.topic_schema import NO_RULES, Shape, TopicSchema
+from magnetar.pipelines._runtime.mirrored_rows import MirroredRows
 from magnetar.pipelines._runtime.rows import ReceivedRows, of_one_batch, row_of
 from magnetar.pipelines._sql.watermark import NEVER
 from magnetar.pipelines._state.checkpoint import StateRow
@@ -64,6 +65,7 @@ class StepsOfRun:
         self._functions = {
             topic: [step for step in pipeline.functions if step.topic == topic] for topic in pipeline.topics
         }
+        self._mirrored = MirroredRows(pipeline, state, columns)
         self._shapes: dict[str, Shape] = {}
         """The defaults and aliases of each topic's newest schema."""
         self._targets = {step.target for step in pipeline.steps}
@@ -172,6 +174,7 @@ class StepsOfRun:
     def use_schema(self, topic: str, schema: TopicSchema) -> None:
         """Applies the newest schema of a topic to the following rows."""
         self._shapes[topic] = schema.shape
+        self._mirrored.use_schema(topic, schema.shape)
         if self.queries is not None and topic in self.queries.topics:
             self.queries.add_columns(topic, schema)
 
@@ -199,6 +202,8 @@ class StepsOfRun:
                 at += again
                 continue
             old = bisect_left(offsets, self.next_in(topic, shard))
+            if old < len(some) and (failure := self._mirrored.changed_key(topic, some)):
+                break
             if functions := self._functions[topic]:
                 done, failure = self._call_functions(functions, some, old, results)
                 some, offsets = some[:done], offsets[:done]
@@ -298,6 +303,7 @@ class StepsOfRun:
                 raise
             letter = self._letter(step.topic, row, str(error))
             return (self._pipeline.dead_letters_of(step.topic), [letter]), {}
+        self._mirrored.note_results(step, row, results)
         return (step.target or "", results), changes
 
     def _letter(self, topic: str, row: InputRow, reason: str) -> StepResult:

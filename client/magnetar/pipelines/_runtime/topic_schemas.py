@@ -6,6 +6,7 @@ from collections.abc import Iterator, Sequence
 
 from magnetar.client import Client, Message
 from magnetar.client.schema import schema_id_of
+from magnetar.pipelines._model.evolution.mirrored import TABLE
 from magnetar.pipelines._model.topic_schema import TopicSchema
 from magnetar.pipelines._runtime.rows import by_batch
 
@@ -19,18 +20,28 @@ class TopicSchemas:
     def __init__(self, client: Client) -> None:
         self._client = client
         self._seen: set[tuple[str, int]] = set()
+        self._mirrored: set[str] = set()
 
     def changed(self, messages: Sequence[Message]) -> list[str]:
         """Returns the topics in which these messages show a new schema id."""
-        new = set(_schema_ids(messages)) - self._seen
+        found = set(_schema_ids(messages))
+        new = found - self._seen
         self._seen = (self._seen if len(self._seen) < IDS_MAX else set()) | new
+        for topic in self._mirrored.intersection(topic for topic, _ in new):
+            # A table can return to an earlier definition, whose id must then count as new again.
+            self._seen = {one for one in self._seen if one[0] != topic}
+            self._seen |= ids if len(ids := {one for one in found if one[0] == topic}) == 1 else set()
         return sorted({topic for topic, _ in new})
 
     async def newest(self, topic: str) -> TopicSchema:
         """Fetches the newest schema of a topic."""
         from magnetar.pipelines._runtime.samples import registered_columns
 
-        return await registered_columns(self._client, topic)
+        schema = await registered_columns(self._client, topic)
+        if schema.shape.source_type == TABLE and topic not in self._mirrored:
+            self._mirrored.add(topic)
+            self._seen = {one for one in self._seen if one[0] != topic}
+        return schema
 
 
 def _schema_ids(messages: Sequence[Message]) -> Iterator[tuple[str, int]]:

@@ -6,6 +6,7 @@ before it, and not on how the rows were grouped.
 
 from __future__ import annotations
 
+import json
 import re
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import replace
@@ -17,13 +18,18 @@ import pyarrow.compute as pc
 
 from magnetar.pipelines._model.binary_unions import with_tags
 from magnetar.pipelines._model.columns import INDEX, ROWS_MIN, TIME, TopicColumns, to_rows
-from magnetar.pipelines._model.functions import InputRow
+from magnetar.pipelines._model.converters import fits, to_array
+from magnetar.pipelines._model.evolution.versions import document_fields, recast, replaces, types_for
+from magnetar.pipelines._model.functions import InputRow, StepFailed
 from magnetar.pipelines._model.inference import Inference
+from magnetar.pipelines._model.json_values import object_of
 from magnetar.pipelines._model.result_origins import reads_whole_rows
 from magnetar.pipelines._model.row_group import RowGroup
 from magnetar.pipelines._model.steps import SqlStep, StreamInput, TableInput
-from magnetar.pipelines._model.value_types import COLUMNS_MAX, ValueType, arrow_type
+from magnetar.pipelines._model.topic_schema import TopicSchema
+from magnetar.pipelines._model.value_types import COLUMNS_MAX, ValueType, arrow_type, type_name
 from magnetar.pipelines._state.outbox import is_sink
+from magnetar.pipelines._state.result_columns import ResultColumns
 
 VERDICTS_MAX = 100
 """The size of the cache that records whether DuckDB accepts the queries with a given set of columns."""
@@ -70,10 +76,11 @@ class GrowingColumns:
             if step.is_running or (step.every_us and of in (*step.streams, *step.histories))
         )
         """Whether the results of windows or running queries may show columns that no query names."""
+        self._keeps_rows = isinstance(of, TableInput) or any(step.is_running or step.every_us for step in steps)
         self._verdicts: dict[tuple[tuple[str, str], ...], bool] = {}
 
     def parts(self, columns: TopicColumns, rows: RowGroup) -> Iterator[Part]:
-        """Converts the rows, starting with these columns."""
+        """Converts the rows, starting with these columns. Raises StepFailed if a valid row does not fit."""
         start, size = 0, len(rows)
         while start < len(rows):
             some = rows if size == len(rows) and not start else RowGroup(rows[start : start + size])
@@ -85,12 +92,14 @@ class GrowingColumns:
                 before = table.filter(pc.less(table[INDEX], index))
                 columns = columns.with_large(before)
                 if (wider := self._widened(columns, some[index])) != columns:
+                    self._check_unfit(columns, some, unfit[:at])
                     if index:
                         yield Part(start, RowGroup(some[:index]), columns, before, unfit[:at])
                     # Continue with a small part, because the next rows may change the columns again.
                     start, size, columns = start + index, ROWS_MIN, wider
                     break
             else:
+                self._check_unfit(columns, some, unfit)
                 columns = columns.with_large(table)
                 yield Part(start, some, columns, table, unfit)
                 start, size = start + len(some), 4 * size
@@ -98,10 +107,65 @@ class GrowingColumns:
     def _widened(self, columns: TopicColumns, row: InputRow) -> TopicColumns:
         """Returns the columns that the row needs. A row that still would not fit changes nothing."""
         wider = columns.widened([row], Inference(columns.large, columns.units, self._may_be_json))
+        wider = wider if self._keeps_rows else _retyped(wider, row)
         if wider == columns or len(wider.types) > COLUMNS_MAX:
             return columns
         wider = self.accepted(columns, wider)
         return columns if to_rows(wider, [row])[1] else wider
+
+    def _check_unfit(self, columns: TopicColumns, rows: RowGroup, unfit: Sequence[tuple[int, str]]) -> None:
+        """Raises StepFailed for a row that is valid under the topic's schema, unless the user has chosen to skip it.
+
+        Declaring a type is such a choice, except for a mirrored table, whose copy would be left with an outdated row.
+        """
+        stopping = [step for step in self._steps if step.errors == "stop"] if columns.schema.types else []
+        for index, _ in unfit if stopping else ():
+            if not (row := rows[index]).is_new or not _is_valid_row(columns, row):
+                continue
+            has_windows_only = all(step.every_us for step in stopping)  # They cannot set `errors`.
+            wider = columns.widened([row], Inference(columns.large, columns.units, self._may_be_json))
+            for name, reason in (_misfits(wider, row) or _misfits(columns, row)).items():
+                if name in columns.fixed and (has_windows_only or not columns.is_mirrored):
+                    continue
+                type = (
+                    "JSON"
+                    if pa.types.is_nested(arrow_type(wider.types[name])) or not columns.is_mirrored
+                    else "VARCHAR"
+                )
+                remedies = [f"declare a type that holds all values, such as columns={json.dumps({name: type})}"]
+                if not has_windows_only:
+                    remedies.append('skip such rows with errors="dead-letter"')
+                raise StepFailed(f"{reason}; {', or '.join(remedies)} ({row.described})")
+
+    def followed(self, columns: TopicColumns, schema: TopicSchema, *, has_rows: bool) -> TopicColumns:
+        """Returns the columns for a new version of the schema. Raises StepFailed if a query cannot follow it.
+
+        Args:
+            has_rows: Whether the queries have been checked against `columns` in this run, and may have received rows.
+        """
+        new = columns.with_schema(schema)
+        if new.is_mirrored:
+            for name, type in columns.types.items():
+                if replaces(arrow_type(type), arrow_type(new.types[name])):
+                    columns = self._with_type(columns, name, new.types[name], has_rows=has_rows)
+        new = self.accepted(columns, new) if has_rows else new
+        for name in filter(self._is_named, new.dropped):
+            others = {other: type for other, type in new.types.items() if other != name}
+            if self._is_valid(new) and not self._is_valid(replace(new, types=others)):
+                raise StepFailed(
+                    f"a query reads the column {name}, which the mirrored table no longer has: change the query, or "
+                    f"declare columns={json.dumps({name: new.types[name]})} to read NULL (topic=`{self._topic}`)"
+                )
+        return new
+
+    def _with_type(self, columns: TopicColumns, name: str, type: str, *, has_rows: bool) -> TopicColumns:
+        new = replace(columns, types={**columns.types, name: type})
+        change = f"the column {name} of {self._topic} has changed from {columns.types[name]} to {type}"
+        if self._is_valid(columns) and not self._is_valid(new):
+            raise StepFailed(f"{change}, which makes a query invalid: change the query, for example with a cast")
+        if has_rows and any(step.every_us for step in self._steps):
+            raise StepFailed(f"{change}: restart the pipeline, which then reads the rows of its open windows again")
+        return new
 
     def _may_be_json(self, path: str, _: ValueType) -> bool:
         """Returns whether a field may become JSON, which requires that the queries only copy it to their results.
@@ -147,6 +211,60 @@ class GrowingColumns:
             return True
         planned = planned_columns(self._connection, step, known)
         return planned is not None and len(dict(planned)) == len(planned)
+
+
+def _is_valid_row(columns: TopicColumns, row: InputRow) -> bool:
+    """Returns whether a row was written with a schema, and is valid under it."""
+    accepts = columns.schema.accepts
+    return row.value is not None and (columns.is_mirrored or accepts is None or accepts(row.value))
+
+
+def _misfits(columns: TopicColumns, row: InputRow) -> dict[str, str]:
+    """Returns the reason for each value of a valid row that does not fit a column of the schema."""
+    found = {}
+    for name, value in columns.fields(object_of(row.payload)).items():
+        if name in columns.types and (name in columns.schema.types or columns.is_mirrored):
+            type = arrow_type(columns.types[name])
+            given = recast(type, value) if columns.is_mirrored else value
+            for _, reason in to_array(type, [given], name, columns.rules(name))[1]:
+                found[name] = reason
+    return found
+
+
+def _retyped(columns: TopicColumns, row: InputRow) -> TopicColumns:
+    """Returns the columns with the types of the schema that a valid row needs. Earlier rows may not fit these types."""
+    if not _is_valid_row(columns, row):
+        return columns
+    values, types = columns.fields(object_of(row.payload)), dict(columns.types)
+    for name in (_misfits(columns, row).keys() & columns.schema.types.keys()) - columns.fixed:
+        fitting = (one for one in types_for(columns.schema.types[name]) if fits(one, values[name], name))
+        types[name] = next(map(type_name, fitting), types[name])
+    return replace(columns, types=types)
+
+
+def note_origins(
+    connection: duckdb.DuckDBPyConnection, step: SqlStep, columns: Mapping[str, TopicColumns], results: ResultColumns
+) -> None:
+    """Tells a sink which result columns are the JSON columns or the dropped columns of mirrored tables."""
+    current = {}
+    for topic in step.topics:
+        known = columns[topic]
+        documents, dropped = document_fields(known.shape.fields), known.dropped
+        types = {
+            name: type.replace("VARCHAR", "JSON") if name in documents else type
+            for name, type in known.types.items()
+            if name not in dropped
+        }
+        current[topic] = replace(known, types=types)
+    gone: set[str] = set()
+    if is_sink(step.target) and any(one.types != columns[topic].types for topic, one in current.items()):
+        before, after = (dict(planned_columns(connection, step, one) or ()) for one in (columns, current))
+        results.note_documents(
+            step.target,
+            [name for name in after if after[name] != before.get(name) and after[name] in ("JSON", "JSON[]")],
+        )
+        gone = before.keys() - after.keys() if after else gone
+    results.dropped[step.target] = gone
 
 
 def planned_columns(

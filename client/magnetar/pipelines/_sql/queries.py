@@ -24,7 +24,7 @@ from magnetar.pipelines._model.steps import SqlStep, TableInput
 from magnetar.pipelines._model.topic_schema import NO_SCHEMA, Shape, TopicSchema
 from magnetar.pipelines._model.value_types import NULL, ValueType, merged
 from magnetar.pipelines._sql.field_uses import guarded_fields
-from magnetar.pipelines._sql.growing_columns import GrowingColumns, Part
+from magnetar.pipelines._sql.growing_columns import GrowingColumns, Part, note_origins
 from magnetar.pipelines._sql.number_types import RowNumbers, SharedNumbers
 from magnetar.pipelines._sql.opaque_fields import source_types
 from magnetar.pipelines._sql.query_plans import inputs_of
@@ -185,8 +185,9 @@ class Queries:
         """Applies the new fields, types, defaults and aliases of a topic's schema."""
         if (known := self._columns.get(topic)) is None:
             return
-        wider = known.with_schema(registered)
-        self._grow(topic, wider if topic in self._unchecked else self._growing[topic].accepted(known, wider))
+        self._grow(topic, self._growing[topic].followed(known, registered, has_rows=topic not in self._unchecked))
+        for step in self._readers(topic, self._columns):
+            note_origins(self._connection, step, self._columns, self._results)
 
     def learn(self, topic: str, sample: Sequence[InputRow], registered: TopicSchema = NO_SCHEMA) -> bool:
         """Infers a topic's columns from its schema and first rows.
@@ -216,7 +217,9 @@ class Queries:
             return False
         found = replace(found, guarded=self._guarded_fields(topic, {**self._columns, topic: found}))
         parts = self._growing[topic].parts(found, RowGroup(full))
-        check_sample(topic, len(full), [one for part in parts for one in part.unfit])
+        unfit = [one for part in parts for one in part.unfit]
+        if found.fixed or not found.is_mirrored:  # The first rows of a mirrored table may precede a migration.
+            check_sample(topic, len(full), unfit)
         if isinstance(of, TableInput) and of.key is None:
             without_key = [(index, NO_KEY) for index, row in enumerate(full) if row.key is None]
             check_sample(topic, len(full), without_key)
@@ -420,6 +423,7 @@ class Queries:
     def _check_query(self, one: _Query, *, strict: bool) -> None:
         as_json = any(self._columns[topic].infers_nested for topic in one.step.topics)
         check_columns(one.step, self._result_types(one), self._results, strict=strict, nested_as_json=as_json)
+        note_origins(self._connection, one.step, self._columns, self._results)
         if one.step.target in self._columns:
             self.add_columns(one.step.target, self._schema_of(one.step.target))
 

@@ -13,7 +13,7 @@ from __future__ import annotations
 
 import json
 from collections import Counter
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from contextlib import suppress
 from decimal import Decimal
 from typing import Any
@@ -23,12 +23,15 @@ import pyarrow as pa
 from magnetar.client.errors import InvalidArgument
 from magnetar.pipelines._model.converters import to_array
 from magnetar.pipelines._model.deletions import has_key, named_values
+from magnetar.pipelines._model.evolution.mirrored import NEW_KEY, OPERATION
+from magnetar.pipelines._model.evolution.versions import recast
 from magnetar.pipelines._model.functions import InputRow, StepResult, step_result
 from magnetar.pipelines._model.json_values import LongNumber, from_json, key_text, shown, to_json
 from magnetar.pipelines._model.result_types import declared_type, has_nul, holding
 from magnetar.pipelines._model.steps import EachStep, SqlStep
 from magnetar.pipelines._model.table_columns import is_inferred, is_structured, may_widen, type_for
 from magnetar.pipelines._model.value_types import (
+    BLOB,
     BOOLEAN,
     DOUBLE,
     JSON,
@@ -41,13 +44,16 @@ from magnetar.pipelines._model.value_types import (
 )
 from magnetar.pipelines._state.checkpoint import StateRow
 from magnetar.pipelines._state.first_results import expect_field
-from magnetar.pipelines._state.store import RESULT_COLUMNS, RESULT_KEYS, PipelineState
-from magnetar.pipelines.sinks import JSON_TYPE, MISSING, MIXED, Sink, can_delete, key_columns
+from magnetar.pipelines._state.store import RESULT_COLUMNS, RESULT_KEYS, RESULTS, PipelineState
+from magnetar.pipelines.sinks import DOCUMENT, JSON_TYPE, MISSING, MIXED, Sink, can_delete, key_columns
 from magnetar.pipelines.sinks.column_types import Column
 from magnetar.pipelines.sinks.fitting import GENERATED, misfit
 
 TABLE_COLUMNS = "table-columns"
 """The state space that lists, for each sink, the columns whose types come from the table instead of from results."""
+
+DOCUMENT_COLUMNS = "document-columns"
+"""The state space that lists, for each sink, the fields of its pending results that are marked as DOCUMENT."""
 
 _SAME, _OTHER = b"same", b"other"
 """The stored values that say whether all results of a step have had the same keys as their input messages."""
@@ -70,12 +76,30 @@ class ResultColumns:
         }
         self._tables: dict[str, dict[str, Column]] = {}
         """For each sink, the columns of its table that were not inferred from results, by their lower-case names."""
+        self._stored: dict[str, dict[str, Column]] = {}
+        """Like `_tables`, but with all columns."""
+        self.dropped: dict[str, set[str]] = {}
+        """For each sink, the result columns that the source has dropped. They are not added again just to hold NULL."""
+        self._binary: set[tuple[str, str]] = set()
+        """The sinks and columns for which a query has returned bytes from the start."""
         self._fixed: set[str] = set()
         self._reported: set[str] = set()
 
     def types(self, target: str) -> Mapping[str, str]:
         """Returns the DuckDB name of the type of each column of a sink."""
         return self._types.get(target, {})
+
+    def documents(self, target: str) -> list[str]:
+        """Returns the fields of a sink's results whose text is that of JSON documents."""
+        row = self._state.rows(DOCUMENT_COLUMNS).get(target)
+        return [] if row is None else list(json.loads(row.value))
+
+    def note_documents(self, target: str, names: Collection[str]) -> None:
+        if target in self._sinks and not {*names} <= (known := {*self.documents(target)}):
+            self._state.put(DOCUMENT_COLUMNS, target, StateRow(json.dumps(sorted(known.union(names))).encode()))
+
+    def _has_pending(self, target: str) -> bool:
+        return bool(self._state.rows(RESULTS + target))
 
     def fix(self, target: str) -> None:
         """Records that the table exists. If the sink cannot widen columns, their types are fixed from now on."""
@@ -97,7 +121,9 @@ class ResultColumns:
                 is_widening = may_widen(column) and is_number(known)  # Pending results may need the wider type.
                 if NULL not in (known, type) and not is_structured(known) and not is_widening:
                     types[names[lower]] = type_name(type)
-        self._tables[target] = table
+        self._tables[target], self._stored[target] = table, {column.name.lower(): column for column in columns}
+        if self.documents(target) and not self._has_pending(target):
+            self._state.put(DOCUMENT_COLUMNS, target, None)  # The steps may have changed, and note theirs again.
         if sorted(table) != listed:
             self._state.put(TABLE_COLUMNS, target, StateRow(json.dumps(sorted(table)).encode()))
         if types:
@@ -124,6 +150,8 @@ class ResultColumns:
         types = dict(self.types(target))
         for name, type in columns.items():
             known = arrow_type(types[name]) if name in types else NULL
+            if self._has_new_form(target, name, known, type, is_starting=strict):
+                known = NULL
             found = declared_type(known, type, widens=target not in self._fixed)
             column = self._table_column(target, name)
             if column and column.is_generated:
@@ -136,11 +164,33 @@ class ResultColumns:
             elif found is None and strict:
                 raise InvalidArgument(
                     f"column {name} has type {types[name]} in the target, but the query returns {type_name(type)}: "
-                    f"cast it, or write to another table (target=`{target}`)"
+                    f"cast it, change the column's type in the table, or write to another table (target=`{target}`)"
                 )
             if found is not None and found != known:
                 types[name] = type_name(found)
         self._keep(target, types, is_declared=strict)
+
+    def _has_new_form(self, target: str, name: str, known: ValueType, new: ValueType, *, is_starting: bool) -> bool:
+        """Returns whether a column has changed between bytes, nested values and plain values. Raises InvalidArgument.
+
+        Stored results are JSON, in which bytes look like text. They must be written with the type that they had.
+        """
+        if new == BLOB and (is_starting or known in (NULL, BLOB)):
+            self._binary.add((target, name))
+        if new in (known, NULL, JSON) or known in (NULL, JSON) or _form(known) == _form(new):
+            return False
+        if is_starting:
+            column = self._stored.get(target, {}).get(name.lower())
+            if column is None or _form(new) != _form(column.type, column.declared or ""):
+                return False
+            if not self._has_pending(target):
+                return True
+        elif new != BLOB or (target, name) in self._binary:
+            return False
+        raise InvalidArgument(
+            f"column {name} of the results has changed from {type_name(known)} to {type_name(new)}: change its type in "
+            f"the table once the earlier results are written, and restart the pipeline (target=`{target}`)"
+        )
 
     def check(self, target: str, results: Sequence[Mapping[str, Any]], *, defers: bool = False) -> None:
         """Adds and widens columns for these results.
@@ -215,7 +265,7 @@ class ResultColumns:
 
     # --- keys and deletions ---
 
-    def _key_columns(self, step: EachStep | SqlStep) -> tuple[str, ...]:
+    def key_columns(self, step: EachStep | SqlStep) -> tuple[str, ...]:
         sink = self._sinks.get(step.target or "")
         return key_columns(step.key if sink is None else sink.key)
 
@@ -225,22 +275,26 @@ class ResultColumns:
         return row.value if row is not None and row.properties == self._key_name(step) else None
 
     def _key_name(self, step: EachStep | SqlStep) -> str:
-        return f"{step.target} {self._key_columns(step)}"
+        return f"{step.target} {self.key_columns(step)}"
+
+    def keeps_keys(self, step: EachStep | SqlStep) -> bool:
+        """Returns whether the step has had results, and all of them had the keys of their messages."""
+        return self._keys_of(step) == _SAME
 
     def compares_keys(self, step: EachStep | SqlStep) -> bool:
         """Returns whether `note_keys` needs to see the results of the step."""
-        return bool(self._key_columns(step)) and self._keys_of(step) != _OTHER
+        return bool(self.key_columns(step)) and self._keys_of(step) != _OTHER
 
     def note_keys(self, step: EachStep | SqlStep, key: str | bytes | None, results: Sequence[Any]) -> None:
         """Records whether the results of a row have the key of its message."""
-        if key is not None and (columns := self._key_columns(step)) and (known := self._keys_of(step)) != _OTHER:
+        if key is not None and (columns := self.key_columns(step)) and (known := self._keys_of(step)) != _OTHER:
             found = _SAME if all(has_key(result, columns, key) for result in results) else _OTHER
             if found != known:
                 self._state.put(RESULT_KEYS, step.name, StateRow(found, properties=self._key_name(step)))
 
     def passed_on(self, step: EachStep | SqlStep, row: InputRow) -> list[StepResult]:
         """Returns the deletion that a step passes on for a deletion in its input, if there is one."""
-        columns, sink = self._key_columns(step), self._sinks.get(step.target or "")
+        columns, sink = self.key_columns(step), self._sinks.get(step.target or "")
         if row.key is None or step.target is None:
             return []
         # The step has no key column. A function's results then keep the key of their input row, but a query's have no
@@ -252,6 +306,10 @@ class ResultColumns:
             with suppress(TypeError, ValueError):
                 values = values or {columns[0]: self._key_value(step, columns[0], row.key)}
                 types = self.types(step.target)
+                if sink is not None and OPERATION in row.properties:  # The type of the key may have changed since.
+                    values = _recast_key(types, values)
+                    if _is_same_key(types, values, named_values(row.properties.get(NEW_KEY), columns)):
+                        return []  # The next row replaces this one, whereas a deletion could cascade to other rows.
                 return [self.deletion(step, {name: _key_in(types.get(name), values[name]) for name in values}, row)]
         if step.name not in self._reported:
             self._reported.add(step.name)
@@ -268,7 +326,7 @@ class ResultColumns:
 
     def deletion(self, step: EachStep | SqlStep, key: Any, row: InputRow) -> StepResult:
         """Builds the result that deletes a key. For `key`, see `Deletion`. Raises TypeError or ValueError."""
-        target, columns = step.target or "", self._key_columns(step)
+        target, columns = step.target or "", self.key_columns(step)
         sink = self._sinks.get(target)
         if sink is None:
             value = key[columns[0]] if isinstance(key, dict) and key.keys() == {*columns} != set() else key
@@ -283,6 +341,24 @@ class ResultColumns:
             raise ValueError(f"a deletion needs a value for each key column of {target} (key=`{', '.join(columns)}`)")
         self.check(target, [values])
         return step_result(b"", to_json(values), row.event_time_us)
+
+
+def _form(type: ValueType, declared: str = "") -> str:
+    is_nested = pa.types.is_nested(type) or declared.endswith("[]")
+    return "nested" if is_nested else "bytes" if type == BLOB else "plain"
+
+
+def _recast_key(types: Mapping[str, str], key: Mapping[str, Any]) -> dict[str, Any]:
+    return {name: recast(arrow_type(types[name]), one) if name in types else one for name, one in key.items()}
+
+
+def _is_same_key(types: Mapping[str, str], key: Mapping[str, Any], other: Mapping[str, Any] | None) -> bool:
+    """Returns whether two keys are equal in columns of these types."""
+    for name, value in _recast_key(types, other or {}).items():
+        (first, second), failed = to_array(arrow_type(types.get(name, "JSON")), [key[name], value], name)
+        if failed or first != second:
+            return False
+    return other is not None
 
 
 def _key_in(type: str | None, value: object) -> object:
@@ -315,11 +391,14 @@ def _holding_in_table(target: str, column: Column, known: ValueType, value: obje
     return found if type_for(column) == NULL or is_structured(known) else known
 
 
-def to_table(types: Mapping[str, str], payloads: Sequence[bytes], *, marks: bool = False) -> pa.Table:
+def to_table(
+    types: Mapping[str, str], payloads: Sequence[bytes], *, marks: bool = False, documents: Collection[str] = ()
+) -> pa.Table:
     """Converts results to a table with these columns. Times without a zone are in UTC.
 
     Args:
-        marks: Whether fields are marked as MIXED and MISSING.
+        marks: Whether fields are marked as MIXED, MISSING and DOCUMENT.
+        documents: The fields to mark as DOCUMENT.
     """
     rows = [from_json(payload.decode()) for payload in payloads]
     fields, columns = [], []
@@ -331,6 +410,8 @@ def to_table(types: Mapping[str, str], payloads: Sequence[bytes], *, marks: bool
         metadata = dict(JSON_TYPE) if array.type == JSON else {}
         if marks and is_mixed:
             metadata[MIXED] = b""
+        if marks and name in documents:
+            metadata[DOCUMENT] = b""
         if marks and array.null_count and any(missing := bytes(name not in row for row in rows)):
             metadata[MISSING] = missing
         columns.append(array.storage if array.type == JSON else array)

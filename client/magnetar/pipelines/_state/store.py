@@ -37,6 +37,9 @@ TABLES, VERSIONS, RUNNING = "table/", "versions/", "running/"
 COUNTS, RESULTS, DROPPED = "counts", "result/", "dropped"
 COLUMNS, RESULT_COLUMNS, RESULT_KEYS = "columns", "result-columns", "result-keys"
 
+SOURCE_KEYS = "source-keys"
+"""The space with the key columns that the last row of each mirrored topic had."""
+
 CLOSED = "closed"
 """Key of the end of the last closed window. The same space holds the first needed row of each shard."""
 
@@ -65,7 +68,7 @@ STATE_BYTES_MAX = 10 << 30
 LARGE = ("state/", TABLES, VERSIONS, RUNNING)
 """Name prefixes of the spaces that grow with user data."""
 
-FORGOTTEN = (POSITIONS, "state/", WINDOWS, RUNNING)
+FORGOTTEN = (POSITIONS, "state/", WINDOWS, RUNNING, SOURCE_KEYS)
 """The spaces that a reset empties. Tables are kept, because their topics may have deleted the rows."""
 
 
