@@ -37,15 +37,15 @@ test: $(VENV)/.test ## Run the unit tests; needs only Python
 test-integration: $(VENV)/.dev ## Run the tests that are slow or start servers
 	$(PYTEST) --tier integration
 
-test-system: $(VENV)/.dev helm minio ## Run the tests that need root or other programs
+test-system: $(VENV)/.dev helm minio postgresql ## Run the tests that need root or other programs
 	$(PYTEST) --tier system
 
-test-all: $(VENV)/.dev helm minio ## Run all three tiers of tests
+test-all: $(VENV)/.dev helm minio postgresql ## Run all three tiers of tests
 	$(PYTEST)
 
 test-fast: test
 
-test-delayed: $(VENV)/.dev helm minio ## Run the tests with random delays; SEED=x, ONLY=tests
+test-delayed: $(VENV)/.dev helm minio postgresql ## Run the tests with random delays; SEED=x, ONLY=tests
 	$(BIN)/python -m pytest -n 10 --dist worksteal -p testing.delays --delays $(or $(SEED),$(shell date +%s)) $(ONLY)
 
 test-other-python: $(OTHER_VENV)/.ready ## Run the client's tests on the newest Python; ONLY=tests
@@ -148,6 +148,13 @@ minio: $(if $(shell command -v minio),,$(VENV)/minio/bin/minio)
 $(VENV)/minio/bin/minio: | $(VENV)/bin/python
 	@command -v micromamba >/dev/null || { echo "MinIO is missing: put minio on the PATH, or install micromamba to download it"; exit 1; }
 	micromamba create --quiet --yes --prefix $(CURDIR)/$(VENV)/minio --channel conda-forge 'minio-server>=2025.01.20'
+
+# Installs the newest PostgreSQL from conda-forge. It runs as the user postgres, who may be unable to read this folder.
+export NEWEST_POSTGRES ?= /opt/magnetar-tests/postgresql
+postgresql: $(NEWEST_POSTGRES)/bin/postgres
+
+$(NEWEST_POSTGRES)/bin/postgres:
+	umask 022 && micromamba create --quiet --yes --prefix $(NEWEST_POSTGRES) --channel conda-forge 'postgresql>=18'
 
 # The second installation adds current versions of the test tools, and keeps the versions that the first one chose.
 $(LOWEST_VENV)/.ready: $(VENV)/.dev
