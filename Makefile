@@ -36,6 +36,7 @@ test: $(VENV)/.test ## Run the unit tests; needs only Python
 
 test-integration: $(VENV)/.dev ## Run the tests that are slow or start servers
 	$(PYTEST) --tier integration
+	$(PYTEST) -n 2 -p testing.traced -m "not slow and not process" tests/client
 
 test-system: $(VENV)/.dev helm minio postgresql ## Run the tests that need root or other programs
 	$(PYTEST) --tier system

@@ -9,6 +9,7 @@
     ├── TransactionUnknown        the client did not learn whether the transaction was committed or aborted
     ├── InvalidArgument           an argument is invalid: correct the call (also a ValueError)
     ├── MessageTooLarge           split the message into smaller messages
+    ├── PartlyStored              the broker refused only some messages of a call: see `ids` and `errors`
     ├── QueueFull                 await receipts, or use `send`, which waits for capacity
     ├── TopicNotFound
     ├── SubscriptionNotFound
@@ -44,9 +45,11 @@ class MagnetarError(Exception):
     Attributes:
         ids: For errors from `send_many`, the id of each message in order, or None for a message that was not confirmed.
             Empty for other errors.
+        errors: Like `ids`, but the error of each message, or None for a message that is stored.
     """
 
     ids: Sequence[MessageId | None] = ()
+    errors: Sequence[MagnetarError | None] = ()
 
     def again(self) -> Self:
         """Returns a copy of this error. Each message of a failed batch raises its own copy, with its own traceback."""
@@ -91,6 +94,14 @@ class InvalidArgument(MagnetarError, ValueError):
 
 class MessageTooLarge(MagnetarError):
     """A message's payload, key and properties exceed 5 MiB in total. Nothing was sent."""
+
+
+class PartlyStored(MagnetarError):
+    """The broker refused some messages of a `send_many` call, and others are or may be stored.
+
+    The producer validates a call before it sends anything, so this happens if the topic's rules have just changed, or
+    if the broker is too old to report them. Repeating the whole call would store messages twice.
+    """
 
 
 class QueueFull(MagnetarError):

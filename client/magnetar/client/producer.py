@@ -16,7 +16,7 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from datetime import datetime
 from functools import partial
-from itertools import groupby
+from itertools import groupby, repeat
 from threading import get_ident
 from types import TracebackType
 from typing import Any, Generic, Literal, Self, TypeAlias, cast
@@ -35,7 +35,8 @@ from magnetar.client._producer.batching import (
     sealed_batch,
     total_cost,
 )
-from magnetar.client._producer.receipts import MessageIds, Receipt, SpanEnded
+from magnetar.client._producer.outcomes import Span, SpansEnded, failure_of_call
+from magnetar.client._producer.receipts import MessageIds, Receipt
 from magnetar.client._producer.router import Router
 from magnetar.client._producer.scheduled import ScheduledSends, due_time_us, scheduled_properties
 from magnetar.client._producer.sequences import Numbering
@@ -86,9 +87,6 @@ Access: TypeAlias = Literal["shared", "exclusive"]
 _CODECS: Mapping[str, Codec] = {"none": Codec.NONE, "lz4": Codec.LZ4, "zstd": Codec.ZSTD}
 _new = object.__new__
 
-Span: TypeAlias = tuple[Batch, int, int]
-"""The location of messages that were sent together: batch, first index and count."""
-
 Route: TypeAlias = tuple[bytes, int, PendingBatches]
 """A key's bytes, its slot, and the pending batches to which its messages are added."""
 
@@ -110,19 +108,21 @@ def _chunks(payloads: Sequence[bytes], keys: Sequence[bytes | None] | None, size
 def _with_properties(
     payloads: Sequence[bytes],
     keys: Sequence[bytes | None] | None,
-    properties: Mapping[str, str] | Iterable[Mapping[str, str] | None],
+    properties: Sequence[Mapping[str, str] | None] | None,
+    event_times: Sequence[datetime | None] | None,
     first_sequence: int | None,
 ) -> list[tuple[OutgoingMessage, int]]:
     """Returns each message with its cost. Raises InvalidArgument or MessageTooLarge."""
     messages: list[tuple[OutgoingMessage, int]] = []
-    for index, pairs in enumerate(property_column(properties, len(payloads))):
+    for index, pairs in enumerate(properties or repeat(None, len(payloads))):
         payload, key = payloads[index], None if keys is None else keys[index]
         extra = properties_size(pairs) if pairs else 0
         if (size := len(payload) + len(key or b"") + extra) > MESSAGE_BYTES_MAX:
             raise too_large(size)
         slot = -1 if key is None else slot_of(key)
         sequence = None if first_sequence is None else first_sequence + index
-        messages.append(((payload, key, slot, pairs, None, sequence), cost_of(len(payload), key, extra, None)))
+        time_us = None if event_times is None or (time := event_times[index]) is None else to_microseconds(time)
+        messages.append(((payload, key, slot, pairs, time_us, sequence), cost_of(len(payload), key, extra, time_us)))
     return messages
 
 
@@ -478,8 +478,21 @@ class Producer(OnlyAsync, Generic[ValueT_contra]):
             The message ids, in order.
 
         Raises:
+            InvalidArgument, MessageTooLarge: No message was stored.
+            PartlyStored: The broker refused only some of the messages.
             MagnetarError: The first failure, as for `send`. Its `ids` attribute has None for each unconfirmed message.
         """
+        return await self._send_many(payloads, keys, properties, None, sequence)
+
+    async def _send_many(
+        self,
+        payloads: Iterable[Any],
+        keys: Iterable[str | bytes | None] | None,
+        properties: Mapping[str, str] | Iterable[Mapping[str, str] | None] | None,
+        event_times: Sequence[datetime | None] | None,
+        sequence: int | None,
+    ) -> MessageIds:
+        """Validates all messages, and then sends them. The gateway also passes event times."""
         self._raise_failure()
         values = payload_column(payloads if self._schema is None else map(self._schema.payload, payloads))
         encoded = None if keys is None else key_column(keys, values)
@@ -490,10 +503,28 @@ class Producer(OnlyAsync, Generic[ValueT_contra]):
         try:
             if any(cost > MESSAGE_BYTES_MAX for _, _, cost in chunks):
                 check_sizes(values, encoded)
-            each = None if properties is None else _with_properties(values, encoded, properties, sequence)
+            column = None if properties is None else property_column(properties, len(values))
+            each = _with_properties(values, encoded, column, event_times, sequence) if column or event_times else None
+            columns = values, encoded or repeat(None), column or repeat(None)
+            if self._router.refusal(zip(*columns, strict=False)) is not None:
+                await self._router.refresh_rules()
+                self._lifetime.check()
+                if (refused := self._router.refusal(zip(*columns, strict=False))) is not None:
+                    raise refused
         except MagnetarError as error:
-            error.ids = [None] * len(values)
+            error.ids, error.errors = [None] * len(values), [error.again()] * len(values)
             raise
+        return await self._send_valid(values, encoded, chunks, each, sequence)
+
+    async def _send_valid(
+        self,
+        values: Sequence[bytes],
+        keys: Sequence[bytes | None] | None,
+        chunks: Sequence[_Chunk],
+        each: Sequence[tuple[OutgoingMessage, int]] | None,
+        sequence: int | None,
+    ) -> MessageIds:
+        """Sends the validated messages of one call: one by one if `each` has them, and otherwise as `chunks`."""
         if self._deletions.waiting:
             await self._deletions.wait()  # See `send`.
         if self._numbering is not None and sequence is None:
@@ -505,20 +536,20 @@ class Producer(OnlyAsync, Generic[ValueT_contra]):
         spans: list[Span] = []
         order = array("Q")
         failure: MagnetarError | None = None
+        awaiting = self._router.awaiting
+        awaiting[call := object()] = spans
         try:
-            await (self._enqueue_each(each, spans) if each else self._enqueue_many(chunks, spans, order, sequence))
-        except MagnetarError as error:
-            failure = error
-        for span in spans:
-            of_these = await SpanEnded(*span)
-            failure = failure or of_these
-        ids = MessageIds(spans, order or None)
-        if failure is None:
+            try:
+                await (self._enqueue_each(each, spans) if each else self._enqueue_many(chunks, spans, order, sequence))
+            except MagnetarError as error:
+                failure = error
+            ids = MessageIds(spans.copy(), order or None)
+            of_these = await SpansEnded(spans)
+        finally:
+            del awaiting[call]
+        if (failure := failure or of_these) is None:
             return ids
-        failure = failure.again()
-        confirmed = ids.confirmed()
-        failure.ids = confirmed + [None] * (len(values) - len(confirmed))
-        raise failure
+        raise failure_of_call(failure, ids, len(values), is_numbered=sequence is not None)
 
     async def cancel(self, id: MessageId | str) -> bool:
         """Cancels a scheduled message, so that it is never delivered. The change is durable when the call returns.
@@ -608,6 +639,10 @@ class Producer(OnlyAsync, Generic[ValueT_contra]):
             _check_sequence(sequence)
         return (data, key_bytes, slot, pairs, time_us, sequence), cost_of(len(data), key_bytes, extra, time_us)
 
+    def _with_context(self, message: OutgoingMessage, cost: int) -> tuple[OutgoingMessage, int]:
+        """Returns a validated message and its cost. With tracing, a subclass adds the trace context."""
+        return message, cost
+
     def _payload_of(self, value: object) -> bytes:
         """Serializes a value to its payload. Raises InvalidArgument or SchemaMismatch."""
         if value is TOMBSTONE:
@@ -623,8 +658,10 @@ class Producer(OnlyAsync, Generic[ValueT_contra]):
         payload, key, slot, properties, event_time_us, sequence = message
         if sequence is not None or self._numbering is not None:
             try:
+                # If the broker refused a numbered message, other shards could already have stored higher numbers.
+                self._router.check_rules(payload, key, properties)
                 self._number(sequence, cost)
-            except InvalidArgument:
+            except MagnetarError:
                 self._router.release_capacity(cost)
                 raise
         if sequence is not None:
@@ -720,7 +757,7 @@ class Producer(OnlyAsync, Generic[ValueT_contra]):
                     reserved -= cost
                     receipt = self._enqueue(message, cost)
                     spans.append((receipt._batch, receipt._index, 1))
-            except InvalidArgument:
+            except MagnetarError:
                 self._router.release_capacity(reserved)
                 raise
 
@@ -914,6 +951,10 @@ class TransactionSends:
             check_sizes(values, encoded)
         return values, encoded, cost
 
+    def each_of(self, chunk: _Chunk) -> list[tuple[OutgoingMessage, int]]:
+        """Returns the messages of a `checked_many` result one by one, each with its trace context."""
+        return [self._producer._with_context(*one) for one in _with_properties(chunk[0], chunk[1], None, None, None)]
+
     def add(self, call: tuple[OutgoingMessage, int] | _Chunk) -> None:
         """Adds a result of `checked` or `checked_many`."""
         self._calls.append(call)
@@ -956,7 +997,7 @@ class TransactionSends:
     async def confirmed(self) -> None:
         """Waits until all messages are durable. Raises the first failure."""
         for batch in dict.fromkeys(batch for batch, _, _ in self._spans):
-            if (error := await SpanEnded(batch, 0, batch.count)) is not None:
+            if (error := await SpansEnded([(batch, 0, batch.count)])) is not None:
                 raise error.again()
 
     def participants(self) -> set[tuple[str, int]]:

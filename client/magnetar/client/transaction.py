@@ -133,12 +133,10 @@ class Transaction(OnlyAsync):
     ) -> None:
         """Adds many messages. This is faster than adding them one by one. See `send` and `Producer.send_many`."""
         sends = self._sends_of(producer, is_scheduled=False)
-        payloads = list(payloads)
         values, encoded, cost = sends.checked_many(payloads, keys)
         if values and type(producer) is hooks.producer_class:
             # With tracing, each message gets its trace context as a property, which `checked_many` does not support.
-            pairs = zip(payloads, encoded or [None] * len(values), strict=True)
-            messages = [sends.checked(payload, key, None, None, 0) for payload, key in pairs]
+            messages = sends.each_of((values, encoded, cost))
             total = sum(own for _, own in messages)
             for message in messages:
                 self._count(sends, total)  # The first call counts all messages, so that all or none are added.

@@ -17,11 +17,13 @@ from typing import Any
 from magnetar.client._core import hooks
 from magnetar.client._core.dead_letters import reason_of
 from magnetar.client._fetcher.subscription_fetcher import SubscriptionFetcher
-from magnetar.client._producer.validation import checked_properties, property_column
+from magnetar.client._producer.batching import cost_of, properties_size
+from magnetar.client._producer.receipts import MessageIds
+from magnetar.client._producer.validation import MESSAGE_BYTES_MAX, PROPERTIES_MAX, checked_properties
 from magnetar.client.errors import MagnetarError
 from magnetar.client.message import Message, MessageBatch
 from magnetar.client.message_id import MessageId
-from magnetar.client.producer import OutgoingMessage, Producer
+from magnetar.client.producer import OutgoingMessage, Producer, _Chunk, _with_properties
 from magnetar.rpc.version import VERSION
 
 try:
@@ -32,6 +34,7 @@ except ImportError as error:
 __all__ = ["instrument", "processing", "uninstrument"]
 
 SYSTEM = "magnetar"
+TRACE_PROPERTIES = ("traceparent", "tracestate")
 LINKS_MAX = 128
 """The maximum number of messages to which the span of a batch links. It is also the SDK's default limit."""
 
@@ -181,17 +184,30 @@ _blocks = _Blocks()
 
 
 class _Carrier(dict[str, str]):
-    """Properties of a message for which a span has already been recorded."""
+    """The properties of a message whose span is already being recorded: its `own` ones, and the trace context."""
+
+    def __init__(self, own: Mapping[str, str], added: Mapping[str, str]) -> None:
+        super().__init__(_merged(own, added))
+        self.own, self.added = own, added
 
 
-def _current_carrier() -> _Carrier:
-    carrier = _Carrier()
+def _current_context() -> dict[str, str]:
+    carrier: dict[str, str] = {}
     propagate.inject(carrier)
     return carrier
 
 
+def _merged(own: Mapping[str, str], added: Mapping[str, str]) -> dict[str, str]:
+    """Adds a trace context to properties. It replaces an invalid W3C context, but no other property."""
+    return {**own, **{name: text for name, text in added.items() if name not in own or name in TRACE_PROPERTIES}}
+
+
 class _TracedProducer(Producer[Any]):
-    """A producer that records spans, and adds their context to each message that has no context yet."""
+    """A producer that records spans, and adds their context to each message that has no context yet.
+
+    It adds the context only after `Producer` has validated and encoded the arguments, so that tracing changes neither
+    what a call stores nor what it raises.
+    """
 
     def __init__(self, *arguments: Any, **options: Any) -> None:
         super().__init__(*arguments, **options)
@@ -202,47 +218,51 @@ class _TracedProducer(Producer[Any]):
         links = _links([_context_in(own)])
         kind = trace.SpanKind.CLIENT if links else trace.SpanKind.PRODUCER
         with _span("send", self.topic, kind, {}, links) as span:
-            carrier = _Carrier(own if links else own | _current_carrier())
-            id = await super().send(payload, properties=carrier, **options)
+            id = await super().send(payload, properties=_Carrier(own, {} if links else _current_context()), **options)
             span.set_attributes(_id_attributes(id))
             return id
 
-    async def send_many(
+    async def _send_valid(
         self,
-        payloads: Iterable[Any],
-        keys: Iterable[str | bytes | None] | None = None,
-        *,
-        properties: Mapping[str, str] | Iterable[Mapping[str, str] | None] | None = None,
-        **options: Any,
-    ) -> Sequence[MessageId]:
-        values = list(payloads)
-        column = property_column({} if properties is None else properties, len(values))
-        own_links = [_links([_context_in(own)]) if own else [] for own in column]
+        values: Sequence[bytes],
+        keys: Sequence[bytes | None] | None,
+        chunks: Sequence[_Chunk],
+        each: Sequence[tuple[OutgoingMessage, int]] | None,
+        sequence: int | None,
+    ) -> MessageIds:
+        each = each or _with_properties(values, keys, None, None, sequence)
+        own_links = [_links([_context_in(own)]) if own else [] for (_, _, _, own, _, _), _ in each]
         links = [link for some in own_links for link in some][:LINKS_MAX]
         kind = trace.SpanKind.CLIENT if values and all(own_links) else trace.SpanKind.PRODUCER
         with _span("send", self.topic, kind, {"messaging.batch.message_count": len(values)}, links):
-            current = _current_carrier()
-            carriers = [
-                (own if has_context else own | current) if own else current
-                for own, has_context in zip(column, own_links, strict=True)
-            ]
-            return await super().send_many(values, keys, properties=carriers, **options)
+            current = _current_context()
+            each = [one if own else self._adding(*one, current) for one, own in zip(each, own_links, strict=True)]
+            return await super()._send_valid(values, keys, chunks, each, sequence)
 
     def _checked(
         self, payload: Any, key: Any, properties: Mapping[str, str] | None, *others: Any, **options: Any
     ) -> tuple[OutgoingMessage, int]:
-        return super()._checked(payload, key, self._created(properties), *others, **options)
+        if isinstance(properties, _Carrier):
+            return self._adding(*super()._checked(payload, key, properties.own, *others, **options), properties.added)
+        return self._with_context(*super()._checked(payload, key, properties, *others, **options))
 
-    def _created(self, properties: Mapping[str, str] | None) -> Mapping[str, str]:
-        """Records a `create` span for a message of `send_nowait`, and returns the message's properties.
+    def _with_context(self, message: OutgoingMessage, cost: int) -> tuple[OutgoingMessage, int]:
+        """Records a `create` span for a message of `send_nowait` or of a transaction.
 
         The span cannot wait for the receipt. The producer would conclude that the application has awaited the receipt.
         It would then no longer raise the failure of a message whose receipt the application ignores.
         """
-        if isinstance(properties, _Carrier):
-            return properties
-        own = {} if properties is None else checked_properties(properties)
-        if _links([_context_in(own)]):
-            return own
+        if _links([_context_in(message[3])]):
+            return message, cost
         with _span("create", self.topic, trace.SpanKind.PRODUCER, {}):
-            return own | _current_carrier()
+            return self._adding(message, cost, _current_context())
+
+    def _adding(self, message: OutgoingMessage, cost: int, added: Mapping[str, str]) -> tuple[OutgoingMessage, int]:
+        """Returns the message with a trace context, or unchanged if the context would take it over a limit."""
+        payload, key, slot, own, time_us, sequence = message
+        pairs = _merged(own or {}, added)
+        traced_cost = cost_of(len(payload), key, properties_size(pairs), time_us)
+        is_too_large = traced_cost > MESSAGE_BYTES_MAX or len(pairs) > PROPERTIES_MAX
+        if not added or is_too_large or self._router.refusal([(payload, key, pairs)]):
+            return message, cost
+        return (payload, key, slot, pairs, time_us, sequence), traced_cost

@@ -29,16 +29,22 @@ LEASE_ACTION_RELEASE: LeaseAction
 LEASE_ACTION_ACK: LeaseAction
 
 class Layout(_message.Message):
-    __slots__ = ("topic", "epoch", "shards", "created_us")
+    __slots__ = ("topic", "epoch", "shards", "created_us", "requires_keys", "batch_bytes_max", "message_bytes_max")
     TOPIC_FIELD_NUMBER: _ClassVar[int]
     EPOCH_FIELD_NUMBER: _ClassVar[int]
     SHARDS_FIELD_NUMBER: _ClassVar[int]
     CREATED_US_FIELD_NUMBER: _ClassVar[int]
+    REQUIRES_KEYS_FIELD_NUMBER: _ClassVar[int]
+    BATCH_BYTES_MAX_FIELD_NUMBER: _ClassVar[int]
+    MESSAGE_BYTES_MAX_FIELD_NUMBER: _ClassVar[int]
     topic: str
     epoch: int
     shards: _containers.RepeatedCompositeFieldContainer[ShardLocation]
     created_us: int
-    def __init__(self, topic: _Optional[str] = ..., epoch: _Optional[int] = ..., shards: _Optional[_Iterable[_Union[ShardLocation, _Mapping]]] = ..., created_us: _Optional[int] = ...) -> None: ...
+    requires_keys: bool
+    batch_bytes_max: int
+    message_bytes_max: int
+    def __init__(self, topic: _Optional[str] = ..., epoch: _Optional[int] = ..., shards: _Optional[_Iterable[_Union[ShardLocation, _Mapping]]] = ..., created_us: _Optional[int] = ..., requires_keys: bool = ..., batch_bytes_max: _Optional[int] = ..., message_bytes_max: _Optional[int] = ...) -> None: ...
 
 class ShardLocation(_message.Message):
     __slots__ = ("shard_id", "first_slot", "last_slot", "state", "parents", "owner")

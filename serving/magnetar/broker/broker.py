@@ -372,7 +372,9 @@ class Broker:
         self.deletions = TopicDeletions(self.topics, self.served, rng)
         self.schedules = Schedules(self.served, self.ownership, self.view, self.topics, now_us)
         self.transactions = Transactions(self, store, keyspace, registry, self.clock.now_us, rng)
-        self._resolver = Resolver(self.topics, self.ownership, self._owner_address, self._broker_addresses)
+        self._resolver = Resolver(
+            self.topics, self.ownership, self._owner_address, self._broker_addresses, self.max_message_bytes
+        )
         self._topic_watches = TopicWatches(self.topics, self.ownership)
         self._similar_names = SimilarNames(store, keyspace)
         namespace = self.settings.kafka_namespace

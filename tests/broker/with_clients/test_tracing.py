@@ -21,6 +21,7 @@ from magnetar.client import (
     MagnetarError,
     Message,
     Producer,
+    Schema,
     connect,
     sync,
 )
@@ -198,3 +199,39 @@ async def test_without_tracing_messages_get_no_properties_and_take_the_fast_path
 def test_the_client_imports_none_of_the_optional_packages() -> None:
     program = "import sys, magnetar.client.testing; print({'opentelemetry', 'cronsim', 'taskiq'} & set(sys.modules))"
     assert subprocess.check_output([sys.executable, "-c", program], text=True) == "set()\n"
+
+
+@pytest.mark.parametrize("is_traced", [False, True])
+async def test_each_value_of_a_generator_is_encoded_when_it_is_yielded(client: Client, spans: Spans, is_traced) -> None:
+    def totals():
+        row = {"total": 0}
+        for amount in (1, 2, 3):
+            row["total"] += amount
+            yield row
+
+    if not is_traced:
+        tracing.uninstrument()
+    schema = Schema.json('{"type": "object"}')
+    async with client.producer("jobs", schema=schema) as producer:
+        await producer.send_many(totals())
+        async with client.transaction() as transaction:
+            transaction.send_many(producer, totals())
+    async with client.reader("jobs", schema=schema) as reader:
+        assert [(await reader.receive(PATIENCE_S)).value["total"] for _ in range(6)] == [1, 3, 6] * 2
+
+
+@pytest.mark.slow
+async def test_the_context_neither_replaces_a_property_nor_makes_a_message_too_large(
+    client: Client, spans: Spans
+) -> None:
+    largest, token = bytes(5 << 20), context.attach(baggage.set_baggage("user", "ann"))
+    async with client.producer("jobs", compression="lz4") as producer:
+        await producer.send(b"", properties={"baggage": "suitcases=2"})
+        await producer.send(largest)
+        await producer.send_nowait(largest)
+        await producer.send_many([largest])
+    context.detach(token)
+    async with client.reader("jobs") as reader:
+        first, *others = [await reader.receive(PATIENCE_S) for _ in range(4)]
+    assert first.properties["baggage"] == "suitcases=2"
+    assert [len(message.payload) for message in others] == [len(largest)] * 3

@@ -20,6 +20,7 @@ from magnetar.client import (
     MagnetarError,
     MessageId,
     MessageTooLarge,
+    PartlyStored,
     QueueFull,
     Receipt,
 )
@@ -519,7 +520,7 @@ class TestSendMany:
             cluster.on_batch = lambda shard, header: (
                 error("MALFORMED", "bad one") if header.first_sequence == 2 else Fate.STORE
             )
-            with pytest.raises(InvalidArgument, match="bad one") as caught:
+            with pytest.raises(PartlyStored, match="bad one") as caught:
                 await producer.send_many([b"%d" % number for number in range(6)])
             ids = list(caught.value.ids)
             assert [None if id is None else id.offset for id in ids] == [0, 1, None, None, 2, 3]

@@ -215,6 +215,20 @@ class ProducerChain:
                     return [batch]
         return []
 
+    def replace(self, sequence: int, divide: Callable[[Batch], list[Batch]]) -> bool:
+        """Replaces the rejected batch that starts at `sequence` with its encoded parts, unless there are none."""
+        for batches in (self._in_flight, self._resend):
+            for place, batch in enumerate(batches):
+                size = len(batch.data)
+                if batch.first == sequence and (parts := divide(batch)):
+                    del batches[place]
+                    for part in reversed(parts):
+                        batches.insert(place, part)
+                    if batches is self._in_flight:
+                        self.unanswered += sum(len(part.data) for part in parts) - size
+                    return True
+        return False
+
     def take_all(self) -> list[Batch]:
         """Removes and returns all batches, oldest first, because they have failed or move to another shard."""
         self.lost()

@@ -89,38 +89,6 @@ class BatchEnded:
             yield from BatchEnded(part).__await__()
 
 
-class SpanEnded:
-    """An awaitable that waits for consecutive messages of a batch, which may be divided in the meantime.
-
-    It returns their first error. The caller raises that error, so the producer does not report it again for these
-    messages. It may still report the error for the batch's other messages.
-    """
-
-    __slots__ = ("_batch", "_count", "_first")
-
-    def __init__(self, batch: Batch, first: int, count: int) -> None:
-        self._batch = batch
-        self._first = first
-        self._count = count
-
-    def __await__(self) -> Generator[object, None, MagnetarError | None]:
-        batch = self._batch
-        if batch.ended:
-            batch.listened += self._count
-        elif batch.moved is None:
-            yield from wait_for_end(batch, self._count)
-        if batch.moved is None:
-            return batch.error
-        places: dict[Batch, list[int]] = {}
-        for part, index in batch.moved[self._first : self._first + self._count]:
-            places.setdefault(part, []).append(index)
-        failure: MagnetarError | None = None
-        for part, indices in places.items():  # The messages are consecutive in each part too.
-            error = yield from SpanEnded(part, indices[0], len(indices)).__await__()
-            failure = failure or error
-        return failure
-
-
 class Receipt:
     """The pending result of a send. Awaiting it returns the MessageId once the message is durable, or raises.
 

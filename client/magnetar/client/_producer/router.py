@@ -21,16 +21,18 @@ import os
 import random
 from array import array
 from collections import deque
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from functools import lru_cache
 
 from magnetar.client._core.epochs import take_next_epoch
 from magnetar.client._core.lifetime import Lifetime
 from magnetar.client._producer.batching import Batch, Batching, PendingBatches
 from magnetar.client._producer.inflight import regroup
+from magnetar.client._producer.outcomes import Span, unawaited_in
 from magnetar.client._producer.receipts import BatchEnded
 from magnetar.client._producer.shard_producer import ShardProducer
 from magnetar.client._producer.throttled_timeout import wait_while_throttled
+from magnetar.client._producer.topic_rules import fitted, refusal
 from magnetar.client._transport.broker_error import BrokerError
 from magnetar.client._transport.connection import ProduceStream
 from magnetar.client._transport.lookup import Layout
@@ -46,6 +48,7 @@ from magnetar.client.errors import (
 )
 from magnetar.runtime.backoff import ExponentialBackoff
 from magnetar.v1 import broker_pb2, metadata_pb2
+from magnetar.wire.batch import FOR_SUBSCRIPTION
 from magnetar.wire.slots import SLOTS, slot_of
 
 RESPONSES_S_MAX = 0.3
@@ -73,6 +76,7 @@ class Router:
         waiting: The number of senders that wait for capacity, or were granted it and have not resumed yet. No other
             sender overtakes them.
         failed: The batches with failed messages whose receipts were not being awaited at the time.
+        awaiting: For each running `send_many` call, the messages that it has yet to await.
 
     Args:
         schedule_of: If this topic holds the scheduled messages of another topic, that topic's name. Otherwise empty.
@@ -109,6 +113,7 @@ class Router:
         self.waiting = 0
         self.throttled_at = float("-inf")
         self.failed: list[Batch] = []
+        self.awaiting: dict[object, list[Span]] = {}
         self._cluster = cluster
         self._lifetime = lifetime
         self._topic = topic
@@ -256,6 +261,25 @@ class Router:
         )
         await asyncio.gather(*(shard_producer.stop() for shard_producer in self._row))
 
+    # --- the topic's rules ---
+
+    def refusal(self, messages: Iterable[tuple[bytes, bytes | None, Mapping[str, str] | None]]) -> MagnetarError | None:
+        """Returns why the broker would reject one of these messages under the last known rules, or None."""
+        layout = self._next or self._layout
+        return refusal(
+            layout, messages, needs_keys=layout.requires_keys and FOR_SUBSCRIPTION not in dict(self.extensions)
+        )
+
+    async def refresh_rules(self) -> None:
+        """Fetches the current rules. Raises MagnetarError."""
+        self._adopt(await self._cluster.layouts.get(self._topic, create=False, timeout_s=self._cluster.timeout_s))
+
+    def check_rules(self, payload: bytes, key: bytes | None, properties: Mapping[str, str] | None) -> None:
+        """Raises the refusal of one message, and then fetches the rules in the background in case they are outdated."""
+        if (refused := self.refusal([(payload, key, properties)])) is not None:
+            self._cluster.layouts.ask(self._topic)
+            raise refused
+
     # --- routing ---
 
     @property
@@ -333,6 +357,7 @@ class Router:
             return
         self._forget_next()
         self._layout = layout
+        self.batching = fitted(self.batching, layout)
         shards = [shard for shard in layout.shards if shard.open]
         old = self._router
         self._router = {}
@@ -507,7 +532,8 @@ class Router:
         if not self.failed:
             return None
         failed, self.failed = self.failed, []
-        errors = (batch.error for batch in failed if batch.listened < batch.count)
+        claimed = unawaited_in(self.awaiting.values())
+        errors = (batch.error for batch in failed if batch.listened + claimed[batch] < batch.count)
         return None if (error := next(errors, None)) is None else error.again()
 
 

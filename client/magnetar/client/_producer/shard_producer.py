@@ -14,12 +14,14 @@ from typing import Protocol
 from magnetar.client._core.stored_sequences import StoredSequences
 from magnetar.client._producer.batching import Batch, Batching, PendingBatches
 from magnetar.client._producer.inflight import Known, ParentRange, ProducerChain, covered_by_parents
+from magnetar.client._producer.topic_rules import without_mixed_keys
 from magnetar.client._transport.broker_error import OF_ONE_BATCH, QUOTA_EXCEEDED, BrokerError, unavailable
 from magnetar.client._transport.connection import ProduceStream
 from magnetar.client._transport.lookup import ShardLocation
 from magnetar.client._transport.reconnect import LinkContext, ShardLink
 from magnetar.client.errors import ClusterUnavailable, MagnetarError, MessageTooLarge, QuotaExceeded
 from magnetar.v1 import broker_pb2
+from magnetar.v1.common_pb2 import ERROR_REASON_INVALID_ARGUMENT
 
 BATCHES_IN_FLIGHT = 4
 """With this many batches in flight, a batch that is not full keeps accepting messages until a response arrives."""
@@ -151,18 +153,22 @@ class ShardProducer(ShardLink[ProduceStream]):
             producer.counted = True
         producer.next_sequence = max(producer.next_sequence, batch.first + batch.count)
         try:
-            batch.encode(
-                producer_id=producer.producer_id,
-                epoch=producer.epoch,
-                previous=self.chain.sent_last,
-                codec=producer.codec,
-                extensions=producer.extensions,
-            )
+            self._encode(batch, self.chain.sent_last)
         except ValueError as error:
             batch.failed(MessageTooLarge(f"a batch cannot be encoded: {error}"))
             producer.batches_ended([batch])
             return False
         return True
+
+    def _encode(self, batch: Batch, previous: int) -> None:
+        producer = self._producer
+        batch.encode(
+            producer_id=producer.producer_id,
+            epoch=producer.epoch,
+            previous=previous,
+            codec=producer.codec,
+            extensions=producer.extensions,
+        )
 
     def _new_part(self, batch: Batch) -> Batch | None:
         """Returns the batch if all its messages are new.
@@ -245,7 +251,9 @@ class ShardProducer(ShardLink[ProduceStream]):
 
     def ended(self, refused: BrokerError, sequence: int = -1) -> None:
         rejected: list[Batch] = []
-        if sequence >= 0 and refused.reason in OF_ONE_BATCH:
+        if refused.reason == ERROR_REASON_INVALID_ARGUMENT and self.chain.replace(sequence, self._separated):
+            refused.one_batch = True
+        elif sequence >= 0 and refused.reason in OF_ONE_BATCH:
             rejected = self.chain.reject(sequence, refused.public())
             refused.one_batch = bool(rejected)
         if refused.reason == QUOTA_EXCEEDED:
@@ -254,6 +262,15 @@ class ShardProducer(ShardLink[ProduceStream]):
         if rejected:
             self._progressed()
             self._producer.batches_ended(rejected)
+
+    def _separated(self, batch: Batch) -> list[Batch]:
+        """Returns the parts in which to resend a rejected batch, so that a keyless message fails no other message."""
+        parts = without_mixed_keys(batch)
+        for part in parts:
+            self._encode(part, part.first - 1)
+        if parts:
+            self._producer.replaced(batch, parts)
+        return parts
 
     # --- the connection ---
 

@@ -115,8 +115,8 @@ def check_sizes(payloads: Sequence[bytes], keys: Sequence[bytes | None] | None) 
             raise too_large(len(payload) + len(key or b""))
 
 
-def too_large(size: int) -> MessageTooLarge:
+def too_large(size: int, limit: int = MESSAGE_BYTES_MAX) -> MessageTooLarge:
     return MessageTooLarge(
         f"payload, key and properties are too large together: split the message (bytes=`{size}` "
-        f"max_message_bytes=`{MESSAGE_BYTES_MAX}`)"
+        f"max_message_bytes=`{limit}`)"
     )

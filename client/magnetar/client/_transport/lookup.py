@@ -68,12 +68,18 @@ class ShardLocation(NamedTuple):
 
 @dataclass(frozen=True)
 class Layout:
-    """The shards of a topic at one epoch. `created_us` is the topic's creation time, or 0 if unknown."""
+    """The shards of a topic at one epoch. `created_us` is the topic's creation time, or 0 if unknown.
+
+    The last three fields are the rules for producers, as in `broker.proto`.
+    """
 
     topic: str
     epoch: int
     shards: tuple[ShardLocation, ...]
     created_us: int = 0
+    requires_keys: bool = False
+    batch_bytes_max: int = 0
+    message_bytes_max: int = 0
 
     @classmethod
     def of(cls, layout: broker_pb2.Layout) -> Layout:
@@ -89,7 +95,8 @@ class Layout:
             for s in layout.shards
         )
         by_slot = tuple(sorted(shards, key=lambda shard: shard.first_slot))
-        return cls(layout.topic, layout.epoch, by_slot, layout.created_us)
+        rules = layout.requires_keys, layout.batch_bytes_max, layout.message_bytes_max
+        return cls(layout.topic, layout.epoch, by_slot, layout.created_us, *rules)
 
     def shard(self, shard_id: int) -> ShardLocation | None:
         return self._by_id.get(shard_id)

@@ -54,6 +54,7 @@ STATUSES: Mapping[type[BaseException], Status] = {
     Stalled: Status("stalled", 408, "DEADLINE_EXCEEDED"),
     errors.ConsumerBusy: Status("wrong_subscription_type", 409, "FAILED_PRECONDITION"),
     errors.OperationRefused: Status("refused", 409, "FAILED_PRECONDITION"),
+    errors.PartlyStored: Status("partly_stored", 409, "FAILED_PRECONDITION"),
     errors.ProducerFenced: Status("producer_fenced", 409, "ABORTED"),
     errors.NotPrimary: Status("not_primary", 409, "FAILED_PRECONDITION"),
     errors.MessageTooLarge: Status("too_large", 413, "INVALID_ARGUMENT"),

@@ -7,13 +7,18 @@ from collections.abc import AsyncIterator, Mapping, Sequence
 from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass, replace
 from datetime import datetime
-from itertools import repeat
-from typing import NamedTuple, cast
+from typing import NamedTuple
 
-from magnetar.client import InvalidArgument, MessageIds, MessageTooLarge, Producer, ProducerFenced, TopicNotFound
-from magnetar.client._producer.batching import properties_size
-from magnetar.client._producer.validation import MESSAGE_BYTES_MAX, checked_properties, too_large
-from magnetar.client.message import to_microseconds
+from magnetar.client import (
+    ClientClosed,
+    InvalidArgument,
+    MessageTooLarge,
+    PartlyStored,
+    Producer,
+    ProducerFenced,
+    TopicNotFound,
+)
+from magnetar.client._producer.outcomes import REFUSALS
 from magnetar.client.producer import SEQUENCE_MAX
 from magnetar.gateway.core.callers import Callers
 from magnetar.gateway.core.pool import Pool
@@ -65,9 +70,10 @@ class Publisher:
             MagnetarError: Any of the messages may have been stored.
         """
         _check(new, name, sequence)
-        # An open producer may be outdated, because its topic was deleted or another gateway has used its name. Sending
-        # again stores nothing twice: a deleted topic has no messages, and a named producer's messages are numbered.
-        with suppress(ProducerFenced, TopicNotFound):
+        # An open producer may be outdated, because its topic was deleted, another gateway has used its name, or a
+        # numbered message was refused. Sending again stores nothing twice: a deleted topic has no messages, and a named
+        # producer's messages are numbered.
+        with suppress(ProducerFenced, TopicNotFound, *([ClientClosed] if name else [])):
             return await self._send(token, topic, new, name, sequence)
         return await self._send(token, topic, new, name, sequence)
 
@@ -92,27 +98,15 @@ def _is_broken(error: Exception) -> bool:
 
     After any failure to store a message, a producer may have stopped or may still have errors to report.
     """
-    return not isinstance(error, InvalidArgument | MessageTooLarge)
+    return not isinstance(error, InvalidArgument | MessageTooLarge | PartlyStored)
 
 
 async def _stored(producer: Producer, new: NewMessages, sequence: int | None) -> list[str]:
-    if new.event_times is None:
-        ids = await producer.send_many(new.payloads, new.keys, properties=new.properties, sequence=sequence)
-        return cast("MessageIds", ids).texts()
-    rows = zip(
-        new.payloads, *(column or repeat(None) for column in (new.keys, new.properties, new.event_times)), strict=False
-    )
-    receipts = [
-        producer.send_nowait(
-            payload, key=key, properties=own, event_time=time, sequence=None if sequence is None else sequence + index
-        )
-        for index, (payload, key, own, time) in enumerate(rows)
-    ]
-    return [str(await receipt) for receipt in receipts]
+    return (await producer._send_many(new.payloads, new.keys, new.properties, new.event_times, sequence)).texts()
 
 
 def _check(new: NewMessages, name: str, sequence: int | None) -> None:
-    """Validates all messages before the first one is sent, so that an invalid request stores nothing."""
+    """Validates the request as a whole. The producer validates its messages before it sends the first one."""
     count = len(new.payloads)
     if not count:
         raise InvalidArgument("the request has no messages")
@@ -122,12 +116,8 @@ def _check(new: NewMessages, name: str, sequence: int | None) -> None:
         raise InvalidArgument("detecting duplicates needs both `producer` and `sequence`: set both or neither")
     if sequence is not None and sequence + count - 1 > SEQUENCE_MAX:
         raise InvalidArgument(f"a sequence must be 0 to {SEQUENCE_MAX} (sequence=`{sequence}`)")
-    if new.event_times is not None:  # `send_many` validates all other requests.
-        for time in filter(None, new.event_times):
-            to_microseconds(time)
-        for payload, key, own in zip(
-            new.payloads, new.keys or repeat(None), new.properties or repeat({}), strict=False
-        ):
-            size = len(payload) + len(key or b"") + properties_size(checked_properties(own))
-            if size > MESSAGE_BYTES_MAX:
-                raise too_large(size)
+
+
+def outcomes_of(error: PartlyStored) -> list[str]:
+    """Returns "stored", "refused" or "unknown" for each message of the request."""
+    return ["stored" if own is None else "refused" if isinstance(own, REFUSALS) else "unknown" for own in error.errors]

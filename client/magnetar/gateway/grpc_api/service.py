@@ -13,10 +13,12 @@ import grpc.aio
 from grpc_reflection.v1alpha import reflection, reflection_pb2
 
 from magnetar.api.v1 import gateway_pb2 as pb
+from magnetar.client import PartlyStored
 from magnetar.client._core.names import full_topic
 from magnetar.gateway.core.errors import INTERNAL, for_caller
 from magnetar.gateway.core.gateway import Gateway, offsets_of
 from magnetar.gateway.core.positions import position_before, position_text, start_of
+from magnetar.gateway.core.publishing import outcomes_of
 from magnetar.gateway.core.sizes import parts_of
 from magnetar.gateway.grpc_api.messages import Responses, converted, new_messages, parse
 from magnetar.gateway.grpc_api.subscriptions import SubscribeCall
@@ -114,6 +116,15 @@ class _Service:
             code = status.code
             if status is INTERNAL:
                 log.error("a gRPC call failed unexpectedly", exc_info=error)
-            await context.abort(grpc.StatusCode[status.grpc], message)
+            await context.abort(grpc.StatusCode[status.grpc], message, _trailers(error))
         finally:
             self._gateway.metrics.requests.labels("grpc", operation, code).inc()
+
+
+def _trailers(error: Exception) -> tuple[tuple[str, bytes], ...]:
+    """Returns the outcomes of a partly stored request. They are bitmaps, because clients limit metadata to 8 KiB."""
+    if not isinstance(error, PartlyStored):
+        return ()
+    outcomes = outcomes_of(error)
+    bits = {kind: sum(1 << n for n, one in enumerate(outcomes) if one == kind) for kind in ("stored", "refused")}
+    return tuple((f"magnetar-{kind}-bin", one.to_bytes(-(-len(outcomes) // 8), "little")) for kind, one in bits.items())

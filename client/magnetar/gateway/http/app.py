@@ -9,8 +9,10 @@ from prometheus_client import CONTENT_TYPE_LATEST, generate_latest
 from starlette.routing import compile_path
 from starlette.types import Receive, Scope, Send
 
+from magnetar.client import PartlyStored
 from magnetar.gateway.core.errors import INTERNAL, for_caller, shown
 from magnetar.gateway.core.gateway import Gateway
+from magnetar.gateway.core.publishing import outcomes_of
 from magnetar.gateway.http.exchange import Disconnected, Exchange
 from magnetar.gateway.http.handlers import Values
 from magnetar.gateway.http.openapi import openapi_document
@@ -127,4 +129,7 @@ async def _report(exchange: Exchange, error: Exception) -> None:
         log.error("an HTTP request failed unexpectedly", exc_info=error)
     exchange.code = status.code
     if not exchange.is_started:
-        await exchange.refuse(status.http, status.code, message)
+        details: dict[str, object] = {}
+        if isinstance(error, PartlyStored):
+            details = {"outcomes": outcomes_of(error), "ids": [None if id is None else str(id) for id in error.ids]}
+        await exchange.refuse(status.http, status.code, message, **details)

@@ -88,7 +88,10 @@ async def _follow(exchange: Exchange, topic: str, start: Start) -> None:
     async with gateway.reader(exchange.token, topic, start, follow=True) as reader:
         await exchange.start(200, EVENT_STREAM)
         # With this id, a caller that reconnects before the first message misses nothing that was published meanwhile.
-        await exchange.write(f"retry: {RECONNECT_MS}\nid: {position_text(offsets_of(reader))}\n\n".encode())
+        greeting = f"retry: {RECONNECT_MS}\nid: {position_text(offsets_of(reader))}\n"
+        if "text/event-stream" in exchange.headers.get("accept", "") and "last-event-id" not in exchange.headers:
+            greeting += "event: position\ndata: {}\n"  # Some EventSource libraries ignore an event without data.
+        await exchange.write(f"{greeting}\n".encode())
         while True:
             messages = await reader.receive_batch(EVENTS_AT_ONCE, gateway.limits.heartbeat_s)
             positions = positions_after([message.id for message in messages], offsets_of(reader))

@@ -21,7 +21,7 @@ ERRORS = {
     "401": "The token is missing, invalid or expired.",
     "403": "The caller has no grant for this operation, or the web page's origin is not allowed.",
     "404": "The topic or the subscription does not exist.",
-    "409": "The subscription is not a plain queue, the producer was fenced, or some receipts had no effect.",
+    "409": "The request conflicts with the state of the topic, or had only a part of its effect. See `code`.",
     "413": "The request or one of its messages is too large. Nothing was stored.",
     "415": "The body is compressed.",
     "421": "The gateway is not served under the name in the Host header.",
@@ -96,6 +96,12 @@ SCHEMAS = {
             code=_text("A stable name, such as `topic_not_found`."),
             message=_text("The cause and the remedy."),
             receipts=_array(_RECEIPT, description="With `not_held`: the receipts that had no effect."),
+            outcomes=_array(
+                _text("`stored`, `refused` or `unknown`."), description="With `partly_stored`: one per message."
+            ),
+            ids=_array(
+                {"type": ["string", "null"]}, description="With `partly_stored`: the id of each stored message."
+            ),
         ),
     ),
 }

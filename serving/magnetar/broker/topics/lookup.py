@@ -10,6 +10,7 @@ from functools import partial
 from magnetar.catalog.companion_topics import Role
 from magnetar.catalog.errors import RETRY_AFTER_MS, checked_name, topic_name
 from magnetar.catalog.geo_topics import check_claim
+from magnetar.catalog.policy import rules_of
 from magnetar.catalog.topics import TopicCatalog
 from magnetar.metadata.model.records import Anchor, SubscriptionType, TopicPurpose, TopicRecord
 from magnetar.node.authorization import Resource, Rule
@@ -17,6 +18,7 @@ from magnetar.node.declarations import Changes, rpc
 from magnetar.node.rpc import AddressFor, Context, RpcError, ServerStream, invalid_argument, unavailable
 from magnetar.placement.ownership import Ownership
 from magnetar.shard.geo.producer_gate import refusal_of_topic
+from magnetar.shard.produce import COLUMN_BYTES_MAX
 from magnetar.v1 import broker_pb2, common_pb2
 from magnetar.wire.framing import message_field
 from magnetar.wire.names import REDRIVE
@@ -60,7 +62,9 @@ class Resolver:
         ownership: Ownership,
         address: Callable[[int], str],
         brokers: Callable[[], Sequence[str]],
+        max_message_bytes: int,
     ) -> None:
+        self._max_message_bytes = max_message_bytes
         self._topics = topics
         self._ownership = ownership
         self._address = address
@@ -245,6 +249,9 @@ class Resolver:
             topic=record.topic,
             epoch=record.layout_epoch,
             created_us=record.created_us,
+            requires_keys=rules_of(record, self._topics.policies.known).compaction is not None,
+            batch_bytes_max=self._max_message_bytes,
+            message_bytes_max=self._max_message_bytes + COLUMN_BYTES_MAX,
             shards=[
                 broker_pb2.ShardLocation(
                     shard_id=shard.shard_id,
