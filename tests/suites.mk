@@ -35,6 +35,10 @@ suite-fuzz: $(VENV)/.dev ## Fuzz the decoders of batches, Kafka requests and Kaf
 suite-mirror: $(VENV)/.dev ## Mirror PostgreSQL under pgbench with 20 kills, and compare the copies in DuckDB and Delta with it; KILLS=n, SEED=x
 	$(BIN)/python tests/performance/mirror.py --kills $(or $(KILLS),20) --seed $(or $(SEED),1)
 
+suite-migrations: $(VENV)/.dev postgresql ## Migrate mirrored tables at random while processes are killed, and run the mirror's tests on the newest PostgreSQL; SEEDS=40 FIRST=1
+	POSTGRES=newest MIGRATION_SEEDS=$(or $(SEEDS),40) MIGRATION_FIRST=$(or $(FIRST),1) MIGRATION_ROUNDS=5 \
+		$(BIN)/python -m pytest -n 2 tests/pipelines/mirror
+
 suite-geo-roles: $(VENV)/.dev ## Switch and fail over between two clusters while applications run; SWITCHES=10 FAILOVERS=5; SEED=x repeats the order
 	$(BIN)/python tests/geo/roles/run.py --switches $(or $(SWITCHES),10) --failovers $(or $(FAILOVERS),5) $(if $(SEED),--seed $(SEED))
 

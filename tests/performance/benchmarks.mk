@@ -81,5 +81,8 @@ bench-topics: $(VENV)/.dev ## Measure memory, idle CPU time, listings and failov
 bench-pipelines: $(VENV)/.dev ## Measure the latency from an input row to its result, compared with Quix Streams and Spark, which are downloaded
 	$(BIN)/python tests/performance/peers/latency_of_results.py $(if $(ONLY),--only '$(ONLY)') --data-dir $(or $(DATA_DIR),.)
 
+bench-sinks: $(VENV)/.dev ## Compare the speed of writes to plain PostgreSQL and DuckDB tables with that of a release; AGAINST=commit
+	$(BIN)/python tests/performance/sink_writes.py $(if $(AGAINST),--against $(AGAINST))
+
 bench-backlog: $(VENV)/.dev ## Measure the CPU time that a pipeline needs to process a backlog; AGAINST=path compares with another checkout
 	$(BIN)/python tests/performance/backlog.py $(if $(AGAINST),--against $(AGAINST))

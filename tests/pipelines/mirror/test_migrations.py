@@ -158,6 +158,25 @@ async def test_a_running_pipeline_follows_a_table_back_to_an_earlier_definition(
         await asyncio.wait([running])
 
 
+async def test_a_migration_passes_through_a_topic_between_two_queries(shop):
+    sink = twins(shop, "id int PRIMARY KEY, v date, a jsonb", "(1, '2025-01-01', '42')")
+    pipeline = Pipeline(shop.name)
+    pipeline.stream(shop.topic, name="t")
+    pipeline.sql("FROM t", to=f"{shop.name}_rows", key="id")
+    pipeline.sql(f"FROM {shop.name}_rows", to=sink)
+    for statement in ("SELECT", "ALTER TABLE {} ALTER v TYPE timestamptz"):
+        shop.sql(*map(statement.format, "tc"), "UPDATE t SET v = now()")
+        await shop.run()
+        await PipelineRun(shop.client, pipeline, wait=False).run()
+        assert rows(shop, "c") == rows(shop, "t")
+
+
+async def test_a_copy_stops_if_it_would_lack_a_column(shop):
+    sink = twins(shop, 'id int PRIMARY KEY, v int, "V" int', "(1, 2, 3)")
+    with pytest.raises(MagnetarError, match="cannot see the column V"):
+        await shop.copy(sink)
+
+
 RELEASED_PROGRAM = """
 import asyncio, sys
 from magnetar.client import connect

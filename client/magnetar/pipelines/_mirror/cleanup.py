@@ -12,6 +12,7 @@ from contextlib import AsyncExitStack, suppress
 import psycopg
 
 from magnetar.client import MagnetarError
+from magnetar.client._schema.registry import VALUE_SUFFIX
 from magnetar.pipelines._mirror.database import Database
 from magnetar.pipelines._mirror.run import MirrorRun
 from magnetar.pipelines.sinks.messages import one_line
@@ -53,3 +54,4 @@ async def _undo(run: MirrorRun, database: Database) -> None:
         with suppress(MagnetarError):
             if name == run.state_topic or not (await topics.describe(name)).shards[0].end_offset:
                 await topics.delete(name)
+                await run.client.admin.schemas.delete(f"{name}{VALUE_SUFFIX}")

@@ -113,12 +113,13 @@ class TopicColumns:
 
     @property
     def is_mirrored(self) -> bool:
+        """Whether the topic has the rows of a mirrored table, or the results of one query on such topics."""
         return self.shape.source_type == TABLE
 
     @property
     def dropped(self) -> list[str]:
         """The undeclared columns that a mirrored table no longer has."""
-        return list(self.inferred) if self.is_mirrored else []
+        return [name for name in self.inferred if name not in self.schema.types] if self.is_mirrored else []
 
     @property
     def infers_nested(self) -> bool:

@@ -9,6 +9,7 @@ from __future__ import annotations
 import json
 import re
 from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import replace
 from typing import NamedTuple
 
@@ -145,6 +146,12 @@ class GrowingColumns:
         """
         new = columns.with_schema(schema)
         if new.is_mirrored:
+            lost = new.schema.types.keys() - new.types.keys()
+            if lost and any(is_sink(step.target) and reads_whole_rows(step.query) for step in self._steps):
+                raise StepFailed(
+                    f"queries cannot see the column {min(lost)}, whose name is reserved or differs from another only "
+                    f"in case: rename it, or select the other columns by name (topic=`{self._topic}`)"
+                )
             for name, type in columns.types.items():
                 if replaces(arrow_type(type), arrow_type(new.types[name])):
                     columns = self._with_type(columns, name, new.types[name], has_rows=has_rows)
@@ -214,9 +221,12 @@ class GrowingColumns:
 
 
 def _is_valid_row(columns: TopicColumns, row: InputRow) -> bool:
-    """Returns whether a row was written with a schema, and is valid under it."""
+    """Returns whether a row is one of a mirrored table, or was written with a schema and is valid under it."""
     accepts = columns.schema.accepts
-    return row.value is not None and (columns.is_mirrored or accepts is None or accepts(row.value))
+    if columns.is_mirrored:
+        with suppress(ValueError):
+            return bool(object_of(row.payload))
+    return row.value is not None and (accepts is None or accepts(row.value))
 
 
 def _misfits(columns: TopicColumns, row: InputRow) -> dict[str, str]:

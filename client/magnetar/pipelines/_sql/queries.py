@@ -16,6 +16,7 @@ import pyarrow as pa
 
 from magnetar.client.errors import InvalidArgument
 from magnetar.pipelines._model.columns import INDEX, OWN, TIME, TopicColumns, check_sample, find_columns, to_rows
+from magnetar.pipelines._model.evolution.mirrored import TABLE
 from magnetar.pipelines._model.functions import InputRow, StepFailed, StepResult
 from magnetar.pipelines._model.json_values import DELETIONS
 from magnetar.pipelines._model.row_group import RowGroup
@@ -157,7 +158,10 @@ class Queries:
             for name, type in self._result_types(one) if one.step.target == topic else ():
                 with suppress(KeyError):  # `check_columns` reports a type that results cannot have.
                     types[name] = merged(types.get(name, NULL), target_type(type))
-        return TopicSchema(types, Shape(self._shapes_of(topic)))
+        writers = [step for step in self._queries if step.target == topic]
+        is_derived = bool(types) and len(writers) == 1 and topic not in self._of_functions
+        is_mirrored = is_derived and all(self._columns[one].is_mirrored for one in writers[0].topics)
+        return TopicSchema(types, Shape(self._shapes_of(topic), source_type=TABLE if is_mirrored else ""))
 
     def _shapes_of(self, topic: str) -> dict[str, Shape]:
         """Returns the original types of the results, or their items, that queries pass on to a topic as text."""
@@ -183,11 +187,13 @@ class Queries:
 
     def add_columns(self, topic: str, registered: TopicSchema) -> None:
         """Applies the new fields, types, defaults and aliases of a topic's schema."""
-        if (known := self._columns.get(topic)) is None:
+        if (known := self._columns.get(topic)) is None or (known.is_mirrored and registered == NO_SCHEMA):
             return
         self._grow(topic, self._growing[topic].followed(known, registered, has_rows=topic not in self._unchecked))
         for step in self._readers(topic, self._columns):
             note_origins(self._connection, step, self._columns, self._results)
+            if self._columns[topic].is_mirrored and step.target in self._columns:
+                self.add_columns(step.target, self._schema_of(step.target))
 
     def learn(self, topic: str, sample: Sequence[InputRow], registered: TopicSchema = NO_SCHEMA) -> bool:
         """Infers a topic's columns from its schema and first rows.

@@ -115,8 +115,8 @@ class DuckDB:
     def write(self, writer: str, after: int, last: int, rows: pa.Table, deleted: Sequence[bool] | None = None) -> None:
         """Stores the rows, the deletions and the result number in one transaction. See `Sink.write`."""
         with self._opened(create=True) as database:
-            has_triggers = database.execute(_HAS_TRIGGER, self._name_parts[1:]).fetchall()
-            for order in [] if has_triggers and self.key else [Order.NET_EFFECT, Order.RUNS]:
+            has_triggers = self.key and database.execute(_HAS_TRIGGER, self._name_parts[1:]).fetchall()
+            for order in [] if has_triggers else [Order.NET_EFFECT, Order.RUNS]:
                 try:
                     return self._write(database, writer, after, last, rows, deleted, order)
                 except RowsRejected as error:

@@ -34,6 +34,9 @@ _READABLE = """
 SELECT attname FROM pg_attribute WHERE attrelid = to_regclass($1) AND has_column_privilege(attrelid, attnum, 'SELECT')
 """
 
+_IS_PLAIN = "SELECT NOT (relhastriggers OR relhasrules OR relhassubclass) FROM pg_class WHERE oid = to_regclass($1)"
+"""Rules out side effects for most tables, faster than the next query. Foreign keys are implemented as triggers."""
+
 _HAS_SIDE_EFFECTS = """
 WITH tables AS (SELECT to_regclass($1) AS id UNION SELECT relid FROM pg_partition_tree(to_regclass($1)))
 SELECT
@@ -64,12 +67,15 @@ class TableChanges:
         if not changes.key:
             self._apply(changes, Order.NET_EFFECT)
             return
-        [(has_side_effects,)] = self._database.execute(_HAS_SIDE_EFFECTS, (self._table,))
+        has_side_effects = not self._holds(_IS_PLAIN) and self._holds(_HAS_SIDE_EFFECTS)
         try:
             with self._database.transaction():
                 self._apply(changes, Order.ONE_BY_ONE if has_side_effects else Order.NET_EFFECT)
         except psycopg.IntegrityError:
             self._apply(changes, Order.RUNS)
+
+    def _holds(self, query: str) -> bool:
+        return self._database.execute(query, (self._table,)).fetchone() == (True,)
 
     def _apply(self, changes: Changes, order: Order) -> None:
         # One statement of a source, such as a swap of two unique values, arrives as several changes.
