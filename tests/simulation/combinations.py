@@ -9,6 +9,7 @@ from itertools import combinations
 
 from simulation.feature import Feature
 from simulation.features import cluster, core
+from simulation.features.balancing import Balancing
 from simulation.features.compaction import Compaction
 from simulation.features.compaction_drills import CompactionDrills
 from simulation.features.geo import Failover, Geo, Rejoin, Restore, Switch, Transition
@@ -35,6 +36,7 @@ FEATURES: dict[str, type[Feature]] = {
         CompactionDrills,
         TransactionDrills,
         GeoDrills,
+        Balancing,
         Shared,
         Geo,
         Switch,
@@ -57,7 +59,15 @@ FEATURES: dict[str, type[Feature]] = {
 
 ANY = "any"
 """Adds features that the seed draws."""
-MIX = {ANY: 10, "core": 6, "tier-drills": 1, "compaction-drills": 1, "transaction-drills": 1, "geo-drills": 1}
+MIX = {
+    ANY: 10,
+    "core": 6,
+    "tier-drills": 1,
+    "compaction-drills": 1,
+    "transaction-drills": 1,
+    "geo-drills": 1,
+    "balancing": 1,
+}
 """How often a seed runs each of these if no features are named."""
 PARTS = {
     **dict.fromkeys(cluster.PARTS, "cluster"),
@@ -69,13 +79,16 @@ PARTS = {
 NAMES = (ANY, *FEATURES, *PARTS)
 DRAWN = [name for name, kind in FEATURES.items() if kind.share]
 
-WORKLOADS = ("shared", "core", "compaction-drills", "transaction-drills", "geo-drills")
+WORKLOADS = ("shared", "core", "compaction-drills", "transaction-drills", "geo-drills", "balancing")
 TRANSITIONS = [name for name, kind in FEATURES.items() if issubclass(kind, Transition)]
 EXCLUDED = {
     ("compaction", "tiers"): "a compacted topic is not offloaded",
     ("resharding", "kafka"): "a topic with partitions is not split or merged",
     **dict.fromkeys(combinations(WORKLOADS, 2), "a run has one workload"),
-    **dict.fromkeys([("cluster", "shared"), ("cluster", "geo-drills")], "this workload has a cluster of its own"),
+    **dict.fromkeys(
+        [("cluster", "shared"), ("cluster", "geo-drills"), ("cluster", "balancing")],
+        "this workload has a cluster of its own",
+    ),
     **dict.fromkeys(combinations(TRANSITIONS, 2), "a run has one transition"),
 }
 """The pairs that cannot run."""

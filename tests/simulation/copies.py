@@ -39,6 +39,7 @@ from magnetar.metadata.model.records import (
 )
 from magnetar.metadata.model.records import Operation as Rebalance
 from magnetar.metadata.store import Delete, Operation, Put
+from magnetar.repair.rebalance.operation_txns import is_round
 
 Carried = tuple[int, str, str]
 """Ledger, source, target."""
@@ -204,6 +205,8 @@ class Copies:
             self._fail(f"operation: one that has ended was changed by {by}: {before} {after}")
         if before.state is OperationState.CANCELLED and after.state is not OperationState.CANCELLED:
             self._fail(f"operation: one that was cancelled goes on: {before} {after}")
+        if is_round(before) and after == replace(before, state=OperationState.CANCELLED):
+            return  # The balancer cancels its own rounds.
         rate = {"bytes_per_s": after.bytes_per_s} if isinstance(after, CopyOperation) else {}
         ordered = after == replace(before, state=after.state, **rate)
         orders = by.startswith("broker")

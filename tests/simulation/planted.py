@@ -12,6 +12,7 @@ from dataclasses import replace
 from typing import Any
 
 from simulation import (
+    planted_balancing,
     planted_compaction,
     planted_cuts,
     planted_exclusive,
@@ -300,6 +301,7 @@ PLANTS: dict[str, Callable[[], None]] = {
     "cancelled rebalancing that forgets late moves": cancelled_rebalancing_that_forgets_late_moves,
     "cancelled rebalancing that is taken up again": cancelled_rebalancing_that_is_taken_up_again,
     "hand-off counted though it was refused": hand_off_counted_though_it_was_refused,
+    **planted_balancing.PLANTS,
     **planted_cuts.PLANTS,
     **planted_returns.PLANTS,
     **planted_exclusive.PLANTS,

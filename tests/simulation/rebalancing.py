@@ -47,6 +47,7 @@ from magnetar.metadata.model.records import (
 from magnetar.placement.peers import ADMIN_SERVICE
 from magnetar.repair.copying import runs_of
 from magnetar.repair.workers import RepairWorkers
+from magnetar.roles.segment_lifetimes import segment_lifetimes
 from magnetar.v1 import metadata_pb2, rebalance_pb2, repair_pb2
 
 PAUSE_S = 0.3
@@ -93,7 +94,7 @@ class Workers:
         await self._bookie.stop()
 
     @classmethod
-    async def start(cls, world: World, name: str, process: Process, bookie: Bookie) -> Workers:
+    async def start(cls, world: World, name: str, process: Process, bookie: Bookie, balances: bool = False) -> Workers:
         metadata = SimulatedMetadata(world.metadata, process)
         directory = BookieDirectory(
             metadata,
@@ -112,6 +113,8 @@ class Workers:
             registry,
             unknown_below=bookie.unknown_below,
             note_gaps=bookie.note_gaps,
+            room=bookie.room_bytes,
+            lifetimes=(lambda: segment_lifetimes(metadata, world.keyspace)) if balances else None,
             now_us=now_us,
         )
         workers.start()
@@ -172,6 +175,8 @@ class Rebalancing:
             request.max_bytes = rng.randrange(1, 200_000)
         if rng.random() < 0.2:
             request.topic = rng.choice(self._topics)
+        if not self._stopping and not request.topic and not request.max_bytes and rng.random() < 0.2:
+            request.drain.append(rng.choice(self._world.bookies()))
         plan = await self._ask("PlanRebalance", request, rebalance_pb2.PlanRebalanceResponse)
         if plan is not None and rng.random() < 0.3:
             self._saved = plan
@@ -226,6 +231,7 @@ class Rebalancing:
             revision=plan.revision,
             goal=plan.goal,
             moves=plan.moves,
+            drain=plan.drain,
             bytes_per_s=rate,
             mark=self._rng.randbytes(16),
         )

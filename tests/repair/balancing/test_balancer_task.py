@@ -12,7 +12,13 @@ from prometheus_client import CollectorRegistry
 from magnetar.metadata.cluster.cluster_records import ClusterRecords
 from magnetar.metadata.cluster.instance import cluster_instance
 from magnetar.metadata.model import codec
-from magnetar.metadata.model.balancing import BalancingSettings, decode_status, encode_settings
+from magnetar.metadata.model.balancing import (
+    BalancingSettings,
+    BalancingState,
+    BalancingStatus,
+    decode_status,
+    encode_settings,
+)
 from magnetar.metadata.model.keyspace import Keyspace
 from magnetar.metadata.model.levels import BOOKIE_FEATURES, FEATURES
 from magnetar.metadata.model.records import (
@@ -21,15 +27,22 @@ from magnetar.metadata.model.records import (
     CopyReason,
     CopyTask,
     Goal,
+    LayoutShard,
     Loss,
     MoveState,
     OperationState,
+    Policy,
     RepairSettings,
+    RetentionPolicy,
+    ShardState,
+    TieringPolicy,
+    TopicRecord,
 )
 from magnetar.metadata.store import Delete, MetadataStore, Operation, Put, absent
 from magnetar.repair.balancing.balancer_task import STALLED_S, Balancer
 from magnetar.repair.metrics import RepairMetrics
 from magnetar.repair.rebalance.requests import RebalanceRequests
+from magnetar.roles.segment_lifetimes import segment_lifetimes
 from testing.memory_store import MemoryStore
 from testing.snapshots import DISK, bookie, ledger, moved
 
@@ -248,3 +261,27 @@ async def test_a_stalled_round_is_replaced_by_one_without_its_ledger(world: Worl
     await world.finish()
     await world.after(1)
     assert max(move.ledger_id for move in await world.finish()) == 39
+
+
+@pytest.mark.parametrize(
+    ("policy", "lifetimes"),
+    [
+        (Policy(), {}),
+        (Policy(keeping=RetentionPolicy(ttl_us=5)), {1: 5}),
+        (Policy(keeping=RetentionPolicy(retention_us=9, ttl_us=5)), {1: 9}),
+        (Policy(keeping=RetentionPolicy(retention_us=9), tiering=TieringPolicy(2, local_retention_us=3)), {1: 3}),
+    ],
+)
+async def test_retention_and_eviction_limit_the_lifetime(
+    world: World, policy: Policy, lifetimes: dict[int, int]
+) -> None:
+    topic = TopicRecord("a/b/c", 1, (LayoutShard(1, 0, 65535, ShardState.OPEN),))
+    await world.write(
+        Put(KEYS.topic(topic.topic), codec.encode_topic(topic)), Put(KEYS.policy("a/b"), codec.encode_policy(policy))
+    )
+    assert await segment_lifetimes(world.store, KEYS) == lifetimes
+
+
+def test_the_stored_forms_do_not_change() -> None:
+    assert encode_settings(BalancingSettings(True, 5, 2.0, 7)).hex() == "080110051900000000000000402007"
+    assert decode_status(bytes.fromhex("08051201782003")) == BalancingStatus(BalancingState.HELD, "x", None, 3)

@@ -45,6 +45,8 @@ from magnetar.repair.rebalance.operation_txns import (
 from magnetar.repair.rebalance.requests import new_operation
 
 PASS_S = 2.0
+PASS_IDLE_S = 15.0
+"""While no round is running and the settings are unchanged, passes are this far apart, or half the delay."""
 CHECK_S_MAX = 300.0
 CHECK_PAUSE_FACTOR = 10
 """The pause after a check is at least this many times as long as the check took."""
@@ -74,7 +76,8 @@ async def balance(
         while True:
             await asyncio.sleep(PASS_S)
             try:
-                await balancer.step(asyncio.get_running_loop().time())
+                if await balancer.is_due(now_s := asyncio.get_running_loop().time()):
+                    await balancer.step(now_s)
             except (MetadataUnavailable, DamagedRecord) as reason:
                 log.info("automatic balancing interrupted: trying again", reason=str(reason))
             except Exception:
@@ -111,6 +114,7 @@ class Balancer:
         self._now_us = now_us
         self._leader = leader
         self._now_s = 0.0
+        self._pass_at = 0.0
         self._settings_revision = 0
         self._status = BalancingStatus()
         self._changes: dict[str, tuple[object, float]] = {}
@@ -120,6 +124,12 @@ class Balancer:
         self._continues = False
         self._filling: set[str] = set()
         self._stalled: deque[int] = deque(maxlen=STALLED_LEDGERS_MAX)
+
+    async def is_due(self, now_s: float) -> bool:
+        if now_s >= self._pass_at:
+            return True
+        found = await self._store.get(self._keyspace.balancing())
+        return found is not None and found.mod_revision != self._settings_revision
 
     async def step(self, now_s: float) -> None:
         """Runs one pass. `now_s` is a monotonic time. Raises MetadataUnavailable or DamagedRecord."""
@@ -131,7 +141,10 @@ class Balancer:
         self._settings_revision = found.mod_revision
         stored = await self._store.get(keys.balancing_status())
         before = self._status = BalancingStatus() if stored is None else balancing.decode_status(stored.value)
-        await self._decide(await self._read(balancing.decode_settings(found.value)))
+        seen = await self._read(balancing.decode_settings(found.value))
+        await self._decide(seen)
+        is_busy = seen.running_round is not None or self._status.state is BalancingState.MOVING
+        self._pass_at = now_s if is_busy else now_s + min(PASS_IDLE_S, seen.settings.delay_s / 2)
         if self._status != before:
             await self._store.txn([self._leader], [self._put(self._status)])
         self.report(self._status)
