@@ -8,7 +8,7 @@ Pure: this module does no I/O.
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from dataclasses import replace
 
 from magnetar.ledger.ensemble import gains_rack, lacks_racks
@@ -17,6 +17,7 @@ from magnetar.repair.rebalance.layout import Layout, Segment, mask_of, members_o
 from magnetar.repair.rebalance.move_rules import after_move, objection, target_objection
 from magnetar.repair.rebalance.survey import Survey
 
+_FRAGMENTS = "its other fragments need another plan"
 _STRICT = "strict placement allows no other rack"
 
 
@@ -56,8 +57,8 @@ class RackSpreading:
     Attributes:
         gained: The number of moves that add a rack.
         lacking: The number of ledgers that still span too few racks, by reason.
-        fixed_moves: The moves of ledgers with different ensembles. Such a move may take only some fragments, to a
-            bookie that already has the others. The layout cannot express that, so these ledgers are removed from it.
+        fixed_moves: The moves of ledgers that gain their racks only if some fragments move to a bookie that already has
+            the others. The layout cannot express that, so these ledgers are removed from it.
     """
 
     def __init__(self, survey: Survey) -> None:
@@ -74,10 +75,13 @@ class RackSpreading:
         layout, racks = self._layout, set(self._racks.values())
         named_racks = len(racks - {""})
         for segment in layout.segments if len(racks) > 1 else ():
-            if segment.pieces:
+            gained = self.gained
+            reason = self._spread(segment, named_racks if segment.rack_members_max else len(racks))
+            if reason and segment.pieces and not mask_of(segment.origin) & ~layout.staying:
+                for old, new in layout.moves_of(segment):
+                    layout.relocate(segment, new, old)
+                self.gained = gained
                 reason = self._spread_fragments(self._survey.irregular[segment.ledger_id])
-            else:
-                reason = self._spread(segment, named_racks if segment.rack_members_max else len(racks))
             if reason:
                 self.lacking[reason] += 1
         if fixed := {move.ledger_id for move in self.fixed_moves}:
@@ -86,20 +90,31 @@ class RackSpreading:
 
     def _spread(self, segment: Segment, racks: int) -> str:
         """Returns why the segment cannot span enough racks, or "" once it does."""
-        layout, nodes = self._layout, self._nodes
-        while len(set(used := [nodes[bookie].rack for bookie in segment.at])) < min(len(used), racks):
-            sharing = [bookie for bookie in segment.at if used.count(nodes[bookie].rack) > 1]
-            source = max(sharing, key=lambda bookie: (bookie not in segment.origin, nodes[bookie].fill()))
-            targets = [bookie for bookie in members_of(layout.staying) if nodes[bookie].rack not in used]
-            targets.sort(key=lambda bookie: nodes[bookie].fill(layout.unit(segment.sizes[0])))
-            allowed = layout.targets(segment, source)
-            target = next((b for b in targets if allowed >> b & 1 and layout.fits(segment, source, b)), None)
-            if target is None:
-                refusal = target_objection(self._survey.snapshot, segment.ledger_id, nodes[targets[0]].name)
-                return self._limit(targets[0], segment.sizes[0]) or refusal or _STRICT
-            layout.relocate(segment, source, target)
-            self.gained += 1
+        for position in range(len(segment.pieces) or 1):
+            while True:
+                members = segment.ensembles()[position]
+                if len({self._nodes[bookie].rack for bookie in members}) >= min(len(members), racks):
+                    break
+                if reason := self._add_rack(segment, members):
+                    return reason
+                self.gained += 1
         return ""
+
+    def _add_rack(self, segment: Segment, members: Sequence[int]) -> str:
+        """Moves the copy of a member that shares its rack to a rack without members, or returns why it cannot."""
+        layout, nodes = self._layout, self._nodes
+        used, size_bytes = [nodes[bookie].rack for bookie in members], max(segment.sizes)
+        sharing = [bookie for bookie in members if used.count(nodes[bookie].rack) > 1]
+        targets = [bookie for bookie in members_of(layout.staying) if nodes[bookie].rack not in used]
+        targets.sort(key=lambda bookie: nodes[bookie].fill(layout.unit(size_bytes)))
+        for source in sorted(sharing, key=lambda bookie: (bookie in segment.origin, -nodes[bookie].fill())):
+            allowed = layout.targets(segment, source)
+            for target in targets:
+                if allowed >> target & 1 and layout.fits(segment, source, target):
+                    layout.relocate(segment, source, target)
+                    return ""
+        refusal = target_objection(self._survey.snapshot, segment.ledger_id, nodes[targets[0]].name)
+        return self._limit(targets[0], size_bytes) or refusal or (_FRAGMENTS if segment.pieces else _STRICT)
 
     def _limit(self, target: int, size_bytes: int) -> str:
         if self._layout.moves_left <= 0:
@@ -110,7 +125,7 @@ class RackSpreading:
         return f"{node.name} has no disk space for it" if size_bytes > node.room else ""
 
     def _spread_fragments(self, record: LedgerRecord) -> str:
-        """Like `_spread`, for a ledger with different ensembles. Each bookie takes part in at most one of its moves."""
+        """Like `_spread`, but may move parts of copies. Each bookie takes part in at most one move of the ledger."""
         snapshot, involved = self._survey.snapshot, set[str]()
         while lacks_racks(record, self._racks):
             reasons = []
@@ -125,7 +140,7 @@ class RackSpreading:
                     record = after
                     break
             else:
-                return reasons[0] if reasons else "its other fragments need another plan"
+                return reasons[0] if reasons else _FRAGMENTS
         return ""
 
     def _rack_gains(self, record: LedgerRecord, involved: set[str]) -> Iterator[tuple[str, str]]:

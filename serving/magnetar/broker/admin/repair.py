@@ -27,7 +27,7 @@ from magnetar.metadata.model.codec import decode_bookie, decode_copy, decode_los
 from magnetar.metadata.model.keyspace import Keyspace
 from magnetar.metadata.model.levels import BALANCING
 from magnetar.metadata.model.records import CopyTask, RepairSettings
-from magnetar.metadata.store import Delete, MetadataStore
+from magnetar.metadata.store import Delete, MetadataStore, Put, absent
 from magnetar.node.authorization import Rule
 from magnetar.node.declarations import rpc
 from magnetar.node.rpc import Context, invalid_argument
@@ -109,6 +109,9 @@ class RepairAdmin:
         settings, _ = await updater.update(
             keys.balancing(), "balancing", lambda old: replace(old, **changes), dry_run=request.dry_run or not changes
         )
+        if changes and not request.dry_run and settings == BalancingSettings():
+            # The defaults are stored too, because they show that an operator has chosen to leave balancing off.
+            await store.txn([absent(keys.balancing())], [Put(keys.balancing(), encode_settings(settings))])
         status = await self._balancing_status(settings, obstacle, is_resumed=request.enabled)
         return rebalance_pb2.ConfigureBalancingResponse(
             settings=rebalance_pb2.BalancingSettings.FromString(encode_settings(settings)),
