@@ -19,6 +19,7 @@ from magnetar.broker.geo.shard_calls import ShardCalls, added_partition
 from magnetar.broker.geo.subscription_exchange import SubscriptionExchange
 from magnetar.broker.geo.topic_subscriptions import TopicSubscriptions
 from magnetar.broker.stats.shard_owners import OwningBroker, ShardOwners
+from magnetar.catalog.companion_topics import SCHEDULE_SUBSCRIPTION
 from magnetar.catalog.errors import RETRY_AFTER_MS, topic_name
 from magnetar.catalog.geo_records import namespace_of
 from magnetar.catalog.topics import TopicCatalog
@@ -257,12 +258,15 @@ class ReplicatedSubscriptions(ShardFeature):
 
     async def share_cancellation(self, shard: ServedShard) -> None:
         """Waits briefly until the peer knows of a cancellation, unless the link is known to be down."""
-        if LINK in shard.log.cursors and self._exchange.outbound(namespace_of(shard.topic)).may_send:
-            with suppress(RpcError, MetadataError, LogError, TimeoutError):
-                async with asyncio.timeout(cancellations.SHARE_S):
-                    if await self.flush(shard):
-                        await _await_link(shard)
-                        await self.flush(shard)
+        topic = self._served.get(shard.topic)
+        known = topic.listing.replicated.get(SCHEDULE_SUBSCRIPTION) if topic and topic.listing else None
+        if topic is None or known is None or not self._exchange.outbound(namespace_of(shard.topic)).may_send:
+            return
+        with suppress(RpcError, MetadataError, LogError, TimeoutError):
+            async with asyncio.timeout(cancellations.SHARE_S):
+                await _await_link(shard)
+                reporter, found = await topic.find(shard, SCHEDULE_SUBSCRIPTION, known.geo.replication_id)
+                await reporter.flush(found)
 
     # --- calls from the peer ---
 

@@ -172,8 +172,9 @@ class AckReporter(ShardWork):
 
     @property
     def is_waiting(self) -> bool:
-        """Whether this is the primary and has something to report."""
-        return self._is_primary and any(self._has_work(*found) for found in self._subscriptions())
+        """Whether there is something to report that the peer would apply."""
+        is_applied = self._is_primary or self._routes.is_schedule
+        return is_applied and any(self._has_work(*found) for found in self._subscriptions())
 
     @property
     def is_needed(self) -> bool:
