@@ -25,6 +25,12 @@ suite-packaging: $(VENV)/.dev $(VENV)/debian/.ready $(VENV)/compose/bin/docker-c
 suite-lake-engines: $(VENV)/.dev ## Download Spark and ClickHouse and check that they can read the data lakes written by a pipeline that was killed
 	$(BIN)/python -m pytest --durations 10 $(or $(ONLY),tests/pipelines/engines)
 
+suite-spark-flink: $(VENV)/.dev ## Download Spark and Flink and check that they read the same values as a local query from JSON, Avro and a mirrored table
+	$(BIN)/python -m pytest --durations 10 $(or $(ONLY),tests/kafka/clients/test_engine_values.py)
+
+suite-random-queries: $(VENV)/.dev ## Compare random subqueries, and random queries over messy columns, with DuckDB; FACTOR=20 multiplies their number
+	EXAMPLES_FACTOR=$(or $(FACTOR),20) $(BIN)/python -m pytest tests/pipelines/sql/test_messy_columns.py tests/pipelines/sql/test_subqueries.py tests/compat/test_running_queries_of_93672703.py
+
 suite-full-size: $(VENV)/.dev ## Run the full-size tests: Kafka clients with 1,000 lost responses and 500 shard moves, ten consumers reading 4 GB concurrently, and an hour of splits and kills; needs 15 GB of disk
 	FULL_SIZE=1 $(BIN)/python -m pytest -s -m full_size $(or $(ONLY),tests/broker/tier tests/kafka/test_faults.py tests/kafka/transactions tests/cluster)
 

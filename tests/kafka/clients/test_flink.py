@@ -9,22 +9,14 @@ import fetching
 from aiokafka import AIOKafkaConsumer, AIOKafkaProducer
 from docs.manual import ROOT, blocks_of
 
-from magnetar.pipelines._runtime.rows import first_rows
-from magnetar.pipelines._tools.engine_columns import columns_of, flink_table
+from magnetar.pipelines._tools.engine_topic import describe_topic
+from magnetar.pipelines._tools.flink_table import flink_table
+from testing.engines import FLINK_SQL, RUN_S
 from testing.killed_engine import NUMBERS, copy_through_kills, payloads
 from testing.killed_standalone import KilledStandalone
 from testing.programs import run
 
 PROGRAM = Path(__file__).parent / "programs/flink_copy.py"
-RUN_S = 400.0
-SQL = (
-    "org.apache.flink:flink-table-planner-loader:2.2.0",
-    "org.apache.flink:flink-table-runtime:2.2.0",
-    "org.apache.flink:flink-clients:2.2.0",
-    "org.apache.flink:flink-json:2.2.0",
-    "org.apache.flink:flink-connector-base:2.2.0",
-    "org.apache.flink:flink-sql-connector-kafka:5.0.0-2.2",
-)
 
 
 async def test_copies_each_record_and_goes_on_where_it_committed(bootstrap, topic):
@@ -50,11 +42,11 @@ async def test_the_query_of_the_manual_reads_the_table_that_is_printed_for_it(bo
     [query] = [text.partition("<<'END'\n")[2].partition("END\n")[0] for text in texts if "TUMBLE" in text]
     async with native.producer("visits") as producer:
         await producer.send_many([line.encode() for line in rows.splitlines() if line.startswith("{")])
-    types = columns_of("visits", await first_rows(native, "visits"))
-    (tmp_path / "views.sql").write_text(flink_table("visits", types, "visited_at", bootstrap) + query)
+    described = await describe_topic(native, "visits")
+    (tmp_path / "views.sql").write_text(flink_table(described, "visited_at", bootstrap) + query)
     opened = [f"--add-opens=java.base/java.{package}=ALL-UNNAMED" for package in ("lang", "util")]
     program = PROGRAM.parent / "FlinkQuery.java"
-    command = ("java", "-Xmx900m", *opened, "-cp", f"{fetching.jars(*SQL)}/*", program, tmp_path / "views.sql")
+    command = ("java", "-Xmx900m", *opened, "-cp", f"{fetching.jars(*FLINK_SQL)}/*", program, tmp_path / "views.sql")
     assert (await run(*command, timeout_s=RUN_S)).splitlines() == [
         "+I[2025-05-01T12:00, /shop, 2]",
         "+I[2025-05-01T12:01, /cart, 1]",

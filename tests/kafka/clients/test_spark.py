@@ -4,8 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import json
-import os
-import sys
 import time
 from pathlib import Path
 
@@ -17,6 +15,7 @@ from confluent_kafka import TopicPartition
 from confluent_kafka.admin import AdminClient
 from docs.manual import ROOT, blocks_of
 
+from testing.engines import CONNECTOR, LOCAL, RUN_S, SPARK, submitting
 from testing.kafka_transactions import values
 from testing.killed_engine import NUMBERS, copy_through_kills, payloads
 from testing.killed_standalone import KilledStandalone
@@ -24,23 +23,6 @@ from testing.open_transaction import publish_aborted
 from testing.programs import run
 
 PROGRAM = Path(__file__).parent / "programs/spark_copy.py"
-SPARK = "pyspark==4.3.0"
-CONNECTOR = "org.apache.spark:spark-sql-kafka-0-10_2.13:4.3.0"
-RUN_S = 400.0
-LOCAL = {"SPARK_LOCAL_IP": "127.0.0.1"}
-"""Without it Spark also listens on this machine's other addresses."""
-
-
-def submitting(server: str, threads: int = 1) -> dict[str, str]:
-    """Variables for a program that is not written for this machine."""
-    settings = {"spark.driver.host": "127.0.0.1", "spark.driver.bindAddress": "127.0.0.1", "spark.ui.enabled": "false"}
-    given = " ".join(f"--conf {name}={value}" for name, value in settings.items())
-    jars = ",".join(map(str, fetching.jars(CONNECTOR).glob("*.jar")))
-    return LOCAL | {
-        "MAGNETAR_SERVER": server,
-        "PYTHONPATH": os.pathsep.join(sys.path),
-        "PYSPARK_SUBMIT_ARGS": f"--master local[{threads}] {given} --jars {jars} pyspark-shell",
-    }
 
 
 async def test_copies_each_record_once_and_goes_on_after_a_restart(bootstrap, topic, tmp_path):

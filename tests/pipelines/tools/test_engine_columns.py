@@ -2,38 +2,115 @@
 
 from __future__ import annotations
 
+import json
+import pickle
+
+import pyarrow as pa
 import pytest
 
-from magnetar.client import InvalidArgument
+from magnetar.client import InvalidArgument, Schema, SchemaMismatch, connect
 from magnetar.pipelines._model.functions import InputRow
-from magnetar.pipelines._tools.engine_columns import FLINK, SPARK, columns_of, flink_table
+from magnetar.pipelines._model.schema_columns import columns_in
+from magnetar.pipelines._tools.engine_columns import FLINK, SPARK, columns_of
+from magnetar.pipelines._tools.engine_topic import EngineTopic, describe_topic
+from magnetar.pipelines._tools.flink_table import flink_table
 from magnetar.pipelines._tools.kafka_access import kafka_options
+from magnetar.pipelines._tools.spark_rows import SparkRows
+from testing.engine_topics import (
+    check_rows,
+    local_rows,
+    logical,
+    publish_avro,
+    publish_plain,
+    publish_typed,
+    record,
+    send,
+)
+from testing.forked_standalone import standalone
 
 ROW = b'{"id": 7, "at": "2025-05-01T12:00:00Z", "so `new`": {"a": [1.5, 2]}, "any": [1, "x"]}'
 
 
 def test_types_have_the_names_of_each_engine():
-    types = columns_of("t", [InputRow(ROW)])
+    types = columns_of("t", [InputRow(ROW)]).types
     own = {**types, "price": "DECIMAL(18, 2)", "on": "TIMESTAMP"}
     plain = ["`id` BIGINT", "`at` STRING"]
     rest = ["`any` ARRAY<STRING>", "`price` DECIMAL(18, 2)"]
     assert SPARK.columns(own) == [*plain, "`so ``new``` STRUCT<`a`: ARRAY<DOUBLE>>", *rest, "`on` TIMESTAMP"]
-    assert FLINK.columns(own) == [*plain, "`so ``new``` ROW<`a` ARRAY<DOUBLE>>", *rest, "`on` TIMESTAMP_LTZ(3)"]
+    assert FLINK.columns(own) == [*plain, "`so ``new``` ROW<`a` ARRAY<DOUBLE>>", *rest, "`on` TIMESTAMP(6)"]
 
 
-def test_a_topic_without_plain_rows_is_refused():
-    for rows, reason in (([], "has no rows yet"), ([InputRow(ROW, sent=b"\0\0\0\0\1" + ROW)], "id of a schema")):
-        with pytest.raises(InvalidArgument, match=reason):
-            columns_of("t", rows)
+def test_a_topic_without_rows_or_a_schema_is_refused():
+    with pytest.raises(InvalidArgument, match="has no rows yet"):
+        columns_of("t", [])
+
+
+def table_for(payload, time=None, **declared):
+    rows = [InputRow(payload)]
+    return flink_table(EngineTopic("it's", columns_of("t", rows, declared=declared), rows), time, "localhost:9092")
 
 
 def test_the_time_is_a_column_with_text_or_that_of_the_message():
-    types = {"id": "BIGINT", "at": "VARCHAR"}
-    assert "WATERMARK FOR `at` AS `at` - INTERVAL" in flink_table("it's", types, "at", "localhost:9092")
-    assert "METADATA FROM 'timestamp' VIRTUAL" in flink_table("it's", types, None, "localhost:9092")
-    assert "'topic' = 'it''s'" in flink_table("it's", types, None, "localhost:9092")
-    with pytest.raises(InvalidArgument, match="ISO 8601"):
-        flink_table("t", types, "id", "localhost:9092")
+    assert "WATERMARK FOR `at` AS `at` - INTERVAL" in table_for(ROW, "at")
+    assert "METADATA FROM 'timestamp' VIRTUAL" in table_for(ROW)
+    assert "'topic' = 'it''s'" in table_for(ROW)
+    for payload in (b'{"at": 7}', b'{"at": "yesterday"}'):
+        with pytest.raises(InvalidArgument, match="ISO 8601"):
+            table_for(payload, "at")
+
+
+def test_flinks_json_format_gets_no_column_that_it_would_truncate_or_fail_on():
+    assert "`id` DECIMAL(38, 18)" in table_for(ROW)
+    assert "`id` AS CAST(" in table_for(ROW, id="BIGINT")
+    assert "`at` TIMESTAMP_LTZ(3)" in table_for(ROW, "at")
+    assert "`at` AS TO_TIMESTAMP_LTZ(" in table_for(ROW.replace(b"Z", b"+00:00"), "at")
+
+
+@pytest.mark.parametrize(
+    "type", [["long", "string"], ["null", "Row"], {"type": "array", "items": logical("long", "timestamp-micros")}]
+)
+def test_an_avro_field_that_flink_would_misread_is_refused(type):
+    schemas = {1: (Schema.avro(json.dumps(record("Row", odd=type))), {})}
+    with pytest.raises(InvalidArgument, match="field=`odd"):
+        flink_table(EngineTopic("t", columns_of("t", [], columns_in(*schemas[1])), [], schemas), None, "")
+
+
+@pytest.fixture(scope="module")
+def address():
+    with standalone() as found:
+        yield found
+
+
+@pytest.mark.process
+async def test_a_topic_outside_the_kafka_namespace_is_refused(address):
+    async with connect(address) as client:
+        for name, schema in (("orders", None), ("bills", Schema.avro(json.dumps(record("Bill", id="long"))))):
+            for topic in (name, f"acme/web/{name}"):
+                await send(client, topic, [{"id": 1}], schema)
+            assert f"'topic' = '{name}'" in flink_table(await describe_topic(client, name), None, "")
+            with pytest.raises(InvalidArgument, match="kafka_namespace"):
+                await describe_topic(client, f"acme/web/{name}")
+
+
+@pytest.mark.process
+@pytest.mark.parametrize("publish", [publish_plain, publish_avro, publish_typed])
+async def test_sparks_executors_convert_messages_as_a_local_query_does(address, publish):
+    topic = publish.__name__.removeprefix("publish_")
+    async with connect(address) as client:
+        await publish(client)
+        described = await describe_topic(client, topic)
+    convert = pickle.loads(pickle.dumps(SparkRows(described)))
+    payloads = [*(row.sent or row.payload for row in described.rows), None, b'{"id": "x"}', b'{"id": 1, "more": 2}']
+    [batch] = convert([pa.record_batch({"value": payloads})])
+    *rows, deleted, unfit, wider = batch.to_pylist(maps_as_pydicts="strict")
+    check_rows(rows, await local_rows(address, topic))
+    assert [(row["id"], row["_payload"], row["_deleted"]) for row in (deleted, unfit, wider)] == [
+        (None, None, True),
+        (None, '{"id": "x"}', False),
+        (1, '{"id": 1, "more": 2}', False),
+    ]
+    with pytest.raises(SchemaMismatch, match="restart the job"):
+        list(convert([pa.record_batch({"value": [b"\0\0\0\7\7{}"]})]))
 
 
 def test_java_clients_get_the_token_and_the_ca_of_a_context(tmp_path):

@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
+from magnetar.cli.data.sql import column_declaration
 from magnetar.cli.framework.command import (
     DEFAULT_SERVER,
     DEFAULT_TIMEOUT_S,
@@ -269,7 +270,7 @@ def compatibility(
 
 @app.command()
 def ddl(
-    topic: Annotated[str, typer.Argument(help="A topic whose messages are JSON objects.")],
+    topic: Annotated[str, typer.Argument(help="A topic whose messages are JSON objects or Avro records.")],
     engine: Annotated[
         EngineOption, typer.Option("--for", help="The engine whose SQL dialect is printed.")
     ] = EngineOption.flink,
@@ -277,20 +278,27 @@ def ddl(
         str | None, typer.Option(help="The event time column. The default is the message's timestamp.")
     ] = None,
     kafka: Annotated[str, typer.Option(help="Address of a broker for Kafka clients.")] = "localhost:9092",
+    registry: Annotated[
+        str, typer.Option(help="URL of a broker's HTTP port, from which the engine fetches Avro schemas.")
+    ] = "http://localhost:7651",
+    column: Annotated[
+        list[str] | None, typer.Option(metavar="NAME=TYPE", help="Declare the type of a column, such as id=BIGINT.")
+    ] = None,
+    table: Annotated[bool, typer.Option("--table", help="Read only the newest row of each key.")] = False,
     output: OutputOption = Output.table,
     server: ServerOption = DEFAULT_SERVER,
     timeout: TimeoutOption = DEFAULT_TIMEOUT_S,
 ) -> None:
-    """Prints the CREATE TABLE statement with which another engine reads a topic, based on its first rows."""
+    """Prints the CREATE TABLE statement with which another engine reads a topic."""
+    declared = dict(map(column_declaration, column or ()))
     try:
-        from magnetar.pipelines._runtime.rows import first_rows
-        from magnetar.pipelines._tools.engine_columns import columns_of, flink_table
+        from magnetar.pipelines._tools.engine_topic import describe_topic
+        from magnetar.pipelines._tools.flink_table import flink_table
     except ModuleNotFoundError:
         raise CommandFailed(f"this command needs DuckDB: run {install_command('pipelines')}") from None
 
     async def body(client: Client) -> str:
-        types = columns_of(topic, await first_rows(client, topic))
-        return flink_table(topic.rpartition("/")[2], types, time, kafka)
+        return flink_table(await describe_topic(client, topic, declared), time, kafka, registry, by_key=table)
 
     found = run_with_client(server, timeout, body)
     if output is Output.json:

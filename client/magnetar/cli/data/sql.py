@@ -53,7 +53,7 @@ def sql(
     timeout: TimeoutOption = DEFAULT_TIMEOUT_S,
 ) -> None:
     """Runs a SQL query over the stored messages of topics, without creating a topic or a subscription."""
-    position, columns = parse_position(start, message_ids=False), dict(map(_declaration, column or ()))
+    position, columns = parse_position(start, message_ids=False), dict(map(column_declaration, column or ()))
     if output is Format.parquet and (follow or sys.stdout.isatty()):
         raise typer.BadParameter("--output parquet needs a redirection such as > result.parquet, and no --follow")
     if not (find_spec("duckdb") and find_spec("pyarrow")):
@@ -85,7 +85,7 @@ def sql(
             raise session.explained(error) from None
 
 
-def _declaration(text: str) -> tuple[str, str]:
+def column_declaration(text: str) -> tuple[str, str]:
     name, _, type = text.partition("=")
     if not name or not type:
         raise typer.BadParameter(f"--column needs NAME=TYPE, such as day=DATE; got {text!r}")

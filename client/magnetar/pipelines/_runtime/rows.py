@@ -86,7 +86,7 @@ def by_batch(messages: Sequence[Message]) -> Iterator[Sequence[Message]]:
         at += len(some)
 
 
-async def first_rows(client: Client, topic: str) -> list[InputRow]:
+async def first_rows(client: Client, topic: str, count: int = SAMPLE_ROWS) -> list[InputRow]:
     """Reads the first stored rows of a topic, from which its columns are inferred."""
     found: list[InputRow] = []
     size = 0
@@ -94,6 +94,6 @@ async def first_rows(client: Client, topic: str) -> list[InputRow]:
         async for message in reader:
             found.append(row_of(message))
             size += len(message.payload)
-            if len(found) == SAMPLE_ROWS or size >= SAMPLE_BYTES:
+            if len(found) == count or size >= SAMPLE_BYTES:
                 break
     return found

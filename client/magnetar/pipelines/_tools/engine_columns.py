@@ -5,17 +5,35 @@ Pure: this module does no I/O.
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
-from typing import Any, NamedTuple
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import replace
+from typing import NamedTuple
 
-import duckdb
-from duckdb.sqltypes import DuckDBPyType
+import pyarrow as pa
 
 from magnetar.client.errors import InvalidArgument
-from magnetar.pipelines._model.columns import find_columns
+from magnetar.pipelines._model.columns import TopicColumns, find_columns, to_rows
+from magnetar.pipelines._model.field_paths import path_text, with_types
 from magnetar.pipelines._model.functions import InputRow
+from magnetar.pipelines._model.topic_schema import NO_SCHEMA, TopicSchema
+from magnetar.pipelines._model.value_types import (
+    BIGINT,
+    EMPTY_OBJECT,
+    FINE_DECIMAL,
+    JSON,
+    NULL,
+    OPEN_DECIMAL,
+    TIME_OF_DAY,
+    UBIGINT,
+    UUID,
+    VARCHAR,
+    ValueType,
+    arrow_type,
+    type_name,
+)
+from magnetar.pipelines.pipeline import SAMPLE_ROWS
 
-KEY, TIME, SHARD, OFFSET, PAYLOAD = "_key", "_time", "_shard", "_offset", "_payload"
+KEY, TIME, SHARD, OFFSET, PAYLOAD, DELETED = "_key", "_time", "_shard", "_offset", "_payload", "_deleted"
 """Columns for the message metadata, in addition to the columns of the payload."""
 
 
@@ -27,91 +45,69 @@ class TypeNames(NamedTuple):
         separator: The text between a struct field's name and its type.
     """
 
-    names: Mapping[str, str]
+    timestamp: str
+    binary: str
     struct: str
     separator: str
 
     def columns(self, types: Mapping[str, str]) -> list[str]:
         """Returns a column definition for each entry of `types`, which maps column names to DuckDB types."""
-        return [f"{quoted(name)} {self._type(duckdb.type(type))}" for name, type in types.items()]
+        return [f"{quoted(name)} {self.name(arrow_type(type))}" for name, type in types.items()]
 
-    def _type(self, type: DuckDBPyType) -> str:
-        parts: Any = type.children if type.id in ("decimal", "list", "struct") else []
-        match type.id:
-            case "decimal":
-                return "DECIMAL({}, {})".format(*(value for _, value in parts))
-            case "list":
-                return f"ARRAY<{self._type(parts[0][1])}>"
-            case "map":  # Only a field that has held nothing but empty objects is inferred as a map.
-                return self.names["varchar"]
-            case "struct":
-                fields = (f"{quoted(name)}{self.separator}{self._type(one)}" for name, one in parts)
-                return f"{self.struct}<{', '.join(fields)}>"
-        return self.names[type.id]
-
-
-_COMMON = {
-    "bigint": "BIGINT",
-    "integer": "INT",
-    "double": "DOUBLE",
-    "varchar": "STRING",
-    "boolean": "BOOLEAN",
-    "date": "DATE",
-    "null": "STRING",
-}
-SPARK = TypeNames({**_COMMON, "timestamp": "TIMESTAMP"}, "STRUCT", ": ")
-FLINK = TypeNames({**_COMMON, "timestamp": "TIMESTAMP_LTZ(3)"}, "ROW", " ")
+    def name(self, type: ValueType) -> str:
+        if pa.types.is_decimal(type := portable(type)):
+            return f"DECIMAL({type.precision}, {type.scale})"
+        if pa.types.is_map(type):
+            return f"MAP<{self.name(type.key_type)}, {self.name(type.item_type)}>"
+        if pa.types.is_list(type):
+            return f"ARRAY<{self.name(type.value_type)}>"
+        if pa.types.is_struct(type):
+            fields = (f"{quoted(one.name)}{self.separator}{self.name(one.type)}" for one in type)
+            return f"{self.struct}<{', '.join(fields)}>"
+        if pa.types.is_timestamp(type):
+            return self.timestamp
+        return {"VARCHAR": "STRING", "JSON": "STRING", "BLOB": self.binary}.get(type_name(type), type_name(type))
 
 
-def columns_of(topic: str, first: Sequence[InputRow]) -> Mapping[str, str]:
-    """Infers the DuckDB type of each column from the first rows of a topic. Raises InvalidArgument."""
-    if any(row.sent is not None for row in first):
-        raise InvalidArgument(
-            f"the messages begin with the id of a schema, but other engines need plain JSON (topic=`{topic}`)"
-        )
-    types = find_columns(row.payload for row in first).types
-    if not types:
+SPARK = TypeNames("TIMESTAMP", "BINARY", "STRUCT", ": ")
+FLINK = TypeNames("TIMESTAMP(6)", "BYTES", "ROW", " ")
+
+
+def portable(type: ValueType) -> ValueType:
+    """Replaces a type that the engines lack by one that holds all its values. Nested types stay as they are."""
+    if pa.types.is_integer(type):
+        return pa.decimal128(20, 0) if type == UBIGINT else BIGINT
+    return JSON if type in (NULL, EMPTY_OBJECT) else VARCHAR if type in (UUID, TIME_OF_DAY) else type
+
+
+def with_scalars(type: ValueType, change: Callable[[ValueType], ValueType]) -> ValueType:
+    """Applies a function to the scalar types at all levels of a type."""
+    if pa.types.is_struct(type):
+        return pa.struct([(one.name, with_scalars(one.type, change)) for one in type])
+    if pa.types.is_map(type) and type != EMPTY_OBJECT:
+        return pa.map_(change(type.key_type), with_scalars(type.item_type, change))
+    return pa.list_(with_scalars(type.value_type, change)) if pa.types.is_list(type) else change(type)
+
+
+def columns_of(
+    topic: str, rows: Sequence[InputRow], registered: TopicSchema = NO_SCHEMA, declared: Mapping[str, str] | None = None
+) -> TopicColumns:
+    """Returns the columns that a pipeline has after these rows. Raises InvalidArgument."""
+    found = find_columns(rows[:SAMPLE_ROWS], declared=declared, registered=registered)
+    for start in range(0, len(rows), SAMPLE_ROWS):
+        table, unfit = to_rows(found, some := rows[start : start + SAMPLE_ROWS])
+        found = found.with_large(table).with_new(some[at] for at, _ in unfit)
+    if not found.types:
         raise InvalidArgument(f"the topic has no rows yet from which to infer its columns (topic=`{topic}`)")
-    return types
+    # A pipeline would add decimal places when a later row needs them.
+    fields = (one for one in found.nested_fields(declared=False) if one.shape.text == "decimal")
+    narrow = [one.path for one in fields if one.type == OPEN_DECIMAL and path_text(one.path) not in found.large]
+    return replace(found, types=with_types(found.types, dict.fromkeys(narrow, FINE_DECIMAL)))
 
 
 def quoted(name: str) -> str:
     return "`" + name.replace("`", "``") + "`"
 
 
-def flink_table(topic: str, types: Mapping[str, str], time: str | None, kafka: str) -> str:
-    """Returns Flink's CREATE TABLE statement for a topic of JSON messages.
-
-    Args:
-        time: The column that holds the event time as ISO 8601 text, or None to use the time of the message.
-        kafka: The address at which a broker accepts Kafka clients.
-
-    Raises:
-        InvalidArgument: `time` is not a text column.
-    """
-    if time is not None and types.get(time) != "VARCHAR":
-        raise InvalidArgument(
-            f"the time must be a column with ISO 8601 text (column=`{time}` type=`{types.get(time)}` "
-            f"columns=`{', '.join(types)}`)"
-        )
-    if time is not None:
-        types = {**types, time: "TIMESTAMP"}
-    columns = FLINK.columns(types)
-    if time is None:
-        time = TIME
-        columns.append(f"{quoted(TIME)} TIMESTAMP_LTZ(3) METADATA FROM 'timestamp' VIRTUAL")
-    columns.append(f"WATERMARK FOR {quoted(time)} AS {quoted(time)} - INTERVAL '10' SECOND")
-    options = {
-        "connector": "kafka",
-        "topic": topic,
-        "properties.bootstrap.servers": kafka,
-        "scan.startup.mode": "earliest-offset",
-        "format": "json",
-        "json.timestamp-format.standard": "ISO-8601",
-    }
-    listed = ",\n".join(f"  {_text(name)} = {_text(value)}" for name, value in options.items())
-    return f"CREATE TABLE {quoted(topic)} (\n  " + ",\n  ".join(columns) + f"\n) WITH (\n{listed}\n);"
-
-
-def _text(value: str) -> str:
+def literal(value: str) -> str:
     return "'" + value.replace("'", "''") + "'"

@@ -1,0 +1,155 @@
+"""Defines Flink's columns for a topic of JSON messages.
+
+Flink's format `json` cuts off fractions in integer columns, rounds decimals, reads only one spelling of a time, and
+fails on the id of a schema. It is therefore used only for inferred columns, with types that hold fractions. Otherwise,
+the table has the raw payload and computes each column from it, and a value that does not fit fails the job.
+
+Pure: this module does no I/O.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterator
+from contextlib import suppress
+from typing import Any
+
+import pyarrow as pa
+
+from magnetar.client.errors import InvalidArgument
+from magnetar.pipelines._model.field_paths import with_types
+from magnetar.pipelines._model.json_values import json_text, object_of
+from magnetar.pipelines._model.topic_schema import Shape
+from magnetar.pipelines._model.value_types import (
+    BIGINT,
+    BLOB,
+    BOOLEAN,
+    DATE,
+    DOUBLE,
+    FINE_DECIMAL,
+    JSON,
+    LONG_INTEGER,
+    VARCHAR,
+    ValueType,
+    arrow_type,
+)
+from magnetar.pipelines._tools.engine_columns import FLINK, PAYLOAD, literal, portable, quoted
+from magnetar.pipelines._tools.engine_topic import EngineTopic
+
+_DAY = r"\d{4}-\d\d-\d\d"
+_IN_UTC = rf"{_DAY}T\d\d:\d\d(:\d\d(\.\d{{1,9}})?)?Z"
+_TIME = rf"{_DAY}([T ]\d\d:\d\d:\d\d(\.\d{{1,9}})?(Z|[+-]\d\d(:?\d\d)?)?)?"
+
+
+def json_columns(topic: EngineTopic, time: str | None) -> tuple[list[str], dict[str, str]]:
+    """Returns the column definitions and the options of the format. Raises InvalidArgument."""
+    columns, rows = topic.columns, list(_objects(topic))
+    fields = list(columns.nested_fields(declared=False))
+    types = with_types(
+        columns.types, {one.path: FINE_DECIMAL for one in fields if one.is_inferred and one.type == BIGINT}
+    )
+    times = [str(row[time]) for row in rows if time is not None and row.get(time) is not None]
+    is_inferred = not (topic.schemas or columns.fixed or any(one.type == LONG_INTEGER for one in fields))
+    if is_inferred and all(re.fullmatch(_IN_UTC, one) for one in times):
+        pairs = zip(types, FLINK.columns(types), strict=True)
+        found = [f"{quoted(name)} TIMESTAMP_LTZ(3)" if name == time else one for name, one in pairs]
+        return found, {"format": "json", "json.timestamp-format.standard": "ISO-8601"}
+    for one in (one for one in times if not re.fullmatch(_TIME, one)):
+        raise InvalidArgument(f"times must be ISO 8601 text such as 2025-05-01T12:00:00Z (value=`{one[:60]}`)")
+    found = []
+    for name, type in types.items():
+        if (shape := columns.shape.fields.get(name)) and any(_lacks_default(row.get(name), shape) for row in rows):
+            raise InvalidArgument(
+                f"Flink cannot apply the default of a nested field: copy the topic with a pipeline (column=`{name}`)"
+            )
+        document, path = _document(topic, name), _path("lax $", name)
+        value = event_time(in_utc(_text(document, path))) if name == time else _value(document, path, arrow_type(type))
+        found.append(f"{quoted(name)} AS {value}")
+    return [*found, f"{quoted(PAYLOAD)} BYTES"], {"format": "raw"}
+
+
+def in_utc(text: str) -> str:
+    """Returns the expression that converts ISO 8601 text to a TIMESTAMP(6) in UTC."""
+    local = rf"REGEXP_REPLACE(REPLACE({_checked(text, _TIME)}, 'T', ' '), '(?<=.{{19}})(Z|[+-][\d:]+)$', '')"
+    offset = rf"REGEXP_EXTRACT({text}, '^.{{19,}}([+-][\d:]+)$', 1)"
+    number = f"CAST(RPAD(REPLACE(COALESCE({offset}, '+'), ':', ''), 5, '0') AS INT)"  # Such as -330 for -03:30.
+    return f"TIMESTAMPADD(MINUTE, {number} / 100 * 40 - {number}, CAST({local} AS TIMESTAMP(6)))"
+
+
+def event_time(timestamp: str) -> str:
+    """Returns the expression that converts a timestamp in UTC to an instant, whatever the job's time zone is."""
+    return f"TO_TIMESTAMP_LTZ(DATE_FORMAT({timestamp}, 'yyyy-MM-dd HH:mm:ss.SSS'), 'yyyy-MM-dd HH:mm:ss.SSS', 'UTC')"
+
+
+def _objects(topic: EngineTopic) -> Iterator[dict[str, Any]]:
+    for row in topic.rows:
+        with suppress(ValueError):
+            yield object_of(row.payload)
+
+
+def _lacks_default(value: Any, shape: Shape) -> bool:
+    """Returns whether a pipeline would add a default other than null somewhere inside a value."""
+    if shape.items is not None and isinstance(value, dict | list):
+        return any(_lacks_default(one, shape.items) for one in (value.values() if isinstance(value, dict) else value))
+    return isinstance(value, dict) and any(
+        _lacks_default(value[name], one) if name in value else one.default not in ((), (None,))
+        for name, one in shape.fields.items()
+    )
+
+
+def _document(topic: EngineTopic, column: str) -> str:
+    """Returns the expression for the JSON text of a message, with the default of a column."""
+    # The four bytes of a schema id may be fewer characters. DECODE with Latin-1 does not compile in a watermark.
+    text = rf"""REGEXP_REPLACE(CAST({quoted(PAYLOAD)} AS STRING), '(?s)^\x00.{{1,4}}(?=\s*\{{\s*["}}])', '')"""
+    shape = topic.columns.shape.fields.get(column)
+    if shape is None or shape.default in ((), (None,)):
+        return text
+    # Flink's functions cannot tell a missing field from null, but its parser keeps the last of two equal keys.
+    start = literal(json_text({column: shape.default[0]}).removesuffix("}") + ",")
+    return rf"REGEXP_REPLACE({start} || REGEXP_REPLACE({text}, '^\s*\{{', ''), ',\s*\}}\s*$', '}}')"
+
+
+def _path(parent: str, name: str) -> str:
+    if re.search(r"""["'\\\x00-\x1f]""", name):
+        raise InvalidArgument(f"Flink's JSON paths cannot name this field: rename it with a pipeline (field=`{name}`)")
+    return f"{parent}.{name}" if re.fullmatch(r"\w+", name, re.ASCII) else f"{parent}['{name}']"
+
+
+def _text(document: str, path: str) -> str:
+    return f"COALESCE(JSON_VALUE({document}, {literal(path)} ERROR ON ERROR), JSON_QUERY({document}, {literal(path)}))"
+
+
+def _computed_type(type: ValueType) -> ValueType:
+    """Flink cannot apply an expression to each item, so maps and most lists are JSON text."""
+    if pa.types.is_struct(type):
+        return pa.struct([(one.name, _computed_type(one.type)) for one in type])
+    is_plain_list = pa.types.is_list(type) and portable(type.value_type) in (VARCHAR, BOOLEAN, DOUBLE, BIGINT)
+    return JSON if pa.types.is_nested(type) and not is_plain_list else portable(type)
+
+
+def _value(document: str, path: str, type: ValueType) -> str:
+    """Returns the expression for the value at a JSON path."""
+    type, text = _computed_type(type), _text(document, path)
+    if pa.types.is_struct(type):
+        fields = ", ".join(_value(document, _path(path, one.name), one.type) for one in type)
+        return f"CASE WHEN {text} IS NOT NULL THEN CAST(ROW({fields}) AS {FLINK.name(type)}) END"
+    if pa.types.is_timestamp(type):
+        return in_utc(text)
+    if type in (VARCHAR, JSON, BLOB):
+        return f"UNHEX({text})" if type == BLOB else text
+    if pa.types.is_list(type):
+        checked = _checked(text, r"[^.]*" if portable(type.value_type) == BIGINT else r"\[.*")
+        items = f"JSON_QUERY({checked}, 'strict $' RETURNING ARRAY<STRING> ERROR ON ERROR)"
+        return f"CASE WHEN {text} IS NOT NULL THEN CAST({items} AS {FLINK.name(type)}) END"
+    if pa.types.is_decimal(type):
+        whole = type.precision - type.scale
+        exponent = r"|\d(\.\d{1,9})?E[+-]?\d" if min(whole, type.scale) >= FINE_DECIMAL.scale else ""
+        text = _checked(text, rf"-?(0*\d{{0,{whole}}}(\.\d{{0,{type.scale}}}0*)?{exponent})")
+    elif type in (BIGINT, DATE):
+        text = _checked(text, _DAY if type == DATE else r"-?\d+(\.0*)?")
+    return f"CAST({text} AS {FLINK.name(type)})"
+
+
+def _checked(text: str, pattern: str) -> str:
+    """Puts a message before text that does not match. Its cast then fails, where Flink would otherwise round it."""
+    return f"REGEXP_REPLACE({text}, '(?s)^(?!{pattern}$)', 'value does not fit its column: ')"

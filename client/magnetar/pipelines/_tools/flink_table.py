@@ -1,0 +1,67 @@
+"""Builds the CREATE TABLE statement with which Flink reads the same values from a topic as a pipeline.
+
+Pure: this module does no I/O.
+"""
+
+from __future__ import annotations
+
+import json
+
+from magnetar.client.errors import InvalidArgument
+from magnetar.pipelines._tools.engine_columns import KEY, TIME, literal, quoted
+from magnetar.pipelines._tools.engine_topic import EngineTopic
+from magnetar.pipelines._tools.flink_avro import AvroColumns
+from magnetar.pipelines._tools.flink_json import json_columns
+
+
+def flink_table(topic: EngineTopic, time: str | None, kafka: str, registry: str = "", *, by_key: bool = False) -> str:
+    """Returns the statement for a topic.
+
+    Args:
+        time: The column that holds the event time, or None to use the time of the message.
+        kafka: The address at which a broker accepts Kafka clients.
+        registry: The URL of the schema registry, which Flink needs for Avro.
+        by_key: Whether the table has only the newest row of each message key. A mirrored table always does.
+
+    Raises:
+        InvalidArgument: Flink cannot read the values exactly, or `time` is not a column with times.
+    """
+    types = topic.columns.types
+    if time is not None and types.get(time) not in ("VARCHAR", "TIMESTAMP", "TIMESTAMP WITH TIME ZONE"):
+        raise InvalidArgument(
+            f"the time must be a timestamp or a column with ISO 8601 text (column=`{time}` type=`{types.get(time)}` "
+            f"columns=`{', '.join(types)}`)"
+        )
+    columns, format = _columns_and_format(topic, time, registry)
+    options = {"connector": "kafka", "topic": topic.name, "properties.bootstrap.servers": kafka}
+    if time is None:
+        time = TIME
+        columns.append(f"{quoted(TIME)} TIMESTAMP_LTZ(3) METADATA FROM 'timestamp' VIRTUAL")
+    if by_key or topic.columns.shape.source_type == "table":
+        columns += [f"{quoted(KEY)} STRING", f"PRIMARY KEY ({quoted(KEY)}) NOT ENFORCED"]
+        options |= {"connector": "upsert-kafka", "key.format": "raw", "value.fields-include": "EXCEPT_KEY"}
+        options |= {f"value.{name}": value for name, value in format.items()}
+    elif topic.has_deletions and format["format"] == "raw":
+        raise InvalidArgument(f"Flink would read each deletion as a row of NULLs: add --table (topic=`{topic.name}`)")
+    else:
+        options |= {"scan.startup.mode": "earliest-offset", **format}
+    columns.append(f"WATERMARK FOR {quoted(time)} AS {quoted(time)} - INTERVAL '10' SECOND")
+    options["properties.isolation.level"] = "read_committed"
+    listed = ",\n".join(f"  {literal(name)} = {literal(value)}" for name, value in options.items())
+    return f"CREATE TABLE {quoted(topic.name)} (\n  " + ",\n  ".join(columns) + f"\n) WITH (\n{listed}\n);"
+
+
+def _columns_and_format(topic: EngineTopic, time: str | None, registry: str) -> tuple[list[str], dict[str, str]]:
+    formats = {schema.type for schema, _ in topic.schemas.values()} | {"JSON" for one in topic.rows if one.sent is None}
+    if formats <= {"JSON"}:
+        return json_columns(topic, time)
+    if formats != {"AVRO"}:
+        raise InvalidArgument(
+            "Flink can read a topic only if all messages are JSON or all are Avro: copy it to a topic of JSON with a "
+            f"pipeline (topic=`{topic.name}` formats=`{', '.join(sorted(formats))}`)"
+        )
+    if topic.columns.fixed:
+        raise InvalidArgument("an Avro schema determines all types in Flink: leave out --column, and cast in the query")
+    columns, reader = AvroColumns(*[*topic.schemas.values()][-1]).columns(time)
+    options = {"url": registry, "schema": json.dumps(reader, separators=(",", ":"))}
+    return columns, {"format": "avro-confluent"} | {f"avro-confluent.{name}": one for name, one in options.items()}

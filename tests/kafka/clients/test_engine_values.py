@@ -1,0 +1,85 @@
+"""Spark and Flink read the same values as a local query. Run with `make suite NAME=spark-flink`."""
+
+from __future__ import annotations
+
+import json
+from pathlib import Path
+
+import fetching
+import pytest
+
+from magnetar.pipelines import PostgresMirror
+from magnetar.pipelines._tools.engine_topic import describe_topic
+from magnetar.pipelines._tools.flink_table import flink_table
+from testing.engine_topics import check_rows, local_rows, publish_avro, publish_plain, publish_typed, send
+from testing.engines import FLINK_SQL, RUN_S, SPARK, submitting
+from testing.open_transaction import publish_aborted
+from testing.postgres_server import postgres_server
+from testing.programs import run
+
+PROGRAMS = Path(__file__).parent / "programs"
+QUICK_START = {"JAVA_TOOL_OPTIONS": "-XX:TieredStopAtLevel=1 -XX:+UseSerialGC"}
+MIRRORED = "shop.public.items"
+ITEMS = r"""
+    CREATE TABLE items (
+        id bigint PRIMARY KEY, name text, price numeric(30,2), share numeric, weight float8, sold bool, day date,
+        opens time, seen timestamptz, made timestamp, data bytea, sizes int[], notes jsonb, term interval
+    );
+    INSERT INTO items (id) VALUES (1), (2), (3);
+    INSERT INTO items VALUES (
+        9223372036854775807, 'é"😀', 1234567890123456789012.99, 0.123456789012, '-Infinity', true, '1500-03-01',
+        '09:00:00.000001', '2025-05-01 12:00:00.123456+02', '1969-01-01 00:00:00.5', '\x00ff', '{1,NULL}',
+        '{"a": [1.50]}', '9 days'
+    )"""
+
+
+@pytest.fixture
+async def topics(native):
+    await publish_plain(native)
+    async with native.producer("plain") as producer:
+        await publish_aborted(native, producer, b'{"id": -1}')
+        await producer.send(b'{"id": -2}')
+    await publish_avro(native)
+    await publish_typed(native)
+    with postgres_server(options="-c wal_level=logical") as postgres:
+        for change in (ITEMS, "DELETE FROM items WHERE id = 2; UPDATE items SET weight = 0.1 WHERE id = 3"):
+            postgres.execute(change)
+            await PostgresMirror(native, "shop", postgres.dsn, ["items"]).run(wait=False)
+    return ["plain", "avro", "typed", MIRRORED]
+
+
+async def test_spark_reads_the_values_of_a_local_query(broker, bootstrap, topics):
+    python = fetching.python("spark", (SPARK, "pandas==2.3.*"))
+    environment = submitting(broker.address) | QUICK_START | {"PYSPARK_PYTHON": str(python)}
+    printed = await run(python, PROGRAMS / "spark_rows.py", bootstrap, *topics, timeout_s=RUN_S, **environment)
+    for topic, rows in zip(topics, map(json.loads, printed.splitlines()), strict=True):
+        assert not any(row["_payload"] for row in rows)
+        newest = {row["_key"] or at: row for at, row in enumerate(rows)}.values()
+        wanted = await local_rows(broker.address, topic, by_key=topic == MIRRORED)
+        check_rows([row for row in newest if not row.get("_deleted")], wanted)
+
+
+async def test_flink_reads_the_values_of_a_local_query_or_fails(
+    broker, bootstrap, schema_registry, native, topics, tmp_path
+):
+    await send(native, "declared", [{"id": 1}])
+    for topic in (*topics, "declared"):
+        described = await describe_topic(native, topic, {"id": "BIGINT"} if topic == "declared" else None)
+        time = {"typed": "seen", "avro": "made"}.get(topic)
+        (tmp_path / topic).write_text(
+            flink_table(described, time, bootstrap, schema_registry, by_key=topic == MIRRORED)
+        )
+    async with native.producer("declared") as producer:  # The id of this schema has a brace and is not UTF-8.
+        await producer.send(b'\0\0\0{\xc3{"id": 19.99}')
+    await send(native, "plain", [{"id": -3, "count": 0.25}])  # The table was defined before this fraction arrived.
+    jars = (
+        f"{fetching.jars(*FLINK_SQL)}/*:{fetching.jars('org.apache.flink:flink-sql-avro-confluent-registry:2.2.0')}/*"
+    )
+    opened = [f"--add-opens=java.base/java.{package}=ALL-UNNAMED" for package in ("lang", "util")]
+    files = [tmp_path / topic for topic in (*topics, "declared")]
+    command = ("java", "-Xmx900m", *opened, "-cp", jars, PROGRAMS / "FlinkRows.java", *files)
+    (tmp_path / "output").write_text(printed := await run(*command, timeout_s=RUN_S, **QUICK_START))
+    *found, failure = map(json.loads, printed.splitlines())
+    for topic, rows in zip(topics, found, strict=True):
+        check_rows(rows, await local_rows(broker.address, topic, by_key=topic == MIRRORED))
+    assert "value does not fit its column: 19.99" in failure
