@@ -66,9 +66,7 @@ async def test_flink_reads_the_values_of_a_local_query_or_fails(
     for topic in (*topics, "declared"):
         described = await describe_topic(native, topic, {"id": "BIGINT"} if topic == "declared" else None)
         time = {"typed": "seen", "avro": "made"}.get(topic)
-        (tmp_path / topic).write_text(
-            flink_table(described, time, bootstrap, schema_registry, by_key=topic == MIRRORED)
-        )
+        (tmp_path / topic).write_text(flink_table(described, time, bootstrap, schema_registry))
     async with native.producer("declared") as producer:  # The id of this schema has a brace and is not UTF-8.
         await producer.send(b'\0\0\0{\xc3{"id": 19.99}')
     await send(native, "plain", [{"id": -3, "count": 0.25}])  # The table was defined before this fraction arrived.

@@ -8,6 +8,7 @@ from __future__ import annotations
 import json
 
 from magnetar.client.errors import InvalidArgument
+from magnetar.pipelines._model.evolution.mirrored import TABLE
 from magnetar.pipelines._tools.engine_columns import KEY, TIME, literal, quoted
 from magnetar.pipelines._tools.engine_topic import EngineTopic
 from magnetar.pipelines._tools.flink_avro import AvroColumns
@@ -37,7 +38,7 @@ def flink_table(topic: EngineTopic, time: str | None, kafka: str, registry: str 
     if time is None:
         time = TIME
         columns.append(f"{quoted(TIME)} TIMESTAMP_LTZ(3) METADATA FROM 'timestamp' VIRTUAL")
-    if by_key or topic.columns.shape.source_type == "table":
+    if by_key or topic.columns.shape.source_type == TABLE:
         columns += [f"{quoted(KEY)} STRING", f"PRIMARY KEY ({quoted(KEY)}) NOT ENFORCED"]
         options |= {"connector": "upsert-kafka", "key.format": "raw", "value.fields-include": "EXCEPT_KEY"}
         options |= {f"value.{name}": value for name, value in format.items()}
