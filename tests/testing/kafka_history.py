@@ -39,6 +39,8 @@ SETTINGS = {
 APPEND_TIME = 0
 """Stands for a timestamp that a broker has assigned."""
 ABORT_KEY = bytes(4)
+CODECS = (0, 1, 3, 4)
+"""All but snappy, for which kafka-python needs another library."""
 
 
 def history(rng: Random, base_ms: int, length: int) -> Iterator[tuple[Any, ...]]:
@@ -58,7 +60,7 @@ def history(rng: Random, base_ms: int, length: int) -> Iterator[tuple[Any, ...]]
         records, share = [record() for _ in range(rng.randint(1, 4))], rng.uniform(0, 1.2)
         operation = rng.choice([0, 0, 1, 2, 3] if name == "cleanup.policy" else [0, 0, 1])
         steps = [
-            (30, ("produce", partition, rng.choice(["", "x", "y"]), records, rng.randrange(5))),
+            (30, ("produce", partition, rng.choice(["", "x", "y"]), records, rng.choice(CODECS))),
             (10, ("end", rng.choice("xy"), rng.random() < 0.5)),
             (3, ("delete_records", partition, share)),
             (5, ("alter", name, operation, rng.choice([one for one in SETTINGS[name] if one or operation < 2]))),

@@ -15,7 +15,7 @@ import pytest
 import servers
 from cluster.harness import Cluster
 
-from testing.kafka_history import Player, eventually, history
+from testing.kafka_history import CODECS, Player, eventually, history
 from testing.record_batches import KafkaRecord
 
 FIRST, SEEDS = int(os.environ.get("FIRST") or 0), int(os.environ.get("SEEDS") or 10)
@@ -90,7 +90,7 @@ async def test_compaction_leaves_the_same_messages(players, setting):
             return [KafkaRecord(rng.choice([None, b"v"]), b"%d" % rng.randrange(9), (), time_ms) for _ in range(12)]
 
         for _ in range(12):
-            await player.produce(0, rng.choice(["", "x"]), records(time_ms), rng.randrange(5))
+            await player.produce(0, rng.choice(["", "x"]), records(time_ms), rng.choice(CODECS))
             await player.end("x", rng.random() < 0.5)
         earlier, _ = await player.fetch(0, 1)
         span_s = int(time.time()) - time_ms // 1_000 + 1

@@ -27,6 +27,7 @@ from magnetar.managed_log.segments.retention import RetentionRules
 from magnetar.metadata.store import Delete
 from testing.broker_world import KEYSPACE, PATIENCE_S, eventually
 from testing.kafka_client import RawKafkaClient
+from testing.kafka_history import Player
 from testing.kafka_reader import KafkaReader
 from testing.record_batches import KafkaRecord, record_batch
 
@@ -194,6 +195,14 @@ async def test_a_batch_with_a_timestamp_beyond_the_limits_is_rejected(broker, ad
     assert found["error_code"] == (ErrorCode.INVALID_TIMESTAMP if rejected else ErrorCode.NONE)
     assert [one["batch_index"] for one in found.get("record_errors", [])] == rejected
     assert await reader.publish(record_batch(records[::2], codec=codec)) == (0 if rejected else 4)
+
+
+async def test_a_changed_cleanup_policy_applies_to_an_open_producer_at_once(bootstrap):
+    async with Player(bootstrap, "orders") as player:
+        assert await player.create({"min.cleanable.dirty.ratio": "0.5f"}) == ErrorCode.NONE
+        for policy, expected in (("", (0, -1)), ("compact", (ErrorCode.INVALID_RECORD, [0])), ("delete", (1, -1))):
+            await player.alter("cleanup.policy", 0, policy)
+            assert await player.produce(0, "", [KafkaRecord(b"no key")], 0) == expected
 
 
 async def test_older_clients_name_all_settings_that_a_topic_is_to_have(broker, bootstrap, admin):

@@ -319,6 +319,7 @@ class ProduceRequests:
         shard = producer.opening.shard
         if (topic := self._broker.topics.known_layout(shard.topic)) is not None:
             producer.follow(topic.kafka_settings)
+            return topic.policy.keeping.compacts  # The log learns of a changed policy only seconds later.
         return shard.log.keeping.compaction is not None
 
     def _has_capacity(self, producer: PartitionProducer) -> bool:
