@@ -151,6 +151,19 @@ async def test_the_ttl_spares_a_leased_message(site, is_open):
     assert (await site.backlog(), shard.log.cursors[WORK].floor) == (1, 0)
 
 
+async def test_occasional_pulls_do_not_starve_a_shard(site, monkeypatch):
+    monkeypatch.setattr(leased_queue, "PASSED_OVER_S", 5.0)
+    await site.client.admin.topics.split(TOPIC)
+    for number in range(16):
+        await site.publish(number, key=str(number))
+    messages = []
+    for _ in range(6):
+        messages += await site.gateways[0].pull()
+        await asyncio.sleep(2 * leased_queue.IDLE_AFTER_S)
+    assert len({MessageId.parse(message["id"]).shard for message in messages}) == 2
+    assert max(numbers_in(messages)) < 8
+
+
 # --- attempts ---
 
 

@@ -101,7 +101,8 @@ async def test_each_job_runs_once_and_none_becomes_a_dead_letter(server, tmp_pat
                         await asyncio.sleep(0.1)
                     jobs += JOBS_PER_RESTART
                     await asyncio.to_thread(restart, role, kill=kill)
-                await client.admin.topics.split("jobs", key="0")
+                if not kill:
+                    await client.admin.topics.split("jobs")
             while deployment.started() and await client.admin.subscriptions.peek("jobs", "work"):  # noqa: ASYNC110
                 await asyncio.sleep(0.5)
             assert deployment.started() == list(range(jobs))

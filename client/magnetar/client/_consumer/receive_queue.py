@@ -170,6 +170,11 @@ class ReceiveQueue:
         """Requeues all messages that the application has not received, including the fetched ones."""
         self.take_back(self.take_fetched())
 
+    def sort_by_age(self) -> None:
+        """Puts the batches in the order in which they were published."""
+        self.requeue()
+        self._ready = self._queue(sorted(self._ready, key=lambda batch: batch.publish_time_us))
+
     def next_fetched(self) -> Message | None:
         """Returns the next fetched message, skipping any that a seek made stale. A seek may affect only one shard."""
         try:

@@ -73,11 +73,15 @@ class LeaseFetcher(QueueFetcher):
 
     Args:
         must_exist: Whether opening fails if the subscription does not exist.
+
+    Attributes:
+        is_passed_over: Whether offers were released unused, and none has arrived since.
     """
 
     def __init__(self, *arguments: Any, must_exist: bool, **settings: Any) -> None:
         super().__init__(*arguments, adapts=True, **settings)
         self._must_exist = must_exist
+        self.is_passed_over = False
         self._unsent: dict[LeaseCall, None] = {}
         self._sent: dict[LeaseCall, None] = {}
 
@@ -91,6 +95,10 @@ class LeaseFetcher(QueueFetcher):
         if self._is_key_ordered:
             call.keyless = ranges_of([at for at, one in zip(offsets, messages, strict=True) if one.key is None])
         return self.send(call)
+
+    def release(self, batch: MessageBatch) -> None:
+        self.is_passed_over = True
+        super().release(batch)
 
     def send(self, call: LeaseCall) -> LeaseCall:
         if self._dead:
@@ -149,6 +157,7 @@ class LeaseFetcher(QueueFetcher):
 
     def _buffer(self, batch: MessageBatch, delivery: broker_pb2.Delivery) -> None:
         """Buffers the offers. Messages that have used up their attempts become dead letters instead."""
+        self.is_passed_over = False
         exhausted: MessageBatch | None = None
         rest: MessageBatch | None = batch
         if (letters := self.letters) is not None:

@@ -14,7 +14,7 @@ import asyncio
 import secrets
 from collections import defaultdict
 from collections.abc import AsyncIterator, Collection, Iterable, Iterator, Sequence
-from contextlib import asynccontextmanager, contextmanager
+from contextlib import asynccontextmanager, contextmanager, suppress
 from functools import partial
 from typing import NamedTuple
 
@@ -33,6 +33,9 @@ GRACE_S = 2.0
 
 IDLE_AFTER_S = 0.1
 """How long the consumer keeps its offers after the last pull. It is well below the minimum wait of a pull."""
+
+PASSED_OVER_S = 0.1
+"""How long a pull waits for the shards whose offers the previous pull did not use."""
 
 SWEEPS = 3
 SWEEP_INTERVAL_S = 1.0
@@ -68,6 +71,7 @@ class LeasedQueue:
         self._turn = asyncio.Lock()
         """Makes concurrent pulls wait for messages one after another, so that the oldest pull is served first."""
         self._wanting = 0
+        self._was_idle = False
         self._idle: asyncio.TimerHandle | None = None
         self._sweeps_left = 0
         self._tasks = TaskSet()
@@ -119,6 +123,7 @@ class LeasedQueue:
     async def take(self, count: int, visibility_s: float, suspects_max: int) -> dict[Receipt, Message]:
         """Waits for offers, and leases up to `count` of them. It stops after `suspects_max` suspects."""
         with self._taking() as taking:
+            await self._prefer_oldest(count)
             messages = await self._consumer.receive_batch(count)
             ends = [at + 1 for at, message in enumerate(messages) if message.batch.excused and is_suspect(message)]
             if len(ends) >= suspects_max:
@@ -128,6 +133,7 @@ class LeasedQueue:
             return await self._granted(taking, visibility_s)
 
     async def _collect(self, taking: _Taking, count: int, wait_s: float, visibility_s: float) -> None:
+        await self._prefer_oldest(count)
         size_bytes = 0
         for _ in range(1 + LINGERS_MAX):
             messages = await self._consumer.receive_batch(count - len(taking.messages), wait_s)
@@ -137,6 +143,21 @@ class LeasedQueue:
             size_bytes, wait_s = size_bytes + sum(map(size_of, messages)), LINGER_S
             if size_bytes >= REQUEST_BYTES_MAX:
                 return
+
+    async def _prefer_oldest(self, count: int) -> None:
+        """Waits for the offers of other shards after a pause. Otherwise the fastest shard would serve every pull."""
+        was_idle, self._was_idle = self._was_idle, False
+        if not was_idle or len(self._topic.fetchers) == 1:
+            return
+        fetchers = [one for one in self._topic.fetchers.values() if isinstance(one, LeaseFetcher)]
+        self._core.taken_at_once = count
+        with suppress(TimeoutError):
+            async with asyncio.timeout(PASSED_OVER_S):
+                while any(fetcher.is_passed_over for fetcher in fetchers):
+                    await self._core.change()
+        for fetcher in fetchers:
+            fetcher.is_passed_over = False
+        self._core.receive_queue.sort_by_age()
 
     def _request(self, taking: _Taking, messages: Sequence[Message], visibility_s: float) -> None:
         by_source: dict[object, list[Message]] = defaultdict(list)
@@ -185,7 +206,11 @@ class LeasedQueue:
         finally:
             self._wanting -= 1
             if not self._wanting:
-                self._idle = self._loop.call_later(IDLE_AFTER_S, self._core.pause)
+                self._idle = self._loop.call_later(IDLE_AFTER_S, self._pause)
+
+    def _pause(self) -> None:
+        self._was_idle = True
+        self._core.pause()
 
     # --- changing leases ---
 
