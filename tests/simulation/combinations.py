@@ -15,6 +15,7 @@ from simulation.features.compaction_drills import CompactionDrills
 from simulation.features.geo import Failover, Geo, Rejoin, Restore, Switch, Transition
 from simulation.features.geo_drills import GeoDrills
 from simulation.features.kafka import Kafka
+from simulation.features.leases import Leases
 from simulation.features.quotas import Quotas
 from simulation.features.recreation import Recreation
 from simulation.features.resharding import Resharding
@@ -50,6 +51,7 @@ FEATURES: dict[str, type[Feature]] = {
         Tiers,
         Kafka,
         Seeks,
+        Leases,
         Ttl,
         Quotas,
         Recreation,
