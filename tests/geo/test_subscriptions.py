@@ -69,6 +69,19 @@ async def test_a_queue_continues_at_the_standby_with_exactly_its_unacknowledged_
         assert sorted([number_of(await consumer.receive()) for _ in range(9)]) == [*range(0, 60, 7)]
 
 
+async def test_the_standby_follows_the_key_order_of_a_queue(regions: Regions) -> None:
+    await link_topic(regions)
+    await subscribe(regions.east)
+
+    async def is_copied() -> bool:
+        copy = await record_of(regions.west)
+        return copy is not None and copy.is_key_ordered == key_ordered
+
+    for key_ordered in (True, False):
+        async with (await regions.east.client()).queue_consumer(TOPIC, subscription=BILLING, key_ordered=key_ordered):
+            await until(is_copied)
+
+
 async def test_a_copy_starts_at_the_first_message_although_nothing_was_acknowledged(regions: Regions) -> None:
     """Pulsar created the copy at the latest message (#20767)."""
     await link_topic(regions)

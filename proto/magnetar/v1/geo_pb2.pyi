@@ -430,18 +430,20 @@ class SyncSubscriptionsRequest(_message.Message):
     def __init__(self, topic: _Optional[str] = ..., sender: _Optional[_Union[GeoSender, _Mapping]] = ..., origin: _Optional[bytes] = ..., target_origin: _Optional[bytes] = ..., listed_after: _Optional[int] = ..., listed_before: _Optional[int] = ..., subscriptions: _Optional[_Iterable[_Union[ReplicatedSubscription, _Mapping]]] = ..., removed: _Optional[_Iterable[str]] = ...) -> None: ...
 
 class ReplicatedSubscription(_message.Message):
-    __slots__ = ("name", "replication_id", "type", "is_new", "is_protected")
+    __slots__ = ("name", "replication_id", "type", "is_new", "is_protected", "key_ordered")
     NAME_FIELD_NUMBER: _ClassVar[int]
     REPLICATION_ID_FIELD_NUMBER: _ClassVar[int]
     TYPE_FIELD_NUMBER: _ClassVar[int]
     IS_NEW_FIELD_NUMBER: _ClassVar[int]
     IS_PROTECTED_FIELD_NUMBER: _ClassVar[int]
+    KEY_ORDERED_FIELD_NUMBER: _ClassVar[int]
     name: str
     replication_id: int
     type: _metadata_pb2.SubscriptionType
     is_new: bool
     is_protected: bool
-    def __init__(self, name: _Optional[str] = ..., replication_id: _Optional[int] = ..., type: _Optional[_Union[_metadata_pb2.SubscriptionType, str]] = ..., is_new: bool = ..., is_protected: bool = ...) -> None: ...
+    key_ordered: bool
+    def __init__(self, name: _Optional[str] = ..., replication_id: _Optional[int] = ..., type: _Optional[_Union[_metadata_pb2.SubscriptionType, str]] = ..., is_new: bool = ..., is_protected: bool = ..., key_ordered: bool = ...) -> None: ...
 
 class SyncSubscriptionsResponse(_message.Message):
     __slots__ = ("is_complete", "subscriptions", "conflicts")

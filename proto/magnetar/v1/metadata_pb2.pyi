@@ -782,7 +782,7 @@ class SubscriptionRecord(_message.Message):
     def __init__(self, topic: _Optional[str] = ..., name: _Optional[str] = ..., subscription_id: _Optional[int] = ..., type: _Optional[_Union[SubscriptionType, str]] = ..., start: _Optional[_Union[StartPosition, _Mapping]] = ..., created_us: _Optional[int] = ..., layout_epoch: _Optional[int] = ..., begun_us: _Optional[int] = ..., seeks: _Optional[int] = ..., seek_marks: _Optional[_Iterable[bytes]] = ..., used_us: _Optional[int] = ..., geo: _Optional[_Union[GeoSubscription, _Mapping]] = ..., is_local: bool = ..., exchange_term: _Optional[int] = ..., exchange_revision: _Optional[int] = ..., key_order_changes: _Optional[int] = ...) -> None: ...
 
 class GeoSubscription(_message.Message):
-    __slots__ = ("replication_id", "state", "term", "is_copy", "is_protected", "marks", "outputs")
+    __slots__ = ("replication_id", "state", "term", "is_copy", "is_protected", "marks", "outputs", "exchanged_key_order")
     REPLICATION_ID_FIELD_NUMBER: _ClassVar[int]
     STATE_FIELD_NUMBER: _ClassVar[int]
     TERM_FIELD_NUMBER: _ClassVar[int]
@@ -790,6 +790,7 @@ class GeoSubscription(_message.Message):
     IS_PROTECTED_FIELD_NUMBER: _ClassVar[int]
     MARKS_FIELD_NUMBER: _ClassVar[int]
     OUTPUTS_FIELD_NUMBER: _ClassVar[int]
+    EXCHANGED_KEY_ORDER_FIELD_NUMBER: _ClassVar[int]
     replication_id: int
     state: ReplicationState
     term: int
@@ -797,7 +798,8 @@ class GeoSubscription(_message.Message):
     is_protected: bool
     marks: ShardMarks
     outputs: _containers.RepeatedScalarFieldContainer[str]
-    def __init__(self, replication_id: _Optional[int] = ..., state: _Optional[_Union[ReplicationState, str]] = ..., term: _Optional[int] = ..., is_copy: bool = ..., is_protected: bool = ..., marks: _Optional[_Union[ShardMarks, _Mapping]] = ..., outputs: _Optional[_Iterable[str]] = ...) -> None: ...
+    exchanged_key_order: bool
+    def __init__(self, replication_id: _Optional[int] = ..., state: _Optional[_Union[ReplicationState, str]] = ..., term: _Optional[int] = ..., is_copy: bool = ..., is_protected: bool = ..., marks: _Optional[_Union[ShardMarks, _Mapping]] = ..., outputs: _Optional[_Iterable[str]] = ..., exchanged_key_order: bool = ...) -> None: ...
 
 class ShardMarks(_message.Message):
     __slots__ = ("offsets",)

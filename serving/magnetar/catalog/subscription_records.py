@@ -213,7 +213,7 @@ class SubscriptionRecords:
         def change(record: SubscriptionRecord | None) -> SubscriptionRecord:
             if record is None or record.subscription_id != subscription_id:
                 raise subscription_not_found(topic, name)
-            return replace(record, key_order_changes=record.key_order_changes + (record.is_key_ordered != key_ordered))
+            return record.with_key_order(key_ordered)
 
         updater = RecordUpdater(
             self._store, self._keyspace, "subscription", decode_subscription, encode_subscription, None

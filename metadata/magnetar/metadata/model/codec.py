@@ -868,6 +868,7 @@ def _geo_subscription_to_message(geo: GeoSubscription) -> pb.GeoSubscription:
         is_protected=geo.is_protected,
         marks=None if geo.marks is None else pb.ShardMarks(offsets=dict(geo.marks)),
         outputs=geo.outputs,
+        exchanged_key_order=geo.exchanged_key_order,
     )
 
 
@@ -880,6 +881,7 @@ def _geo_subscription_from_message(message: pb.GeoSubscription) -> GeoSubscripti
         is_protected=message.is_protected,
         marks=tuple(sorted(message.marks.offsets.items())) if message.HasField("marks") else None,
         outputs=tuple(message.outputs),
+        exchanged_key_order=message.exchanged_key_order,
     )
 
 

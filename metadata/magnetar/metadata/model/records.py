@@ -741,6 +741,7 @@ class GeoSubscription:
         is_protected: Whether the copy has every sent message that the subscription has not acknowledged.
         marks: The shards and offsets that an unprotected subscription still has to pass, or None if they are not known.
         outputs: The dead letter topics that the subscription's consumers use.
+        exchanged_key_order: The key order that the clusters last exchanged.
     """
 
     replication_id: int
@@ -750,6 +751,7 @@ class GeoSubscription:
     is_protected: bool = False
     marks: tuple[tuple[int, int], ...] | None = None
     outputs: tuple[str, ...] = ()
+    exchanged_key_order: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -804,6 +806,9 @@ class SubscriptionRecord:
     @property
     def is_key_ordered(self) -> bool:
         return self.key_order_changes % 2 == 1
+
+    def with_key_order(self, key_ordered: bool) -> SubscriptionRecord:
+        return replace(self, key_order_changes=self.key_order_changes + (self.is_key_ordered != key_ordered))
 
 
 @dataclass(frozen=True, slots=True)

@@ -42,6 +42,7 @@ class SubscriptionExchange:
     Args:
         outbound: Returns what is known about the availability of a namespace's peer.
         before_send: Is awaited with the namespace before each call to the peer.
+        stores_key_order: Returns whether this cluster's feature level allows the key order of a queue to be stored.
     """
 
     def __init__(
@@ -51,6 +52,7 @@ class SubscriptionExchange:
         connections: PeerConnections,
         outbound: Callable[[str], Outbound],
         before_send: Callable[[str], Awaitable[None]],
+        stores_key_order: Callable[[], bool],
     ) -> None:
         self._topics = topics
         self._records = topics.subscriptions.shadows
@@ -58,6 +60,7 @@ class SubscriptionExchange:
         self._connections = connections
         self.outbound = outbound
         self._before_send = before_send
+        self._stores_key_order = stores_key_order
 
     async def call_peer(
         self,
@@ -145,7 +148,9 @@ class SubscriptionExchange:
 
     async def receive(self, topic: str, request: pb.SyncSubscriptionsRequest) -> pb.SyncSubscriptionsResponse:
         """Applies the primary's subscriptions. When the response is complete, every shard has the new cursors."""
-        sent = Definitions(_from_messages(request.subscriptions), set(request.removed))
+        sent = Definitions(
+            _from_messages(request.subscriptions, with_key_order=self._stores_key_order()), set(request.removed)
+        )
         exchange, is_examined = Exchange(request.sender.term, request.listed_before), False
         for _ in range(STEPS_MAX):
             state = await self._records.state(topic)
@@ -209,10 +214,11 @@ def _to_message(one: Definition) -> pb.ReplicatedSubscription:
         type=cast("metadata_pb2.SubscriptionType", one.type.value),
         is_new=one.is_new,
         is_protected=one.is_protected,
+        key_ordered=one.key_ordered,
     )
 
 
-def _from_messages(messages: Iterable[pb.ReplicatedSubscription]) -> list[Definition]:
+def _from_messages(messages: Iterable[pb.ReplicatedSubscription], *, with_key_order: bool = False) -> list[Definition]:
     found = {}
     for message in messages:
         if not message.name.startswith(GROUP_PREFIX) or "/" in message.name:
@@ -220,7 +226,8 @@ def _from_messages(messages: Iterable[pb.ReplicatedSubscription]) -> list[Defini
         if not message.replication_id or message.type not in {kind.value for kind in SubscriptionType}:
             raise invalid_argument("the subscription is malformed: check that both clusters run a supported version")
         kind = SubscriptionType(message.type)
+        key_ordered = message.key_ordered if with_key_order and message.HasField("key_ordered") else None
         found[message.name] = Definition(
-            message.name, message.replication_id, kind, message.is_new, message.is_protected
+            message.name, message.replication_id, kind, message.is_new, message.is_protected, key_ordered
         )
     return list(found.values())

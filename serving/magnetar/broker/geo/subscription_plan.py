@@ -59,6 +59,7 @@ class Definition(NamedTuple):
 
     Attributes:
         is_new: Whether the other cluster has never confirmed that it has a copy.
+        key_ordered: The key order of a queue, or None if none is stored.
     """
 
     name: str
@@ -66,6 +67,7 @@ class Definition(NamedTuple):
     type: SubscriptionType
     is_new: bool
     is_protected: bool
+    key_ordered: bool | None = None
 
 
 class Definitions(NamedTuple):
@@ -84,8 +86,9 @@ def definitions(listing: Listing) -> Definitions:
 
 def _definition(one: Replicated) -> Definition:
     is_protected = one.geo.is_protected or one.geo.marks == ()
+    key_ordered = one.record.is_key_ordered if one.record.key_order_changes else None
     return Definition(
-        one.record.name, one.geo.replication_id, one.record.type, one.geo.state is not COPIED, is_protected
+        one.record.name, one.geo.replication_id, one.record.type, one.geo.state is not COPIED, is_protected, key_ordered
     )
 
 
@@ -179,6 +182,8 @@ class Primary(NamedTuple):
     def needs_exchange(self) -> bool:
         geos = [one.geo for one in self.listing.replicated.values()]
         has_news = any(geo.state in (ADDING, REMOVING) or (geo.marks == () and not geo.is_protected) for geo in geos)
+        copied = [one for one in self.listing.replicated.values() if one.geo.state is COPIED]
+        has_news = has_news or any(one.record.is_key_ordered != one.geo.exchanged_key_order for one in copied)
         return has_news or bool(self.listing.orphans) or not self.is_exchanged
 
     def exchanged(self, theirs: Mapping[str, Definition], conflicts: Container[str]) -> Iterator[RecordChanges]:
@@ -195,6 +200,7 @@ class Primary(NamedTuple):
                 yield one.made_local()
             elif copy is not None and copy.replication_id == geo.replication_id:
                 after = replace(geo, state=COPIED, is_protected=geo.is_protected or copy.is_protected)
+                after = replace(after, exchanged_key_order=one.record.is_key_ordered)
                 if after != geo:
                     yield one.changed(replace(after, marks=None if after.is_protected else geo.marks))
             elif geo.state is COPIED:
@@ -252,8 +258,11 @@ def standby_changes(listing: Listing, topic: TopicRecord, sent: Definitions) -> 
             # The standby stores what its response says, because the primary does not send the same news back.
             is_protected = _definition(own).is_protected or theirs[name].is_protected
             after = replace(own.geo, state=COPIED, is_protected=is_protected)
-            if after != own.geo:
-                yield own.changed(after)
+            record = replace(own.record, geo=after)
+            if (order := theirs[name].key_ordered) is not None:
+                record = replace(record.with_key_order(order), geo=replace(after, exchanged_key_order=order))
+            if record != own.record:
+                yield {name: record}
         elif own.geo.state is REMOVING:
             yield own.made_local()
 

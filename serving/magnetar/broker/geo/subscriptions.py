@@ -24,6 +24,7 @@ from magnetar.catalog.errors import RETRY_AFTER_MS, topic_name
 from magnetar.catalog.geo_records import namespace_of
 from magnetar.catalog.topics import TopicCatalog
 from magnetar.managed_log.errors import LogError
+from magnetar.metadata.model.levels import LEASES
 from magnetar.metadata.model.records import LayoutShard, ReplicationState, TopicRecord
 from magnetar.metadata.store import MetadataError
 from magnetar.node.authorization import Rule
@@ -91,7 +92,9 @@ class ReplicatedSubscriptions(ShardFeature):
         self._owners = owners
         self._callers = callers
         self._calls = ShardCalls(topics, owners, broker.peers, self._act_here)
-        self._exchange = SubscriptionExchange(topics, self._calls, connections, outbound, before_send)
+        self._exchange = SubscriptionExchange(
+            topics, self._calls, connections, outbound, before_send, lambda: LEASES in broker.features
+        )
         self._served: dict[str, TopicSubscriptions] = {}
         """The replicated topics of which this broker serves shards."""
         self._idle_lags: dict[int, tuple[str, int]] = {}

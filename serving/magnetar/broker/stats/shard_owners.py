@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import asyncio
 import random
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Container
 from typing import Protocol, TypeVar
 
 from google.protobuf.message import Message
@@ -71,6 +71,8 @@ class OwningBroker(Protocol):
     tasks: Supervisor
     view: ClusterView
 
+    @property
+    def features(self) -> Container[str]: ...
     async def shard(self, topic: str, shard_id: int) -> ServedShard: ...
 
 
