@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import re
 from dataclasses import dataclass
-from typing import Any, SupportsIndex
+from typing import Any
 
 from magnetar.client.errors import InvalidArgument
 
@@ -54,11 +54,6 @@ class MessageId(_Received):
     def __str__(self) -> str:
         return f"{self.shard}:{'-' if self.offset is None else self.offset}"
 
-    def __reduce_ex__(self, protocol: SupportsIndex) -> str | tuple[Any, ...]:
-        if version := cursor_version_of(self):
-            return received_id, (self.shard, self.offset, version)
-        return object.__reduce_ex__(self, protocol)
-
     def __lt__(self, other: object) -> bool:
         mine, theirs = self._comparable(other)
         return NotImplemented if mine is None or theirs is None else mine < theirs
@@ -82,7 +77,7 @@ class MessageId(_Received):
 
 
 def received_id(shard: int, offset: int, cursor_version: int) -> MessageId:
-    """Returns the id of a message that a cursor with this version has delivered. Pickles refer to this function."""
+    """Returns the id of a message that a cursor with this version has delivered."""
     id = MessageId(shard, offset)
     object.__setattr__(id, "_cursor_version", cursor_version)
     return id
@@ -91,3 +86,19 @@ def received_id(shard: int, offset: int, cursor_version: int) -> MessageId:
 def cursor_version_of(id: MessageId) -> int:
     """Returns the version of the cursor that delivered the message, or 0 if the id did not come from a stream."""
     return getattr(id, "_cursor_version", 0)
+
+
+def _get_state(id: MessageId) -> list[Any]:
+    version = cursor_version_of(id)
+    return [id.shard, id.offset, version] if version else [id.shard, id.offset]
+
+
+def _set_state(id: MessageId, state: list[Any]) -> None:
+    for name, value in zip(("shard", "offset", "_cursor_version"), state, strict=False):
+        object.__setattr__(id, name, value)
+
+
+# Pickles and copies keep the version, and older clients ignore it. The methods are assigned here because `dataclass`
+# replaces those in the body of the class in early releases of Python 3.11.
+MessageId.__getstate__ = _get_state  # type: ignore[method-assign, assignment]
+MessageId.__setstate__ = _set_state  # type: ignore[attr-defined]
