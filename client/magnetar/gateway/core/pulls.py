@@ -15,7 +15,7 @@ from magnetar.gateway.core.leased_queue import LeasedQueue
 from magnetar.gateway.core.receipts import Receipt
 from magnetar.v1.broker_pb2 import LEASE_ACTION_COUNT
 
-COUNT_AFTER_S = 0.02
+COUNT_AFTER_S = 0.25
 """How long after a pull its deliveries are counted. A message that is acknowledged sooner saves this write."""
 
 WATCHED_MAX = 20_000
@@ -59,7 +59,7 @@ class Pulls:
         """Records that the response with these receipts is being sent."""
         group = self._add(receipts, visibility_s)
         self._uncounted[group] = None
-        group.timer = self._loop.call_later(COUNT_AFTER_S, self._count, group)
+        group.timer = self._loop.call_later(min(COUNT_AFTER_S, visibility_s / 2), self._count, group)
 
     def watch(self, receipts: Collection[Receipt], visibility_s: float) -> None:
         """Watches deliveries whose leases were extended."""

@@ -171,7 +171,9 @@ class RedeliveryQueue:
 
     def _persist(self, change: CursorRedelivery) -> asyncio.Future[None]:
         durable = self._log.redeliver(self._subscription, change)
-        if durable is not self._storing:
+        # The running timer is early enough for a long delay, which saves a dispatch pass for each lease.
+        is_covered = self._delay_timer is not None and change.due_us - change.time_us > 1e6 * DELAYS_CHECKED_S[1]
+        if durable is not self._storing and not is_covered:
             self._storing = durable
             durable.add_done_callback(lambda _: self.end_delays())
         return durable
