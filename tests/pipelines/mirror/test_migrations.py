@@ -177,6 +177,20 @@ async def test_a_copy_stops_if_it_would_lack_a_column(shop):
         await shop.copy(sink)
 
 
+async def test_the_changes_of_a_busy_row_are_divided_among_transactions(shop, monkeypatch):
+    monkeypatch.setattr("magnetar.pipelines.sinks.postgres_changes.VERSIONS_MAX", 3)
+    sink = twins(shop, "id int PRIMARY KEY, n int", "(1, 0)")
+    shop.sql(
+        "CREATE TABLE log (n int, transaction bigint DEFAULT txid_current())",
+        "CREATE FUNCTION f() RETURNS trigger LANGUAGE plpgsql AS 'BEGIN INSERT INTO log SELECT NEW.n; RETURN NEW; END'",
+        "CREATE TRIGGER f AFTER UPDATE ON c FOR EACH ROW EXECUTE FUNCTION f()",
+    )
+    await shop.run()
+    shop.sql("UPDATE t SET n = n + 1;" * 7)
+    await shop.copy(sink)
+    assert shop.sql("SELECT array_agg(n), count(DISTINCT transaction) > 2 FROM log") == [([*range(1, 8)], True)]
+
+
 RELEASED_PROGRAM = """
 import asyncio, sys
 from magnetar.client import connect

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+from collections import Counter
 from collections.abc import Hashable, Sequence
 from typing import TYPE_CHECKING, Any
 
@@ -29,6 +30,12 @@ from magnetar.pipelines.sinks.sql import (
 
 if TYPE_CHECKING:
     import psycopg
+
+VERSIONS_MAX = 2000
+"""The most changes of one key that a write applies in order. The sink writer divides a write that has more.
+
+Each statement passes all versions of a row that its transaction has made, so the time would grow quadratically.
+"""
 
 _READABLE = """
 SELECT attname FROM pg_attribute WHERE attrelid = to_regclass($1) AND has_column_privilege(attrelid, attnum, 'SELECT')
@@ -96,6 +103,8 @@ class TableChanges:
 
         history, execute = changes.history, self._database.execute
         assert history is not None
+        if max(Counter(history.identities).values(), default=0) > VERSIONS_MAX:
+            raise RowsRejected(f"{self._target}: one write changes a row too often: divide it into smaller writes")
         self._check_precision(history.rows)
         flagged, selected = with_defaults(changes._replace(rows=history.rows, missing=history.missing), self._columns)
         for name, rows in (("_magnetar_rows", flagged), ("_magnetar_keys", history.deleted)):
