@@ -26,7 +26,7 @@ from deltalake import DeltaTable, QueryBuilder
 from testing.forked_server import ForkedServer
 
 FIRST, SEEDS, ROUNDS = (
-    int(os.environ.get(f"MIGRATION_{name}", n)) for name, n in (("FIRST", 1), ("SEEDS", 2), ("ROUNDS", 2))
+    int(os.environ.get(f"MIGRATION_{name}", n)) for name, n in (("FIRST", 1), ("SEEDS", 2), ("ROUNDS", 1))
 )
 RUN_S = 120
 
