@@ -21,7 +21,7 @@ from magnetar.wire.kafka.fields import Field
 from magnetar.wire.kafka.tables import MESSAGES
 
 PRODUCE, FETCH, METADATA, CREATE_TOPICS, SASL_AUTHENTICATE = 0, 1, 3, 19, 36
-UNKNOWN_TO_OTHERS = {28, 38, 39, 40, 41, 64, 68, 69}
+UNKNOWN_TO_OTHERS = {28, 38, 39, 40, 41, 64, 68, 69, 76}
 """The APIs that kafka-python does not have, and TxnOffsetCommit, in which it names a field differently."""
 VERSIONS = [(key, version) for key, api in MESSAGES.items() for version in range(api.lowest, api.highest + 1)]
 
