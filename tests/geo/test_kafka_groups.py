@@ -257,6 +257,27 @@ async def test_commits_wait_during_a_switch(
     assert await west.committed() == 6
 
 
+@pytest.mark.parametrize("offset", [5, 9], ids=["reset", "advanced"])
+async def test_a_group_switches_after_replication_was_turned_off_and_on(sides: tuple[Side, Side], offset: int) -> None:
+    async def is_released() -> bool:
+        records = [
+            await side.site.broker.topics.subscriptions.all(f"{NAMESPACE}/orders", hidden=True) for side in sides
+        ]
+        return not any(record.geo for some in records for record in some)
+
+    east, west = sides
+    assert await east.commit(7) is ErrorCode.NONE
+    await east.settle()
+    await east.geo.disable(NAMESPACE)
+    await until(is_released)
+    assert await east.commit(offset) is ErrorCode.NONE
+    await east.geo.enable(NAMESPACE, "west", merge=True)
+    await east.settle()
+    assert await east.committed() == offset
+    await east.geo.switch(NAMESPACE, "west")
+    assert await west.committed() == offset
+
+
 async def test_offsets_from_before_replication_fail_over(regions: Regions) -> None:
     east, west = await peers(regions)
     await east.client.admin.topics.create(TOPIC, partitions=1)

@@ -41,7 +41,7 @@ from magnetar.metadata.model.records import (
     TopicPurpose,
     TopicRecord,
 )
-from magnetar.wire.names import LINK, SHADOW_PREFIX
+from magnetar.wire.names import LINK, SHADOW_PREFIX, is_hidden
 
 ADDING, COPIED = ReplicationState.ADDING, ReplicationState.COPIED
 REMOVING, CONFLICT = ReplicationState.REMOVING, ReplicationState.CONFLICT
@@ -270,10 +270,12 @@ def standby_changes(listing: Listing, topic: TopicRecord, sent: Definitions) -> 
 def conflicts(listing: Listing, topic: TopicRecord, sent: Definitions) -> list[str]:
     """Returns the primary's subscriptions whose names belong to local subscriptions of the standby.
 
-    The subscription of a schedule topic is created with the topic, so it becomes the copy of the primary's one.
+    The subscription of a schedule topic is created with the topic, so it becomes the copy of the primary's one. The
+    hidden subscription of a Kafka group is left from an earlier replication and has no consumers, so it is replaced.
     """
     is_schedule = topic.purpose is TopicPurpose.SCHEDULE
-    return [one.name for one in sent.subscriptions if one.name in listing.local and not is_schedule]
+    taken = [one.name for one in sent.subscriptions if one.name in listing.local]
+    return [name for name in taken if not is_schedule and not is_hidden(name)]
 
 
 def _id_of(listing: Listing, name: str) -> int:

@@ -123,8 +123,12 @@ class GroupMirror:
         await self._settled(group, shard_ids)
         stored = self._offsets(key, shard_ids)
         adopted = {shard_id: offset._replace(term=term) for shard_id, offset in stored.items()}
+        # An offset without a term was committed while replication was off. It is newer than a subscription that this
+        # cluster has kept from before, but not than a copy of the peer's.
+        is_copy = record is not None and record.geo is not None and record.geo.is_copy
+        kept_terms = (term,) if is_copy else (term, 0)
         for partition, (shard_id, position) in enumerate(zip(shard_ids, positions, strict=False)):
-            if shard_id not in stored or stored[shard_id].term != term:
+            if shard_id not in stored or stored[shard_id].term not in kept_terms:
                 adopted[shard_id] = GroupOffset(topic.topic, partition, position.offset, "", term=term)
         if adopted:
             await self._groups.adopt(group, adopted, removes_members=record is not None)
