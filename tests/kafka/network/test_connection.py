@@ -14,6 +14,7 @@ from typing import Any
 
 import pytest
 from prometheus_client import CollectorRegistry
+from structlog.testing import capture_logs
 
 from magnetar.kafka.network import connection as connection_module
 from magnetar.kafka.network.connection import ConnectionProtocol
@@ -21,6 +22,7 @@ from magnetar.kafka.network.metrics import KafkaMetrics
 from magnetar.kafka.network.request_memory import LONG_REQUESTS_MAX, RequestMemory
 from magnetar.kafka.network.request_queue import SMALL_BYTES, WAITING_MAX
 from magnetar.kafka.protocol.apis import OPEN, ApiKey
+from magnetar.metadata.store import MetadataUnavailable
 from magnetar.node.authorization import Authorizer, PortKind
 from magnetar.node.certificates import new_authority
 from magnetar.node.tls import ServerCertificate
@@ -95,6 +97,17 @@ def large_join() -> bytes:
 def name_in(body: bytes) -> str:
     found: str = decode_response(3, 1, body, 0, len(body))["topics"][0]["name"]
     return found
+
+
+async def test_an_outage_of_the_metadata_store_closes_the_connection_without_an_error_in_the_log() -> None:
+    async def unavailable(_request: Any) -> None:
+        raise MetadataUnavailable("the metadata store did not answer")
+
+    with capture_logs() as logs:
+        async with served({ApiKey.METADATA: unavailable}) as (reader, writer):
+            writer.write(described(1))
+            assert await reader.read() == b""
+    assert [line for line in logs if line["log_level"] == "error"] == []
 
 
 async def test_requests_are_answered_in_their_order_however_they_are_cut() -> None:

@@ -34,6 +34,7 @@ from magnetar.kafka.protocol.requests import (
     unsupported_version,
     written_response,
 )
+from magnetar.metadata.store import MetadataUnavailable
 from magnetar.node.authorization import Authorizer, Caller, PortKind
 from magnetar.wire.kafka.codec import MalformedMessage
 
@@ -229,6 +230,8 @@ class ConnectionProtocol(asyncio.Protocol):
                 await self._finish()
         except MalformedMessage as malformed:
             self.disconnect(str(malformed))
+        except MetadataUnavailable as unavailable:
+            self.disconnect(str(unavailable))  # Clients retry on a new connection.
         except Exception:
             log.exception("a request of a Kafka client failed", client=self._connection.peer)
             self.disconnect("the request failed")
