@@ -8,7 +8,7 @@ from collections.abc import Collection, Iterable, Sequence
 from itertools import combinations
 
 from simulation.feature import Feature
-from simulation.features import cluster, core
+from simulation.features import cluster, core, geo_drills, tier_drills
 from simulation.features.balancing import Balancing
 from simulation.features.compaction import Compaction
 from simulation.features.compaction_drills import CompactionDrills
@@ -74,8 +74,12 @@ MIX = {
 PARTS = {
     **dict.fromkeys(cluster.PARTS, "cluster"),
     **dict.fromkeys(core.PARTS, "core"),
+    **dict.fromkeys(tier_drills.PARTS, "tier-drills"),
+    **dict.fromkeys(geo_drills.PARTS, "geo-drills"),
     "drop-oldest": "quotas",
     "standby": "restore",
+    "topic-off": "rejoin",
+    "idle": "switch",
 }
 """The choices within a feature that can be named instead of drawn. See `Simulation.has_part`."""
 NAMES = (ANY, *FEATURES, *PARTS)
@@ -95,10 +99,6 @@ EXCLUDED = {
 }
 """The pairs that cannot run."""
 KNOWN_FAULTS = {
-    ("geo", "restore"): "a restored primary overwrites its intact peer",
-    ("switch", "schedules"): "an id from the other cluster cancels the wrong message",
-    ("failover", "schedules"): "the former primary's cancellations are lost",
-    ("rejoin", "schedules"): "both clusters publish a scheduled message",
     ("rejoin", "compaction"): "the standby keeps a key whose tombstone has expired",
     ("transactions", "quotas"): "the quota counts aborted messages",
 }

@@ -132,6 +132,10 @@ class Simulation:
         """Returns whether an optional part of a workload runs. If `--with` names any parts, exactly those run."""
         return name in self._parts if self._parts else is_drawn
 
+    def one_of(self, parts: Sequence[str]) -> str:
+        """Returns the part that `--with` names. Otherwise, consecutive seeds take the parts in turn."""
+        return next((name for name in parts if name in self._parts), parts[self.seed % len(parts)])
+
     @property
     def facts(self) -> str:
         return " ".join(filter(None, (feature.facts for feature in self.features)))

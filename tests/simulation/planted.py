@@ -13,6 +13,7 @@ from typing import Any
 
 from simulation import (
     planted_balancing,
+    planted_combinations,
     planted_compaction,
     planted_cuts,
     planted_exclusive,
@@ -316,4 +317,5 @@ PLANTS: dict[str, Callable[[], None]] = {
     **planted_compaction.PLANTS,
     **planted_transactions.PLANTS,
     **planted_geo.PLANTS,
+    **planted_combinations.PLANTS,
 }

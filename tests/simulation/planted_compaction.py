@@ -120,8 +120,8 @@ def aborted_message_supersedes() -> None:
 
 def compacted_topic_is_trimmed() -> None:
     with_compaction = policy._with_compaction
-    policy._with_compaction = lambda rules, keeping: replace(
-        with_compaction(rules, keeping), retention_us=rules.retention_us
+    policy._with_compaction = lambda rules, *others, **options: replace(
+        with_compaction(rules, *others, **options), retention_us=rules.retention_us
     )
 
 

@@ -39,6 +39,8 @@ from simulation.engine import Simulation  # noqa: E402
 PIPELINES = "pipelines"
 """This workload has its own program, because the other seeds should not wait for its imports."""
 ALL_PLANTS = "all"
+STALE_PLANT = ("TypeError", "AttributeError")
+"""These errors mean that a planted bug no longer fits the code that it replaces."""
 TOLD_EVERY = 500
 SEED_BITS = 40
 SEED_CPU_S_MAX = 180
@@ -268,7 +270,7 @@ def find_all(arguments: argparse.Namespace) -> int:
         if found is None:
             missed += 1
             print(f"{plant}: not found in {chosen.seeds} seeds", flush=True)
-        elif found.violation.startswith("crash:"):
+        elif found.violation.startswith("crash:") or any(error in found.violation for error in STALE_PLANT):
             missed += 1
             report(found, chosen)
         else:

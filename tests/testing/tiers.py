@@ -70,6 +70,7 @@ FILES = {
         "pipelines/sql/test_composition.py",
         "pipelines/test_dlt.py",
         "pipelines/test_flights.py",
+        "simulation/test_combinations.py",
         "simulation/test_geo.py",
         "simulation/test_pipelines.py",
         "simulation/test_seeds.py",

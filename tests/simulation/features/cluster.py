@@ -9,6 +9,7 @@ from dataclasses import replace
 
 from simulation import returns, suspects
 from simulation.checkers import HEALED_S
+from simulation.faults import KINDS
 from simulation.feature import Feature
 from simulation.moves import Moves
 from simulation.rebalancing import Rebalancing
@@ -16,7 +17,9 @@ from simulation.repair import Repair
 from simulation.workload import KEPT, TRIMMED, Scene
 from simulation.world import Shape
 
-PARTS = ("moves", "repair", "rebalancing", "racks", "strict")
+FAULTS = {f"fault-{kind.replace(' ', '-')}": kind for kind in KINDS}
+PARTS = ("plain", "moves", "repair", "rebalancing", "racks", "strict", *FAULTS)
+"""`plain` adds nothing, so naming it turns the other parts off."""
 MOVED_SEEDS = 0.6
 """The share of the seeds in which an operator moves shards between brokers."""
 REPAIRED_SEEDS = 0.6
@@ -70,6 +73,7 @@ class Cluster(Feature):
     def attach(self) -> None:
         site = self.run.site
         site.workload.scene = Scene.draw(self.rng, self.run.calls)
+        site.faults.kinds = [kind for part, kind in FAULTS.items() if self.draws(part, 0)] or site.faults.kinds
         suspects.observe(site.oracle)
         returns.observe(site.oracle)
         self._rebalancing = Rebalancing(site.world, [KEPT, TRIMMED], self.run.seed) if self._rebalances else None

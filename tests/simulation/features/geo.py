@@ -11,6 +11,7 @@ from simulation.engine import Site
 from simulation.features.compaction import TOMBSTONE_S
 from simulation.features.shared import DAY_S, QUEUE, STREAM, TOPIC, TRIM_S, TopicFeature
 from simulation.features.tiers import Tiers
+from simulation.features.ttl import LATE_S, TTL_S
 from simulation.geo_operator import Operator
 from simulation.geo_sites import NAMESPACE, REPLICATED, Sites
 from simulation.history import Outcome
@@ -20,6 +21,7 @@ from magnetar.client import (
     Client,
     ClusterUnavailable,
     NotPrimary,
+    Schema,
 )
 from magnetar.metadata.model.geo_records import GeoMode
 from magnetar.v1 import geo_admin_pb2 as pb
@@ -130,7 +132,11 @@ class Switch(Transition):
         self.sites.link.cut()
         await self.use_primary()
         self.sites.link.mend()
+        mended_s = self.run.now()
         await self.sites.switch()
+        if self.run.has("ttl") and self.run.has_part("idle", self.rng.random() < 0.5):
+            # The messages of the outage expire, although they arrived less than the TTL ago.
+            await asyncio.sleep(mended_s + TTL_S / 2 + LATE_S - self.run.now())
         await self.use_primary()
 
 
@@ -167,7 +173,7 @@ class Failover(Transition):
 
 
 class Rejoin(Transition):
-    """Replication is turned off while the primary works on, and on again with `--merge`. A switch follows."""
+    """Replication of the namespace or the topic is turned off and on again, while the primary works on."""
 
     name = "rejoin"
 
@@ -177,13 +183,21 @@ class Rejoin(Transition):
         await self.use_primary()
         await self.catch_up()
         self.history.separate(repeats=False)
-        await primary.call(lambda client: client.admin.geo.disable(NAMESPACE))
+        if only_topic := self.run.has_part("topic-off", self.rng.random() < 0.5):
+            await primary.call(lambda client: client.admin.topics.policy(TOPIC, geo="off"))
+            await asyncio.sleep(COPIED_S)
+        else:
+            await primary.call(lambda client: client.admin.geo.disable(NAMESPACE))
         await self.use_primary()
         if self.run.has("compaction"):
             await self._expire_tombstones(primary)
-        sites.history.forget_roles()
-        await primary.call(lambda client: client.admin.geo.enable(NAMESPACE, standby.name, merge=True))
-        await sites.agreed()
+        if only_topic:
+            await primary.call(lambda client: client.admin.topics.policy(TOPIC, geo="on"))
+        else:
+            sites.history.forget_roles()
+            await primary.call(lambda client: client.admin.geo.enable(NAMESPACE, standby.name, merge=True))
+            await sites.agreed()
+        await asyncio.sleep(COPIED_S * self.rng.random())
         await standby.call(self._delete_former_copies)
         await sites.until(self.repair)
         await sites.switch()
@@ -213,21 +227,27 @@ class Restore(Transition):
         await self.use_primary()
         buckets = [tiers.buckets[restored] for tiers in self.run.all(Tiers)]
         copy = await sites.copy_data(restored, buckets)
-        await sites.at(sites.primary, lambda client: client.admin.topics.policy(TOPIC, retention=2 * DAY_S))
+        await sites.at(sites.primary, self._change_definitions)
         await self.use_primary()
         await self.catch_up()
-        retention = await sites.at(intact, self._retention)
+        kept = await sites.at(intact, self._definitions)
         await sites.restore_data(restored, copy)
         await asyncio.sleep(COPIED_S)
         await sites.add_peer(restored)
         await asyncio.sleep(COPIED_S)
-        if (found := await sites.at(intact, self._retention)) != retention:
-            self.fail(f"overwritten: the restored cluster changed its peer's retention from {retention} to {found}")
+        if (found := await sites.at(intact, self._definitions)) != kept:
+            self.fail(f"overwritten: the restored cluster changed its peer's definitions from {kept} to {found}")
+        if sites.history.records[restored].is_primary:
+            self.fail("overwritten: the restored cluster is the primary, although no operator has chosen its copy")
         if not sites.history.records[intact].is_primary:
             await sites.until(lambda: sites.try_failover(intact, accept_loss=True))
         await sites.agreed()
         await sites.until(self.repair)
         await self.use_primary()
 
-    async def _retention(self, client: Client) -> Any:
-        return (await client.admin.topics.policy(TOPIC)).retention
+    async def _change_definitions(self, client: Client) -> None:
+        await client.admin.topics.policy(TOPIC, retention=2 * DAY_S)
+        await client.admin.schemas.register("newer", Schema.avro('"string"'))
+
+    async def _definitions(self, client: Client) -> tuple[Any, ...]:
+        return (await client.admin.topics.policy(TOPIC)).retention, await client.admin.schemas.list()

@@ -47,6 +47,7 @@ from magnetar.shard.subscriptions import expiry_task
 from magnetar.v1 import geo_admin_pb2
 from magnetar.wire.names import REDRIVE
 
+PARTS = {drill.__name__.replace("_", "-"): drill for drill in geo_scenarios.DRILLS}
 CALLS_PER_S = 10
 """The faults last one second for this many calls of each cluster, so `--calls 1` runs little more than the drill."""
 
@@ -76,7 +77,7 @@ class GeoDrills(Feature):
         self.operator = operator = Operator(self.sites, TOPICS, rng)
         self.mode = rng.choice([GeoMode.ONE_WAY, GeoMode.ONE_WAY, GeoMode.ACTIVE_ACTIVE])
         self.commands = rng.choice([operator.switch, operator.fail_over] * 2 + [operator.outage])
-        self.scenario = geo_scenarios.DRILLS[self.run.seed % len(geo_scenarios.DRILLS)]
+        self.scenario = PARTS[self.run.one_of(list(PARTS))]
         self.has_partitions = rng.random() < 0.2
         cache_bytes = rng.choice([1 << 10, 1 << 20])
         broker.ReadCache = lambda _: ReadCache(cache_bytes)

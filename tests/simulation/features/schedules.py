@@ -22,8 +22,10 @@ from magnetar.client import (
 )
 
 LATER = f"{TOPIC}.later"
-AHEAD_S = 12.0
+AHEAD_S = 10.0
 """An exercise leaves messages that are due after this time, which is usually after the next exercise."""
+FAILOVER_AHEAD_S = 24.0
+"""This outlasts a failover and the return of the former primary."""
 
 
 class Schedules(TopicFeature):
@@ -61,13 +63,16 @@ class Schedules(TopicFeature):
             sent.outcome = Outcome.UNKNOWN
         if await producer.cancel(message_id):
             self.history.ended([sent], Outcome.CANCELLED)
+        elif self.shared.is_calm and self.history.repeats_until_s < self.run.now() < sent.earliest_s:
+            self.fail(f"identity: the id {message_id} does not cancel {sent}")
 
     async def exercise(self, site: Site, client: Client, producer: Producer) -> None:
         """Schedules four messages, cancels one of them, and cancels one of the previous exercise."""
-        earlier, self._stored = self._stored, [await self._schedule(site, producer, AHEAD_S)]
-        for delay_s in (0.3, AHEAD_S):
+        ahead_s = FAILOVER_AHEAD_S if self.run.has("failover") else AHEAD_S
+        earlier, self._stored = self._stored, [await self._schedule(site, producer, ahead_s)]
+        for delay_s in (0.3, ahead_s):
             await self._schedule(site, producer, delay_s)
-        await self._cancel(producer, *await self._schedule(site, producer, AHEAD_S))
+        await self._cancel(producer, *await self._schedule(site, producer, ahead_s))
         for sent, message_id in earlier:
             with suppress(InvalidArgument if sent.site != site.name else ()):  # The message may not have arrived.
                 await self._cancel(producer, sent, message_id)

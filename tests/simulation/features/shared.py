@@ -190,8 +190,7 @@ class Shared(TopicFeature):
     def seen(self, site: Site, message: Message) -> Sent:
         value = None if message.deleted else message.payload
         sent = self.history.seen(site.name, int(message.properties[NUMBER]), message.key, value, message.id.offset)
-        if not self.run.has("geo"):
-            self.history.identified(sent, str(message.original_id))
+        self.history.identified(sent, str(message.original_id))
         return sent
 
     async def receive(self, site: Site, consumer: Any, opened_s: float, count: int = 100) -> list[Message]:

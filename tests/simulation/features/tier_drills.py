@@ -33,6 +33,8 @@ from magnetar.tier.store import StoreError
 HISTORY = "public/default/history"
 """The topic of the drills. It retains all of its messages."""
 MESSAGES = [b"%d" % number for number in range(6)]
+PARTS = ("overtake", "depose", "freeze", "hide-object", "jump-clocks", "old-metadata", "copy", "damage-object")
+"""The drills, each of which is a method of `TierDrills`."""
 SWEPT_S = 25.0
 """Enough time to mark an object and to delete it."""
 
@@ -105,17 +107,7 @@ class TierDrills(Feature):
         await self.run.site.until(lambda: self.records[self.history].segments, "eviction: segments stay on the bookies")
 
     async def drill(self) -> None:
-        drills = [
-            self._overtake,
-            self._depose,
-            self._freeze,
-            self._hide_object,
-            self._jump_clocks,
-            self._restore,
-            self._copy,
-            self._damage_object,
-        ]
-        drill = drills[self.run.seed % len(drills)]
+        drill = getattr(self, "_" + self.run.one_of(PARTS).replace("-", "_"))
         self.world.transcript.note("drill", drill.__name__)
         await self.run.site.call(drill)
 
@@ -204,7 +196,7 @@ class TierDrills(Feature):
         async with client.reader(HISTORY, start=LATEST):
             await asyncio.sleep(5)
 
-    async def _restore(self, client: Client) -> None:
+    async def _old_metadata(self, client: Client) -> None:
         """Makes the metadata lack a topic, as a backup from before its creation does."""
         await self.world.metadata.store.txn(
             [], [Put(self.world.keyspace.restored(), encode_restored(Restored(1, 1, 1)))]

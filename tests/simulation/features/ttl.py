@@ -35,6 +35,7 @@ class Ttl(TopicFeature):
 
     async def exercise(self, site: Site, client: Client, producer: Producer) -> None:
         """Lets the backlog age, so that a part of it expires before the next exercise or the one after it."""
+        await self.shared.send(site, producer)
         await asyncio.sleep(TTL_S / 2)
 
     def on_delivery(self, subscription: str, sent: Sent, opened_s: float) -> None:

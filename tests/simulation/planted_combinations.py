@@ -1,0 +1,47 @@
+"""Planted bugs that show only where features meet. See `planted.py`.
+
+The fixed steps of a run's second stage find each of them, so `test_combinations.py` needs no lucky seed.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import replace
+
+from magnetar.broker.geo import terms
+from magnetar.shard.geo import cancellations, identity
+from magnetar.shard.subscriptions.ttl import Expiry
+from magnetar.wire.names import retains_messages
+
+
+def restored_cluster_stays_primary() -> None:
+    terms.with_term_confirmed = lambda record, instance, peer: (
+        replace(record, is_restored=False, is_primary=terms.is_primary_in(record.term, instance, peer.instance))
+        if record.is_restored
+        else record
+    )
+
+
+def each_cluster_drops() -> None:
+    Expiry.may_drop = lambda _, name: retains_messages(name)
+
+
+def ttl_restarts_on_arrival() -> None:
+    Expiry.copy_stored = lambda *_: None
+
+
+def copy_has_a_local_id() -> None:
+    identity.identified = lambda pieces, *_: iter(pieces)
+
+
+def cancellation_is_an_acknowledgement() -> None:
+    cancellations.are_final = lambda _: False
+
+
+PLANTS: dict[str, Callable[[], None]] = {
+    "restored cluster stays the primary": restored_cluster_stays_primary,
+    "each cluster drops by itself": each_cluster_drops,
+    "TTL restarts on arrival": ttl_restarts_on_arrival,
+    "copy has a local id": copy_has_a_local_id,
+    "cancellation is an ordinary acknowledgement": cancellation_is_an_acknowledgement,
+}

@@ -1,0 +1,90 @@
+"""Checks how features are drawn, and runs the fixed steps of combined features with and without planted bugs."""
+
+from __future__ import annotations
+
+import json
+import os
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+from simulation import combinations, finders, planted, planted_combinations
+
+RUNS = (
+    "switch,transactions,schedules,tiers,kafka,recreation",
+    "failover,schedules,compaction,resharding,ttl",
+    "rejoin,schedules,kafka,seeks",
+    "restore,schedules,compaction,drop-oldest",
+)
+
+PROGRAM = """
+import json, sys
+from simulation import run
+
+def outcome(features, plant):
+    chosen = run.parser_of_options().parse_args(["--with", features, "--plant", plant, "--calls", "1", "--seed", "1"])
+    chosen.simulation, chosen.plants = run.Simulation, run.planted.PLANTS
+    chosen.jobs = 1
+    for found in run.outcomes(range(1, 6 if plant else 2), chosen):
+        if found.violation:
+            break
+    return found.violation, found.digest
+
+print(json.dumps([outcome(*one) for one in json.load(sys.stdin)]))
+"""
+"""All runs are forked from one process, because importing the servers takes longer than a run."""
+
+
+def outcomes(runs: list[tuple[str, str]]) -> list[list[str]]:
+    environment = {**os.environ, "PYTHONHASHSEED": "0", "PYTHONPATH": str(Path(__file__).resolve().parent.parent)}
+    command = [sys.executable, "-c", PROGRAM]
+    result = subprocess.run(command, input=json.dumps(runs), env=environment, capture_output=True, text=True)
+    assert result.returncode == 0, result.stderr
+    return json.loads(result.stdout)
+
+
+@pytest.mark.timeout(600)
+def test_combined_features_keep_their_guarantees_and_have_the_same_transcript_twice() -> None:
+    *found, again = outcomes([(features, "") for features in (*RUNS, RUNS[0])])
+    assert [violation for violation, _ in found] == [""] * len(RUNS)
+    assert again == found[0]
+
+
+@pytest.mark.timeout(600)
+def test_the_fixed_steps_find_each_bug_that_shows_where_features_meet() -> None:
+    recorded = {plant: finders.load()[plant] for plant in planted_combinations.PLANTS}
+    found = outcomes([(",".join(finder.features), plant) for plant, finder in recorded.items()])
+    rules = {plant: violation.partition(":")[0] for plant, (violation, _) in zip(recorded, found, strict=True)}
+    assert {plant: rule for plant, rule in rules.items() if rule in ("", "crash", "internal error", "spin")} == {}
+
+
+def test_each_planted_bug_has_features_that_can_run() -> None:
+    recorded = {plant: one for plant, one in finders.load().items() if one.features != ["pipelines"]}
+    assert recorded.keys() == planted.PLANTS.keys()
+    assert {combinations.problem_with(one.features) for one in recorded.values()} == {""}
+
+
+def test_seeds_draw_every_supported_pair_and_no_other() -> None:
+    runs = [combinations.draw(seed, []) for seed in range(2_000)]
+    assert not any(combinations.conflicts(names, combinations.EXCLUDED | combinations.KNOWN_FAULTS) for names in runs)
+    pairs = len(combinations.supported_pairs())
+    assert f"\n{pairs} of {pairs} supported pairs" in combinations.coverage(runs)
+    assert [combinations.draw(seed, names) for seed, names in enumerate(runs)] == runs
+
+
+def test_coverage_counts_the_features_that_others_need() -> None:
+    assert "\n3 of " in combinations.coverage([["switch", "tiers"], ["core"]])
+
+
+@pytest.mark.parametrize(
+    ("names", "problem"),
+    [
+        (["tiers", "compaction"], "a compacted topic is not offloaded"),
+        (["cuts", "any"], "a run has one workload"),
+        (["repair"], "these features need a workload"),
+        (["nonsense"], "there is no feature 'nonsense'"),
+    ],
+)
+def test_features_that_cannot_run_are_refused(names: list[str], problem: str) -> None:
+    assert problem in combinations.problem_with(names)
