@@ -7,10 +7,11 @@ import os
 import subprocess
 import sys
 
+import duckdb
 import pytest
 
 from magnetar.client import MagnetarError
-from magnetar.pipelines import Pipeline, Postgres
+from magnetar.pipelines import DuckDB, Pipeline, Postgres
 from magnetar.pipelines._mirror import topics
 from magnetar.pipelines._runtime.runner import PipelineRun
 from testing.forked_server import ForkedServer
@@ -189,6 +190,27 @@ async def test_the_changes_of_a_busy_row_are_divided_among_transactions(shop, mo
     shop.sql("UPDATE t SET n = n + 1;" * 7)
     await shop.copy(sink)
     assert shop.sql("SELECT array_agg(n), count(DISTINCT transaction) > 2 FROM log") == [([*range(1, 8)], True)]
+
+
+@pytest.mark.parametrize(("type", "value"), [("int[]", "{1}"), ("date", "2025-01-01")])
+async def test_a_copy_stops_until_its_column_has_the_new_type_too(shop, type, value):
+    shop.sql(f"CREATE TABLE t (id int PRIMARY KEY, v {type}); INSERT INTO t VALUES (1, '{value}')")
+    await shop.copy(sink := Postgres(shop.dsn, "c", key="id"))
+    shop.sql("ALTER TABLE t ALTER v TYPE text USING 'soon'")
+    with pytest.raises(MagnetarError, match=r"column v .* change the column's type"):
+        await shop.copy(sink)
+    shop.sql("ALTER TABLE c ALTER v TYPE text")
+    await shop.copy(sink)
+    assert rows(shop, "c") == [("(1,soon)",)]
+
+
+async def test_a_renamed_array_is_still_a_list_in_the_copy(shop, tmp_path):
+    shop.sql("CREATE TABLE t (id int PRIMARY KEY, v int[]); INSERT INTO t VALUES (1, '{2}')")
+    await shop.run()
+    shop.sql("ALTER TABLE t RENAME v TO w")
+    await shop.copy(DuckDB(tmp_path / "copy.duckdb", "c", key="id"))
+    with duckdb.connect(tmp_path / "copy.duckdb") as copy:
+        assert copy.sql("SELECT v, w FROM c").fetchall() == [(None, [2])]
 
 
 RELEASED_PROGRAM = """

@@ -123,8 +123,9 @@ class TopicColumns:
 
     @property
     def infers_nested(self) -> bool:
-        """Whether an inferred column is nested."""
-        return any(map(pa.types.is_nested, self.inferred.values()))
+        """Whether an inferred column is nested. A dropped column does not count, because it had a schema."""
+        dropped = self.dropped
+        return any(pa.types.is_nested(type) for name, type in self.inferred.items() if name not in dropped)
 
     def nested_fields(self, *, declared: bool) -> Iterator[Field]:
         """Yields either the declared or the other columns, and the fields inside them."""

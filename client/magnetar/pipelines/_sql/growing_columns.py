@@ -274,7 +274,8 @@ def note_origins(
             [name for name in after if after[name] != before.get(name) and after[name] in ("JSON", "JSON[]")],
         )
         gone = before.keys() - after.keys() if after else gone
-    results.dropped[step.target] = gone
+    if any(one.is_mirrored for one in current.values()):
+        results.dropped[step.target] = gone
 
 
 def planned_columns(

@@ -79,7 +79,7 @@ class ResultColumns:
         self._stored: dict[str, dict[str, Column]] = {}
         """Like `_tables`, but with all columns."""
         self.dropped: dict[str, set[str]] = {}
-        """For each sink, the result columns that the source has dropped. They are not added again just to hold NULL."""
+        """For each target of a query on mirrored tables, the result columns that those tables have dropped."""
         self._binary: set[tuple[str, str]] = set()
         """The sinks and columns for which a query has returned bytes from the start."""
         self._fixed: set[str] = set()
@@ -183,6 +183,8 @@ class ResultColumns:
             column = self._stored.get(target, {}).get(name.lower())
             if column is None or _form(new) != _form(column.type, column.declared or ""):
                 return False
+            if (column.declared or "").lower() in ("json", "jsonb") and name not in self.documents(target):
+                return False  # The column was created for nested values, and would turn others into JSON strings.
             if not self._has_pending(target):
                 return True
         elif new != BLOB or (target, name) in self._binary:
@@ -220,9 +222,13 @@ class ResultColumns:
                 elif not _is_plain(type, value):
                     try:
                         types[name] = self._holding(target, name, type, value)
-                    except ValueError:
-                        if not (defers and self._sink_checks(target, name, type, value)):
+                    except ValueError as error:
+                        if defers and self._sink_checks(target, name, type, value):
+                            continue
+                        if target not in self.dropped:
                             raise
+                        remedy = "change the column's type in the table and restart the pipeline, or use another table"
+                        raise ValueError(f"{error}; {remedy}") from None
         if len(types) > len(known):
             _check_names(types)
         if not types:
