@@ -45,6 +45,7 @@ QUERIES = {
     "single-row": "SELECT count(*) FROM bids, (SELECT avg(price) AS mean FROM bids) WHERE price > mean",
     "streams": "SELECT kind, count(*) FROM lots WHERE NOT EXISTS (FROM bids WHERE lot = id AND price > low) GROUP BY 1",
     "share": "SELECT who, sum(n) AS total FROM bids GROUP BY who HAVING total > (SELECT sum(n) / 7 FROM bids)",
+    "as-group": f"SELECT EXISTS ({OWN_LAND}) AS known, count(*) FROM users GROUP BY ALL",
     "row-in": "SELECT name FROM users WHERE (land, age) IN (SELECT land, max(age) FROM users GROUP BY land)",
     "ranked": "SELECT name, (SELECT count(*) FROM bids WHERE who = name) AS c FROM users ORDER BY c, name LIMIT 2",
 }

@@ -213,6 +213,9 @@ class _Planner:
         found = filter(is_subquery, nodes(tree, subqueries=False))
         return [one for one in found if not self.forms.is_static(one["subquery"])]
 
+    def _is_correlated(self, tree: Any) -> bool:
+        return not all(is_self_contained(self._context, one["subquery"]["node"]) for one in self._subqueries(tree))
+
     # --- GROUP BY ---
 
     def _grouped(self, query: Node) -> Node:
@@ -222,7 +225,7 @@ class _Planner:
             plain = [
                 one for one in query["select_list"] if not contains(one, lambda n: is_aggregate(n) or is_window(n))
             ]
-            groups = [one for one in plain if contains(one, column_path)]
+            groups = [one for one in plain if contains(one, column_path) or self._is_correlated(one)]
         by_print = {fingerprint(one): one for one in groups}
         keys = {print: f"key{at}" for at, print in enumerate(by_print)}
         aggregates = Aggregates(name)
@@ -233,9 +236,8 @@ class _Planner:
             return aggregates.final(node) if is_aggregate(node) else None
 
         items, having, qualify = rewritten([query["select_list"], query["having"], query["qualify"]], replace)
-        for one in self._subqueries([items, having, qualify]):
-            if not is_self_contained(self._context, one["subquery"]["node"]):
-                raise unsupported("a subquery that reads the columns of GROUP BY", "group the rows in a WITH clause")
+        if self._is_correlated([items, having, qualify]):
+            raise unsupported("a subquery that reads the columns of GROUP BY", "group the rows in a WITH clause")
         inputs = [*(named(one, keys[print]) for print, one in by_print.items()), *aggregates.inputs]
         feed = self.feed(self.query(select(inputs, query["from_table"], query["where_clause"]), {}).tree)
         grouping = Grouping(self._context, name, feed, [*keys.values()], aggregates.partials, aggregates.distinct)
