@@ -77,7 +77,7 @@ def test_each_row_of_a_stream_has_its_results_in_order(pipeline, query, expected
     [
         ("FROM clicks ORDER BY page", "ORDER BY"),
         ("FROM (FROM clicks LIMIT 3)", "ORDER BY or LIMIT"),
-        ("FROM clicks WHERE user_id IN (SELECT user_id FROM orders)", "a subquery of a stream"),
+        ("FROM clicks JOIN users ON id IN (SELECT user_id FROM orders)", "this subquery in the condition"),
         ("FROM clicks UNION FROM orders", "UNION"),
         ("WITH RECURSIVE r AS (SELECT 1 AS n UNION SELECT user_id FROM clicks) FROM r", "WITH RECURSIVE"),
     ],
