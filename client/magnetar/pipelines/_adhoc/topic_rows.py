@@ -20,10 +20,10 @@ from magnetar.pipelines._model.binary_unions import with_tags
 from magnetar.pipelines._model.columns import INDEX, OWN, TopicColumns, find_columns, to_rows
 from magnetar.pipelines._model.field_paths import path_text
 from magnetar.pipelines._model.functions import InputRow
+from magnetar.pipelines._model.guards import Guard
 from magnetar.pipelines._model.inference import Inference
 from magnetar.pipelines._model.json_values import DELETIONS, object_of
 from magnetar.pipelines._model.row_group import RowGroup
-from magnetar.pipelines._model.sql.guards import Guard
 from magnetar.pipelines._model.topic_schema import NO_SCHEMA, TopicSchema
 from magnetar.pipelines._model.value_types import BIGINT, BLOB, BOOLEAN, TIMESTAMPTZ, VARCHAR, ValueType, type_name
 from magnetar.pipelines._sql.opaque_fields import QueryInput

@@ -26,11 +26,11 @@ from magnetar.pipelines._model.evolution.mirrored import TABLE
 from magnetar.pipelines._model.evolution.versions import recast, replaces, respelled
 from magnetar.pipelines._model.field_paths import Field, fields_in
 from magnetar.pipelines._model.functions import InputRow
+from magnetar.pipelines._model.guards import Guard
 from magnetar.pipelines._model.inference import Inference, large_fields
 from magnetar.pipelines._model.json_table import columns_of
 from magnetar.pipelines._model.json_values import DELETIONS, from_json, json_text, object_of
 from magnetar.pipelines._model.row_group import RowGroup
-from magnetar.pipelines._model.sql.guards import Guard
 from magnetar.pipelines._model.topic_schema import NO_RULES, NO_SCHEMA, Shape, TopicSchema, completed
 from magnetar.pipelines._model.value_types import (
     COLUMNS_MAX,

@@ -18,8 +18,8 @@ from uuid import UUID as PythonUUID
 import pyarrow as pa
 
 from magnetar.pipelines._model.event_time import SECOND_US, time_of
+from magnetar.pipelines._model.guards import Guard, is_rounded, normalized
 from magnetar.pipelines._model.json_values import DECIMAL_TEXT, NOT_FINITE, LongNumber, from_json, json_text
-from magnetar.pipelines._model.sql.guards import Guard, is_rounded, normalized
 from magnetar.pipelines._model.value_types import (
     BIGINT,
     BLOB,

@@ -9,7 +9,7 @@ import pyarrow as pa
 
 from magnetar.pipelines._model.columns import OWN, TopicColumns
 from magnetar.pipelines._model.field_paths import path_text
-from magnetar.pipelines._model.sql.guards import Guard
+from magnetar.pipelines._model.guards import Guard
 from magnetar.pipelines._model.steps import SqlStep
 from magnetar.pipelines._model.value_types import BOOLEAN
 from magnetar.pipelines._sql.opaque_fields import checked_guards

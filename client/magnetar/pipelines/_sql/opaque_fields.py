@@ -19,9 +19,9 @@ import duckdb
 from magnetar.client.errors import InvalidArgument
 from magnetar.pipelines._model.columns import OWN, TopicColumns
 from magnetar.pipelines._model.field_paths import Field, path_text, with_types
+from magnetar.pipelines._model.guards import Guard, normalized
 from magnetar.pipelines._model.json_values import from_json, json_text
 from magnetar.pipelines._model.plan import function_names, query_text, syntax_tree
-from magnetar.pipelines._model.sql.guards import Guard, normalized
 from magnetar.pipelines._model.sql.lineage import Origin, Use, Value, uses_in, with_marked_casts
 from magnetar.pipelines._model.sql.syntax import Node, expression, nodes, select, table
 from magnetar.pipelines._model.value_types import DOUBLE, JSON, OPEN_DECIMAL, VARCHAR, quoted

@@ -18,9 +18,9 @@ from magnetar.client.errors import InvalidArgument
 from magnetar.pipelines._model.columns import INDEX, OWN, TIME, TopicColumns, check_sample, find_columns, to_rows
 from magnetar.pipelines._model.evolution.mirrored import TABLE
 from magnetar.pipelines._model.functions import InputRow, StepFailed, StepResult
+from magnetar.pipelines._model.guards import Guard
 from magnetar.pipelines._model.json_values import DELETIONS
 from magnetar.pipelines._model.row_group import RowGroup
-from magnetar.pipelines._model.sql.guards import Guard
 from magnetar.pipelines._model.steps import SqlStep, TableInput
 from magnetar.pipelines._model.topic_schema import NO_SCHEMA, Shape, TopicSchema
 from magnetar.pipelines._model.value_types import NULL, ValueType, merged

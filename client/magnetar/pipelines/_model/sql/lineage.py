@@ -298,8 +298,9 @@ class _Tracer:
         return found
 
     def _equate(self, values: Sequence[Value]) -> None:
-        fields = frozenset(field for value in values for field in ([one.field for one in value - {_PARSED}] or [None]))
-        self._use(_NONE.union(*values), "equality", others=fields)
+        fields: set[int | None] = set() if all(value - {_PARSED} for value in values) else {None}
+        merged = _NONE.union(*values) - {_PARSED}
+        self._use(merged, "equality", others=frozenset(fields.union(one.field for one in merged)))
 
     def _use(self, value: Value, kind: Kind, detail: str = "", others: frozenset[int | None] = frozenset()) -> None:
         self.uses += [Use(one, kind, detail, others) for one in sorted(value - {_PARSED}, key=str)]

@@ -114,7 +114,7 @@ def _reads_only(tree: Node, source: Node) -> bool:
 
 def _implied(condition: Node | None) -> list[Node]:
     """Returns the parts of a condition, together with the equalities that all branches of an OR have in common."""
-    found = {}
+    found: dict[frozenset[str], Node] = {}
     for one in conjuncts(condition):
         if one["type"] == "CONJUNCTION_OR":
             first, *others = (_by_operands(_implied(branch)) for branch in one["children"])
