@@ -44,6 +44,8 @@ def problems(found) -> dict[str, int]:
         (". . b1 c1", "c1", 2, {"lost": 2}),
         (". . b1 c1", "b2 c1", 2, {"lost": 2}),
         ("a1 b1 c1", "a1 b1 a1 b1 c1", 0, {"extra": 2}),
+        (". . a1 c1", "a1 b1 a1 c1", 2, {}),
+        (". . a1 c1", "a1 b1 c1", 2, {"extra": 1}),
         ("", "a1", 0, {"extra": 0}),
     ],
 )

@@ -84,19 +84,21 @@ def align(
         offsets: The old offsets whose new positions are wanted.
     """
     found, wanted, position = Alignment(), sorted(offsets, reverse=True), bounds.start
-    first_time: int | None = None
-    last_digest = b""
+    first: Record | None = None
+    last_digest, doubtful, first_copies = b"", Tally(), 0
 
     def find(digest: bytes | None) -> tuple[Record | None, Tally]:
         """Reads the new partition up to this digest. Returns the copy, and the extra messages before it."""
-        nonlocal position, last_digest
+        nonlocal position, last_digest, first_copies
         passed = Tally()
         for copy in new:
+            first_copies += copy.offset <= deleted and copy.digest == (first.digest if first else digest)
             if copy.digest == digest:
                 return copy, passed
-            # The first message may have been matched with the copy of an equal one that was deleted.
-            has_outlived = first_time in (None, copy.timestamp) and found.outlived.count < deleted
-            (found.outlived if has_outlived else passed).add(copy.offset)
+            if found.outlived.count + doubtful.count >= deleted or (first and first.timestamp != copy.timestamp):
+                passed.add(copy.offset)
+            else:
+                (doubtful if first else found.outlived).add(copy.offset)
             position, last_digest = copy.offset + 1, copy.digest
         return None, passed
 
@@ -104,17 +106,19 @@ def align(
         copy, passed = find(record.digest)
         if copy is None:
             # The messages that were passed cannot precede the old partition if it has the last of them.
-            rest = Counter(first_time is None and later.digest == last_digest for later in (() if passed else old))
-            if passed or rest[True] or (first_time is None and bounds.stable > deleted):
+            rest = Counter(first is None and later.digest == last_digest for later in (() if passed else old))
+            if passed or rest[True] or (first is None and bounds.stable > deleted):
                 return Alignment(lost=Tally(1, record.offset), extra=found.extra, positions=found.positions)
             found.uncopied.add(record.offset, 1 + rest.total())
-            wanted = [offset for offset in wanted if offset <= record.offset and first_time is not None]
+            wanted = [offset for offset in wanted if offset <= record.offset and first is not None]
             break
         found.extra.add(passed.first, passed.count)
         while wanted and wanted[-1] <= record.offset:
             found.positions[wanted.pop()] = Position(position, copy.offset)
-        position, first_time = copy.offset + 1, record.timestamp if first_time is None else first_time
+        position, first = copy.offset + 1, first or record
     _, passed = find(None)
     found.extra.add(passed.first, passed.count)
+    # If a deleted message equals the first one, the match began too early, and messages of that time are left over.
+    (found.outlived if first_copies > 1 else found.extra).add(doubtful.first, doubtful.count)
     found.positions |= dict.fromkeys(wanted, Position(position, bounds.stable))
     return found

@@ -8,6 +8,7 @@ from __future__ import annotations
 import json
 import re
 import shlex
+import zlib
 from collections.abc import Iterable, Iterator, Mapping
 
 from magnetar.cli.framework.command import EXIT_ERROR, EXIT_SOMETHING_TO_DO, EXIT_UNHEALTHY, CommandFailed
@@ -44,6 +45,12 @@ def mirror_maker(survey: Survey) -> Iterator[str]:
         "offset-syncs.topic.location": "target",
         "emit.heartbeats.enabled": "false",
     }
+    if survey.topic_pattern is not None:
+        # MirrorMaker stores its settings in the new cluster, and would first copy the topics of the previous selection.
+        # Its offsets stay shared, so that a wider selection copies nothing twice.
+        selection = f"mm2-{zlib.crc32(survey.topic_pattern.pattern.encode()):08x}"
+        settings["new.group.id"] = selection
+        settings |= {f"new.{kind}.storage.topic": f"{selection}-{kind}.internal" for kind in ("config", "status")}
     for one in endpoints:
         if {"sasl.username", "ssl.ca.location", "ssl.key.location"} & set(one.given):
             raise CommandFailed(
