@@ -22,6 +22,9 @@ suite-kubernetes: $(VENV)/.dev helm $(VENV)/kubernetes/bin/kubectl ## Test the H
 suite-packaging: $(VENV)/.dev $(VENV)/debian/.ready $(VENV)/compose/bin/docker-compose ## Test the manual's commands for systemd, Docker and Compose on a Debian system that debootstrap downloads
 	CI=true $(BIN)/python -m pytest tests/cluster/test_packaging.py
 
+suite-seaweedfs: $(VENV)/.dev $(VENV)/seaweedfs/bin/weed ## Test tiered storage on a SeaweedFS that micromamba downloads
+	PATH="$(CURDIR)/$(VENV)/seaweedfs/bin:$$PATH" $(BIN)/python -m pytest tests/tier/seaweedfs_suite.py
+
 suite-lake-engines: $(VENV)/.dev ## Download Spark and ClickHouse and check that they can read the data lakes written by a pipeline that was killed
 	$(BIN)/python -m pytest --durations 10 $(or $(ONLY),tests/pipelines/engines)
 
@@ -50,6 +53,9 @@ suite-geo-roles: $(VENV)/.dev ## Switch and fail over between two clusters while
 
 $(VENV)/kubernetes/bin/kubectl: | $(VENV)/bin/python
 	micromamba create --quiet --yes --prefix $(CURDIR)/$(VENV)/kubernetes --channel conda-forge kubernetes-server=1.34 kubernetes-client=1.34
+
+$(VENV)/seaweedfs/bin/weed: | $(VENV)/bin/python
+	micromamba create --quiet --yes --prefix $(CURDIR)/$(VENV)/seaweedfs --channel conda-forge seaweedfs
 
 # Pinned to a version that works with Debian 12's Docker.
 $(VENV)/compose/bin/docker-compose: | $(VENV)/bin/python

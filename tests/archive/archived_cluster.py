@@ -38,7 +38,9 @@ class ArchivedCluster(Cluster):
         for number in range(3):
             await self.start_bookie(f"bookie{number}")
         limits = TierSettings(str(self.tier), part_bytes=self._sizes[1], poll_s=0.02)
-        self.broker = await self.start_broker(tier_settings=limits, segment_bytes=self._sizes[0], trim_interval_s=0.02)
+        self.broker = await self.start_broker(
+            tier_settings=limits, segment_bytes=self._sizes[0], trim_interval_s=0.02, kafka_listen="127.0.0.1:0"
+        )
         self.client = await self._clients.enter_async_context(connect(self.broker.address, timeout=PATIENCE_S))
         self.admin = self.client.admin
         return self

@@ -180,6 +180,10 @@ class SimulatedBucket:
         for found in await self._ask("list", prefix, listing):
             yield found
 
+    async def folders(self, prefix: str) -> Any:
+        below = [found.name.removeprefix(prefix) async for found in self.list(prefix)]
+        return sorted({name.partition("/")[0] for name in below if "/" in name})
+
     async def delete(self, name: str) -> None:
         await self._ask("delete", name, lambda: self._bucket.delete(self._process.name, name))
 

@@ -68,7 +68,7 @@ def minio_server(folder: Path) -> Iterator[Minio]:
     }  # fmt: skip
     command = ["setpriv", "--pdeathsig", "KILL", MINIO, "server", "--address", address, "--console-address", console]
     with (
-        _client_environment(endpoint),
+        client_environment(endpoint),
         (folder / "log").open("wb") as log,
         subprocess.Popen([*command, folder / "data"], env=variables, stdout=log, stderr=log) as process,
     ):
@@ -84,7 +84,7 @@ def minio_server(folder: Path) -> Iterator[Minio]:
 
 
 @contextmanager
-def _client_environment(endpoint: str) -> Iterator[None]:
+def client_environment(endpoint: str) -> Iterator[None]:
     with pytest.MonkeyPatch.context() as patch:
         for name in list(os.environ):
             if name.upper().startswith(CLOUD_VARIABLES) or name.upper().endswith("_PROXY"):

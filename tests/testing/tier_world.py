@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import random
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from dataclasses import replace
@@ -15,7 +16,7 @@ from magnetar.client import EARLIEST, LATEST, Client, Message
 from magnetar.managed_log.log import ManagedLog
 from magnetar.managed_log.tier_access import TierSettings
 from magnetar.runtime.clock import wall_clock_us
-from magnetar.tier.store import MemoryStore
+from magnetar.tier.store import MemoryStore, ObjectInfo
 from testing.broker_world import PATIENCE_S, TOPIC, Cluster, eventually
 
 DAY_US = 86_400_000_000
@@ -43,6 +44,15 @@ class Bucket(MemoryStore):
         self.reads += 1
         await self.running.wait()
         return await super().read(name, start, length)
+
+    async def list(self, prefix: str) -> AsyncIterator[ObjectInfo]:
+        """Lists in a random order, with repeated names, folders and the files of another program."""
+        found = [one async for one in super().list(prefix)]
+        extra = [one._replace(name=one.name.rpartition("/")[0] + end) for one in found for end in ("", "/Thumbs.db")]
+        found += found[::2] + extra
+        random.Random(len(found)).shuffle(found)
+        for one in found:
+            yield one
 
     def names(self, part: str = ".mgs") -> list[str]:
         return sorted(name for name in self.objects if part in name)

@@ -164,16 +164,18 @@ async def _summaries(store: BrowsableStore) -> list[TopicSummary]:
 
 
 async def _summary(store: ObjectStore, folder: TopicFolder) -> TopicSummary:
-    objects, deleted, descriptions = Counter[int](), set[int](), list[int]()
+    objects, deleted, descriptions = Counter[int](), set[int](), set[int]()
+    counted = set[tuple[int, int]]()
     size_bytes = uploaded_us = 0
     async for found in store.list(folder.prefix):
         if (name := parse_name(found.name)) is None:
             continue
-        if name.kind is NameKind.OBJECT:
+        if name.kind is NameKind.OBJECT and (name.shard_id, name.number) not in counted:
+            counted.add((name.shard_id, name.number))
             objects[name.shard_id] += 1
             size_bytes, uploaded_us = size_bytes + found.size_bytes, max(uploaded_us, found.created_us)
         elif name.kind is NameKind.DESCRIPTION:
-            descriptions.append(name.number)
+            descriptions.add(name.number)
         elif name.kind is NameKind.DELETED:
             deleted.add(name.shard_id)
     return TopicSummary(
@@ -184,6 +186,6 @@ async def _summary(store: ObjectStore, folder: TopicFolder) -> TopicSummary:
         objects=objects.total(),
         size_bytes=size_bytes,
         last_upload=from_microseconds(uploaded_us) if objects else None,
-        descriptions=tuple(descriptions),
+        descriptions=tuple(sorted(descriptions)),
         deleted=bool(deleted) and deleted >= objects.keys(),
     )

@@ -91,21 +91,15 @@ class BucketStore:
                 raise
 
     async def list(self, prefix: str) -> AsyncIterator[ObjectInfo]:
-        previous = ""
         with _translating_errors():
             async for page in self._client.list(prefix or None, chunk_size=PAGE_OBJECTS):
                 for found in page:
-                    if found["path"] < previous:
-                        raise StoreUnavailable(
-                            "the bucket does not list objects in order: use a general purpose bucket"
-                        )
-                    previous = found["path"]
-                    yield ObjectInfo(previous, found["size"], round(found["last_modified"].timestamp() * 1e6))
+                    yield ObjectInfo(found["path"], found["size"], round(found["last_modified"].timestamp() * 1e6))
 
     async def folders(self, prefix: str) -> Sequence[str]:
         with _translating_errors():
             found = await self._client.list_with_delimiter_async(prefix or None)
-        return sorted(path.rpartition("/")[2] for path in found["common_prefixes"])
+        return sorted({path.rpartition("/")[2] for path in found["common_prefixes"]})
 
     async def delete(self, name: str) -> None:
         with _translating_errors():

@@ -31,7 +31,8 @@ def decode_description(data: bytes) -> ArchiveDescription:
 
 async def description_numbers(store: ObjectStore, folder: TopicFolder) -> list[int]:
     """Returns the numbers of a topic's descriptions, oldest first. Raises StoreUnavailable."""
-    return [name.number async for found in store.list(folder.descriptions_prefix) if (name := parse_name(found.name))]
+    listing = store.list(folder.descriptions_prefix)
+    return sorted({name.number async for found in listing if (name := parse_name(found.name))})
 
 
 async def read_description(store: ObjectStore, folder: TopicFolder, number: int) -> ArchiveDescription:

@@ -10,7 +10,7 @@ from typing import NamedTuple
 
 from magnetar.runtime.bounded import bounded_map
 from magnetar.tier.descriptions import description_numbers, read_description
-from magnetar.tier.names import TopicFolder, topics_prefix
+from magnetar.tier.names import TopicFolder, claim_number, claims_prefix, cluster_name, parse_name, topics_prefix
 from magnetar.tier.objects import DamagedObject
 from magnetar.tier.store import BrowsableStore, ObjectMissing, ObjectStore
 from magnetar.tier.survey import ShardObjects, Span
@@ -46,7 +46,40 @@ async def topic_folders(store: BrowsableStore, topic: str = "", store_id: str = 
             paths = [f"{path}{name}/" for path in paths for name in await store.folders(prefix + path) if is_name(name)]
         for path in paths:
             for created_us in await numbered_folders(store, prefix + path):
-                yield TopicFolder(cluster, path[:-1], created_us)
+                if await _has_objects(store, folder := TopicFolder(cluster, path[:-1], created_us)):
+                    yield folder
+
+
+async def _has_objects(store: ObjectStore, folder: TopicFolder) -> bool:
+    async for found in store.list(folder.prefix):
+        if parse_name(found.name):
+            return True
+    return False
+
+
+async def has_cluster_file(store: ObjectStore, store_id: str) -> bool:
+    try:
+        await store.read(cluster_name(store_id), 0, 1)
+    except ObjectMissing:
+        return False
+    return True
+
+
+async def holds_cluster(store: BrowsableStore, store_id: str) -> bool:
+    """Returns whether this is the cluster's store, as opposed to a wrong bucket or an empty mount point.
+
+    The store id is random, so a claim or a description below it can stand in for a lost `cluster.json`. Archived
+    messages alone do not count, because an upload may have been in progress when the folder was unmounted.
+    """
+    if await has_cluster_file(store, store_id):
+        return True
+    async for found in store.list(claims_prefix(store_id)):
+        if claim_number(found.name):
+            return True
+    async for folder in topic_folders(store, store_id=store_id):
+        if await description_numbers(store, folder):
+            return True
+    return False
 
 
 async def numbered_folders(store: BrowsableStore, prefix: str) -> list[int]:

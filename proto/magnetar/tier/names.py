@@ -83,7 +83,7 @@ class ParsedName(NamedTuple):
 def parse_name(name: str) -> ParsedName | None:
     """Returns the parts of a name, or None if it is not a known kind of name in a topic's folder."""
     outer = _TOPIC.fullmatch(name)
-    if outer is None or not all(map(is_name, outer[2].split("/"))):
+    if outer is None or not can_have_folder(outer[2]):
         return None
     for kind in NameKind:
         if inner := kind.value.fullmatch(outer[4]):
@@ -91,6 +91,11 @@ def parse_name(name: str) -> ParsedName | None:
             if max(numbers.values()) < 1 << 64:
                 return ParsedName(TopicFolder(outer[1], outer[2], int(outer[3])), kind, **numbers)
     return None
+
+
+def can_have_folder(topic: str) -> bool:
+    """Returns whether the topic's full name can be a path in the store. The name of an internal topic cannot."""
+    return all(map(is_name, topic.split("/")))
 
 
 def topics_prefix(store_id: str) -> str:

@@ -6,6 +6,9 @@ Every implementation follows these rules:
 2. Reads and listings show every change that completed before they began.
 3. A call that raises StoreUnavailable or is cancelled has an unknown outcome, and may take effect later.
 
+A listing has no particular order. It may repeat a name, and may include folders and the objects of other programs.
+Some stores keep listing a folder after its last object was deleted.
+
 Callers set the deadlines and do the retries.
 """
 
@@ -50,7 +53,7 @@ class ObjectStore(Protocol):
         """Returns a range of the object, without any part that is beyond its end. Raises ObjectMissing."""
 
     def list(self, prefix: str) -> AsyncIterator[ObjectInfo]:
-        """Yields all objects below the prefix, which is empty or ends with a slash, in ascending order of name."""
+        """Yields all objects below the prefix, which is empty or ends with a slash."""
 
     async def delete(self, name: str) -> None:
         """Deletes the object if it exists."""

@@ -86,6 +86,7 @@ class ShardObjects:
                 shard.trimmed_below = max(shard.trimmed_below, (name.number, name.offset))
             elif name.kind is NameKind.DELETED:
                 shard.is_deleted = True
+        shard.numbers = array("Q", sorted(set(shard.numbers)))
         return shard
 
     def name(self, number: int) -> str:

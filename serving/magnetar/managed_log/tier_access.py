@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 from collections import OrderedDict
-from collections.abc import AsyncIterator, Awaitable, Callable
+from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from contextlib import asynccontextmanager
 from dataclasses import dataclass
 from math import inf
@@ -26,7 +26,7 @@ from magnetar.repair.throttle import Throttle
 from magnetar.tier.location import InvalidLocation, open_store
 from magnetar.tier.names import cluster_name
 from magnetar.tier.objects import PART_BYTES, ObjectHead
-from magnetar.tier.store import ObjectInfo, ObjectMissing, ObjectStore, StoreUnavailable
+from magnetar.tier.store import BrowsableStore, ObjectInfo, ObjectMissing, StoreUnavailable
 from magnetar.v1.tier_pb2 import TIER_STATE_ACTIVE, TierLocation, TierRecord
 
 READS_MAX = 8
@@ -68,7 +68,7 @@ class TierSettings:
     claim_s: float = 600.0
     survey_s: float = 60.0
     sweep_s: float = 86_400.0
-    open_store: Callable[[TierLocation], ObjectStore] = open_store
+    open_store: Callable[[TierLocation], BrowsableStore] = open_store
 
 
 class HeaderCache:
@@ -131,7 +131,7 @@ class TierAccess:
         wanted: Set once this broker has a use for tiered storage.
         own_claim: The number of the first claim on the store that this process began (see `broker/tier/claims.py`).
             Earlier claims do not allow this process to write. This cluster may be a copy of another cluster, in which
-            case those claims belong to the original and were only copied with its metadata.py` explains claims.
+            case those claims belong to the original and were only copied with its metadata.
     """
 
     def __init__(
@@ -150,7 +150,7 @@ class TierAccess:
         self._loop = asyncio.get_running_loop()
         self._revision = 0
         self._claim_seen_at = -inf
-        self._stores: dict[bool, ObjectStore] = {}
+        self._stores: dict[bool, BrowsableStore] = {}
         self._errors: dict[str, tuple[str, float]] = {}
         self._damage: dict[tuple[str, int], tuple[str, float]] = {}
         self.metrics = TierMetrics(registry)
@@ -227,7 +227,10 @@ class TierAccess:
         try:
             await self.read(cluster_name(self.record.store_id), 0, 1)
         except ObjectMissing as error:
-            problem = f"the store is empty or is not mounted: {error}"
+            problem = (
+                "the store is empty, is not mounted or has lost cluster.json: mount it, or run `magnetar tier resume` "
+                f"to write that file again; {error}"
+            )
             self._errors["read"] = problem, self._loop.time()
             raise StoreUnavailable(problem) from None
 
@@ -249,10 +252,14 @@ class TierAccess:
             yield found
             found = await _in_time(anext(listing, None), self.settings.upload_s)
 
+    async def folders(self, prefix: str) -> Sequence[str]:
+        # The response may have many pages, so it gets the deadline of a large transfer.
+        return await self._request("list", lambda: self._store().folders(prefix), PART_BYTES)
+
     async def delete(self, name: str) -> None:
         await self._request("delete", lambda: self._store().delete(name))
 
-    def _store(self, *, for_consumers: bool = False) -> ObjectStore:
+    def _store(self, *, for_consumers: bool = False) -> BrowsableStore:
         if for_consumers not in self._stores:
             try:
                 self._stores[for_consumers] = self.settings.open_store(self.location)

@@ -120,3 +120,29 @@ async def test_kafka_settings_take_effect_if_there_is_a_store_when_they_are_set(
         await admin.close()
     with pytest.raises(OrderRefused, match="compacted"):
         await native.tier.offload("late")
+
+
+@pytest.mark.parametrize("remedy", ["set", "resume"])
+@pytest.mark.parametrize("lost", [["cluster.json"], ["cluster.json", "/claims/"]])
+async def test_a_lost_cluster_file_is_written_again_but_not_into_an_empty_store(tiered, remedy, lost):
+    tier, bucket = tiered.client.admin.tier, tiered.bucket
+
+    def repair(**options):
+        return tier.set(URL, **options) if remedy == "set" else tier.resume(**options)
+
+    await tiered.publish()
+    await tiered.evicted()
+    await tier.pause()
+    objects, bucket.objects = bucket.objects, {}
+    with pytest.raises(OrderRefused):
+        await repair()
+    assert not bucket.objects
+    bucket.objects = {name: one for name, one in objects.items() if not any(part in name for part in lost)}
+    await repair(dry_run=True)
+    assert not bucket.names("cluster.json")
+    await repair()
+    assert bucket.names("cluster.json")
+    await tier.resume()
+    await tiered.publish()
+    await tiered.evicted()
+    assert await tiered.read() == tiered.sent

@@ -7,6 +7,7 @@ import pytest
 from magnetar.client import OrderRefused
 from magnetar.metadata.store import Delete, DeletePrefix, MetadataUnavailable, Put
 from magnetar.tier.names import parse_name
+from magnetar.tier.store import StoreUnavailable
 from magnetar.v1.tier_pb2 import TIER_STATE_CONFLICT
 from testing.broker_world import KEYSPACE, TOPIC, eventually
 from testing.tier_world import DAY_US, tiered_cluster
@@ -136,3 +137,27 @@ async def test_a_copy_of_the_cluster_stops_both_until_one_takes_over(tiered, tmp
     await tiered.sweep()
     await tiered.sweep(days_later=2)
     assert tiered.bucket.names(), "the other cluster may have had shards that this one does not know"
+
+
+@pytest.mark.parametrize("operation", ["list", "delete"])
+async def test_a_folder_that_fails_does_not_keep_the_others_from_being_swept(tiered, monkeypatch, operation):
+    for topic in ("a", "locked", "z"):
+        async with tiered.client.producer(topic) as producer:
+            await producer.send(b"one")
+        await tiered.client.admin.tier.offload(topic, wait=True)
+        await tiered.client.admin.topics.delete(topic)
+    await tiered.sweep()
+    allowed = getattr(tiered.bucket, operation)
+
+    def deny(name):
+        if "/locked/" in name:
+            raise StoreUnavailable("access denied")
+        return allowed(name)
+
+    with monkeypatch.context() as patch:
+        patch.setattr(tiered.bucket, operation, deny)
+        with pytest.raises(StoreUnavailable, match="access denied"):
+            await tiered.sweep(days_later=1)
+    assert {parse_name(name).folder.topic for name in tiered.bucket.names("/topics/")} == {"public/default/locked"}
+    await tiered.broker.tier.sweeper.sweep()
+    assert not tiered.bucket.names("/topics/")

@@ -112,12 +112,12 @@ def restore(
             "magnetar: start all bookies, including those that joined after the backup, and then the brokers: any "
             "bookie may hold the last messages of a topic"
         )
-        _note_archives(found)
+        if found.tier_url:
+            note("magnetar: tiering is paused: unless this is a rehearsal, run `magnetar tier resume --take-over`")
+    _warn_of_archives(found)
 
 
-def _note_archives(found: Backup) -> None:
-    if found.tier_url:
-        note("magnetar: tiering is paused: unless this is a rehearsal, run `magnetar tier resume --take-over`")
+def _warn_of_archives(found: Backup) -> None:
     for topic in found.damaged_archives:
         note(f"magnetar: warning: archived objects are missing or damaged: run `magnetar tier verify {topic}`")
     for topic in found.unknown_archives:

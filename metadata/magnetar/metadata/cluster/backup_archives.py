@@ -33,7 +33,7 @@ from magnetar.metadata.model.records import Archive, Segment, ShardRecord
 from magnetar.metadata.store import Delete, MetadataStore, Put
 from magnetar.runtime.bounded import bounded_map
 from magnetar.tier.discovery import numbered_folders, topic_folders
-from magnetar.tier.names import TopicFolder
+from magnetar.tier.names import TopicFolder, can_have_folder
 from magnetar.tier.store import BrowsableStore
 from magnetar.tier.survey import ShardObjects, Span
 from magnetar.v1.tier_pb2 import ArchiveHeader
@@ -60,7 +60,7 @@ class ArchiveCatchUp:
         shards: list[tuple[TopicFolder, int]] = []
         async for item in listing.items(self._metadata, self._keyspace.topics_prefix()):
             topic = decode_topic(item.value)
-            if not topic.deleting and not topic.restoring:
+            if not topic.is_hidden and can_have_folder(topic.topic):
                 folder = TopicFolder(self._store_id, topic.topic, topic.created_us)
                 shards += [(folder, shard.shard_id) for shard in topic.shards]
         for at in range(0, len(shards), SHARDS_AT_ONCE):

@@ -9,7 +9,8 @@ A restore has these steps:
 4. If the cluster has an object store, update the shards from their archives (`backup_archives.py`) and pause tiering.
 5. Store the cluster's instance id last. Servers can now join.
 
-A restore that was interrupted before step 5 can start over, because nothing has used its records.
+A restore that was interrupted before step 5 can start over, because nothing has used its records. A dry run does
+steps 2 to 5 in a temporary store, so it finds the same errors and warnings as a real restore.
 """
 
 from __future__ import annotations
@@ -21,8 +22,10 @@ from collections.abc import AsyncIterator, Collection, Iterable, Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, replace
 from pathlib import Path
+from tempfile import TemporaryDirectory
 from typing import Protocol
 
+from magnetar.metadata.backends.sqlite import SqliteStore
 from magnetar.metadata.cluster.backup import (
     LINE_BYTES_MAX,
     BackupHeader,
@@ -63,10 +66,10 @@ from magnetar.metadata.store import (
     unchanged,
 )
 from magnetar.runtime.files import sync_directory
-from magnetar.tier.discovery import topic_folders
+from magnetar.tier.discovery import holds_cluster, topic_folders
 from magnetar.tier.location import InvalidLocation, open_store
 from magnetar.tier.names import cluster_name
-from magnetar.tier.store import StoreError
+from magnetar.tier.store import StoreError, StoreUnavailable
 from magnetar.v1.tier_pb2 import TIER_STATE_RESTORED, TierLocation, TierRecord
 
 GROUP_BYTES_MAX = TXN_BYTES_MAX // 2
@@ -217,17 +220,34 @@ async def restore(
     """
     contents = _read(file, now_us)
     _check_loss(contents.compacted, is_accepted=accept_loss)
-    header = contents.backup.header
+    interrupted = await _check_empty(store, Keyspace(contents.backup.header.cluster))
+    if not skip_archives:
+        contents = replace(contents, tier=await _checked_tier(contents, location))
+    if not dry_run:
+        return await _fill(store, file, contents, joined, now_us, interrupted, skip_archives=skip_archives)
+    with TemporaryDirectory(prefix="magnetar-restore-") as folder:
+        async with await SqliteStore.open(Path(folder, "metadata")) as scratch:
+            return await _fill(scratch, file, contents, joined, now_us, 0, skip_archives=skip_archives)
+
+
+async def _fill(
+    store: MetadataStore,
+    file: Path,
+    contents: _Contents,
+    joined: Collection[str],
+    now_us: int,
+    interrupted: int,
+    *,
+    skip_archives: bool,
+) -> Backup:
+    """Does steps 2 to 5 of the module docstring. `interrupted` is the result of `_check_empty`."""
+    header, tier = contents.backup.header, contents.tier
     keyspace = Keyspace(header.cluster)
     instance = keyspace.instance()
     later = sorted(set(joined).difference(contents.bookies))
     cookies = _cookies(keyspace, decode_text(contents.early[instance]), later)
     bookies = *contents.bookies, *later
-    interrupted = await _check_empty(store, keyspace)
-    tier = contents.tier if skip_archives else await _checked_tier(contents, location)
     result = replace(contents.backup, tier_url=tier.location.url)
-    if dry_run:
-        return result
     ledgers_below = decode_counter(contents.early[keyspace.counter(COUNTER_LEDGER)])
     mark = encode_restored(Restored(header.copied_us, now_us, ledgers_below))
     begun = await store.txn(
@@ -292,10 +312,9 @@ async def _checked_tier(contents: _Contents, location: TierLocation | None) -> T
                     f"(clusters=`{len(ids)}`)"
                 )
             tier.store_id = ids.pop()
-        if tier.held_claim or location is not None:
-            # Check that the cluster's file exists. Otherwise a wrong bucket or an empty mount point would look like a
-            # store to which nothing was uploaded.
-            await objects.read(cluster_name(tier.store_id), 0, 1)
+        # A wrong bucket or an empty mount point must not be mistaken for a store to which nothing was uploaded.
+        if (tier.held_claim or location is not None) and not await holds_cluster(objects, tier.store_id):
+            raise StoreUnavailable(f"the store is empty or is not mounted (object=`{cluster_name(tier.store_id)}`)")
     return tier
 
 

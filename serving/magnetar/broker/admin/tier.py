@@ -29,6 +29,7 @@ from magnetar.node.declarations import Changes, rpc
 from magnetar.node.rpc import Context, RpcError, invalid_argument
 from magnetar.runtime.bounded import bounded_map
 from magnetar.tier.descriptions import encode_cluster
+from magnetar.tier.discovery import has_cluster_file, holds_cluster
 from magnetar.tier.location import InvalidLocation, check_location
 from magnetar.tier.names import claim_number, claims_prefix, cluster_name, conflict_name
 from magnetar.tier.store import ObjectStore, StoreError, StoreUnavailable
@@ -113,7 +114,7 @@ class TierAdmin:
         store = self._access.settings.open_store(location)
         await self._probe_everywhere(store, location)
         async with asyncio.timeout(CHECK_S):
-            if is_moved:
+            if is_moved or (record.store_id and not await holds_cluster(store, record.store_id)):
                 try:
                     await check_complete(store, record.store_id, ClusterRecords(self._metadata, self._keyspace))
                 except StoreUnavailable:
@@ -122,15 +123,19 @@ class TierAdmin:
                     raise operation_refused(f"the new store is incomplete: copy all objects to it; {error}") from None
             if request.dry_run:
                 return
+            if record.store_id:
+                await self._write_cluster_file(store, record.store_id)
             if is_moved:
-                identity = encode_cluster(self._keyspace.cluster, record.store_id)
-                await store.create(cluster_name(record.store_id), identity)
                 after = copy(record)
                 after.location.CopyFrom(location)
                 after.is_default = False
                 await self._change(after, same)
             elif not record.store_id:
                 await self._tier.set_up(store, pb.TierRecord(location=location), same)
+
+    async def _write_cluster_file(self, store: ObjectStore, store_id: str) -> None:
+        if not await has_cluster_file(store, store_id):
+            await store.create(cluster_name(store_id), encode_cluster(self._keyspace.cluster, store_id))
 
     async def _probe_everywhere(self, store: ObjectStore, location: pb.TierLocation) -> None:
         request = pb.ReportTierRequest(probe=location, probe_name=f"probe-{self._rng.randbytes(8).hex()}")
@@ -152,6 +157,8 @@ class TierAdmin:
             raise operation_refused(_NO_STORE)
         if request.resume and record.state in (pb.TIER_STATE_CONFLICT, pb.TIER_STATE_RESTORED):
             raise operation_refused(_STOPPED[record.state])
+        if not request.pause:
+            await self._repair_identity(record, dry_run=request.dry_run)
         if request.dry_run or request.pause != (record.state == pb.TIER_STATE_ACTIVE):
             return
         if request.pause:
@@ -160,6 +167,18 @@ class TierAdmin:
             await self._change(after, same)
         else:
             await self._resume(record, same, takes_over=request.take_over)
+
+    async def _repair_identity(self, record: pb.TierRecord, *, dry_run: bool) -> None:
+        """Writes a lost `cluster.json` again, if other objects show that this is the cluster's store."""
+        try:
+            if not await holds_cluster(self._access, record.store_id):
+                raise StoreUnavailable("the store is empty or is not mounted")
+            if not dry_run:
+                await self._write_cluster_file(self._access, record.store_id)
+        except StoreUnavailable:
+            # Resuming succeeds if tiering is already active, even during an outage of the store.
+            if record.state != pb.TIER_STATE_ACTIVE:
+                raise
 
     async def _resume(self, record: pb.TierRecord, same: Compare, *, takes_over: bool) -> None:
         """Claims the object store for this cluster (see `broker/tier/claims.py`).

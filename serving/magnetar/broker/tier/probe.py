@@ -5,8 +5,9 @@ from __future__ import annotations
 from magnetar.metadata.cluster.cluster_records import ClusterRecords
 from magnetar.metadata.model.records import ShardRecord
 from magnetar.tier.descriptions import description_numbers
-from magnetar.tier.names import NameKind, TopicFolder, cluster_name, parse_name
+from magnetar.tier.names import TopicFolder
 from magnetar.tier.store import ObjectMissing, ObjectStore, StoreUnavailable
+from magnetar.tier.survey import ShardObjects
 
 PROBE_DATA = b"a test of this store"
 
@@ -34,19 +35,12 @@ async def probe_store(store: ObjectStore, folder: str, own_name: str) -> None:
 
 async def check_complete(store: ObjectStore, store_id: str, records: ClusterRecords) -> None:
     """Checks that a store has all objects that are listed in the shards' records. Raises StoreError."""
-    has_objects = False
     async for record in records.shards():
         if not isinstance(record, ShardRecord) or not (archive := record.archive):
             continue
-        has_objects, number = True, archive.first
         folder = TopicFolder(store_id, record.topic, archive.topic_created_us)
-        async for found in store.list(folder.shard_prefix(record.shard_id)):
-            name = parse_name(found.name)
-            if name is not None and name.kind is NameKind.OBJECT and name.number == number < archive.next:
-                number += 1
-        if number < archive.next:
-            raise ObjectMissing(folder.object(record.shard_id, number))
+        shard = await ShardObjects.listed(store, folder, record.shard_id)
+        if missing := set(range(archive.first, archive.next)).difference(shard.numbers):
+            raise ObjectMissing(shard.name(min(missing)))
         if not await description_numbers(store, folder):
             raise ObjectMissing(folder.descriptions_prefix)
-    if has_objects:
-        await store.read(cluster_name(store_id), 0, 1)

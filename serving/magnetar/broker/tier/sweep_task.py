@@ -9,18 +9,21 @@ sweep at once. Objects with unrecognised names are never deleted.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator
 from dataclasses import dataclass, field
 from math import inf
 
 from magnetar.broker.tier.sweep import Marker, outdated_descriptions, plan_sweep
 from magnetar.managed_log.tier_access import CONFIRM_ATTEMPTS, TierAccess
 from magnetar.metadata.cluster.linearizable import compare_with_present
-from magnetar.metadata.model.codec import decode_shard, decode_topic
+from magnetar.metadata.model.codec import DamagedRecord, decode_shard, decode_topic
 from magnetar.metadata.model.keyspace import Keyspace
 from magnetar.metadata.store import MetadataStore, MetadataUnavailable, absent, unchanged
 from magnetar.tier.names import STAGED_SUFFIX, NameKind, TopicFolder, parse_name, topics_prefix
-from magnetar.tier.store import ObjectInfo, StoreUnavailable
+from magnetar.tier.store import ObjectInfo, StoreError, StoreUnavailable
+from magnetar.wire.names import is_name
+
+TOPIC_DEPTH = 3
+"""A topic's objects are below the folders of its tenant, its namespace and its name."""
 
 
 @dataclass(slots=True)
@@ -31,8 +34,8 @@ class _Listed:
     shard_id: int
     objects: set[int] = field(default_factory=set)
     staged: set[int] = field(default_factory=set)
-    markers: list[Marker] = field(default_factory=list)
-    descriptions: list[ObjectInfo] = field(default_factory=list)
+    markers: set[Marker] = field(default_factory=set)
+    descriptions: dict[str, ObjectInfo] = field(default_factory=dict)
 
 
 class Sweeper:
@@ -42,43 +45,67 @@ class Sweeper:
         self._tier = tier
         self._metadata = metadata
         self._keyspace = keyspace
+        self._failed_paths: dict[int, list[str]] = {}
+        """The folders in which the last sweep failed, under the number of the claim at that time."""
 
     async def sweep(self) -> None:
-        """Sweeps all topics once. Raises StoreError, MetadataError or DamagedRecord."""
+        """Sweeps all topics once. Raises StoreError, MetadataError or DamagedRecord.
+
+        A failure in one folder is raised after the other folders have been swept. Until the next claim, further calls
+        retry only the folders that failed.
+        """
         # A marker's age is measured at the time of the last successful claim (`claims.py`), not at the current time.
         # Otherwise a cluster that was suspended for a day could delete objects on resuming, before its next claim
         # reveals that a copy of the cluster uses the store.
         old_us = self._tier.record.held_us - int(self._tier.settings.keep_deleted_s * 1e6)
         await self._tier.check_identity()
-        with_objects = None
-        async for listed in self._folders():
-            # A topic's descriptions are listed after its shards, so it is known by now whether the topic has objects.
-            if not listed.shard_id:
-                await self._sweep_descriptions(listed, old_us, has_objects=with_objects == listed.folder)
-            elif await self._sweep_shard(listed, old_us):
-                with_objects = listed.folder
+        claim, root = self._tier.record.held_claim, topics_prefix(self._tier.record.store_id)
+        paths, failed = self._failed_paths.pop(claim, [""]), list[str]()
+        failure: Exception | None = None
+        while paths:
+            path = paths.pop()
+            try:
+                if path.count("/") < TOPIC_DEPTH:
+                    paths += [f"{path}{name}/" for name in await self._tier.folders(root + path) if is_name(name)]
+                else:
+                    await self._sweep_topic(root + path, old_us)
+            except (StoreError, DamagedRecord) as error:
+                failure = failure or error
+                failed.append(path)
+                # A pause or an outage affects all folders, so it ends the sweep.
+                self._check_writable()
+                await self._tier.check_identity()
+        if failure is not None:
+            self._failed_paths = {claim: failed}
+            raise failure
 
-    async def _folders(self) -> AsyncIterator[_Listed]:
-        listed = None
-        async for found in self._tier.list(topics_prefix(self._tier.record.store_id)):
+    async def _sweep_topic(self, prefix: str, old_us: int) -> None:
+        """Sweeps all topics that have had one name. A topic keeps a description as long as it has objects."""
+        folders = await self._folders(prefix)
+        with_objects = {one.folder for one in folders if one.shard_id and await self._sweep_shard(one, old_us)}
+        for listed in folders:
+            if not listed.shard_id:
+                await self._sweep_descriptions(listed, old_us, has_objects=listed.folder in with_objects)
+
+    async def _folders(self, prefix: str) -> list[_Listed]:
+        folders: dict[tuple[TopicFolder, int], _Listed] = {}
+        async for found in self._tier.list(prefix):
             await asyncio.sleep(0)
             if (name := parse_name(found.name)) is None:
                 continue
-            if listed is None or (listed.folder, listed.shard_id) != (name.folder, name.shard_id):
-                if listed is not None:
-                    yield listed
-                listed = _Listed(name.folder, name.shard_id)
+            if (key := (name.folder, name.shard_id)) not in folders:
+                folders[key] = _Listed(*key)
+            listed = folders[key]
             if name.kind is NameKind.OBJECT:
                 listed.objects.add(name.number)
             elif name.kind is NameKind.STAGED:
                 listed.staged.add(name.number)
             elif name.kind is NameKind.DESCRIPTION:
-                listed.descriptions.append(found)
+                listed.descriptions[found.name] = found
             else:
                 below = inf if name.kind is NameKind.DELETED else name.number
-                listed.markers.append(Marker(below, found.created_us, found.name))
-        if listed is not None:
-            yield listed
+                listed.markers.add(Marker(below, found.created_us, found.name))
+        return [folders[key] for key in sorted(folders)]
 
     async def _sweep_shard(self, listed: _Listed, old_us: int) -> bool:
         """Sweeps a shard's folder, and returns whether objects remain in it."""
@@ -93,7 +120,7 @@ class Sweeper:
                 return True  # A copy of this cluster has used the same shard id.
         # A staged replacement may be the only copy of its object, so it is kept for as long as that object would be.
         numbers = sorted(listed.objects | listed.staged)
-        plan = plan_sweep(numbers, listed.markers, first, old_us, is_restored=is_restored)
+        plan = plan_sweep(numbers, sorted(listed.markers), first, old_us, is_restored=is_restored)
         for contradicted in plan.contradicted:
             await self._delete(contradicted.name)
         if plan.marks:
@@ -111,9 +138,10 @@ class Sweeper:
     async def _sweep_descriptions(self, listed: _Listed, old_us: int, *, has_objects: bool) -> None:
         stored, is_restored = await self._read(self._keyspace.topic(listed.folder.topic))
         exists = stored is not None and decode_topic(stored).created_us == listed.folder.created_us
-        times = [found.created_us for found in listed.descriptions]
+        descriptions = sorted(listed.descriptions.values())
+        times = [found.created_us for found in descriptions]
         count = 0 if is_restored else outdated_descriptions(times, old_us, is_needed=exists or has_objects)
-        for found in listed.descriptions[:count]:
+        for found in descriptions[:count]:
             await self._delete(found.name)
 
     async def _read(self, key: str) -> tuple[bytes | None, bool]:

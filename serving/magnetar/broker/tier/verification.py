@@ -28,7 +28,7 @@ from magnetar.metadata.cluster.cluster_records import ClusterRecords, segments
 from magnetar.metadata.cluster.shards import ShardMetadata
 from magnetar.metadata.model.records import LedgerRecord, Segment, ShardRecord, TopicRecord
 from magnetar.tier.discovery import NotArchived, described
-from magnetar.tier.names import STAGED_SUFFIX, TopicFolder, cluster_name, parse_name
+from magnetar.tier.names import STAGED_SUFFIX, TopicFolder, parse_name
 from magnetar.tier.objects import ENTRY_OVERHEAD, PART_BYTES, DamagedObject, ObjectBuilder, ObjectHead, decode_object
 from magnetar.tier.store import StoreUnavailable
 from magnetar.tier.survey import Gap, ShardObjects, Span
@@ -74,7 +74,7 @@ class Verification:
         self.report.objects_total = sum(record.archive.next - record.archive.first for record in archived)
         folder = TopicFolder((await store.confirm())[0].store_id, topic.topic, topic.created_us)
         # Check that the store is reachable. If it is a folder that is not mounted, all objects would appear to be lost.
-        await store.read(cluster_name(folder.store_id), 0, 1)
+        await store.check_identity()
         await self._check_description(folder, archived[0])
         for record in archived:
             if self.replaces:
@@ -139,7 +139,7 @@ class Verification:
         """Finishes interrupted replacements, except those of objects that are intact or trimmed by now."""
         store = self.tier.access
         listing = store.list(shard.folder.shard_prefix(shard.shard_id))
-        for staged in [found.name async for found in listing if found.name.endswith(STAGED_SUFFIX)]:
+        for staged in sorted({found.name async for found in listing if found.name.endswith(STAGED_SUFFIX)}):
             name = staged.removesuffix(STAGED_SUFFIX)
             if (parsed := parse_name(name)) is None or name != shard.name(parsed.number) or parsed.number < first:
                 continue
