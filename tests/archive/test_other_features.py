@@ -41,7 +41,7 @@ async def use_features(cluster: ArchivedCluster) -> None:
     async with client.producer("jobs") as producer:
         await producer.send(b"later", deliver_after=3600)
         async with client.transaction() as transaction:
-            await transaction.send(producer, b"committed")
+            transaction.send(producer, b"committed")
     await admin.topics.create("prices")
     await admin.topics.policy("prices", cleanup="compact")
     async with client.producer("prices", schema=Price) as producer:
@@ -75,7 +75,7 @@ async def test_a_cluster_with_internal_topics_is_restored_as_its_dry_run_says(ar
         assert await consumer.committed(PARTITION) == 1
     await archived.admin.tier.resume(take_over=True)
     async with archived.client.producer("orders") as producer, archived.client.transaction() as transaction:
-        await transaction.send(producer, b"after")
+        transaction.send(producer, b"after")
     await archived.evict()
     assert payloads(await archived.rows()) == [*archived.sent, b"after"]
 

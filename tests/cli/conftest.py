@@ -34,6 +34,11 @@ class Ran:
     code: int
     out: str
     err: str
+    """Without the notes about slow responses, which any command may print on a busy machine."""
+
+    def __post_init__(self) -> None:
+        lines = [line for line in self.err.splitlines(keepends=True) if not line.startswith("still waiting for ")]
+        object.__setattr__(self, "err", "".join(lines))
 
     def is_refused(self, code: int, *words: str) -> bool:
         """The command ended with this code and printed a single line, which contains these words."""

@@ -6,10 +6,12 @@ import asyncio
 import shutil
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
+from itertools import count
 from typing import TYPE_CHECKING, Any
 
 import pytest
 
+from magnetar.client import ClusterHealth, HealthIncident
 from magnetar.client import connect as connect_async
 from magnetar.client.sync import connect
 from magnetar.console.server import ConsoleServer
@@ -181,4 +183,28 @@ def test_a_message_is_published_and_skipped_with_the_keyboard_alone(
     page.get_by_role("button", name="Skip 1 message", disabled=False).press("Enter")
     page.get_by_text("billing has skipped 1 message").wait_for()
     page.close()
+    assert complaints == []
+
+
+def test_the_topics_of_an_incident_stay_expanded_when_the_page_changes(
+    server: str, chromium: Browser, complaints: list[str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    checks = count()
+
+    async def health(_self: object) -> ClusterHealth:
+        incident = HealthIncident("bookies_down", f"Check {next(checks)}", "", "", (), (), ("a/b/c",), 1, None, ())
+        return ClusterHealth(False, 1, 1, 0, 0, (), incidents=(incident,))
+
+    monkeypatch.setattr(type(connect_async(server).admin.cluster), "health", health)
+    monkeypatch.setattr("magnetar.console.routes.live.HEALTH_S", 0.0)
+    web, page = ConsoleServer(server, 0, response_s=30.0), open_page(chromium, complaints)
+    try:
+        page.goto(web.start())
+        page.get_by_text("Affected topics").click()
+        page.get_by_text(page.locator(".incident h2").inner_text(), exact=True).wait_for(state="detached")
+        assert page.get_by_role("link", name="a/b/c").is_visible()
+        assert page.evaluate("document.activeElement.tagName") == "SUMMARY"
+    finally:
+        page.close()
+        web.stop()
     assert complaints == []

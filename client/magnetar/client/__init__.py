@@ -81,6 +81,7 @@ from magnetar.client.errors import (
     SubscriptionNotFound,
     TopicNotFound,
 )
+from magnetar.client._admin.incidents import HealthIncident
 from magnetar.client._admin.ledger_verification import LedgerVerification
 from magnetar.client._admin.locate import MessageLocation, MessagePlace
 from magnetar.client.message import Message, MessageBatch
@@ -188,6 +189,7 @@ __all__ = [
     "GeoStatus",
     "GeoTopic",
     "HealthFinding",
+    "HealthIncident",
     "InvalidArgument",
     "LedgerDescription",
     "LedgerLoss",

@@ -14,6 +14,7 @@ from magnetar.client._admin.access import AccessControl
 from magnetar.client._admin.causes import Cause, causes
 from magnetar.client._admin.compaction import CompactionCalls
 from magnetar.client._admin.geo import Geo
+from magnetar.client._admin.incidents import health_incident
 from magnetar.client._admin.ledger_verification import LedgerVerification, LedgerVerifier
 from magnetar.client._admin.limits import Limits
 from magnetar.client._admin.locate import MessageLocation, message_location
@@ -828,6 +829,7 @@ class Cluster(PolicyCalls):
             tuple(response.problems),
             tuple(response.notices),
             tuple(map(health_finding, response.findings)),
+            tuple(map(health_incident, response.incidents)),
         )
 
     async def repair(

@@ -57,3 +57,10 @@ def printable(text: str) -> str:
 def printable_lines(text: str) -> str:
     """Like `printable`, but keeps line breaks."""
     return "\n".join(map(printable, text.split("\n")))
+
+
+def at_least(text: str, *, is_complete: bool = False, unknown: str = "unknown") -> str:
+    """Marks a formatted number as a lower bound, unless it is complete. A lower bound of 0 becomes `unknown`."""
+    if is_complete:
+        return text
+    return unknown if text.partition(" ")[0] == "0" else f"{text} or more"

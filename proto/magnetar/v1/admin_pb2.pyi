@@ -151,7 +151,7 @@ class PastCut(_message.Message):
     def __init__(self, time_us: _Optional[int] = ..., kind: _Optional[_Union[_metadata_pb2.CutKind, str]] = ..., reason: _Optional[str] = ..., parents: _Optional[_Iterable[_Union[CutPart, _Mapping]]] = ..., children: _Optional[_Iterable[_Union[CutPart, _Mapping]]] = ...) -> None: ...
 
 class ShardDescription(_message.Message):
-    __slots__ = ("shard_id", "first_slot", "last_slot", "state", "parents", "owner", "start_offset", "end_offset", "segments", "stalled_because", "compacted_to", "dirty_bytes", "compaction_problem", "archive", "evicted_bytes", "local_since_us", "added")
+    __slots__ = ("shard_id", "first_slot", "last_slot", "state", "parents", "owner", "start_offset", "end_offset", "segments", "stalled_because", "compacted_to", "dirty_bytes", "compaction_problem", "archive", "evicted_bytes", "local_since_us", "added", "end_unknown")
     SHARD_ID_FIELD_NUMBER: _ClassVar[int]
     FIRST_SLOT_FIELD_NUMBER: _ClassVar[int]
     LAST_SLOT_FIELD_NUMBER: _ClassVar[int]
@@ -169,6 +169,7 @@ class ShardDescription(_message.Message):
     EVICTED_BYTES_FIELD_NUMBER: _ClassVar[int]
     LOCAL_SINCE_US_FIELD_NUMBER: _ClassVar[int]
     ADDED_FIELD_NUMBER: _ClassVar[int]
+    END_UNKNOWN_FIELD_NUMBER: _ClassVar[int]
     shard_id: int
     first_slot: int
     last_slot: int
@@ -186,7 +187,8 @@ class ShardDescription(_message.Message):
     evicted_bytes: int
     local_since_us: int
     added: bool
-    def __init__(self, shard_id: _Optional[int] = ..., first_slot: _Optional[int] = ..., last_slot: _Optional[int] = ..., state: _Optional[_Union[_metadata_pb2.ShardState, str]] = ..., parents: _Optional[_Iterable[int]] = ..., owner: _Optional[str] = ..., start_offset: _Optional[int] = ..., end_offset: _Optional[int] = ..., segments: _Optional[_Iterable[_Union[SegmentDescription, _Mapping]]] = ..., stalled_because: _Optional[str] = ..., compacted_to: _Optional[int] = ..., dirty_bytes: _Optional[int] = ..., compaction_problem: _Optional[str] = ..., archive: _Optional[_Union[_metadata_pb2.ArchiveRange, _Mapping]] = ..., evicted_bytes: _Optional[int] = ..., local_since_us: _Optional[int] = ..., added: bool = ...) -> None: ...
+    end_unknown: bool
+    def __init__(self, shard_id: _Optional[int] = ..., first_slot: _Optional[int] = ..., last_slot: _Optional[int] = ..., state: _Optional[_Union[_metadata_pb2.ShardState, str]] = ..., parents: _Optional[_Iterable[int]] = ..., owner: _Optional[str] = ..., start_offset: _Optional[int] = ..., end_offset: _Optional[int] = ..., segments: _Optional[_Iterable[_Union[SegmentDescription, _Mapping]]] = ..., stalled_because: _Optional[str] = ..., compacted_to: _Optional[int] = ..., dirty_bytes: _Optional[int] = ..., compaction_problem: _Optional[str] = ..., archive: _Optional[_Union[_metadata_pb2.ArchiveRange, _Mapping]] = ..., evicted_bytes: _Optional[int] = ..., local_since_us: _Optional[int] = ..., added: bool = ..., end_unknown: bool = ...) -> None: ...
 
 class SegmentDescription(_message.Message):
     __slots__ = ("ledger_id", "first_offset", "messages", "bytes", "state", "ensemble")
@@ -683,7 +685,7 @@ class ClusterHealthRequest(_message.Message):
     def __init__(self) -> None: ...
 
 class ClusterHealthResponse(_message.Message):
-    __slots__ = ("healthy", "brokers", "bookies", "under_replicated_ledgers", "unavailable_shards", "problems", "notices", "findings")
+    __slots__ = ("healthy", "brokers", "bookies", "under_replicated_ledgers", "unavailable_shards", "problems", "notices", "findings", "incidents")
     HEALTHY_FIELD_NUMBER: _ClassVar[int]
     BROKERS_FIELD_NUMBER: _ClassVar[int]
     BOOKIES_FIELD_NUMBER: _ClassVar[int]
@@ -692,6 +694,7 @@ class ClusterHealthResponse(_message.Message):
     PROBLEMS_FIELD_NUMBER: _ClassVar[int]
     NOTICES_FIELD_NUMBER: _ClassVar[int]
     FINDINGS_FIELD_NUMBER: _ClassVar[int]
+    INCIDENTS_FIELD_NUMBER: _ClassVar[int]
     healthy: bool
     brokers: int
     bookies: int
@@ -700,7 +703,32 @@ class ClusterHealthResponse(_message.Message):
     problems: _containers.RepeatedScalarFieldContainer[str]
     notices: _containers.RepeatedScalarFieldContainer[str]
     findings: _containers.RepeatedCompositeFieldContainer[HealthFinding]
-    def __init__(self, healthy: bool = ..., brokers: _Optional[int] = ..., bookies: _Optional[int] = ..., under_replicated_ledgers: _Optional[int] = ..., unavailable_shards: _Optional[int] = ..., problems: _Optional[_Iterable[str]] = ..., notices: _Optional[_Iterable[str]] = ..., findings: _Optional[_Iterable[_Union[HealthFinding, _Mapping]]] = ...) -> None: ...
+    incidents: _containers.RepeatedCompositeFieldContainer[HealthIncident]
+    def __init__(self, healthy: bool = ..., brokers: _Optional[int] = ..., bookies: _Optional[int] = ..., under_replicated_ledgers: _Optional[int] = ..., unavailable_shards: _Optional[int] = ..., problems: _Optional[_Iterable[str]] = ..., notices: _Optional[_Iterable[str]] = ..., findings: _Optional[_Iterable[_Union[HealthFinding, _Mapping]]] = ..., incidents: _Optional[_Iterable[_Union[HealthIncident, _Mapping]]] = ...) -> None: ...
+
+class HealthIncident(_message.Message):
+    __slots__ = ("kind", "cause", "effect", "action", "details", "servers", "topics", "topic_count", "since_us", "problems")
+    KIND_FIELD_NUMBER: _ClassVar[int]
+    CAUSE_FIELD_NUMBER: _ClassVar[int]
+    EFFECT_FIELD_NUMBER: _ClassVar[int]
+    ACTION_FIELD_NUMBER: _ClassVar[int]
+    DETAILS_FIELD_NUMBER: _ClassVar[int]
+    SERVERS_FIELD_NUMBER: _ClassVar[int]
+    TOPICS_FIELD_NUMBER: _ClassVar[int]
+    TOPIC_COUNT_FIELD_NUMBER: _ClassVar[int]
+    SINCE_US_FIELD_NUMBER: _ClassVar[int]
+    PROBLEMS_FIELD_NUMBER: _ClassVar[int]
+    kind: str
+    cause: str
+    effect: str
+    action: str
+    details: _containers.RepeatedScalarFieldContainer[str]
+    servers: _containers.RepeatedScalarFieldContainer[str]
+    topics: _containers.RepeatedScalarFieldContainer[str]
+    topic_count: int
+    since_us: int
+    problems: _containers.RepeatedScalarFieldContainer[str]
+    def __init__(self, kind: _Optional[str] = ..., cause: _Optional[str] = ..., effect: _Optional[str] = ..., action: _Optional[str] = ..., details: _Optional[_Iterable[str]] = ..., servers: _Optional[_Iterable[str]] = ..., topics: _Optional[_Iterable[str]] = ..., topic_count: _Optional[int] = ..., since_us: _Optional[int] = ..., problems: _Optional[_Iterable[str]] = ...) -> None: ...
 
 class HealthFinding(_message.Message):
     __slots__ = ("is_notice", "text", "about", "name", "topic", "commands")

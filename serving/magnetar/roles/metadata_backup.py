@@ -18,6 +18,7 @@ from magnetar.node.logs import configure_logging
 from magnetar.node.settings import NAME_PATTERN
 from magnetar.rpc.version import VERSION
 from magnetar.runtime.clock import wall_clock_us
+from magnetar.runtime.waits import Wait, reporting
 from magnetar.v1.tier_pb2 import TierLocation
 
 __all__ = ["Backup", "BackupFailed", "back_up", "check", "restore"]
@@ -89,7 +90,9 @@ def _run(url: str, tls_dir: str, work: Callable[[EtcdMetadata], Awaitable[Backup
             except TlsError as refused:
                 raise BackupFailed(str(refused)) from None
             tls = lambda: found  # noqa: E731 - a function is what the store asks for
-        async with await EtcdMetadata.open(url, tls=tls) as store:
+        with reporting(lambda: Wait("a connection to the metadata store")):
+            store = await EtcdMetadata.open(url, tls=tls)
+        async with store:
             return await work(store)
 
     configure_logging(os.environ.get("MAGNETAR_LOG", "warning"))

@@ -149,6 +149,7 @@ class ShardReader:
         self._core.pause(_ONLY_CONSUMER, self._port.full)
         self._task.start()
         self._shard.readers += 1
+        self._shard.reader_tasks[self._task] = None
         self._watch = asyncio.create_task(self._end_with_the_shard(), name=f"reader of shard {self._shard.shard_id}")
         offsets = self._core.next_offset(), self._shard.log.end_offset
         self._core.caught_up_from = self._shard.log.end_offset
@@ -184,6 +185,7 @@ class ShardReader:
             self._watch.cancel()
             self._watch = None
             self._shard.readers -= 1
+            del self._shard.reader_tasks[self._task]
 
     async def _end_with_the_shard(self) -> None:
         await self._shard.released.wait()

@@ -28,6 +28,7 @@ from magnetar.metadata.model.levels import TRANSACTIONS
 from magnetar.metadata.model.records import LedgerRecord, Owner, ShardState, TopicRecord
 from magnetar.node.rpc import RpcError, malformed, unavailable
 from magnetar.runtime.shielding import shield
+from magnetar.shard.dispatch.dispatcher_task import DispatchTask
 from magnetar.shard.exclusive_access import ExclusiveAccess
 from magnetar.shard.geo.identity import periodic_sequence
 from magnetar.shard.geo.incoming import ORIGINS_MAX, IncomingPieces, Piece
@@ -159,6 +160,7 @@ class ServedShard(SubscribedShard):
         self.delivered_bytes = 0
         self.slot_sample = SlotSample()
         self.readers = 0
+        self.reader_tasks: dict[DispatchTask, None] = {}
         self.used_at = self.taken_at = self._opened_at = asyncio.get_running_loop().time()
         self.released = asyncio.Event()
         self.on_released: list[Callable[[], None]] = []

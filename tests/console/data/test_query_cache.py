@@ -9,6 +9,7 @@ import pytest
 from magnetar.client import Admin, Client, ClusterUnavailable, TopicNotFound
 from magnetar.console.data import query_cache as module
 from magnetar.console.data.query_cache import RESPONSES_MAX, RETRY_S, SHARE_MIN, ClusterAccess, QueryCache, Seen
+from magnetar.runtime.waits import Wait, report
 from testing.clock import Clock
 
 
@@ -51,9 +52,37 @@ async def test_a_slow_cluster_is_asked_less_often_and_no_page_waits_for_it(monke
     query.may_response.set()
     assert await responses.get("q", query) == Seen(1)
     clock.now += SHARE_MIN - 0.1
-    assert (await responses.get("q", query)).value == 1
+    assert (await responses.get("q", query, for_page=False)).value == 1
     clock.now += 0.2
-    assert (await responses.get("q", query)).value == 2
+    assert (await responses.get("q", query, for_page=False)).value == 2
+
+
+async def test_a_response_that_waited_for_a_hung_server_does_not_freeze_a_page(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(module, "PAGE_WAIT_S", 30.0)
+    query, clock = Question(), Clock(100.0, 0.0)
+
+    async def slow() -> int:
+        clock.now += 4.0
+        return await query()
+
+    responses, seen = QueryCache(60.0, clock), []
+    for _ in range(3):
+        seen.append(await responses.get("q", slow))
+        clock.now += 10.0
+    assert [(one.value, one.is_overdue) for one in seen] == [(1, False), (1, True), (2, False)]
+
+
+async def test_a_recent_error_of_the_metadata_store_explains_other_timeouts() -> None:
+    async def retrying() -> None:
+        report(5.0, lambda: Wait("the cluster", "the metadata store does not respond"))
+        raise TimeoutError
+
+    query, clock = Question(), Clock(100.0, 0.0)
+    query.error, responses = ClusterUnavailable("no response"), QueryCache(60.0, clock)
+    await responses.get("scan", retrying)
+    assert (await responses.get("q", query)).problem == "the metadata store does not respond"
+    clock.now += 60.0
+    assert (await responses.get("q", query)).problem == "no response"
 
 
 async def test_an_error_leaves_the_last_answer() -> None:

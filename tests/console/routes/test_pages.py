@@ -46,7 +46,7 @@ async def test_problems_come_first_with_commands_to_copy(
             pass
     response = (await browser.get("/")).text
     assert response.index("<strong>Problem</strong>") < response.index("Brokers</h2>")
-    assert "bookie bookie2 has no session" in response
+    assert response.index("Bookie bookie2 is down.") < response.index("Storage</h2>") < response.index("Busiest")
     assert "<code>magnetar cluster repair --on</code>" in response
 
 

@@ -81,4 +81,18 @@ def test_many_problems_are_counted() -> None:
     page = cluster_page(Seen(health), NOT_YET, NOT_YET, NOT_YET)
     assert page.summary == "30 problems"
     assert [remark.tone for remark in page.remarks] == ["bad"] * (REMARKS_MAX + 1) + ["warn"]
-    assert page.remarks[REMARKS_MAX].pieces[0].text == "and 23 more: "
+    assert page.remarks[REMARKS_MAX].pieces[0].text == "and 23 more"
+    assert [one.pieces[0].text for one in page.remarks[REMARKS_MAX].folded] == list(health.problems[REMARKS_MAX:])
+
+
+def test_an_outage_is_named_once_by_its_most_informative_error() -> None:
+    timeout = Seen([], "the cluster did not respond within 5 s", 90.0, is_outage=True)
+    page = cluster_page(Seen(None, "the metadata store is silent", is_outage=True), timeout, timeout, timeout)
+    [banner] = page.banners
+    assert (banner.cause, page.remarks) == ("The metadata store is not responding.", [])
+    assert "1 min 30 s old" in banner.time
+
+
+def test_data_whose_refresh_is_late_shows_its_age() -> None:
+    [late] = cluster_page(Seen(None), Seen([], age_s=90.0, is_overdue=True), NOT_YET, NOT_YET).remarks
+    assert "from 1 min 30 s ago" in late.pieces[0].text

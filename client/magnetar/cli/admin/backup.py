@@ -11,7 +11,9 @@ import typer
 from magnetar.cli.admin.archives import AllowHttpOption, EndpointOption, RegionOption
 from magnetar.cli.framework.command import EXIT_ERROR, EXIT_USAGE, DryRunOption, Output, OutputOption, fail
 from magnetar.cli.framework.output import Size, emit_facts, emit_json, note
+from magnetar.cli.framework.waiting import WaitNotes
 from magnetar.cli.servers.role_process import needs_server
+from magnetar.runtime.waits import listening
 
 if TYPE_CHECKING:
     from magnetar.roles.metadata_backup import Backup
@@ -45,7 +47,8 @@ def backup(
     with needs_server():
         from magnetar.roles import metadata_backup as copies
     try:
-        found = copies.check(file) if dry_run else copies.back_up(file, metadata, tls_dir, cluster)
+        with listening(WaitNotes()):
+            found = copies.check(file) if dry_run else copies.back_up(file, metadata, tls_dir, cluster)
     except copies.BackupFailed as failed:
         fail(str(failed), EXIT_ERROR)
     _show(found, output)
@@ -94,16 +97,17 @@ def restore(
     location = location_of(tier, region, endpoint, allow_http) if tier else None
     names = [name.strip() for name in joined.split(",")] if joined else []
     try:
-        found = copies.restore(
-            file,
-            metadata,
-            tls_dir,
-            names,
-            dry_run=dry_run,
-            location=location,
-            skip_archives=skip_archives,
-            accept_loss=accept_loss,
-        )
+        with listening(WaitNotes()):
+            found = copies.restore(
+                file,
+                metadata,
+                tls_dir,
+                names,
+                dry_run=dry_run,
+                location=location,
+                skip_archives=skip_archives,
+                accept_loss=accept_loss,
+            )
     except copies.BackupFailed as failed:
         fail(str(failed), EXIT_ERROR)
     _show(found, output)

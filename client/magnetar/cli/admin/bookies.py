@@ -23,7 +23,7 @@ from magnetar.cli.framework.command import (
     retry_while_unavailable,
     run_with_client,
 )
-from magnetar.cli.framework.output import Size, emit_json, human_seconds, note, number_of, plain
+from magnetar.cli.framework.output import Counted, Size, emit_json, human_seconds, note, number_of, plain
 
 if TYPE_CHECKING:
     from magnetar.client import BookieDescription, BookieOrder, Client, RepairStatus
@@ -45,7 +45,9 @@ add_list(
     lambda client: client.admin.bookies.list(),
     ["bookie", "address", "state", "rack", "ledgers", "copies", "bytes", "disk free", "full in", "version"],
     lambda one: (
-        one.id, one.address, _state(one), one.rack, one.ledgers, one.copies, Size(one.bytes), Size(one.disk_free_bytes),
+        one.id, one.address, _state(one), one.rack, one.ledgers, one.copies,
+        Counted(Size(one.bytes), is_complete=one.state != "LOST" or not one.ledgers),
+        Counted(Size(one.disk_free_bytes), is_complete=one.state != "LOST"),
         "" if one.disk_full_in_s is None else human_seconds(one.disk_full_in_s), one.version,
     ),
 )  # fmt: skip

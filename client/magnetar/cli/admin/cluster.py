@@ -29,13 +29,26 @@ from magnetar.cli.framework.quantities import human_rate, parse_rate
 from magnetar.cli.servers.role_process import needs_server
 
 if TYPE_CHECKING:
-    from magnetar.client import Client, ClusterHealth, ClusterLevel, ClusterTraffic, ClusterUsage, RepairStatus
+    from magnetar.client import (
+        Client,
+        ClusterHealth,
+        ClusterLevel,
+        ClusterTraffic,
+        ClusterUsage,
+        HealthIncident,
+        RepairStatus,
+    )
+
+TOPICS_SHOWN = 5
 
 app = typer.Typer(no_args_is_help=True)
 
 
 @app.command()
 def health(
+    show_all: Annotated[
+        bool, typer.Option("--all", help="List the topics and shards that an incident affects.")
+    ] = False,
     output: OutputOption = Output.table,
     server: ServerOption = DEFAULT_SERVER,
     timeout: TimeoutOption = DEFAULT_TIMEOUT_S,
@@ -50,6 +63,8 @@ def health(
         if output is Output.json:
             emit_json(plain(found))
         else:
+            for incident in found.incidents:
+                _show_incident(incident, show_all=show_all)
             emit_facts(
                 [
                     ("healthy", found.healthy),
@@ -57,10 +72,27 @@ def health(
                     ("bookies", found.bookies),
                     ("under-replicated ledgers", found.under_replicated_ledgers),
                     ("unavailable shards", found.unavailable_shards),
-                    *(("problem", problem) for problem in found.problems),
+                    *(("problem", problem) for problem in (found.problems if show_all else found.other_problems)),
                     *(("notice", notice) for notice in found.notices),
                 ]
             )
+
+
+def _show_incident(incident: HealthIncident, *, show_all: bool) -> None:
+    named = incident.topics if show_all else incident.topics[:TOPICS_SHOWN]
+    topics = ", ".join(topic.removeprefix("public/default/") for topic in named)
+    if more := incident.topic_count - len(named):
+        topics += f" and {more:,} more" + ("" if show_all else " (see --all)")
+    facts = [
+        ("problem", incident.cause),
+        ("effect", incident.effect),
+        ("action", incident.action),
+        ("since", f"{incident.since:%Y-%m-%d %H:%M:%S} UTC" if incident.since else ""),
+        ("topics", topics),
+        *(("note", detail) for detail in incident.details),
+    ]
+    emit_facts(fact for fact in facts if fact[1])
+    print()
 
 
 @app.command()

@@ -23,8 +23,9 @@ from magnetar.cli.framework.command import (
     run_with_client,
     show_list,
 )
-from magnetar.cli.framework.output import Size, emit_facts, emit_json, emit_table, human_seconds, note, plain
+from magnetar.cli.framework.output import Counted, Size, emit_facts, emit_json, emit_table, human_seconds, note, plain
 from magnetar.cli.framework.position import parse_position
+from magnetar.text.format import at_least
 
 if TYPE_CHECKING:
     from magnetar.client import (
@@ -83,7 +84,11 @@ def list_(
     show_list(
         lambda client: client.admin.subscriptions.list(topic),
         ["subscription", "type", "backlog", "consumers"],
-        lambda one: (one.subscription, one.type, one.backlog_messages, one.consumers),
+        lambda one: (
+            one.subscription, one.type,
+            Counted(one.backlog_messages, is_complete=not one.uncounted_shards, unknown="not counted"),
+            Counted(one.consumers, is_complete=not one.uncounted_shards),
+        ),
         output, server, timeout,
     )  # fmt: skip
 
@@ -109,11 +114,12 @@ def describe(
 
 
 def _show(description: SubscriptionDescription) -> None:
+    backlog = f"{description.backlog_messages:,} messages, {Size(description.backlog_bytes)}"
     emit_facts(
         [
             ("subscription", description.subscription),
             ("type", "queue, key-ordered" if description.key_ordered else description.type),
-            ("backlog", f"{description.backlog_messages:,} messages, {Size(description.backlog_bytes)}"),
+            ("backlog", at_least(backlog, is_complete=not description.uncounted_shards, unknown="not counted")),
             ("oldest", human_seconds(description.oldest_age_s) if description.backlog_messages else None),
         ]
     )

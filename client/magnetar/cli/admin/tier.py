@@ -66,11 +66,16 @@ def offload(
     dry_run: DryRunOption = False,
     output: OutputOption = Output.table,
     server: ServerOption = DEFAULT_SERVER,
-    timeout: TimeoutOption = DEFAULT_TIMEOUT_S,
+    timeout: Annotated[
+        float | None,
+        typer.Option("--timeout", min=0.1, help="Seconds to wait for the cluster (30), or while uploads fail (180)."),
+    ] = None,
 ) -> None:
     """Uploads all current messages of a topic, including those in open segments."""
     found = run_with_client(
-        server, timeout, lambda client: client.admin.tier.offload(topic, wait=wait, dry_run=dry_run)
+        server,
+        timeout or DEFAULT_TIMEOUT_S,
+        lambda client: client.admin.tier.offload(topic, wait=wait, dry_run=dry_run, timeout=timeout),
     )
     if output is Output.json:
         emit_json({**plain(found), "dry_run": dry_run})

@@ -21,7 +21,8 @@ from magnetar.cli.framework.command import (
     TopicArgument,
     run_with_client,
 )
-from magnetar.cli.framework.output import Size, emit_facts, emit_json, emit_table, human_bytes, note, plain
+from magnetar.cli.framework.output import Counted, Size, emit_facts, emit_json, emit_table, human_bytes, note, plain
+from magnetar.text.shards import stalled_shards
 
 if TYPE_CHECKING:
     from magnetar.client import Client, PastCut, ShardDescription, TopicDeletion, TopicDescription
@@ -181,9 +182,8 @@ def show(description: TopicDescription, segments: bool) -> None:
     if description.cuts:
         print()
         emit_table(["time", "change", "reason"], [_reshard_row(cut) for cut in description.cuts[-RESHARDS_SHOWN:]])
-    for shard in description.shards:
-        if shard.stalled_because:
-            print(f"\nshard {shard.shard} cannot store messages: {shard.stalled_because}")
+    for which, reason in stalled_shards(description.shards):
+        print(f"\n{which} cannot store messages: {reason}")
     if segments:
         print()
         emit_table(
@@ -282,6 +282,7 @@ def _shard_rows(description: TopicDescription) -> list[tuple[object, ...]]:
 
 
 def _shard_row(shard: ShardDescription, place: str) -> tuple[object, ...]:
+    size = sum(segment.bytes for segment in shard.segments) + (shard.archive.evicted_bytes if shard.archive else 0)
     first, last = shard.slots
     return (
         str(shard.shard),
@@ -290,9 +291,9 @@ def _shard_row(shard: ShardDescription, place: str) -> tuple[object, ...]:
         shard.owner,
         place,
         shard.start_offset,
-        shard.end_offset,
+        Counted(shard.end_offset, is_complete=shard.end_known),
         len(shard.segments),
-        Size(sum(segment.bytes for segment in shard.segments) + (shard.archive.evicted_bytes if shard.archive else 0)),
+        Counted(Size(size), is_complete=shard.end_known),
     )
 
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 import time
 from collections.abc import Awaitable, Sequence
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 from dataclasses import dataclass, replace
 from functools import partial
 from typing import TYPE_CHECKING, Annotated, Protocol
@@ -27,6 +27,7 @@ from magnetar.cli.framework.command import (
 )
 from magnetar.cli.framework.output import note
 from magnetar.cli.framework.position import parse_position
+from magnetar.cli.framework.waiting import explaining_reads
 from magnetar.wire.topic_patterns import is_pattern
 
 if TYPE_CHECKING:
@@ -139,8 +140,9 @@ async def _report_what_exists(client: Client, options: PrintOptions, *, from_giv
 async def _consume(client: Client, options: PrintOptions) -> None:
     from magnetar.client.consumer import core_of
 
-    async with _opened(client, options) as consumer:
-        is_several = is_pattern(options.topic)
+    is_several = is_pattern(options.topic)
+    explaining = nullcontext() if is_several else explaining_reads(client, options.topic, options.subscription)
+    async with _opened(client, options) as consumer, explaining:
         printer = Printer(options.shape, partial(_ack, consumer, options.type), name_topics=is_several)
         topics = [(replace(options, topic=part.topic), part) for part in core_of(consumer).by_topic]
         if not topics:

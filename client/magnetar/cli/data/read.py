@@ -23,6 +23,7 @@ from magnetar.cli.framework.command import (
 )
 from magnetar.cli.framework.output import note, printable
 from magnetar.cli.framework.position import parse_position
+from magnetar.cli.framework.waiting import explaining_reads
 
 if TYPE_CHECKING:
     from magnetar.client import Client, Position
@@ -84,7 +85,7 @@ async def _report_transaction(client: Client, topic: str) -> None:
 
 async def _print_table(client: Client, topic: str, count: int | None, shape: Shape) -> None:
     """Prints the rows of a table view, sorted by key."""
-    async with client.table(topic) as table:
+    async with explaining_reads(client, topic), client.table(topic) as table:
         rows = sorted((key.encode() if isinstance(key, str) else key, value) for key, value in table.items())[:count]
     if shape is Shape.json:
         lines = [json.dumps(_field("key", key) | _field("payload", value)).encode() for key, value in rows]
@@ -115,9 +116,12 @@ async def print_topic(
 
     stdout = Stdout()
     left = count
-    async with client.reader(
-        topic, start=start, stop=None if follow else LATEST, create=False, schema=schema_for(shape)
-    ) as reader:
+    async with (
+        client.reader(
+            topic, start=start, stop=None if follow else LATEST, create=False, schema=schema_for(shape)
+        ) as reader,
+        explaining_reads(client, topic),
+    ):
         batches = reader.batches()
         while (batch := await stdout.while_read(anext(batches, None))) is not None:
             floor = (floors or {}).get(batch.shard, 0)

@@ -25,7 +25,9 @@ from magnetar.cli.framework.command import (
 from magnetar.cli.framework.output import note
 from magnetar.cli.framework.position import parse_position
 from magnetar.cli.framework.progress import progress_bar
+from magnetar.cli.framework.waiting import WaitNotes
 from magnetar.runtime.extras import install_command
+from magnetar.runtime.waits import listening
 
 if TYPE_CHECKING:
     from magnetar.client import sync
@@ -69,6 +71,7 @@ def sql(
     options = QueryOptions(position, table or (), columns, skip_invalid, memory, bar.note, bar.update)
     with (
         _exiting_on_signals(),
+        listening(WaitNotes()),
         sync.connect(server, timeout=timeout) as client,
         bar.stack,
         open_session(client, text, options) as session,

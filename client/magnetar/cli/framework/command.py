@@ -11,14 +11,16 @@ import socket
 import sys
 import time
 from collections.abc import Awaitable, Callable, Coroutine, Iterator, Sequence
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager, nullcontext, suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any, NoReturn, TypeVar
 
 import typer
 
 from magnetar.cli.framework.output import emit_json, emit_table, note, plain
+from magnetar.cli.framework.waiting import WaitNotes, explaining_waits
 from magnetar.rpc.address import split_address
+from magnetar.runtime.waits import Wait, listening, reporting
 
 if TYPE_CHECKING:
     from magnetar.client import Client
@@ -166,14 +168,16 @@ def run_with_client(server: str, timeout: float, body: Callable[[Client], Awaita
     """Connects a client, runs `body` with it, and closes the client.
 
     Args:
-        waits: Whether to wait until a server is available instead of failing.
+        waits: Whether to wait until a server is available instead of failing. Such a command runs as a service, and
+            reports later outages itself.
     """
 
     async def main() -> T:
-        await (wait_for_server(server) if waits else find_server(server, timeout))
+        with listening(None if waits else WaitNotes()):
+            await (wait_for_server(server) if waits else find_server(server, timeout))
         from magnetar.client import connect
 
-        async with connect(server, timeout=timeout) as client:
+        async with connect(server, timeout=timeout) as client, nullcontext() if waits else explaining_waits(client):
             return await body(client)
 
     return run(main())
@@ -267,7 +271,8 @@ async def find_server(server: str, timeout: float) -> None:
     start = time.monotonic()
     while True:
         left = timeout - (time.monotonic() - start)
-        problems = await _first_success([_try(host, port, left) for host, port in addresses])
+        with reporting(lambda: Wait(f"a connection to {server}")):
+            problems = await _first_success([_try(host, port, left) for host, port in addresses])
         if None in problems:
             return
         waited = time.monotonic() - start

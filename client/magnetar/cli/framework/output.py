@@ -10,6 +10,7 @@ from dataclasses import fields, is_dataclass
 from datetime import datetime, timedelta
 from typing import Any
 
+from magnetar.text.format import at_least
 from magnetar.text.format import human_bytes as human_bytes
 from magnetar.text.format import human_seconds as human_seconds
 from magnetar.text.format import number_of as number_of
@@ -31,7 +32,9 @@ def emit_table(columns: Sequence[str], rows: Sequence[Sequence[object]], *, titl
 
     table = Table(title=title, title_justify="left", box=None, pad_edge=False, header_style="bold")
     for index, column in enumerate(columns):
-        numeric = bool(rows) and all(row[index] is None or isinstance(row[index], int | float | Size) for row in rows)
+        numeric = bool(rows) and all(
+            row[index] is None or isinstance(row[index], int | float | Size | Counted) for row in rows
+        )
         table.add_column(column, justify="right" if numeric else "left", overflow="fold")
     for row in rows:
         table.add_row(*(Text(_cell(value)) for value in row))
@@ -91,6 +94,16 @@ class Size:
 
     def __str__(self) -> str:
         return human_bytes(self.size_bytes)
+
+
+class Counted:
+    """A number that is shown as a lower bound unless it is complete."""
+
+    def __init__(self, value: int | Size, *, is_complete: bool, unknown: str = "unknown") -> None:
+        self._text = at_least(_cell(value), is_complete=is_complete, unknown=unknown)
+
+    def __str__(self) -> str:
+        return self._text
 
 
 def _cell(value: object) -> str:

@@ -10,6 +10,7 @@ from dataclasses import dataclass, field
 from datetime import datetime
 from typing import Literal
 
+from magnetar.client._admin.incidents import HealthIncident
 from magnetar.client.message import from_microseconds
 from magnetar.v1 import admin_pb2, metadata_pb2, repair_pb2
 
@@ -69,6 +70,7 @@ class ShardDescription:
             shard's owner did not respond.
         dirty_bytes: The approximate size of the messages that await compaction.
         compaction_problem: What keeps those messages from being compacted, or None.
+        end_known: If false, no owner described the shard, so `end_offset` and the sizes may omit the newest messages.
     """
 
     shard: int
@@ -85,6 +87,7 @@ class ShardDescription:
     compacted_to: int | None = None
     dirty_bytes: int = 0
     compaction_problem: str | None = None
+    end_known: bool = True
 
 
 @dataclass(frozen=True, slots=True)
@@ -310,6 +313,7 @@ class ClusterHealth:
         problems: Descriptions of what is wrong.
         notices: Descriptions of what could be improved.
         findings: The problems and notices in machine-readable form. Empty if the broker runs an older version.
+        incidents: The failed servers that explain some of the problems.
     """
 
     healthy: bool
@@ -320,6 +324,13 @@ class ClusterHealth:
     problems: tuple[str, ...]
     notices: tuple[str, ...] = ()
     findings: tuple[HealthFinding, ...] = ()
+    incidents: tuple[HealthIncident, ...] = ()
+
+    @property
+    def other_problems(self) -> tuple[str, ...]:
+        """The problems that no incident explains."""
+        explained = {problem for incident in self.incidents for problem in incident.problems}
+        return tuple(problem for problem in self.problems if problem not in explained)
 
 
 @dataclass(frozen=True, slots=True)
@@ -538,6 +549,7 @@ def _shard_description(shard: admin_pb2.ShardDescription) -> ShardDescription:
         shard.compacted_to if shard.HasField("compacted_to") else None,
         shard.dirty_bytes,
         shard.compaction_problem or None,
+        not shard.end_unknown,
     )
 
 

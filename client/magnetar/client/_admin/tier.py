@@ -6,8 +6,10 @@ import asyncio
 from dataclasses import dataclass
 
 from magnetar.client._admin.archives import ArchiveCalls
+from magnetar.client._core.lifetime import checked_timeout
 from magnetar.client._core.names import full_topic
 from magnetar.client.errors import ClusterUnavailable, InvalidArgument
+from magnetar.runtime.waits import Wait, reporting
 from magnetar.tier.location import InvalidLocation, check_location
 from magnetar.v1 import tier_pb2 as pb
 
@@ -114,29 +116,36 @@ class Tier(ArchiveCalls):
         request.dry_run = dry_run
         return await self._configure(request)
 
-    async def offload(self, topic: str, *, wait: bool = False, dry_run: bool = False) -> OffloadProgress:
+    async def offload(
+        self, topic: str, *, wait: bool = False, dry_run: bool = False, timeout: float | None = None
+    ) -> OffloadProgress:
         """Uploads all current messages of a topic, including those in open segments, whatever its policy says.
 
         Args:
             wait: Whether to return only when the messages are archived. Without it, the upload of a shard stops if the
                 shard moves to another broker.
+            timeout: The seconds to wait while uploads fail and make no progress. The default is three minutes.
 
         Raises:
             TopicNotFound: The topic does not exist.
             OrderRefused: The cluster has no store, tiering is paused, or this kind of topic is never offloaded.
-            ClusterUnavailable: Uploads have failed for three minutes.
+            ClusterUnavailable: Uploads have failed for the whole timeout.
         """
+        timeout_s = STALLED_S if timeout is None else checked_timeout(timeout)
         request = pb.OffloadTopicRequest(topic=full_topic(topic), dry_run=dry_run)
         first = last = await self._call("OffloadTopic", request, pb.OffloadTopicResponse)
         pause_s, stalled_s = POLL_FIRST_S, 0.0
-        while wait and not dry_run and last.end_offsets:
-            if stalled_s >= STALLED_S:
-                raise ClusterUnavailable(f"the upload is stalled: see `magnetar tier status` (cause=`{last.problem}`)")
-            await asyncio.sleep(pause_s)
-            request = pb.OffloadTopicRequest(topic=last.topic, end_offsets=last.end_offsets)
-            before, last = last, await self._call("OffloadTopic", request, pb.OffloadTopicResponse)
-            stalled_s = stalled_s + pause_s if last.problem and last.waiting_bytes >= before.waiting_bytes else 0.0
-            pause_s = min(1.5 * pause_s, POLL_S_MAX)
+        with reporting(lambda: Wait("the upload to the object store", last.problem)):
+            while wait and not dry_run and last.end_offsets:
+                if stalled_s >= timeout_s:
+                    raise ClusterUnavailable(
+                        f"the upload is stalled: see `magnetar tier status` (cause=`{last.problem}`)"
+                    )
+                await asyncio.sleep(pause_s)
+                request = pb.OffloadTopicRequest(topic=last.topic, end_offsets=last.end_offsets)
+                before, last = last, await self._call("OffloadTopic", request, pb.OffloadTopicResponse)
+                stalled_s = stalled_s + pause_s if last.problem and last.waiting_bytes >= before.waiting_bytes else 0.0
+                pause_s = min(1.5 * pause_s, POLL_S_MAX)
         return OffloadProgress(first.topic, first.waiting_bytes, not last.end_offsets)
 
     async def _configure(self, request: pb.ConfigureTierRequest) -> TierStatus:

@@ -11,6 +11,7 @@ from magnetar.client._transport.broker_error import BrokerError, unavailable
 from magnetar.client._transport.rpc import BrokerRpc, RpcStream
 from magnetar.client.errors import InvalidArgument
 from magnetar.runtime.backoff import ExponentialBackoff
+from magnetar.runtime.waits import Wait, reporting
 
 ATTEMPT_S_MAX = 5.0
 """The time that one broker has to respond to a request that other brokers could also handle."""
@@ -158,19 +159,20 @@ class Brokers:
         deadline = loop.time() + (self._timeout_s if timeout_s is None else timeout_s)
         delays = ExponentialBackoff(random.random)
         failure: BrokerError | None = None
-        while True:
-            try:
-                if several:
-                    return await self.ask_several(method, request, deadline, attempt_s, check)
-                return await self.ask(method, request, deadline)
-            except BrokerError as refused:
-                if refused.no_broker and (failure is None or failure.no_broker):
-                    raise NoBroker(refused.message) from None
-                failure = _clearer(failure, refused)
-                wait_s = delays.next_s(at_least_s=refused.retry_after_s)
-                if refused.final or loop.time() + wait_s >= deadline:
-                    raise failure.public() from None
-            await asyncio.sleep(wait_s)
+        with reporting(lambda: Wait(f"the cluster at {self._preferred}", failure.message if failure else "")):
+            while True:
+                try:
+                    if several:
+                        return await self.ask_several(method, request, deadline, attempt_s, check)
+                    return await self.ask(method, request, deadline)
+                except BrokerError as refused:
+                    if refused.no_broker and (failure is None or failure.no_broker):
+                        raise NoBroker(refused.message) from None
+                    failure = _clearer(failure, refused)
+                    wait_s = delays.next_s(at_least_s=refused.retry_after_s)
+                    if refused.final or loop.time() + wait_s >= deadline:
+                        raise failure.public() from None
+                await asyncio.sleep(wait_s)
 
 
 def _clearer(before: BrokerError | None, refused: BrokerError) -> BrokerError:

@@ -43,6 +43,7 @@ from magnetar.client._transport.connection import Streams, StreamT
 from magnetar.client._transport.lookup import Layout, Layouts
 from magnetar.runtime.backoff import ExponentialBackoff
 from magnetar.runtime.shielding import shield
+from magnetar.runtime.waits import Wait, report
 
 HINT_GRACE_S = 0.3
 """After a layout names another owner, an open link waits this long before asking its broker who owns the shard."""
@@ -354,6 +355,9 @@ class ShardLink(ABC, Generic[StreamT]):
             return unavailable(f"the shard's broker cannot be reached (broker=`{self._connecting_to}`)")
         return self._last_error
 
+    def _describe_wait(self) -> Wait:
+        return Wait(f"topic {self.topic}", self._cause().message if self._stream is None else "", self.topic)
+
     def _check_in(self, remaining_s: float) -> None:
         wait_s = min(remaining_s, SILENCE_S)
         self._check_at = self._loop.time() + wait_s
@@ -378,5 +382,6 @@ class ShardLink(ABC, Generic[StreamT]):
         elif now - self._progress_at >= SILENCE_S:
             # A hung broker does not close its connections. So ask the other brokers whether the shard has a new owner.
             self._cluster.layouts.suspect(self.topic)
+            report(now - self._progress_at, self._describe_wait)
         if self._waiting() and not self._stopped:
             self._check_in(remaining_s)

@@ -57,9 +57,11 @@ def _save(folder: Path, data: bytes) -> None:
 async def look(access: ClusterAccess, history: TrafficHistory) -> None:
     admin, responses = access.client.admin, access.responses
     traffic, brokers, bookies = await asyncio.gather(
-        responses.get("traffic", lambda: admin.cluster.traffic(count=BUSIEST, recent=True), FINE.step_s / 2),
-        access.brokers(),
-        access.bookies(),
+        responses.get(
+            "traffic", lambda: admin.cluster.traffic(count=BUSIEST, recent=True), FINE.step_s / 2, for_page=False
+        ),
+        access.brokers(for_page=False),
+        access.bookies(for_page=False),
     )
     if traffic.value is not None and not traffic.problem and traffic.age_s < OLD_S:
         history.add(now_s(), traffic.value)

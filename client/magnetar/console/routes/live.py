@@ -57,6 +57,8 @@ from magnetar.console.widgets.paging import ROWS_PER_PAGE
 NAMES_S = 30.0
 """Interval between queries for the names of all topics, or for the state of all ledgers."""
 
+HEALTH_S = 5.0
+
 LISTS_S = 10.0
 """Interval between queries for the lists of consumer groups, schemas, grants and tokens, and for the archive."""
 
@@ -104,15 +106,18 @@ class LivePages:
 
     async def cluster(self, request: Request) -> Page:
         health, brokers, bookies, topics, traffic = await asyncio.gather(
-            self._scans.scan("health", lambda admin: admin.cluster.health(), NAMES_S),
+            self._scans.scan("health", lambda admin: admin.cluster.health(), HEALTH_S),
             self._scans.brokers(),
             self._scans.bookies(),
             self._shared.get("topics", self._cluster.topics.list, NAMES_S),
             self._traffic(),
         )
-        page = cluster_page(health, brokers, bookies, topics)
+        page = cluster_page(health, brokers, bookies, topics, traffic)
+        is_complete = health.value is not None and not (health.problem or health.value.unavailable_shards)
         is_filling = any(map(is_full_soon, bookies.value or ()))
-        return with_traffic(page, traffic, self._history, now_s(), _resolution(request), is_filling=is_filling)
+        return with_traffic(
+            page, traffic, self._history, now_s(), _resolution(request), is_filling=is_filling, is_complete=is_complete
+        )
 
     async def _traffic(self) -> Seen[ClusterTraffic]:
         return await self._shared.get(

@@ -24,10 +24,14 @@ function isInUse() {
 
 function replace(text) {
   const page = new DOMParser().parseFromString(text, "text/html").getElementById("content");
-  if (page === null || page.innerHTML === content.innerHTML) return;
+  if (page === null) return;
+  for (const details of page.querySelectorAll("details")) details.open = document.getElementById(details.id)?.open;
+  if (page.innerHTML === content.innerHTML) return;
+  const folded = document.activeElement.matches("summary") ? document.activeElement.parentElement.id : null;
   const links = () => [...content.querySelectorAll("a")];
   const href = content.contains(document.activeElement) ? document.activeElement.getAttribute("href") : null;
   content.replaceChildren(...page.childNodes);
+  if (folded !== null) document.getElementById(folded)?.firstElementChild.focus({ preventScroll: true });
   if (href !== null) links().find((link) => link.getAttribute("href") === href)?.focus({ preventScroll: true });
 }
 

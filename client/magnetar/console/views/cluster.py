@@ -7,9 +7,10 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
-from typing import TYPE_CHECKING, Literal
+from typing import TYPE_CHECKING, Any, Literal
 
-from magnetar.console.views.servers import bookies_section, brokers_section, disks_last, fullest_disk, stored_bytes
+from magnetar.console.views.incidents import incident_banner, outage_banner
+from magnetar.console.views.servers import bookies_section, brokers_section, disks_last, fullest_disk, stored_size
 from magnetar.console.views.staleness import LOADING, missing
 from magnetar.console.widgets.page import (
     Figure,
@@ -18,18 +19,19 @@ from magnetar.console.widgets.page import (
     bookie_path,
     broker_path,
     command,
+    figure,
     remark,
     subscription_path,
     topic_path,
 )
-from magnetar.text.format import human_bytes, number_of
+from magnetar.text.format import number_of
 
 if TYPE_CHECKING:
     from magnetar.client import BookieDescription, BrokerDescription, ClusterHealth, HealthFinding
     from magnetar.console.data.query_cache import Seen
 
 REMARKS_MAX = 7
-"""Maximum number of remarks shown of each kind. The command line shows all of them."""
+"""Maximum number of remarks shown of each kind. The others are folded."""
 
 
 def cluster_page(
@@ -37,24 +39,31 @@ def cluster_page(
     brokers: Seen[list[BrokerDescription]],
     bookies: Seen[list[BookieDescription]],
     topics: Seen[list[str]],
+    *others: Seen[Any],
 ) -> Page:
+    """Builds the home page. `others` are the responses that the caller adds to it, whose failures are reported here."""
+    responses = [health, brokers, bookies, topics, *others]
+    incidents = health.value.incidents if health.value else ()
+    banners = [incident_banner(one) for one in incidents]
+    if health.is_outage:
+        banners.insert(0, outage_banner(responses))
+        responses = [one for one in responses if one.problem and not one.is_outage]
+    failed = {one.kind.partition("_")[0] for one in incidents}
+    servers = {"brokers": brokers_section(brokers), "bookies": bookies_section(bookies)}
     return Page(
         "Cluster",
-        summary=_summary(health, bookies.value or ()),
-        remarks=[*missing([health, brokers, bookies]), *_findings(health.value)],
+        summary="" if banners else _summary(health, bookies.value or ()),
+        banners=banners,
+        remarks=[*missing(responses), *_findings(health.value)],
+        urgent=[section for role, section in servers.items() if role in failed],
         figures=[
             Figure("-" if topics.value is None else f"{len(topics.value):,}", "", "topics"),
-            _stored(bookies.value),
+            figure("-" if bookies.value is None else stored_size(bookies.value), "stored, including replicas"),
             fullest_disk(bookies.value or ()),
         ],
-        sections=[brokers_section(brokers), bookies_section(bookies)],
+        sections=[section for role, section in servers.items() if role not in failed],
         command=command("cluster", "health"),
     )
-
-
-def _stored(bookies: Sequence[BookieDescription] | None) -> Figure:
-    value, _, unit = ("-" if bookies is None else human_bytes(stored_bytes(bookies))).partition(" ")
-    return Figure(value, unit, "stored, including replicas")
 
 
 def _summary(health: Seen[ClusterHealth], bookies: Sequence[BookieDescription]) -> str:
@@ -74,13 +83,13 @@ def _findings(health: ClusterHealth | None) -> list[Remark]:
     if health is None:
         return []
     pages = {one.text: _page_of(one) for one in health.findings}
-    return [*_limited("bad", health.problems, pages), *_limited("warn", health.notices, pages)]
+    return [*_limited("bad", health.other_problems, pages), *_limited("warn", health.notices, pages)]
 
 
 def _limited(tone: Literal["bad", "warn"], texts: Sequence[str], pages: Mapping[str, str]) -> list[Remark]:
-    remarks = [replace(remark(tone, text), href=pages.get(text, "")) for text in texts[:REMARKS_MAX]]
-    if len(texts) > REMARKS_MAX:
-        remarks.append(remark(tone, f"and {len(texts) - REMARKS_MAX} more: `magnetar cluster health`"))
+    remarks = [replace(remark(tone, text), href=pages.get(text, "")) for text in texts]
+    if folded := remarks[REMARKS_MAX:]:
+        remarks[REMARKS_MAX:] = [replace(remark(tone, f"and {len(folded)} more"), folded=folded)]
     return remarks
 
 

@@ -31,7 +31,7 @@ from magnetar.console.widgets.page import (
     short,
     topic_path,
 )
-from magnetar.text.format import human_bytes, human_seconds, number_of, rough_period
+from magnetar.text.format import at_least, human_bytes, human_seconds, number_of, rough_period
 from magnetar.text.quantities import human_rate
 
 if TYPE_CHECKING:
@@ -114,16 +114,14 @@ def storage_page(
     found = bookies.value or ()
     return Page(
         "Storage",
-        summary=f"{number_of(len(found), 'bookie')} (storage nodes) with {human_bytes(stored_bytes(found))}"
-        if found
-        else "",
+        summary=f"{number_of(len(found), 'bookie')} (storage nodes) with {stored_size(found)}" if found else "",
         actions=[("Rebalance", "/cluster/change/rebalance")] if may_change else [],
         remarks=missing([bookies, repair, moves, traffic, usage, tier]),
         sections=[
             bookies_section(bookies, "", may_change=may_change),
             *_archive(tier.value),
-            usage_section(usage, LARGEST_SHOWN),
-            kept_section(traffic),
+            usage_section(usage, LARGEST_SHOWN, found),
+            kept_section(traffic, is_complete=_are_sizes_complete(found)),
             _repair(repair),
             automatic_section(automatic),
             operations_section(moves),
@@ -135,6 +133,7 @@ def storage_page(
 def bookies_section(
     bookies: Seen[list[BookieDescription]], title: str = "Storage", *, may_change: bool = False
 ) -> Section:
+    is_complete = _are_sizes_complete(bookies.value or ())
     largest = max((one.bytes for one in bookies.value or ()), default=0)
     return Section(
         title,
@@ -157,13 +156,13 @@ def bookies_section(
                 _used(one),
                 measured(human_bytes(one.disk_total_bytes)) if one.disk_total_bytes else Cell("-", is_number=True),
                 _full_in(one),
-                bar(measured(human_bytes(one.bytes)), one.bytes, largest),
+                bar(measured(at_least(human_bytes(one.bytes), is_complete=is_complete)), one.bytes, largest),
                 number(one.ledgers),
                 number(one.copies, tone="warn" if one.copies else ""),
                 Cell(one.rack or "-"),
                 *([_drain("/bookies", one.id, is_draining=one.draining)] if may_change else []),
             )
-            for one in bookies.value or ()
+            for one in sorted(bookies.value or (), key=lambda one: _TONES.get(one.state) != "bad")
         ],
         empty(bookies, "No bookie is running. Start one with: magnetar bookie"),
     )
@@ -173,7 +172,8 @@ _TONES: dict[str, Tone] = {"WRITABLE": "", "LOST": "bad", "READ_ONLY": "bad"}
 
 
 def _bookie_state(bookie: BookieDescription) -> Cell:
-    return Cell(bookie.state.lower().replace("_", "-"), tone=_TONES.get(bookie.state, "warn"), is_state=True)
+    state = "down" if bookie.state == "LOST" else bookie.state.lower().replace("_", "-")
+    return Cell(state, tone=_TONES.get(bookie.state, "warn"), is_state=True)
 
 
 def _used(bookie: BookieDescription) -> Cell:
@@ -206,8 +206,13 @@ def disks_last(bookies: Sequence[BookieDescription]) -> str:
     return f"At the current rate, the first disk will be full in about {rough_period(min(left))}" if left else ""
 
 
-def stored_bytes(bookies: Sequence[BookieDescription]) -> int:
-    return sum(bookie.bytes for bookie in bookies)
+def stored_size(bookies: Sequence[BookieDescription]) -> str:
+    return at_least(human_bytes(sum(one.bytes for one in bookies)), is_complete=_are_sizes_complete(bookies))
+
+
+def _are_sizes_complete(bookies: Sequence[BookieDescription]) -> bool:
+    """Only a broker that serves a shard knows the size of its open segment, and a lost bookie can prevent that."""
+    return not any(one.state == "LOST" and one.ledgers for one in bookies)
 
 
 def fullest_disk(bookies: Sequence[BookieDescription]) -> Figure:
@@ -250,7 +255,7 @@ def _repair(repair: Seen[RepairStatus]) -> Section:
     )
 
 
-def usage_section(usage: Seen[ClusterUsage], rows_max: int) -> Section:
+def usage_section(usage: Seen[ClusterUsage], rows_max: int, bookies: Sequence[BookieDescription]) -> Section:
     """Lists the largest topics, whether a subscription or a retention policy keeps their data."""
     found = usage.value
     if found is None:
@@ -265,7 +270,7 @@ def usage_section(usage: Seen[ClusterUsage], rows_max: int) -> Section:
             (name, bar(measured(human_bytes(size)), size, found.bytes), measured(f"{100 * size / found.bytes:.1f} %"))
             for name, size in sizes
         ],
-        "No data is stored.",
+        "No data is stored." if _are_sizes_complete(bookies) else "The sizes of unavailable topics are unknown.",
         [remark("warn", f"Broker {id} did not report, so its newest data is not counted") for id in found.silent],
         "Sizes count all replicas on bookies. Data stays while a subscription or the retention policy needs it.",
     )
@@ -286,14 +291,14 @@ def bookie_page(
         remarks=missing([bookies, usage]),
         actions=[(drain.text, drain.href)] if may_change else [],
         figures=[
-            figure(human_bytes(found.bytes), "stored"),
+            figure(at_least(human_bytes(found.bytes), is_complete=_are_sizes_complete(bookies.value or ())), "stored"),
             fullest_disk([found]),
             figure(f"{found.ledgers:,}", "ledgers"),
             figure(f"{found.copies:,}", "ledgers to move off or repair"),
         ],
         sections=[
             Section("", ("state", "rack", "address", "metrics address", "version", "disk full in"), [row]),
-            usage_section(usage, DETAIL_ROWS),
+            usage_section(usage, DETAIL_ROWS, bookies.value or ()),
         ],
         command=command("cluster", "usage", "--bookie", id),
     )

@@ -8,6 +8,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import TYPE_CHECKING, Any
 
+from magnetar.console.data.outages import METADATA_STORE
 from magnetar.console.widgets.page import Remark, remark
 from magnetar.text.format import human_seconds
 
@@ -18,12 +19,24 @@ LOADING = "Loading ..."
 
 
 def missing(responses: Iterable[Seen[Any]]) -> list[Remark]:
-    """Returns one remark for each distinct reason why a response is missing or stale."""
+    """Returns one remark for each distinct reason why a response is missing or stale. An outage is one reason."""
+    seen = list(responses)
+    outage = outage_error(seen)
     found: dict[str, float] = {}
-    for response in responses:
-        if response.problem:
-            found[response.problem] = max(found.get(response.problem, 0.0), response.age_s)
-    return [remark("bad", problem + _since(age_s)) for problem, age_s in found.items()]
+    for response in seen:
+        if problem := outage if response.is_outage else response.problem:
+            found[problem] = max(found.get(problem, 0.0), response.age_s)
+    remarks = [remark("bad", problem + _since(age_s)) for problem, age_s in found.items()]
+    oldest_s = max((one.age_s for one in seen if one.is_overdue), default=0.0)
+    if oldest_s > max(found.values(), default=0.0):
+        remarks.append(remark("warn", "Waiting for newer data from the cluster" + _since(oldest_s)))
+    return remarks
+
+
+def outage_error(responses: Iterable[Seen[Any]]) -> str:
+    """Returns the most informative error of the responses that failed because of an outage, or "" if none did."""
+    errors = (one.problem for one in responses if one.is_outage)
+    return max(errors, key=lambda error: (METADATA_STORE in error, len(error)), default="")
 
 
 def _since(age_s: float) -> str:

@@ -12,7 +12,7 @@ from urllib.parse import quote
 
 from magnetar.console.views.segments import segment_map, shard_bytes, total_bytes
 from magnetar.console.views.staleness import empty, missing
-from magnetar.console.views.topic_list import topic_bytes, waiting
+from magnetar.console.views.topic_list import topic_size, waiting
 from magnetar.console.widgets.chart import Chart
 from magnetar.console.widgets.page import (
     Cell,
@@ -39,7 +39,8 @@ from magnetar.console.widgets.page import (
 )
 from magnetar.console.widgets.paging import Paging
 from magnetar.console.widgets.shard_map import shard_map
-from magnetar.text.format import human_bytes, human_seconds, number_of
+from magnetar.text.format import at_least, human_bytes, human_seconds, number_of
+from magnetar.text.shards import stalled_shards
 
 if TYPE_CHECKING:
     from magnetar.client import (
@@ -78,11 +79,7 @@ def topic_page(
         actions=() if found is None else actions,
         remarks=[
             *missing([topic, subscriptions]),
-            *(
-                remark("bad", f"shard {one.shard} cannot store new messages: {one.stalled_because}")
-                for one in shards
-                if one.stalled_because
-            ),
+            *(remark("bad", f"{which} cannot store new messages: {why}") for which, why in stalled_shards(shards)),
         ],
         figures=[] if found is None else _figures(found),
         charts=charts,
@@ -117,9 +114,9 @@ def topic_actions(topic: str, subscriptions: Seen[list[SubscriptionSummary]]) ->
 
 
 def _figures(topic: TopicDescription) -> list[Figure]:
-    size, _, unit = human_bytes(topic_bytes(topic)).partition(" ")
     messages = sum(shard.end_offset - shard.start_offset for shard in topic.shards)
-    return [Figure(f"{messages:,}", "", "messages stored"), Figure(size, unit, "size before replication")]
+    stored = at_least(f"{messages:,}", is_complete=all(shard.end_known for shard in topic.shards))
+    return [figure(stored, "messages stored"), figure(topic_size(topic), "size before replication")]
 
 
 def _compaction(shards: Sequence[ShardDescription]) -> list[Section]:
@@ -190,9 +187,9 @@ def _shard(topic: str, shard: ShardDescription, *, links: bool) -> Sequence[Cell
         Cell(shard.state.lower(), tone="" if shard.state == "OPEN" else "muted", is_state=True),
         Cell(f"{100 * (last - first + 1) / SLOTS:.3g}", "%", is_number=True),
         Cell(shard.owner or "-", href=broker_path(shard.owner) if shard.owner and links else ""),
-        number(shard.end_offset - shard.start_offset),
+        measured(at_least(f"{shard.end_offset - shard.start_offset:,}", is_complete=shard.end_known)),
         number(len(shard.segments)),
-        measured(human_bytes(shard_bytes(shard))),
+        measured(at_least(human_bytes(shard_bytes(shard)), is_complete=shard.end_known)),
     )
 
 
@@ -227,8 +224,8 @@ def shard_page(
             Cell(str(one.ledger)),
             Cell(one.state.lower().replace("_", " "), tone="" if one.state == "OPEN" else "muted", is_state=True),
             number(one.first_offset),
-            number(one.messages),
-            measured(human_bytes(one.bytes)),
+            measured(at_least(f"{one.messages:,}", is_complete=shard.end_known or one.state == "CLOSED")),
+            measured(at_least(human_bytes(one.bytes), is_complete=shard.end_known or one.state == "CLOSED")),
             Cell("", links=[(b or "(missing)", bookie_path(b) if b and bookies else "") for b in one.ensemble]),
         )
         for one in paging.of(shard.segments[::-1])
@@ -243,7 +240,10 @@ def shard_page(
         else f"Holds the keys whose hash is between {shard.slots[0]} and {shard.slots[1]}",
         remarks=[*missing([topic]), *(stalled if shard.stalled_because else [])],
         actions=actions,
-        figures=[figure(f"{shard.start_offset:,}", "start offset"), figure(f"{shard.end_offset:,}", "end offset")],
+        figures=[
+            figure(f"{shard.start_offset:,}", "start offset"),
+            figure(at_least(f"{shard.end_offset:,}", is_complete=shard.end_known), "end offset"),
+        ],
         segments=segment_map(name, [shard], bookies),
         sections=[
             Section("", _SHARD_COLUMNS, [_shard(name, shard, links=bool(bookies))]),
@@ -292,7 +292,7 @@ def subscription_page(
         notes.append(
             remark(
                 "warn",
-                f"The messages of {number_of(found.uncounted_shards, 'idle shard')} are not counted. "
+                f"The messages of {number_of(found.uncounted_shards, 'idle or unavailable shard')} are not counted. "
                 f"`{command('subscriptions', 'describe', *words)}` opens and counts them",
             )
         )
@@ -344,8 +344,8 @@ def group_page(
 
 
 def _lag(found: SubscriptionDescription) -> list[Figure]:
-    size, _, unit = human_bytes(found.backlog_bytes).partition(" ")
-    figures = [Figure(f"{found.backlog_messages:,}", "", "messages in backlog"), Figure(size, unit, "backlog size")]
+    counts = {"messages in backlog": f"{found.backlog_messages:,}", "backlog size": human_bytes(found.backlog_bytes)}
+    figures = [figure(at_least(text, is_complete=not found.uncounted_shards), label) for label, text in counts.items()]
     if found.oldest_age_s:
         age, _, unit = human_seconds(found.oldest_age_s).partition(" ")
         figures.append(Figure(age, unit, "age of the oldest message"))

@@ -23,7 +23,7 @@ from magnetar.console.widgets.page import (
     subscription_path,
     topic_path,
 )
-from magnetar.text.format import human_bytes, number_of
+from magnetar.text.format import at_least, human_bytes, number_of
 from magnetar.text.quantities import human_rate
 
 if TYPE_CHECKING:
@@ -143,7 +143,7 @@ def _row(name: str, row: TopicRow, rates: Mapping[str, TopicTraffic] | None) -> 
     topic, subscriptions = row.topic.value, row.subscriptions.value
     shards, stored = unknown, unknown
     if topic is not None:
-        shards, stored = number(len(topic.shards)), measured(human_bytes(topic_bytes(topic)))
+        shards, stored = number(len(topic.shards)), measured(topic_size(topic))
     first = (Cell(short(name), href=topic_path(name)), *_rates(name, rates), stored, shards)
     if subscriptions is None:
         return (*first, unknown, Cell("..."), unknown)
@@ -166,8 +166,9 @@ def _rates(name: str, rates: Mapping[str, TopicTraffic] | None) -> tuple[Cell, C
     return measured(human_rate(found.bytes_per_s)), measured(human_rate(found.delivered_bytes_per_s))
 
 
-def topic_bytes(topic: TopicDescription) -> int:
-    return sum(map(total_bytes, topic.shards))
+def topic_size(topic: TopicDescription) -> str:
+    size = human_bytes(sum(map(total_bytes, topic.shards)))
+    return at_least(size, is_complete=all(shard.end_known for shard in topic.shards))
 
 
 def waiting(subscription: SubscriptionSummary) -> Cell:

@@ -12,7 +12,7 @@ from math import isnan
 from typing import TYPE_CHECKING
 
 from magnetar.console.data.history import CLUSTER, FINE, RESOLUTIONS, Event, Resolution, TrafficHistory
-from magnetar.console.views.staleness import empty, missing
+from magnetar.console.views.staleness import empty
 from magnetar.console.widgets.chart import Chart, chart
 from magnetar.console.widgets.page import (
     Cell,
@@ -27,7 +27,7 @@ from magnetar.console.widgets.page import (
     subscription_path,
     topic_path,
 )
-from magnetar.text.format import human_bytes, human_seconds
+from magnetar.text.format import at_least, human_bytes, human_seconds
 from magnetar.text.quantities import human_rate
 
 if TYPE_CHECKING:
@@ -52,12 +52,14 @@ def with_traffic(
     resolution: Resolution,
     *,
     is_filling: bool = False,
+    is_complete: bool = True,
 ) -> Page:
     """Returns the home page with the traffic added above the servers, and the recent events below them.
 
     Args:
         is_filling: Whether a disk will be full soon, in which case the page names the subscription that retains the
             most data.
+        is_complete: Whether all shards are known to be available, so that their backlogs are counted.
     """
     found = traffic.value
     problems = [one for one in page.remarks if one.tone == "bad"]
@@ -66,14 +68,26 @@ def with_traffic(
         ("in", None if found is None else found.bytes_per_s),
         ("out", None if found is None else found.delivered_bytes_per_s),
     ]
-    figures = [figure("-" if rate is None else human_rate(rate), label) for label, rate in rates]
+    silent = found.silent if found else ()
+    figures = [
+        figure("-" if rate is None else at_least(human_rate(rate), is_complete=not silent), label)
+        for label, rate in rates
+    ]
+    behind = _noting_gaps(_behind(traffic, history, now_s), traffic, is_complete=is_complete)
     return replace(
         page,
-        remarks=[*problems, *(_largest_backlog(found) if is_filling else ()), *missing([traffic]), *others],
+        remarks=[*problems, *(_largest_backlog(found) if is_filling else ()), *others],
         figures=[*figures, *page.figures],
         charts=traffic_charts(history, CLUSTER, now_s, resolution),
-        sections=[_busiest(traffic), _behind(traffic, history, now_s), *page.sections, _events(history.events)],
+        sections=[_busiest(traffic), behind, *page.sections, _events(history.events)],
     )
+
+
+def _noting_gaps(backlogs: Section, traffic: Seen[ClusterTraffic], *, is_complete: bool) -> Section:
+    if traffic.value is None or (is_complete and not traffic.value.silent):
+        return backlogs
+    text = "The backlogs of unavailable shards are unknown."
+    return replace(backlogs, empty=text, note=text)
 
 
 def _largest_backlog(traffic: ClusterTraffic | None) -> Iterable[Remark]:
@@ -156,10 +170,10 @@ def _behind(traffic: Seen[ClusterTraffic], history: TrafficHistory, now_s: float
     )
 
 
-def kept_section(traffic: Seen[ClusterTraffic]) -> Section:
+def kept_section(traffic: Seen[ClusterTraffic], *, is_complete: bool) -> Section:
     """Lists the data that could be deleted if these subscriptions acknowledged it or did not exist."""
     behind = () if traffic.value is None else traffic.value.behind
-    return Section(
+    section = Section(
         "Data retained by subscriptions",
         ("subscription", "backlog size", "messages", "oldest message", "consumers"),
         [
@@ -174,6 +188,7 @@ def kept_section(traffic: Seen[ClusterTraffic]) -> Section:
         ],
         empty(traffic, "No subscription has a backlog."),
     )
+    return _noting_gaps(section, traffic, is_complete=is_complete)
 
 
 def _subscription(one: SubscriptionBehind) -> Cell:

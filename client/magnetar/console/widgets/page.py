@@ -69,11 +69,35 @@ class Piece:
 
 @dataclass(frozen=True, slots=True)
 class Remark:
-    """A sentence that needs attention. Tone `bad` marks a problem and `warn` a notice. `href` links to its subject."""
+    """A sentence that needs attention. Tone `bad` marks a problem and `warn` a notice. `href` links to its subject.
+
+    The remarks in `folded` appear when the user expands this one.
+    """
 
     tone: Tone
     pieces: Sequence[Piece]
     href: str = ""
+    folded: Sequence[Remark] = ()
+
+
+@dataclass(frozen=True, slots=True)
+class Banner:
+    """An incident at the top of a page. Its details and topics appear when the user expands them.
+
+    Attributes:
+        key: Identifies the banner when the page is refreshed.
+        time: When the incident began, or how old the page's data is.
+        topics: The name and URL of up to `topic_count` affected topics.
+    """
+
+    key: str
+    cause: str
+    effect: str
+    action: str
+    time: str = ""
+    details: Sequence[Remark] = ()
+    topics: Sequence[tuple[str, str]] = ()
+    topic_count: int = 0
 
 
 @dataclass(frozen=True, slots=True)
@@ -117,6 +141,7 @@ class Page:
         query: The text in the search field.
         command: The terminal command that shows the same information.
         is_live: Whether the browser refreshes the page periodically.
+        urgent: The sections that are shown above the figures and charts.
     """
 
     title: str
@@ -135,6 +160,8 @@ class Page:
     query: str = ""
     command: str = ""
     is_live: bool = True
+    banners: Sequence[Banner] = ()
+    urgent: Sequence[Section] = ()
 
 
 def number(value: int, *, tone: Tone = "") -> Cell:

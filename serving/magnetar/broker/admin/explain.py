@@ -129,7 +129,8 @@ def _of_publishing(topic: str, responses: Responses, *, is_subscribed: bool) -> 
         if response is None:
             continue
         blockers += map(decode_blocker, response.causes)
-        explains_stall = any(cause.code != WaitReason.OPEN_TRANSACTION.value for cause in response.causes)
+        of_readers = WaitReason.OPEN_TRANSACTION.value, WaitReason.READ_FAILED.value
+        explains_stall = any(cause.code not in of_readers for cause in response.causes)
         if response.shard.stalled_because and not explains_stall:
             blockers.append(Blocker(WaitReason.NOT_STORED.value, shard_id, detail=response.shard.stalled_because))
     if not is_subscribed:

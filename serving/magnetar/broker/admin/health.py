@@ -8,6 +8,7 @@ from collections.abc import Awaitable, Callable
 from magnetar.broker.admin.tier import TierAdmin
 from magnetar.broker.health.checks import Finding, Findings, commands_in, without_kafka_port
 from magnetar.broker.health.held_shards import HeldShards, SealedShards
+from magnetar.broker.health.incidents import Incident, incidents_of
 from magnetar.broker.health.plaintext import plain_links, plain_metadata_ports, plain_ports
 from magnetar.broker.health.storage_reports import StorageReports
 from magnetar.broker.stats.reports import BrokerReports
@@ -17,7 +18,7 @@ from magnetar.catalog.placement import replications_in_use
 from magnetar.ledger.transport.bookie_rpc import Bookies
 from magnetar.metadata.cluster.cluster_records import ClusterRecords
 from magnetar.metadata.cluster.feature_level import read_versions
-from magnetar.metadata.model.codec import decode_broker, decode_restored, decode_topic
+from magnetar.metadata.model.codec import decode_broker, decode_loss, decode_restored, decode_topic
 from magnetar.metadata.model.keyspace import Keyspace
 from magnetar.metadata.model.levels import BALANCING, COMPACTION
 from magnetar.metadata.model.records import BrokerRegistration, Owner, Replicas, ShardRecord
@@ -28,6 +29,7 @@ from magnetar.node.rpc import Context, RpcError
 from magnetar.node.wording import number_of
 from magnetar.v1 import admin_pb2 as pb
 
+TOPICS_LISTED_MAX = 1_000
 READINGS_MAX = 2
 """Maximum number of passes over all records. A pass is repeated if bookies started during it."""
 
@@ -82,8 +84,8 @@ class HealthAdmin:
             self._tier.add_to(findings),
             self._add_geo(findings),
         )
-        ensemble_size = findings.replications.of_cluster.replicas.ensemble_size
-        problems, notices = findings.problems(ensemble_size), findings.notices()
+        replicas = findings.replications.of_cluster.replicas
+        problems, notices = findings.problems(replicas.ensemble_size), findings.notices()
         return pb.ClusterHealthResponse(
             healthy=not problems,
             brokers=len(findings.sessions),
@@ -93,6 +95,7 @@ class HealthAdmin:
             problems=[one.text for one in problems],
             notices=[one.text for one in notices],
             findings=[*(_encoded(one) for one in problems), *(_encoded(one, is_notice=True) for one in notices)],
+            incidents=map(_encoded_incident, incidents_of(findings, problems, replicas)),
         )
 
     async def _read(self) -> Findings:
@@ -135,6 +138,9 @@ class HealthAdmin:
             findings.ledger(ledger.record)
         for copy in await self._records.copy_tasks():
             findings.copy(copy.task)
+        if findings.lost_bookies:
+            losses = [decode_loss(item.value) async for item in self._records.under(self._keyspace.losses_prefix())]
+            findings.lost_since_us = {loss.bookie_id: loss.since_us for loss in losses}
         await self._held_shards.add_to(findings, sealed)
         if not versions.obstacle(COMPACTION):
             topics = (decode_topic(item.value) async for item in self._records.under(self._keyspace.topics_prefix()))
@@ -170,6 +176,21 @@ def _encoded(finding: Finding, *, is_notice: bool = False) -> pb.HealthFinding:
         name=finding.name,
         topic=finding.topic,
         commands=[pb.RecommendedCommand(arguments=command) for command in commands_in(finding.text)],
+    )
+
+
+def _encoded_incident(incident: Incident) -> pb.HealthIncident:
+    return pb.HealthIncident(
+        kind=incident.kind,
+        cause=incident.cause,
+        effect=incident.effect,
+        action=incident.action,
+        details=incident.details,
+        servers=incident.servers,
+        topics=incident.topics[:TOPICS_LISTED_MAX],
+        topic_count=len(incident.topics),
+        since_us=incident.since_us,
+        problems=incident.problems,
     )
 
 

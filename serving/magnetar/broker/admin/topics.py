@@ -192,7 +192,7 @@ class TopicAdmin:
             return None
         if reason := self._owners.why_blocked(metadata):
             described = await describe_shard(metadata, None)
-            described.stalled_because = reason
+            described.stalled_because, described.end_unknown = reason, True
             return described
         if not records_suffice(metadata):
             known = await self._owners.describe(
@@ -200,7 +200,9 @@ class TopicAdmin:
             )
             if known is not None:
                 return known.shard
-        return await describe_shard(metadata, None)
+        described = await describe_shard(metadata, None)
+        described.end_unknown = not records_suffice(metadata)
+        return described
 
     async def _from_records(self, shard_id: int) -> pb.ShardDescription | None:
         metadata = await self._records.shard(shard_id)

@@ -15,6 +15,7 @@ from collections import Counter
 from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass, field
 from datetime import UTC, datetime
+from enum import Enum, auto
 from typing import NamedTuple
 
 from magnetar.broker.health.racks import RackFindings
@@ -60,6 +61,18 @@ _FACTS = re.compile("=`")
 """Marks the start of the key=`value` facts, which come last in a finding and may contain user-supplied text."""
 
 
+class Symptom(Enum):
+    """The kinds of problems that a failed server can explain (see `incidents.py`)."""
+
+    METADATA = auto()
+    MISSING_BOOKIE = auto()
+    CUT_OFF = auto()
+    READ_ONLY = auto()
+    TOO_FEW_WRITABLE = auto()
+    BLOCKED_WRITES = auto()
+    MISSING_BROKER = auto()
+
+
 class Finding(NamedTuple):
     """A problem or a possible improvement, together with its remedy.
 
@@ -74,6 +87,7 @@ class Finding(NamedTuple):
     about: str = "cluster"
     name: str = ""
     topic: str = ""
+    symptom: Symptom | None = None
 
 
 class HeldShard(NamedTuple):
@@ -100,6 +114,8 @@ class Findings:
     under_replicated: set[int] = field(default_factory=set)
     vacant: int = 0
     lost_bookies: Counter[str] = field(default_factory=Counter)
+    lost_since_us: dict[str, int] = field(default_factory=dict)
+    """When repair noticed the loss of each bookie."""
     refilled: Counter[str] = field(default_factory=Counter)
     """Bookies that lost their directory, and how many ledgers each still has to copy."""
     unknown_gaps: Counter[str] = field(default_factory=Counter)
@@ -245,6 +261,7 @@ class Findings:
                     "brokers are taking over; start it again",
                     "broker",
                     owner.broker_id,
+                    symptom=Symptom.MISSING_BROKER,
                 )
                 for owner, shards in sorted(self.orphans.items(), key=lambda item: item[0].broker_id)
             ),
@@ -306,6 +323,7 @@ class Findings:
                     f"directory and --repair-bookie {bookie}",
                     "bookie",
                     bookie,
+                    symptom=Symptom.MISSING_BOOKIE,
                 )
                 for bookie, ledgers in sorted(self.lost_bookies.items())
             ],
@@ -337,27 +355,20 @@ class Findings:
             "bookie",
         )
         read_only = sorted(b.bookie_id for b in self.bookies.values() if b.state is BookieState.READ_ONLY)
-        problems.extend(
-            _limited(
-                [
-                    Finding(f"bookie {b} is read-only: free space on its disk, or add bookies", "bookie", b)
-                    for b in read_only
-                ],
-                "bookie",
-            )
-        )
+        problems += _limited([_read_only(bookie) for bookie in read_only], "bookie")
         filling = sorted((b.disk_full_in_s, b.bookie_id) for b in self.bookies.values() if b.disk_full_in_s)
         problems += _limited([_filling(b, left_s) for left_s, b in filling if left_s < FULL_SOON_S], "bookie")
         writable = sum(1 for b in self.bookies.values() if b.state is BookieState.WRITABLE)
         if self.vacant:
             waiting = "wait for repair to add the missing copies" if writable >= ensemble_size else "start more bookies"
             text = f"too few bookies were available while writing {number_of(self.vacant, 'ledger')}: {waiting}"
-            problems.append(Finding(text))
+            problems.append(Finding(text, symptom=Symptom.TOO_FEW_WRITABLE))
         if writable < ensemble_size:
             problems.append(
                 Finding(
                     f"new ledgers need {number_of(ensemble_size, 'writable bookie')}, but there are only {writable}: "
-                    f"start {ensemble_size - writable} more"
+                    f"start {ensemble_size - writable} more",
+                    symptom=Symptom.TOO_FEW_WRITABLE,
                 )
             )
         return problems
@@ -394,6 +405,11 @@ def unknown_copies(bookies: Iterable[BookieRegistration]) -> tuple[int, int]:
     return sum(one.unknown_copies for one in known), sum(one.unknown_bytes for one in known)
 
 
+def _read_only(bookie: str) -> Finding:
+    text = f"bookie {bookie} is read-only: free space on its disk, or add bookies"
+    return Finding(text, "bookie", bookie, symptom=Symptom.READ_ONLY)
+
+
 def _filling(bookie: str, left_s: int) -> Finding:
     left = f"{left_s / 3600:.0f} h" if left_s >= 7200 else f"{max(1, left_s // 60)} min"
     return Finding(
@@ -416,12 +432,18 @@ def _halted(shard: int, bookies: set[str]) -> Finding:
         f"shard {shard}: publishing is stalled, too few bookies are running for the ack quorum: {missing}",
         "shard",
         str(shard),
+        symptom=Symptom.BLOCKED_WRITES,
     )
 
 
 def _unrecoverable(shard: int, bookies: set[str]) -> Finding:
     remedy = f"start {'it' if len(bookies) == 1 else 'them'} again"
-    return Finding(f"shard {shard} cannot be served, because {waiting_for(bookies)}: {remedy}", "shard", str(shard))
+    return Finding(
+        f"shard {shard} cannot be served, because {waiting_for(bookies)}: {remedy}",
+        "shard",
+        str(shard),
+        symptom=Symptom.MISSING_BOOKIE,
+    )
 
 
 def _undecided(shard: int, ledger_id: int) -> Finding:
@@ -443,7 +465,13 @@ def _incomplete(ledger_id: int) -> Finding:
 
 
 def _stalled(shard: int, topic: str, reason: str) -> Finding:
-    return Finding(f"shard {shard} of topic {topic} cannot store messages: {reason}", "shard", str(shard), topic)
+    return Finding(
+        f"shard {shard} of topic {topic} cannot store messages: {reason}",
+        "shard",
+        str(shard),
+        topic,
+        Symptom.BLOCKED_WRITES,
+    )
 
 
 def _cut_off(bookie: str, broker: str, reason: str) -> Finding:
@@ -452,6 +480,7 @@ def _cut_off(bookie: str, broker: str, reason: str) -> Finding:
         f"whether the bookie hangs (reason=`{reason}`)",
         "bookie",
         bookie,
+        symptom=Symptom.CUT_OFF,
     )
 
 
@@ -459,15 +488,17 @@ def _metadata_unwritable(reason: str) -> Finding:
     return Finding(
         "the metadata store accepts no changes, so topics cannot be created and shards cannot fail over: free space "
         f"on its disk, or see `etcdctl alarm list` (reason=`{reason}`)",
-        "cluster",
-        "",
+        symptom=Symptom.METADATA,
     )
 
 
 def _unreadable(shard_id: int, ledgers: Collection[int]) -> Finding:
     unreadable = number_of(len(ledgers), "ledger")
     return Finding(
-        f"shard {shard_id} has {unreadable} without a reachable copy: start the bookies again", "shard", str(shard_id)
+        f"shard {shard_id} has {unreadable} without a reachable copy: start the bookies again",
+        "shard",
+        str(shard_id),
+        symptom=Symptom.MISSING_BOOKIE,
     )
 
 
@@ -526,7 +557,7 @@ def _limited(findings: list[Finding], kind: str) -> list[Finding]:
     if len(findings) <= NAMED_PROBLEMS_MAX:
         return findings
     more = number_of(len(findings) - NAMED_PROBLEMS_MAX, f"more {kind}")
-    return [*findings[:NAMED_PROBLEMS_MAX], Finding(f"and {more} like these", kind)]
+    return [*findings[:NAMED_PROBLEMS_MAX], Finding(f"and {more} like these", kind, symptom=findings[-1].symptom)]
 
 
 def commands_in(text: str) -> list[list[str]]:

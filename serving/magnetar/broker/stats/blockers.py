@@ -46,6 +46,12 @@ def transaction_blockers(shard: ServedShard, subscription: str) -> list[Blocker]
     return found
 
 
+def failed_read_in_shard(shard: ServedShard) -> list[pb.Cause]:
+    """Returns a blocker if a reader, which has no subscription, is waiting for messages that cannot be read."""
+    problem = next((task.problem for task in shard.reader_tasks if task.problem), "")
+    return [encode_blocker(Blocker(WaitReason.READ_FAILED.value, shard.shard_id, detail=problem))] if problem else []
+
+
 def transaction_in_shard(shard: ServedShard) -> list[pb.Cause]:
     """Returns a blocker for the oldest transaction that delays readers and Kafka consumers, which have no cursor."""
     parts, messages = shard.log.transactions.parts, shard.log.end_offset - shard.log.stable_offset
