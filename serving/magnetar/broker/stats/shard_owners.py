@@ -16,7 +16,7 @@ from typing import Protocol, TypeVar
 from google.protobuf.message import Message
 
 from magnetar.broker.stats.blocked_recovery import awaited_bookies, waiting_for
-from magnetar.broker.stats.blockers import causes_in_shard, quota_in_shard, transaction_in_shard
+from magnetar.broker.stats.blockers import causes_in_shard, failed_read_in_shard, quota_in_shard, transaction_in_shard
 from magnetar.broker.stats.describe import describe_position, describe_shard, describe_subscription, oldest_age_s
 from magnetar.broker.stats.idle_description import describe_idle
 from magnetar.catalog.drained_records import AncestorState
@@ -123,7 +123,7 @@ class ShardOwners:
             if metadata is not None:
                 response.shard.CopyFrom(await describe_shard(metadata, shard))
         if request.causes:
-            response.causes.extend([*quota_in_shard(shard), *transaction_in_shard(shard)])
+            response.causes.extend([*quota_in_shard(shard), *transaction_in_shard(shard), *failed_read_in_shard(shard)])
         for name in request.subscriptions:
             described = response.subscriptions.add(subscription=name)
             blockers = describe_subscription(described, shard)
