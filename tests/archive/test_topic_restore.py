@@ -197,6 +197,9 @@ async def test_a_paused_cluster_restores_nothing(archived: ArchivedCluster) -> N
 class Operator:
     """The context of a caller that may do everything."""
 
+    def audit(self, *_: Any) -> None:
+        pass
+
     def check(self, *_: Any) -> None:
         pass
 

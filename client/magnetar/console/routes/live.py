@@ -245,10 +245,9 @@ class LivePages:
         moves = get("rebalancing", admin.rebalance.list)
         tier = get("tier", admin.tier.status, LISTS_S)
         automatic = get("automatic balancing", admin.rebalance.auto)
-        return storage_page(
-            *await asyncio.gather(bookies, repair, moves, self._traffic(), self._usage(), tier, automatic),
-            may_change=self._may_change_servers,
-        )
+        others = asyncio.gather(bookies, repair, moves, self._traffic(), self._usage(), tier)
+        responses, balancing = await asyncio.gather(others, automatic)
+        return storage_page(*responses, balancing, may_change=self._may_change_servers)
 
     async def brokers(self, _request: Request) -> Page:
         brokers = await self._scans.brokers()
