@@ -53,7 +53,7 @@ def main() -> int:
     parser.add_argument("--seconds", type=float, default=20.0, help="The duration of each measurement.")
     seconds = parser.parse_args().seconds
     with tempfile.TemporaryDirectory() as folder:
-        cluster = Cluster(Path(folder))
+        cluster = Cluster(Path(folder), settings={"broker": {"segment_bytes": 8 << 20}})
         try:
             cluster.start()
             return int(ratio(cluster, seconds) > RATIO_MAX)

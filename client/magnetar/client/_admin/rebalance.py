@@ -175,7 +175,7 @@ class Rebalance(LedgerVerifier):
         return await self._change(operation, metadata_pb2.OPERATION_STATE_RUNNING, dry_run=dry_run)
 
     async def cancel(self, operation: str, *, dry_run: bool = False) -> RebalanceOperation:
-        """Cancels the operation and deletes unfinished copies. Completed moves remain; see `rollback`."""
+        """Cancels the operation, its drains and its unfinished copies. Completed moves remain; see `rollback`."""
         return await self._change(operation, metadata_pb2.OPERATION_STATE_CANCELLED, dry_run=dry_run)
 
     async def rollback(

@@ -142,7 +142,10 @@ def operation_changes(client: Client, operation: str) -> Changes:
         ),
         "pause": change("pause", "Moves in progress will finish, and no new moves will start."),
         "resume": change("resume", "The rebalance continues with its remaining moves."),
-        "cancel": change("cancel", "Partly copied replicas are deleted. Completed moves are not undone."),
+        "cancel": change(
+            "cancel",
+            "Partly copied replicas are deleted. Completed moves are not undone. Drains that the plan started end.",
+        ),
     }
 
 
