@@ -58,7 +58,7 @@ def accept_old_pickles(package: ModuleType) -> None:
     """Lets the exported dataclasses load pickles that were written before their last fields were added."""
     for name in package.__all__:
         value = getattr(package, name)
-        if is_dataclass(value) and "__setstate__" in vars(value):
+        if is_dataclass(value) and getattr(vars(value).get("__setstate__"), "__module__", "") == "dataclasses":
             value.__setstate__ = _set_state  # type: ignore[union-attr]
 
 

@@ -1,7 +1,4 @@
-"""Validates the lease requests of the Consume stream.
-
-Pure: this module does no I/O.
-"""
+"""Validates the lease requests of the Consume stream."""
 
 from __future__ import annotations
 
