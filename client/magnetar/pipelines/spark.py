@@ -28,7 +28,6 @@ def stream(
     *,
     kafka: str = "localhost:9092",
     context: PathLike | None = None,
-    columns: Mapping[str, str] | None = None,
     **options: Any,
 ) -> DataFrame:
     """Reads the rows of a topic as a Spark stream, starting at the first message.
@@ -44,8 +43,8 @@ def stream(
         topic: The topic to read.
         kafka: The address at which a broker accepts Kafka clients.
         context: The client's identity and trust settings, as for `connect`.
-        columns: DuckDB types by column name, as for `Pipeline.stream`.
-        **options: Options for Spark's `kafka` source, such as `startingOffsets="latest"`.
+        **options: Options for Spark's `kafka` source, such as `startingOffsets="latest"`. The option `columns`
+            declares DuckDB types by column name, as for `Pipeline.stream`.
 
     Returns:
         A streaming DataFrame.
@@ -53,6 +52,7 @@ def stream(
     Raises:
         InvalidArgument: An argument is not valid, the topic has no columns yet, or the Kafka port does not serve it.
     """
+    columns: Mapping[str, str] | None = options.pop("columns", None)
     with connect(context=context) as client:
         found = client._portal().run(describe_topic(client._inner, topic, columns))
     wanted = {
