@@ -64,7 +64,8 @@ async def test_a_former_primary_brings_its_cancellations_also_for_messages_that_
     await copied(west, 1)
     await held.end()
     await waits_for(west)
-    assert await numbers(west) == [2]
+    await switch(west)
+    assert await numbers(west) == await numbers(east) == [2]
 
 
 async def test_a_returning_primary_does_not_publish_what_was_cancelled_in_its_absence(linked: Regions) -> None:

@@ -145,10 +145,8 @@ def standalone(
     if gateway is None:
         gateway = output is Output.table or gateway_port is not None
     hosts = [*(allow_host or ()), *(name.lower() for name in (host, (advertise or "").rpartition(":")[0]) if name)]
-    embedded_console, embedded_gateway = (
-        EmbeddedConsole(),
-        EmbeddedGateway(host, gateway_port, hosts, allow_origin or []),
-    )
+    embedded_console = EmbeddedConsole()
+    embedded_gateway = EmbeddedGateway(host, gateway_port, hosts, allow_origin or [])
 
     if gateway:
         embedded_gateway.prepare()
