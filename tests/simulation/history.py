@@ -24,6 +24,8 @@ from typing import Any, NoReturn
 
 NUMBER = "n"
 """The property that identifies a message. A tombstone has no payload that could do so."""
+REPORT_S = 5.0
+"""The time in which a working link reports that a scheduled message was published."""
 
 
 class Outcome(Enum):
@@ -79,13 +81,14 @@ class History:
     Attributes:
         apart_until_s: Until then, one cluster may have acted as the primary without knowing what the other did.
         repeats_until_s: The same, but only for failovers, which may repeat messages.
+        primary_lost_s: When a primary lost its data. It may not have reported its last scheduled messages as published.
     """
 
     def __init__(self, now: Callable[[], float], fail: Callable[[str], NoReturn]) -> None:
         self._now = now
         self._fail = fail
         self.sent: list[Sent] = []
-        self.apart_until_s = self.repeats_until_s = -math.inf
+        self.apart_until_s = self.repeats_until_s = self.primary_lost_s = -math.inf
         self.handled: dict[str, set[int]] = defaultdict(set)
         """By subscription: the messages that an application has tried to acknowledge."""
         self._acknowledged: dict[tuple[str, int], tuple[float, str]] = {}
@@ -139,7 +142,8 @@ class History:
         return sent
 
     def _may_be_doubled(self, sent: Sent) -> bool:
-        return sent.is_scheduled and sent.earliest_s <= self.repeats_until_s
+        is_unreported = 0 <= self.primary_lost_s - sent.earliest_s <= REPORT_S
+        return sent.is_scheduled and (sent.earliest_s <= self.repeats_until_s or is_unreported)
 
     def _check_visible(self, sent: Sent) -> None:
         if sent.outcome is Outcome.CANCELLED and sent.earliest_s <= self.apart_until_s:
@@ -176,7 +180,7 @@ class History:
     def precedes(self, first: Sent, second: Sent) -> bool:
         """Returns whether `first` must come before `second`, which has the same key."""
         has_order = first.site == second.site or first.earliest_s > self.repeats_until_s
-        is_in_doubt = any(one.is_scheduled and one.earliest_s <= self.apart_until_s for one in (first, second))
+        is_in_doubt = self._may_be_doubled(first) or self._may_be_doubled(second)
         return has_order and not is_in_doubt and first.latest_s < second.earliest_s
 
     def of_key(self, key: str) -> list[Sent]:

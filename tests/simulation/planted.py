@@ -77,7 +77,7 @@ def recovery_without_fencing() -> None:
 
 def fence_answered_on_arrival() -> None:
     async def planted(self: BookieHandlers, ledger_id: int, epoch: int, token: bytes) -> str:
-        self._commits.control(Fence(ledger_id, epoch, token))
+        asyncio.get_running_loop().create_task(self._commits.control(Fence(ledger_id, epoch, token)))
         return ""
 
     BookieHandlers._fence = planted  # type: ignore[method-assign]

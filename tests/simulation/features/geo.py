@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from contextlib import suppress
 from dataclasses import replace
 from functools import partial
 from typing import Any
@@ -211,7 +212,8 @@ class Rejoin(Transition):
 
     async def _delete_former_copies(self, client: Client) -> None:
         for name in (QUEUE, STREAM):
-            await client.admin.subscriptions.delete(TOPIC, name)
+            with suppress(NotPrimary):  # The subscriptions of an idle topic may never have become local.
+                await client.admin.subscriptions.delete(TOPIC, name)
 
 
 class Restore(Transition):
@@ -231,6 +233,9 @@ class Restore(Transition):
         await self.use_primary()
         await self.catch_up()
         kept = await sites.at(intact, self._definitions)
+        for name in sites.worlds[restored].brokers():
+            sites.worlds[restored].kill(name)
+        self.history.primary_lost_s = self.run.now()
         await sites.restore_data(restored, copy)
         await asyncio.sleep(COPIED_S)
         await sites.add_peer(restored)
