@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import fnmatch
 from contextlib import suppress
 from dataclasses import replace
 from functools import partial
@@ -10,7 +11,7 @@ from typing import Any
 
 from simulation.engine import Site
 from simulation.features.compaction import TOMBSTONE_S
-from simulation.features.shared import DAY_S, QUEUE, STREAM, TOPIC, TRIM_S, TopicFeature
+from simulation.features.shared import DAY_S, TOPIC, TRIM_S, TopicFeature
 from simulation.features.tiers import Tiers
 from simulation.features.ttl import LATE_S, TTL_S
 from simulation.geo_operator import Operator
@@ -211,7 +212,7 @@ class Rejoin(Transition):
             await asyncio.sleep(TOMBSTONE_S + TRIM_S)
 
     async def _delete_former_copies(self, client: Client) -> None:
-        for name in (QUEUE, STREAM):
+        for name in fnmatch.filter(self.shared.subscriptions, REPLICATED):
             with suppress(NotPrimary):  # The subscriptions of an idle topic may never have become local.
                 await client.admin.subscriptions.delete(TOPIC, name)
 
