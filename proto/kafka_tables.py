@@ -27,7 +27,7 @@ OFFERED = {
     "ListGroups": (0, 5),
     "SaslHandshake": (0, 1),
     "ApiVersions": (0, 4),
-    "CreateTopics": (2, 7),
+    "CreateTopics": (1, 7),  # Faust sends version 1 if its aiokafka is older than 0.13.
     "DeleteTopics": (1, 6),
     "DeleteRecords": (0, 2),
     "InitProducerId": (0, 5),

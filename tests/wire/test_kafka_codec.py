@@ -119,7 +119,7 @@ def test_values_are_bytes_whatever_their_request_was_received_into() -> None:
     assert type(decode_request(SASL_AUTHENTICATE, 2, data, 0, len(data))["auth_bytes"]) is bytes
 
 
-@pytest.mark.parametrize("version", [2, 7])
+@pytest.mark.parametrize("version", [1, 2, 7])
 def test_a_damaged_message_is_refused_at_every_byte(version: int) -> None:
     topic = {"name": "t", "num_partitions": 1, "replication_factor": 1, "assignments": [], "configs": []}
     data = b"".join(encode_request(CREATE_TOPICS, version, {"topics": [topic], "timeout_ms": 1, "validate_only": True}))

@@ -771,7 +771,7 @@ MESSAGES = {
     ),
     19: Messages(
         "CreateTopics",
-        2,
+        1,
         7,
         5,
         (
@@ -804,7 +804,7 @@ MESSAGES = {
             Field("validate_only", "bool", default=False),
         ),
         (
-            Field("throttle_time_ms", "int32", default=0),
+            Field("throttle_time_ms", "int32", first=2, default=0),
             Field(
                 "topics",
                 "[]struct",
