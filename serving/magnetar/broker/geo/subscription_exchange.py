@@ -115,7 +115,9 @@ class SubscriptionExchange:
     async def send(self, state: TopicState, *, always: bool) -> bool:
         """Makes an exchange with the standby if one is needed. Returns whether the records have to be read again."""
         primary = _primary(state)
-        if not always and not primary.needs_exchange:
+        # The shards of a quiet topic may never stay open until the periodic check of a conflict.
+        has_conflict = any(one.geo.state is plan.CONFLICT for one in state.listing.replicated.values())
+        if not (always or has_conflict or primary.needs_exchange):
             return False
         sent = plan.definitions(state.listing)
         request = pb.SyncSubscriptionsRequest(
