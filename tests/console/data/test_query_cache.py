@@ -62,13 +62,13 @@ async def test_a_response_that_waited_for_a_hung_server_does_not_freeze_a_page(m
     query, clock = Question(), Clock(100.0, 0.0)
 
     async def slow() -> int:
-        clock.now += 4.0
+        clock.now += 5.0
         return await query()
 
     responses, seen = QueryCache(60.0, clock), []
     for _ in range(3):
         seen.append(await responses.get("q", slow))
-        clock.now += 10.0
+        clock.now += 18.0
     assert [(one.value, one.is_overdue) for one in seen] == [(1, False), (1, True), (2, False)]
 
 

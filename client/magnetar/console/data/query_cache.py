@@ -38,7 +38,7 @@ SEARCHES_AT_ONCE = 3
 SHARE_MIN = 50
 PAGE_SHARE_MIN = 4
 PAGE_PAUSE_S = 15.0
-OVERDUE_S = 5.0
+OVERDUE_S = PAGE_PAUSE_S
 """A page shows the age of a response whose refresh is this late."""
 
 LARGE_QUERY_S = 30.0

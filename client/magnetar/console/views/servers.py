@@ -112,9 +112,10 @@ def storage_page(
     may_change: bool = False,
 ) -> Page:
     found = bookies.value or ()
+    size = stored_size(found, unknown="an unknown amount of data")
     return Page(
         "Storage",
-        summary=f"{number_of(len(found), 'bookie')} (storage nodes) with {stored_size(found)}" if found else "",
+        summary=f"{number_of(len(found), 'bookie')} (storage nodes) with {size}" if found else "",
         actions=[("Rebalance", "/cluster/change/rebalance")] if may_change else [],
         remarks=missing([bookies, repair, moves, traffic, usage, tier]),
         sections=[
@@ -206,8 +207,10 @@ def disks_last(bookies: Sequence[BookieDescription]) -> str:
     return f"At the current rate, the first disk will be full in about {rough_period(min(left))}" if left else ""
 
 
-def stored_size(bookies: Sequence[BookieDescription]) -> str:
-    return at_least(human_bytes(sum(one.bytes for one in bookies)), is_complete=_are_sizes_complete(bookies))
+def stored_size(bookies: Sequence[BookieDescription], unknown: str = "unknown") -> str:
+    return at_least(
+        human_bytes(sum(one.bytes for one in bookies)), is_complete=_are_sizes_complete(bookies), unknown=unknown
+    )
 
 
 def _are_sizes_complete(bookies: Sequence[BookieDescription]) -> bool:
@@ -250,7 +253,9 @@ def _repair(repair: Seen[RepairStatus]) -> Section:
         "Repair",
         ("reason", "replicas to copy"),
         [(Cell(reason), number(copies)) for reason, copies in found.copies.items() if copies],
-        f"No repairs are pending. If a bookie fails, its data is re-replicated after {found.delay:,.0f} s.",
+        "No replicas are being copied for the bookies that are down."
+        if found.lost
+        else f"No repairs are pending. If a bookie fails, its data is re-replicated after {found.delay:,.0f} s.",
         remarks,
     )
 
