@@ -54,6 +54,7 @@ def reporting(describe: Callable[[], Wait]) -> Iterator[None]:
     if (listener := _listener.get()) is None:
         yield
         return
+    timer: asyncio.TimerHandle
 
     def repeat() -> None:
         nonlocal timer

@@ -42,7 +42,7 @@ def cluster_page(
     *others: Seen[Any],
 ) -> Page:
     """Builds the home page. `others` are the responses that the caller adds to it, whose failures are reported here."""
-    responses = [health, brokers, bookies, topics, *others]
+    responses: list[Seen[Any]] = [health, brokers, bookies, topics, *others]
     incidents = health.value.incidents if health.value else ()
     banners = [incident_banner(one) for one in incidents]
     if health.is_outage:
