@@ -5,7 +5,7 @@ end of a changelog after a crash, and needs the values that the ignored messages
 
 The active segment is unrelated to the log's ledgers, which also end when a shard moves or becomes idle. As in Kafka, it
 ends only at an append: before the first batch that was published too long after the segment's first batch, or that
-makes the segment too large. Sizes within a ledger are estimates.
+makes the segment too large.
 
 Nothing is stored. Compaction stops at the end of a segment unless something delays it, so the next owner finds the
 same segments by starting at the first dirty message.
@@ -22,6 +22,8 @@ from magnetar.managed_log.segments.compaction import SegmentLimits
 
 SEGMENTS_TRACED = 8
 """A search starts at most this many full segments before the end of the log, which limits its number of reads."""
+MEASURED_BYTES_MAX = 16 << 20
+"""A segment with at most this limit is read to find its size. An estimate assumes that messages have equal sizes."""
 
 
 class ActiveSegment:
@@ -33,6 +35,8 @@ class ActiveSegment:
         self._bytes_above = bytes_above
         self.first_offset = 0
         self._first_time_us = 0
+        self._measured = 0, 0, 0
+        """The first offset, the end and the size of the batches that were last measured."""
         self._searched: tuple[int, SegmentLimits] | None = None
         """The end of the log and the limits at the last search."""
 
@@ -41,7 +45,8 @@ class ActiveSegment:
         if self._searched == (self._appender.end_offset, limits):
             return False
         is_old = now_us - self._first_time_us > limits.span_us
-        return is_old or self._bytes_above(self.first_offset) > limits.size_bytes
+        is_measured = limits.size_bytes <= MEASURED_BYTES_MAX
+        return is_old or is_measured or self._bytes_above(self.first_offset) > limits.size_bytes
 
     async def advance(self, limits: SegmentLimits, first_dirty: int) -> None:
         """Moves `first_offset` past the segments that have ended. Raises OffsetTrimmed or ReadFailed."""
@@ -55,10 +60,27 @@ class ActiveSegment:
             first = end
             if last_us - self._first_time_us > limits.span_us:
                 first = await self._reads.offset_at(self._first_time_us + limits.span_us + 1)
-            if (excess_bytes := self._bytes_above(self.first_offset) - limits.size_bytes) > 0:
+            if limits.size_bytes <= MEASURED_BYTES_MAX:
+                first = await self._measure(limits.size_bytes, first)
+            elif (excess_bytes := self._bytes_above(self.first_offset) - limits.size_bytes) > 0:
                 first = min(first, self._first_with_less_after(excess_bytes, self.first_offset, end))
             first = max(first, batch_end)
         self._searched = end, limits
+
+    async def _measure(self, size_bytes_max: int, end: int) -> int:
+        """Returns the offset of the first batch that does not fit into the segment, or `end` if that is lower."""
+        first, offset, size_bytes = self._measured
+        if first != self.first_offset:
+            offset, size_bytes = self.first_offset, 0
+        while offset < end:
+            entries = await self._reads.read(offset)
+            for batch in (batch for entry in entries for batch in entry.batches if batch.first_offset >= offset):
+                size_bytes += len(batch.batch)
+                if size_bytes > size_bytes_max:
+                    return min(batch.first_offset, end)
+            offset = entries[-1].end_offset
+            self._measured = self.first_offset, offset, size_bytes
+        return end
 
     def _first_with_less_after(self, size_bytes: int, first: int, end: int) -> int:
         """Returns the first of these offsets that is followed by fewer than `size_bytes`, or `end`."""

@@ -72,7 +72,16 @@ async def test_the_active_segment_ends_only_at_an_append_after_its_time(partitio
     assert await partition.left() == ".a.baaB"
 
 
-async def test_the_active_segment_ends_before_the_batch_that_makes_it_too_large(partition):
+async def test_a_small_segment_ends_at_the_right_batch_although_the_sizes_differ(partition):
+    await partition.create({"segment.bytes": 50_000})
+    for keys, size_bytes in (("a" * 20, 1), ("b", 30_000), ("b", 30_000)):
+        await partition.publish(keys, size_bytes)
+    assert await partition.left() == "." * 19 + "abb"
+
+
+@pytest.mark.parametrize("measured_bytes", [0, 1 << 20])
+async def test_the_active_segment_ends_before_the_batch_that_makes_it_too_large(partition, monkeypatch, measured_bytes):
+    monkeypatch.setattr("magnetar.managed_log.active_segment.MEASURED_BYTES_MAX", measured_bytes)
     await partition.create({"segment.bytes": 50_000})
     for expected in ("aa", "aaaa", "...aaa"):
         await partition.publish("aa", 10_000)
