@@ -121,9 +121,11 @@ def test_a_stream_acknowledges_by_id_what_its_user_got(cluster: ScriptedCluster,
     with client.stream_consumer("clicks", subscription="s", start=EARLIEST) as consumer:
         ids = [next(consumer).id for _ in range(15)]
         consumer.seek(EARLIEST)
-        next(consumer)
-        consumer.ack(ids[14]).result(5)  # From before the seek: its message was only fetched again.
+        again = next(consumer).id
+        consumer.ack(str(ids[14])).result(5)  # From before the seek: its message was only fetched again.
         consumer.ack(ids[0]).result(5)
+        assert cluster.topics["public/default/clicks"].shards[1].subscriptions["s"].floor == 0
+        consumer.ack(again).result(5)
         assert cluster.topics["public/default/clicks"].shards[1].subscriptions["s"].floor == 1
 
 

@@ -210,14 +210,16 @@ def _primary(state: TopicState) -> Primary:
 
 
 def _to_message(one: Definition) -> pb.ReplicatedSubscription:
-    return pb.ReplicatedSubscription(
+    message = pb.ReplicatedSubscription(
         name=one.name,
         replication_id=one.replication_id,
         type=cast("metadata_pb2.SubscriptionType", one.type.value),
         is_new=one.is_new,
         is_protected=one.is_protected,
-        key_ordered=one.key_ordered,
     )
+    if one.key_ordered is not None:
+        message.key_ordered = one.key_ordered
+    return message
 
 
 def _from_messages(messages: Iterable[pb.ReplicatedSubscription], *, with_key_order: bool = False) -> list[Definition]:
