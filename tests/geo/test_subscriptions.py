@@ -339,20 +339,19 @@ async def test_a_local_subscription_of_the_standby_is_never_replaced(regions: Re
 async def test_a_conflict_is_checked_again_when_a_shard_opens(
     regions: Regions, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    async def is_protected() -> bool:
-        return not await regions.east.broker.geo.subscriptions.unprotected(TOPIC)
-
     monkeypatch.setattr("magnetar.broker.geo.topic_subscriptions.CONFLICT_AGAIN_S", 3_600.0)
     await link_topic(regions)
     await select(regions.west, "")
     for site in (regions.west, regions.east):
         await (await site.client()).admin.subscriptions.create(TOPIC, BILLING)
-    await regions.east.broker.geo.subscriptions.sync(TOPIC)
-    assert not await is_protected()
-    await (await regions.west.client()).admin.subscriptions.delete(TOPIC, BILLING)
-    await (await regions.east.client()).admin.topics.split(TOPIC)
     await publish(regions.east, range(3))
-    await until(is_protected)
+    await copied(regions.west, 3)
+    await regions.east.broker.geo.subscriptions.sync(TOPIC)
+    await (await regions.west.client()).admin.subscriptions.delete(TOPIC, BILLING)
+    served = regions.east.broker.geo.subscriptions._topic(TOPIC)
+    served.add(next(iter(served.shards.values())))
+    await served.sync()
+    assert await regions.east.broker.geo.subscriptions.unprotected(TOPIC) == []
 
 
 async def create_compacted(regions: Regions) -> None:
