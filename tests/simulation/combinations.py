@@ -76,6 +76,7 @@ PARTS = {
     **dict.fromkeys(core.PARTS, "core"),
     **dict.fromkeys(tier_drills.PARTS, "tier-drills"),
     **dict.fromkeys(geo_drills.PARTS, "geo-drills"),
+    "resting": "shared",
     "drop-oldest": "quotas",
     "standby": "restore",
     "topic-off": "rejoin",

@@ -15,6 +15,7 @@ RUNS = (
     "switch,transactions,schedules,tiers,kafka,recreation",
     "failover,schedules,compaction,resharding,ttl",
     "rejoin,schedules,kafka,seeks",
+    "rejoin,resting",
     "restore,schedules,compaction,drop-oldest",
 )
 

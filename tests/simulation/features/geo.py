@@ -199,7 +199,7 @@ class Rejoin(Transition):
             sites.history.forget_roles()
             await primary.call(lambda client: client.admin.geo.enable(NAMESPACE, standby.name, merge=True))
             await sites.agreed()
-        await asyncio.sleep(COPIED_S * self.rng.random())
+        await asyncio.sleep(COPIED_S * (3 if self.run.has_part("resting", False) else self.rng.random()))
         await standby.call(self._delete_former_copies)
         await sites.until(self.repair)
         await sites.switch()

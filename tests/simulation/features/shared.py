@@ -109,7 +109,7 @@ class Shared(TopicFeature):
             lease_s=rng.choice([3.0, 5.0]),
             segment_s=rng.choice([2.0, 5.0]),
             cursor_ledger_bytes=rng.choice([1 << 10, 4 << 20]),
-            rest_after_s=rng.choice([3.0, 3600.0]),
+            rest_after_s=3.0 if self.run.has_part("resting", rng.choice([True, False])) else 3600.0,
             trim_interval_s=TRIM_S,
         )
 

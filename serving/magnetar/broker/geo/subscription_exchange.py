@@ -116,8 +116,8 @@ class SubscriptionExchange:
         """Makes an exchange with the standby if one is needed. Returns whether the records have to be read again."""
         primary = _primary(state)
         # The shards of a quiet topic may never stay open until the periodic check of a conflict.
-        has_conflict = any(one.geo.state is plan.CONFLICT for one in state.listing.replicated.values())
-        if not (always or has_conflict or primary.needs_exchange):
+        conflicts = {name for name, one in state.listing.replicated.items() if one.geo.state is plan.CONFLICT}
+        if not (always or conflicts or primary.needs_exchange):
             return False
         sent = plan.definitions(state.listing)
         request = pb.SyncSubscriptionsRequest(
@@ -133,6 +133,9 @@ class SubscriptionExchange:
                 retry_after_ms=RETRY_AFTER_MS,
             )
         theirs = {one.name: one for one in _from_messages(response.subscriptions)}
+        if not conflicts.isdisjoint(theirs):
+            # This opens the shards that became idle with acknowledgements that they could not report.
+            await self._shards.each(state.topic.record, ActOnShardRequest(examine=True))
         changes = [*primary.exchanged(theirs, set(response.conflicts))]
         if changes:
             await self._records.store(state, changes)
