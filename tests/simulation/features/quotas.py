@@ -61,7 +61,8 @@ class Quotas(TopicFeature):
                 messages = await shared.receive(site, queue, opened_s)
                 await shared.acknowledge(site, queue, [one for one in messages if one.payload != job.value])
         for transactions in self.run.all(Transactions):
-            await transactions.end(*await transactions.begin(site, client, producer, [QUOTA_BYTES] * 6), commits=False)
+            stored, messages = await transactions.begin(site, client, producer, [QUOTA_BYTES] * 3, key=job.key)
+            await transactions.end(stored, messages, commits=False)
         await asyncio.sleep(2 * TRIM_S)
 
     def explains_loss(self, subscription: str, sent: Sent) -> bool:

@@ -47,7 +47,13 @@ class Transactions(TopicFeature):
                 await actor.pause()
 
     async def begin(
-        self, site: Site, client: Client, producer: Producer, sizes: Sequence[int], inputs: Sequence[Message] = ()
+        self,
+        site: Site,
+        client: Client,
+        producer: Producer,
+        sizes: Sequence[int],
+        inputs: Sequence[Message] = (),
+        key: str = "",
     ) -> tuple[OpenTransaction, list[Sent]]:
         """Stores messages of these sizes in a transaction. If the run has schedules, the last one is scheduled."""
 
@@ -58,8 +64,10 @@ class Transactions(TopicFeature):
                 due = {"deliver_after": timedelta(seconds=1)} if sent.is_scheduled else {}
                 transaction.send(producer, sent.value, **sent.options, **due)
 
-        messages = [self.history.new(site.name, self.shared.key(), size) for size in sizes[:-1]]
-        messages.append(self.history.new(site.name, self.shared.key(), sizes[-1], float(self.run.has("schedules"))))
+        messages = [self.history.new(site.name, key or self.shared.key(), size) for size in sizes[:-1]]
+        messages.append(
+            self.history.new(site.name, key or self.shared.key(), sizes[-1], float(self.run.has("schedules")))
+        )
         for sent in messages:
             sent.transaction, sent.outcome = messages, Outcome.UNCOMMITTED
         return await OpenTransaction.begin(client, collect, TIMEOUT_S), messages
