@@ -170,8 +170,15 @@ class Failover(Transition):
         if self.run.has("compaction"):
             for sent in unsent:
                 sent.outcome, sent.transaction = sent.outcome if sent.is_void else Outcome.UNKNOWN, []
+            await sites.until(self._unsent_schedule)
             await sites.until(self.repair)
         await self.catch_up()
+
+    async def _unsent_schedule(self) -> str:
+        """Reseeding the topic also discards its schedule, with the cancellations that have not been sent."""
+        incoming = (await self.geo.status()).incoming
+        is_sent = incoming is not None and all(one.backlog.is_empty for one in incoming.topics if one.topic != TOPIC)
+        return "" if is_sent else f"the former primary has not sent its schedule: {incoming}"
 
 
 class Rejoin(Transition):
