@@ -16,7 +16,7 @@ HEADER = "# What finds each planted bug. `run.py --plant all --record` updates t
 
 
 class Finder(NamedTuple):
-    """`rule` is the rule that the bug violated. A bug without a `seed` is rare, and needs a search."""
+    """`rule` is the rule that the bug violated. A bug without a `seed` needs a search."""
 
     features: Sequence[str] = ()
     calls: int = 0

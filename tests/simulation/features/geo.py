@@ -110,11 +110,14 @@ class Transition(TopicFeature):
         if topic == TOPIC:
             self.history.discard_copy(self.sites.standby)
 
-    async def repair(self) -> str:
-        """Does what the manual advises for the topics that `geo status` lists, and returns what is left to wait for."""
+    async def stopped_topics(self) -> list[str]:
         status = await self.geo.status()
         topics = [one for direction in (status.outgoing, status.incoming) if direction for one in direction.topics]
-        for topic in sorted({one.topic for one in topics if one.stopped}):
+        return sorted({one.topic for one in topics if one.stopped})
+
+    async def repair(self) -> str:
+        """Reseeds the stopped topics, as the manual advises, and returns what is left to wait for."""
+        for topic in await self.stopped_topics():
             await self.reseed(topic)
             await asyncio.sleep(COPIED_S)
         return await self.geo.obstacle()
@@ -255,8 +258,13 @@ class Restore(Transition):
         if not sites.history.records[intact].is_primary:
             await sites.until(lambda: sites.try_failover(intact, accept_loss=True))
         await sites.agreed()
+        await sites.until(self._undetected, "diverged")
         await sites.until(self.repair)
         await self.use_primary()
+
+    async def _undetected(self) -> str:
+        """The clusters compare their topics a moment after the failover."""
+        return "" if TOPIC in await self.stopped_topics() else "the restored cluster's topic is not stopped"
 
     async def _change_definitions(self, client: Client) -> None:
         await client.admin.topics.policy(TOPIC, retention=2 * DAY_S)
