@@ -114,3 +114,12 @@ async def test_a_task_stops_even_if_its_cleanup_fails(tasks):
     tasks.cancel()
     _, pending = await asyncio.wait(running, timeout=10)
     assert not pending
+
+
+async def test_work_that_retries_by_itself_is_reported_until_it_succeeds(tasks):
+    for _ in range(FAILURES_MIN):
+        assert tasks.problems() == {}
+        tasks.report_bug(ValueError("wrong"), "replicate", "key")
+    assert tasks.problems() == {"replicate": "ValueError: wrong"}
+    tasks.forget("key")
+    assert tasks.problems() == {}

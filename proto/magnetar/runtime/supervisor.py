@@ -139,6 +139,10 @@ class Supervisor:
         else:
             self._remember(key, name, error)
 
+    def report_bug(self, error: Exception, name: str, key: object, **ids: object) -> None:
+        """Reports an unexpected error of work that schedules its own retries. Call `forget` when the work succeeds."""
+        self._remember(key, name, self._report(name, error, ids, is_bug=True))
+
     def forget(self, key: object) -> None:
         """Stops reporting the failures of work that is no longer repeated."""
         self._failures.pop(key, None)

@@ -107,6 +107,7 @@ class KafkaServer:
 
         self._port = KafkaPort(
             settings.kafka_listen,
+            broker.tasks.group(),
             new_connection,
             self._context,
             settings.kafka_connections_per_host,

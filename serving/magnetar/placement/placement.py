@@ -68,7 +68,7 @@ class Placement:
     ) -> None:
         self._ownership, self._served, self._tasks = ownership, served, tasks.group()
         broker_id, records = settings.id, ClusterRecords(store, keyspace)
-        self.takeovers = Takeovers(ownership, served, idle_shards, metrics, rng)
+        self.takeovers = Takeovers(ownership, served, idle_shards, metrics, rng, tasks)
         take_over = self.takeovers.begin
         self.expected_shards = ExpectedShards(broker_id, ownership, view, served, topics, peers, metrics)
         self.hand_off_task = hand_offs = HandOffTask(
@@ -102,7 +102,7 @@ class Placement:
         share_after_s = settings.share_after_s if settings.balance else None
         joining_task = JoiningTask(view, peers, hand_offs, metrics, lambda: moves.is_busy, share_after_s)
         self.balance_task.duties |= {
-            "scale topics": partial(self.autoscale_task.run, tasks),
+            "scale topics": partial(self.autoscale_task.run, tasks.group()),
             "give shards to new brokers": joining_task.run,
         }
 

@@ -101,6 +101,7 @@ class GeoReplication:
             self.callers,
             self.senders.outbound,
             self._before_call,
+            parts.background.group(),
         )
         self.senders.ack_lags = self.subscriptions.lags
         self.control = GeoControl(self._control_parts())

@@ -33,6 +33,7 @@ from magnetar.node.rpc import Context, RpcError, invalid_argument, unavailable
 from magnetar.placement.shard_table import ServingState
 from magnetar.runtime.bounded import bounded_map
 from magnetar.runtime.shielding import shield
+from magnetar.runtime.supervisor import Supervisor
 from magnetar.shard.geo import cancellations, identity
 from magnetar.shard.geo.ack_receiver import apply_report, has_acknowledged
 from magnetar.shard.geo.ack_report import Report
@@ -86,7 +87,9 @@ class ReplicatedSubscriptions(ShardFeature):
         callers: PeerCallers,
         outbound: Callable[[str], Outbound],
         before_send: Callable[[str], Awaitable[None]],
+        tasks: Supervisor,
     ) -> None:
+        self._tasks = tasks
         self._broker = broker
         self._topics = topics
         self._owners = owners
@@ -133,7 +136,9 @@ class ReplicatedSubscriptions(ShardFeature):
         return topic
 
     def _topic(self, name: str) -> TopicSubscriptions:
-        return self._served.get(name) or TopicSubscriptions(name, self._topics, self._exchange, self._calls)
+        return self._served.get(name) or TopicSubscriptions(
+            name, self._topics, self._exchange, self._calls, self._tasks
+        )
 
     def _released(self, topic: TopicSubscriptions, shard: ServedShard) -> None:
         topic.remove(shard)

@@ -12,8 +12,6 @@ from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from functools import partial
 
-import structlog
-
 from magnetar.broker.geo import subscription_plan as plan
 from magnetar.broker.geo.shard_calls import ShardCalls, added_partition
 from magnetar.broker.geo.subscription_exchange import STEPS_MAX, SubscriptionExchange
@@ -28,6 +26,7 @@ from magnetar.catalog.topics import TopicCatalog
 from magnetar.metadata.model.geo_records import GeoNamespace
 from magnetar.metadata.model.records import ReplicationState, TopicPurpose, TopicRecord
 from magnetar.node.rpc import RpcError, unavailable
+from magnetar.runtime.supervisor import Supervisor
 from magnetar.shard.geo.ack_report import OriginRange, Report
 from magnetar.shard.geo.ack_reporter import AckReporter
 from magnetar.shard.geo.report_messages import report_to_messages
@@ -47,8 +46,6 @@ UNREACHABLE_S = 2.0
 CONFLICT_AGAIN_S = 10.0
 """How often the primary checks whether a local subscription of the standby still has a replicated name."""
 
-log = structlog.get_logger("magnetar.geo")
-
 
 class TopicSubscriptions:
     """Keeps a topic's records up to date while this broker serves its shards, and implements ReportRoutes.
@@ -59,7 +56,10 @@ class TopicSubscriptions:
         problem: Why the records could not be brought up to date, or "".
     """
 
-    def __init__(self, topic: str, topics: TopicCatalog, exchange: SubscriptionExchange, calls: ShardCalls) -> None:
+    def __init__(
+        self, topic: str, topics: TopicCatalog, exchange: SubscriptionExchange, calls: ShardCalls, tasks: Supervisor
+    ) -> None:
+        self._tasks = tasks
         self.topic = topic
         self.listing: Listing | None = None
         self.shards: dict[int, ServedShard] = {}
@@ -159,7 +159,7 @@ class TopicSubscriptions:
         self._exchanges += needs_exchange
         self._woken.set()
         if self._task is None and self.shards:
-            self._task = asyncio.create_task(self._run(), name=f"replicated subscriptions of {self.topic}")
+            self._task = self._tasks.keep_running(self._run, "replicate subscriptions", topic=self.topic)
 
     async def _run(self) -> None:
         pause_s = RETRY_S_MIN
@@ -169,12 +169,13 @@ class TopicSubscriptions:
                 await self.sync()
             except Exception as error:
                 if rpc_error_of(error) is None:
-                    log.exception("replicating subscriptions failed", topic=self.topic)
+                    self._tasks.report_bug(error, "replicate subscriptions", self._task, topic=self.topic)
                 await self._wait(pause_s)
                 pause_s = min(2 * pause_s, RETRY_S_MAX)
                 while not self.is_peer_reachable and not await self._wait(UNREACHABLE_S):
                     pause_s = RETRY_S_MIN
                 continue
+            self._tasks.forget(self._task)
             if self.has_conflicts and not await self._wait(CONFLICT_AGAIN_S):
                 self.changed(needs_exchange=True)
         self._task = None

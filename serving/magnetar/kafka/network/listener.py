@@ -21,6 +21,7 @@ from magnetar.kafka.network.connection_limits import ConnectionLimits
 from magnetar.node.authorization import PortKind
 from magnetar.node.rpc import ListenError
 from magnetar.rpc.address import split_address
+from magnetar.runtime.supervisor import Supervisor
 from magnetar.runtime.tasks import TaskSet
 
 BACKLOG = 1024
@@ -62,6 +63,7 @@ class KafkaPort:
     def __init__(
         self,
         listen: str,
+        tasks: Supervisor,
         new_connection: Callable[[PortKind], ConnectionProtocol],
         context: Callable[[], ssl.SSLContext] | None,
         per_host_max: int = 0,
@@ -77,6 +79,7 @@ class KafkaPort:
         self._new_connection = new_connection
         self._context = context
         self._clients = TaskSet()
+        self._tasks = tasks
         self._accepting: asyncio.Task[None] | None = None
         host, port = split_address(listen)
         try:
@@ -96,7 +99,7 @@ class KafkaPort:
 
     def serve(self) -> None:
         self._socket.listen(BACKLOG)
-        self._accepting = asyncio.create_task(self._accept(), name="accept Kafka clients")
+        self._accepting = self._tasks.keep_running(self._accept, "accept Kafka clients")
 
     def notices(self) -> list[str]:
         """Returns the health notices about the port's connection limits."""

@@ -33,6 +33,7 @@ from magnetar.placement.ownership import Ownership
 from magnetar.placement.served_shards import ServedShards
 from magnetar.runtime.backoff import ExponentialBackoff
 from magnetar.runtime.shielding import shield
+from magnetar.runtime.supervisor import Supervisor
 from magnetar.shard.metrics import BrokerMetrics
 from magnetar.v1 import common_pb2
 
@@ -61,7 +62,9 @@ class Takeovers:
         idle_shards: IdleShards,
         metrics: BrokerMetrics,
         rng: random.Random,
+        supervisor: Supervisor,
     ) -> None:
+        self._supervisor = supervisor
         self._ownership = ownership
         self._served = served
         self._idle_shards = idle_shards
@@ -137,9 +140,10 @@ class Takeovers:
                 del self._waiting[shard_id]
             try:
                 await self._claim_all(list(self._round))
+                self._supervisor.forget((self, "claim shards"))
                 backoff = ExponentialBackoff(self._rng.random)
             except Exception as error:
-                if again := self._to_retry(list(self._round), error):
+                if again := self._to_retry(list(self._round), error, "claim shards"):
                     await asyncio.sleep(backoff.next_s())
                     self._waiting.update(again)
             self._round = {}
@@ -197,18 +201,19 @@ class Takeovers:
             return  # A client has requested the shard meanwhile, and opening it recovers it.
         try:
             await shield(self._idle_shards.recover(shard))
+            self._supervisor.forget((self, "recover shards"))
         except Exception as error:
-            if again := self._to_retry([shard.shard_id], error):
+            if again := self._to_retry([shard.shard_id], error, "recover shards"):
                 await asyncio.sleep(
                     ExponentialBackoff(self._rng.random).next_s() * (1 << self._attempts[shard.shard_id])
                 )
                 self._waiting.update(again)
 
-    def _to_retry(self, shards: Sequence[int], error: Exception) -> dict[int, None]:
+    def _to_retry(self, shards: Sequence[int], error: Exception, name: str) -> dict[int, None]:
         """Returns the failed shards that have attempts left."""
         refused = rpc_error_of(error)
         if refused is None:
-            log.error("takeover failed", shards=len(shards), first=shards[:1], exc_info=error)
+            self._supervisor.report_bug(error, name, (self, name), shards=len(shards), first=shards[:1])
             return {}
         if refused.reason != common_pb2.ERROR_REASON_UNAVAILABLE:
             return {}  # Another broker claimed them first.

@@ -20,9 +20,9 @@ from __future__ import annotations
 import asyncio
 import math
 from collections.abc import Callable, Iterator, Mapping
+from functools import partial
 from typing import NamedTuple, Protocol
 
-import structlog
 from pyroaring import BitMap64
 
 from magnetar.catalog.errors import RETRY_AFTER_MS, rpc_error_of
@@ -44,8 +44,6 @@ REPORT_S = 1.0
 RETRY_S_MAX = 5.0
 BOUNDS_AGAIN_S = 10.0
 """How long a shard waits before it checks again whether its ancestors are consumed, which the bounds require."""
-
-log = structlog.get_logger("magnetar.geo")
 
 
 class ReportRoutes(Protocol):
@@ -236,8 +234,8 @@ class AckReporter(ShardWork):
             if cursors.shadow.floor >= subscription.marks.get(self._shard.shard_id, math.inf):
                 self._routes.passed(self._shard.shard_id, subscription)
             if progress.task is None and self._has_work(subscription, cursors):
-                name = f"report shard {self._shard.shard_id}"
-                progress.task = asyncio.create_task(self._run(subscription.record.name, progress), name=name)
+                work = partial(self._run, subscription.record.name, progress)
+                progress.task = self._shard.log.tasks.keep_running(work, "report acknowledgements")
             elif progress.bounds_from is not None and self._is_primary:
                 self.wake()
 
@@ -282,7 +280,9 @@ class AckReporter(ShardWork):
             except Exception as error:
                 refused = rpc_error_of(error)
                 if refused is None and not isinstance(error, CursorNotFound):
-                    log.exception("reporting acknowledgements failed", shard=self._shard.shard_id, subscription=name)
+                    self._shard.log.tasks.report_bug(
+                        error, "report acknowledgements", progress.task, shard=self._shard.shard_id, subscription=name
+                    )
                 is_done, progress.problem = False, str(error) if refused is None else refused.message
             if is_done:
                 progress.task = None

@@ -154,7 +154,7 @@ class LinkTask(ShardWork):
         self._changed = asyncio.Event()
         self._log.on_end.append(self._log_grew)
         shard.expiry.wake_link = self.wake
-        self._task = asyncio.create_task(self._run(), name=f"geo link shard {shard.shard_id}")
+        self._task = shard.log.tasks.keep_running(self._run, "replicate a shard", shard=shard.shard_id)
 
     def stop(self) -> None:
         if self._log_grew in self._log.on_end:
@@ -236,6 +236,7 @@ class LinkTask(ShardWork):
             else:
                 failures = 0
                 backoff.reset()
+                self._shard.log.tasks.forget(self._task)
 
     async def _step(self) -> None:
         """Sends one round, or waits until that may be possible."""
@@ -287,7 +288,7 @@ class LinkTask(ShardWork):
     def _failed(self, error: Exception, failures: int) -> None:
         refused = _cannot_send(self._shard, error) if isinstance(error, CannotSend) else rpc_error_of(error)
         if refused is None:
-            log.exception("replicating a shard failed", topic=self._shard.topic, shard=self._shard.shard_id)
+            self._shard.log.tasks.report_bug(error, "replicate a shard", self._task, shard=self._shard.shard_id)
             refused = RpcError(common_pb2.ERROR_REASON_INTERNAL, "internal error: the broker's log has the details")
         if self._pairing is not None:
             self._pairing.targets = []
