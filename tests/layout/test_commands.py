@@ -26,7 +26,7 @@ MUTATING = {
     "apply", "throttle", "pause", "resume", "cancel", "rollback", "split", "merge", "policy", "redrive",
     "grant", "revoke", "mode", "run", "reset", "backup", "restore", "forget-disk",
     "register", "compatibility", "import", "set", "offload", "partitions", "compact", "abort", "share",
-    "add", "remove", "enable", "disable", "switch", "failover", "reseed",
+    "add", "remove", "enable", "disable", "switch", "failover", "reseed", "auto",
 }  # fmt: skip
 WITHOUT_A_CLUSTER = {"standalone", "metadata", "bookie", "broker", "certs"}
 """The first word of verbs that talk to no cluster, most of them because they are one."""

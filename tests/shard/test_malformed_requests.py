@@ -25,7 +25,7 @@ WITHOUT_FIELDS = (
     "ListTopics", "ListLedgers", "ListBrokers", "ListBookies", "ListRebalances", "ConfigureRepair",
     "ReportLoads", "ReportUnattended", "ReportOpenLedgers", "ReportStorage", "ClusterLevel", "ConfigurePolicy",
     "DescribeUsage", "SearchSubscriptions", "ReportSettings",
-    "DescribeTraffic", "ListLimits", "ReportDemand", "ConfigureTier", "ReportTier",
+    "DescribeTraffic", "ListLimits", "ReportDemand", "ConfigureTier", "ReportTier", "ConfigureBalancing",
 )  # fmt: skip
 """Requests that may be empty."""
 

@@ -9,14 +9,19 @@ from functools import cached_property
 from hashlib import blake2b
 from typing import Any
 
-import confluent_kafka as kafka
-from confluent_kafka import KafkaError, KafkaException, TopicPartition, admin
-
 from magnetar.cli.framework.command import EXIT_ERROR, EXIT_TIMEOUT, EXIT_USAGE, REFUSED_GRACE_S, CommandFailed
 from magnetar.cli.kafka.contents import Bounds, Record
 from magnetar.cli.kafka.properties import Endpoint
 from magnetar.cli.kafka.settings import Topic
 from magnetar.wire.kafka import client_ids
+
+try:
+    import confluent_kafka as kafka
+    from confluent_kafka import KafkaError, KafkaException, TopicPartition, admin
+except ModuleNotFoundError as error:
+    raise ModuleNotFoundError(
+        "reading a Kafka cluster needs the package confluent-kafka: install magnetar[kafka]", name=error.name
+    ) from error
 
 POLL_S = 0.1
 DIGEST_BYTES = 16

@@ -23,7 +23,8 @@ import pyarrow as pa
 from magnetar.client.errors import InvalidArgument
 from magnetar.pipelines._model.converters import Rules, to_array
 from magnetar.pipelines._model.evolution.mirrored import TABLE
-from magnetar.pipelines._model.evolution.versions import recast, replaces, respelled
+from magnetar.pipelines._model.evolution.names import respelled
+from magnetar.pipelines._model.evolution.versions import recast, replaces
 from magnetar.pipelines._model.field_paths import Field, fields_in
 from magnetar.pipelines._model.functions import InputRow
 from magnetar.pipelines._model.guards import Guard

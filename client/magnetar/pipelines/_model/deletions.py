@@ -17,7 +17,7 @@ from decimal import Decimal
 from typing import Any
 from uuid import UUID
 
-from magnetar.pipelines._model.evolution.versions import respelled
+from magnetar.pipelines._model.evolution.names import respelled
 from magnetar.pipelines._model.json_values import key_text, object_of, text_of
 
 

@@ -9,7 +9,7 @@ Pure: this module does no I/O.
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterator, Mapping
+from collections.abc import Iterator, Mapping
 from contextlib import suppress
 from decimal import Decimal
 from typing import Any
@@ -65,16 +65,6 @@ def types_for(defined: ValueType) -> Iterator[ValueType]:
         yield from (pa.decimal128(DIGITS_MAX, scale) for scale in scales)
     elif defined != JSON:
         yield defined
-
-
-def respelled(row: dict[str, Any], columns: Collection[str], defined: Collection[str]) -> dict[str, Any]:
-    """Gives a field the name of its column if a version of the schema has changed only the case of that name."""
-    missing = {name.lower(): name for name in columns if name not in row}
-    found = {}
-    for name, value in row.items():
-        column = name if name in columns else missing.pop(name.lower(), name)
-        found[name if name in defined and column in defined else column] = value
-    return found
 
 
 def document_fields(fields: Mapping[str, Shape]) -> list[str]:
