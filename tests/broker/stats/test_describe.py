@@ -49,9 +49,7 @@ class TrimmedMeanwhile:
 
     def __init__(self, cursor: Any) -> None:
         self.cursors = {"s": cursor}
-
-    def is_cold(self, offset: int) -> bool:
-        return False
+        self.archive = SimpleNamespace(is_cold=lambda offset: False)
 
     async def publish_time_of(self, offset: int) -> int:
         if offset < 10:

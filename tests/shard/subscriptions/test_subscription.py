@@ -557,6 +557,7 @@ class Shard:
     readers = 0
 
     def __init__(self, log: ScriptedLog) -> None:
+        self.reader_tasks = {}
         self.log = log
         self.released = asyncio.Event()
 
