@@ -57,3 +57,9 @@ async def native(broker: Broker) -> AsyncIterator[magnetar.client.Client]:
     """A client of Magnetar at the same broker."""
     async with magnetar.client.connect(broker.address) as client:
         yield client
+
+
+@pytest.fixture
+def removes_last_tombstone(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Lets compaction leave a gap at the end of a partition, as it did in an earlier release."""
+    monkeypatch.setattr("magnetar.managed_log.compactor.purgeable_below", lambda offset, *_: offset)

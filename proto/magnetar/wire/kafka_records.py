@@ -181,19 +181,16 @@ def gap_marker(offset: int, time_ms: int) -> bytes:
     return _sealed(offset, (TRANSACTIONAL | CONTROL, 0, time_ms, time_ms), 1, (_COMMIT_RECORD,), (GAP_PRODUCER, 0))
 
 
-def extended(batches: bytes, end_offset: int) -> bytes:
-    """Returns the last of these record batches, changed to cover all offsets below `end_offset`.
+def extended(records: bytes, end_offset: int) -> bytes:
+    """Returns the record batch changed to cover the offsets below `end_offset`, or empty bytes if they are too many."""
+    last_delta = end_offset - 1 - _PLACE.unpack_from(records)[0]
+    attributes, _, first_ms, max_ms = _TIMES.unpack_from(records, _CHECKED_FROM)
+    return _with_times(records, (attributes, last_delta, first_ms, max_ms)) if last_delta < _DELTA_MAX else b""
 
-    Returns empty bytes if there is no batch, or if one batch cannot cover that many offsets.
-    """
-    start = 0
-    while start < len(batches):
-        first_offset, length, _ = _PLACE.unpack_from(batches, start)
-        if start + _LENGTH_FROM + length == len(batches) and end_offset - first_offset <= _DELTA_MAX:
-            attributes, _, first_ms, max_ms = _TIMES.unpack_from(batches, start + _CHECKED_FROM)
-            return _with_times(batches[start:], (attributes, end_offset - 1 - first_offset, first_ms, max_ms))
-        start += _LENGTH_FROM + length
-    return b""
+
+def ending_at(records: bytes, end_offset: int) -> bytes:
+    """Returns the record batch moved so that its last record has the offset before `end_offset`."""
+    return b"".join(placed(records, end_offset - 1 - _TIMES.unpack_from(records, _CHECKED_FROM)[1]))
 
 
 def no_records(first_offset: int, end_offset: int) -> bytes:

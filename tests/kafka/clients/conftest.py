@@ -39,12 +39,6 @@ def topic(request: pytest.FixtureRequest) -> str:
     return re.sub(r"\W+", "-", f"{request.path.stem}-{request.node.name}").strip("-")
 
 
-@pytest.fixture
-def removes_last_tombstone(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Lets compaction leave a gap at the end of a partition, as it did in an earlier release."""
-    monkeypatch.setattr("magnetar.managed_log.compactor.purgeable_below", lambda offset, *_: offset)
-
-
 if os.environ.get("REAL_KAFKA"):
     import servers
 

@@ -175,6 +175,7 @@ class FetchRequests:
                 one["partition_max_bytes"],
                 uncommitted=uncommitted,
                 version=request.version,
+                client_id=request.client_id,
             )
             async for one in in_slices(asked, SLICE)
         ]

@@ -10,6 +10,7 @@ import asyncio
 from typing import NamedTuple
 from weakref import WeakKeyDictionary
 
+from magnetar.kafka.partitions.gaps import Gaps, SearchUnfinished, awaits_removed_message
 from magnetar.kafka.partitions.highest_timestamp import highest_timestamp
 from magnetar.kafka.partitions.lookup import ReadablePartitions
 from magnetar.kafka.partitions.time_index import TimeIndex
@@ -79,14 +80,13 @@ class OffsetRequests:
         shards = await self._partitions.open(
             request, topic["name"], numbers, uses=False, due_s=budget.began_s + SEARCH_S
         )
-        uncommitted = not request.body.get("isolation_level")
         partitions = await bounded_map(
-            lambda one: self._of_partition(one, shards[one["partition_index"]], budget, uncommitted), asked
+            lambda one: self._of_partition(one, shards[one["partition_index"]], budget, request), asked
         )
         return {"name": topic["name"], "partitions": partitions}
 
     async def _of_partition(
-        self, asked: Message, shard: ServedShard | ErrorCode, budget: _Budget, uncommitted: bool
+        self, asked: Message, shard: ServedShard | ErrorCode, budget: _Budget, request: KafkaRequest
     ) -> Message:
         number = asked["partition_index"]
         # Without an error for an unknown special value, the client would conclude that no message exists.
@@ -94,20 +94,23 @@ class OffsetRequests:
             return {"partition_index": number, "error_code": ErrorCode.UNSUPPORTED_VERSION}
         if isinstance(shard, ErrorCode):
             return {"partition_index": number, "error_code": shard}
+        view = LogView(shard, uncommitted=not request.body.get("isolation_level"))
         try:
             async with asyncio.timeout_at(budget.began_s + SEARCH_S), budget.slots:
-                found = await self._find(LogView(shard, uncommitted), asked["timestamp"], budget)
-        except (LogError, RpcError, TimeoutError):
+                found = await self._find(view, asked["timestamp"], budget, request.client_id)
+        except (LogError, RpcError, SearchUnfinished, TimeoutError):
             return {"partition_index": number, "error_code": ErrorCode.NOT_LEADER_OR_FOLLOWER}
         return {"partition_index": number, "offset": found.offset, "timestamp": found.timestamp}
 
-    async def _find(self, view: LogView, timestamp: int, budget: _Budget) -> FoundOffset:
-        """Returns the offset for a timestamp or a special value. Raises LogError or RpcError."""
+    async def _find(self, view: LogView, timestamp: int, budget: _Budget, client_id: str) -> FoundOffset:
+        """Returns the offset for a timestamp or a special value. Raises LogError, RpcError or SearchUnfinished."""
         shard = view.shard
         if timestamp == LATEST:
             return FoundOffset(min(await shard.position(Anchor.LATEST), view.end_offset))
         if timestamp == EARLIEST:
-            return FoundOffset(shard.log.kept_from)
+            end = view.end_offset
+            is_empty = awaits_removed_message(shard, client_id) and await Gaps(view).message_before(end) is None
+            return FoundOffset(end if is_empty else shard.log.kept_from)
         if timestamp == EARLIEST_LOCAL:
             return FoundOffset(max(shard.log.kept_from, shard.log.record.start_offset))
         if timestamp == LATEST_TIERED:

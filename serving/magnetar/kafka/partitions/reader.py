@@ -1,16 +1,6 @@
 """Reads one partition for a Fetch request, returning whole record batches as references into the cache.
 
-A *gap* is a range of offsets whose messages were compacted away, aborted or lost. The reader continues to the next
-batch, whose offset moves the client past the gap. If there is no such batch within reach, the client still has to learn
-that it has passed the gap, or it would never reach the end offset. No single form suits all clients:
-
-1. A client with a recent version of Fetch gets a transaction marker, which it skips. Nothing else advances the position
-   that librdkafka reports and commits.
-2. Among the older clients are kafka-go and kafka-python 2.0, which would hand a marker to the application. They get the
-   batch before the gap again, extended over the gap like a batch whose last records Kafka has compacted away. Clients
-   skip the records below the offset that they asked for.
-3. If that batch is out of reach too, they get a marker where Kafka would have one, and otherwise a batch without
-   records. kafka-python 2.0 fails at such a batch, so a client with its version of Fetch waits for the next message.
+The reader continues past offsets without messages to the next batch. `gaps.py` takes over if none is within reach.
 """
 
 from __future__ import annotations
@@ -21,6 +11,7 @@ import math
 import structlog
 
 from magnetar.kafka.partitions.conversion import ConvertedBatches
+from magnetar.kafka.partitions.gaps import MARKERS_FROM, Gaps
 from magnetar.kafka.partitions.view import LogView
 from magnetar.kafka.protocol.apis import Message
 from magnetar.kafka.protocol.errors import ErrorCode
@@ -31,7 +22,7 @@ from magnetar.node.rpc import RpcError
 from magnetar.shard.shard import ServedShard
 from magnetar.wire.batch import MalformedBatch, kafka_records_of, only_subscription
 from magnetar.wire.entry import EntryBatch
-from magnetar.wire.kafka_records import extended, gap_marker, no_records, placed
+from magnetar.wire.kafka_records import placed
 
 NO_OFFSET = -1
 BATCHES_AT_ONCE = 50
@@ -40,13 +31,10 @@ BATCHES_AT_ONCE = 50
 Producers that send single messages can fill a response with tens of thousands of batches.
 """
 GAP_READS_MAX = 32
-"""The number of reads with which the reader looks for the batch after a gap, or for the batch before it."""
+"""The number of reads with which the reader looks for the batch after a gap."""
 GAP_READ_BYTES = 1 << 20
 GAP_S = 1.0
 """The time after which such a search starts no further read."""
-MARKERS_FROM = 11
-EMPTY_BATCHES_FROM = 5
-"""The first versions of Fetch whose clients are known to skip markers, and batches without records."""
 
 log = structlog.get_logger("magnetar.kafka")
 
@@ -74,8 +62,9 @@ class PartitionRead:
         *,
         uncommitted: bool = False,
         version: int = MARKERS_FROM,
+        client_id: str = "",
     ) -> None:
-        self._version = version
+        self._version, self._client_id = version, client_id
         self.number = number
         self.next_offset = offset
         self._sent_to = offset
@@ -127,7 +116,7 @@ class PartitionRead:
             self._limit_bytes, self._needs_one = self.size_bytes + capacity_bytes, needs_one
             await self._add_batches(shard, max(capacity_bytes, 1), converted)
             if self._sent_to < self.next_offset and not self.is_full:
-                await self._pass_gap(shard, converted)
+                await self._pass_gap(converted)
         except OffsetTrimmed:
             self.fail(ErrorCode.OFFSET_OUT_OF_RANGE)
         except (TierUnavailable, ArchiveDamaged):
@@ -172,6 +161,7 @@ class PartitionRead:
                     return
             if self._pieces or not entries or loop.time() >= due_s:
                 return
+            self.next_offset = Gaps(self._view).note(self._sent_to, self.next_offset).stop
             read_bytes = max(read_bytes, GAP_READ_BYTES)
 
     async def _add_entry(self, shard: ServedShard, entry: StoredEntry, converted: ConvertedBatches) -> bool:
@@ -200,36 +190,15 @@ class PartitionRead:
             self.next_offset, self._gap_time_us = entry.end_offset, entry.publish_time_us
         return True
 
-    async def _pass_gap(self, shard: ServedShard, converted: ConvertedBatches) -> None:
+    async def _pass_gap(self, converted: ConvertedBatches) -> None:
         """Moves the client past the gap at which the read has ended, unless its next request can do that better."""
-        end, skips_markers = self.next_offset, self._version >= MARKERS_FROM
-        is_last = end >= self._view.end_offset
-        if self._pieces and not (is_last and skips_markers):
+        gaps = Gaps(self._view)
+        end = self.next_offset = gaps.note(self._sent_to, self.next_offset).stop
+        if self._pieces and (end < self._view.end_offset or self._version < MARKERS_FROM):
             return
-        records = b"" if skips_markers else extended(await self._batch_before_gap(shard, converted), end)
-        if not records:
-            if skips_markers or end <= shard.log.transactions.covered_offset:
-                records = gap_marker(end - 1, self._gap_time_us // 1000)
-            elif self._version >= EMPTY_BATCHES_FROM or not is_last:
-                records = no_records(self._sent_to, end)
-        if records:
+        gap = range(self._sent_to, end)
+        if records := await gaps.filler(gap, self._gap_time_us, self._version, self._client_id, converted):
             self.is_full = not self._add((records,), end)
-
-    async def _batch_before_gap(self, shard: ServedShard, converted: ConvertedBatches) -> bytes:
-        """Returns the records of the last batch before the gap, or empty bytes if there is none within reach."""
-        loop, is_compacted = asyncio.get_running_loop(), shard.log.keeping.compaction is not None
-        offset, due_s = self._sent_to, loop.time() + GAP_S
-        for _ in range(GAP_READS_MAX):
-            if offset <= shard.log.kept_from or shard.log.archive.is_cold(offset - 1) or loop.time() >= due_s:
-                break
-            entry = (await self._view.read(offset - 1, 1))[0]
-            for batch in reversed(entry.batches):
-                if batch.first_offset < offset and not (is_compacted and only_subscription(batch.batch, batch.count)):
-                    if (records := _stored_records(batch)) is not None:
-                        return b"".join(placed(records, batch.first_offset))
-                    return await converted.records(shard.shard_id, batch, entry.publish_time_us)
-            offset = entry.first_offset
-        return b""
 
     def _add(self, pieces: tuple[bytes | memoryview, ...], end_offset: int) -> bool:
         size = sum(map(len, pieces))
