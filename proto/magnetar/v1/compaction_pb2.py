@@ -24,7 +24,7 @@ _sym_db = _symbol_database.Default()
 
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x1cmagnetar/v1/compaction.proto\x12\x0bmagnetar.v1\"\xc2\x01\n\x13\x43ompactTopicRequest\x12\r\n\x05topic\x18\x01 \x01(\t\x12\x45\n\x0b\x65nd_offsets\x18\x02 \x03(\x0b\x32\x30.magnetar.v1.CompactTopicRequest.EndOffsetsEntry\x12\x0f\n\x07\x64ry_run\x18\x03 \x01(\x08\x12\x11\n\trequested\x18\x04 \x01(\x08\x1a\x31\n\x0f\x45ndOffsetsEntry\x12\x0b\n\x03key\x18\x01 \x01(\x04\x12\r\n\x05value\x18\x02 \x01(\x04:\x02\x38\x01\"\xc6\x01\n\x14\x43ompactTopicResponse\x12\r\n\x05topic\x18\x01 \x01(\t\x12\x46\n\x0b\x65nd_offsets\x18\x02 \x03(\x0b\x32\x31.magnetar.v1.CompactTopicResponse.EndOffsetsEntry\x12\x13\n\x0b\x64irty_bytes\x18\x03 \x01(\x04\x12\x0f\n\x07problem\x18\x04 \x01(\t\x1a\x31\n\x0f\x45ndOffsetsEntry\x12\x0b\n\x03key\x18\x01 \x01(\x04\x12\r\n\x05value\x18\x02 \x01(\x04:\x02\x38\x01\"n\n\x13\x43ompactShardRequest\x12\r\n\x05topic\x18\x01 \x01(\t\x12\x10\n\x08shard_id\x18\x02 \x01(\x04\x12\x11\n\tpassed_on\x18\x03 \x01(\x08\x12\x12\n\nend_offset\x18\x04 \x01(\x04\x12\x0f\n\x07\x64ry_run\x18\x05 \x01(\x08\"P\n\x14\x43ompactShardResponse\x12\x12\n\nend_offset\x18\x01 \x01(\x04\x12\x13\n\x0b\x64irty_bytes\x18\x02 \x01(\x04\x12\x0f\n\x07problem\x18\x03 \x01(\t\"\x7f\n\x0f\x44ropKeysRequest\x12\r\n\x05topic\x18\x01 \x01(\t\x12\x10\n\x08shard_id\x18\x02 \x01(\x04\x12\x11\n\tpassed_on\x18\x03 \x01(\x08\x12\x0c\n\x04salt\x18\x04 \x01(\x0c\x12\r\n\x05\x63ount\x18\x05 \x01(\r\x12\r\n\x05\x66irst\x18\x06 \x01(\r\x12\x0c\n\x04keys\x18\x07 \x03(\x0c\"x\n\x10\x44ropKeysResponse\x12\x10\n\x08\x61\x64mitted\x18\x01 \x01(\x08\x12\x10\n\x08received\x18\x02 \x01(\r\x12\x0c\n\x04\x64one\x18\x03 \x01(\x08\x12\x0f\n\x07problem\x18\x04 \x01(\t\x12\x12\n\nsize_bytes\x18\x05 \x01(\x04\x12\r\n\x05waits\x18\x06 \x01(\x08\x62\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x1cmagnetar/v1/compaction.proto\x12\x0bmagnetar.v1\"\xd1\x01\n\x13\x43ompactTopicRequest\x12\r\n\x05topic\x18\x01 \x01(\t\x12\x45\n\x0b\x65nd_offsets\x18\x02 \x03(\x0b\x32\x30.magnetar.v1.CompactTopicRequest.EndOffsetsEntry\x12\x0f\n\x07\x64ry_run\x18\x03 \x01(\x08\x12\x11\n\trequested\x18\x04 \x01(\x08\x12\r\n\x05\x66orce\x18\x05 \x01(\x08\x1a\x31\n\x0f\x45ndOffsetsEntry\x12\x0b\n\x03key\x18\x01 \x01(\x04\x12\r\n\x05value\x18\x02 \x01(\x04:\x02\x38\x01\"\xc6\x01\n\x14\x43ompactTopicResponse\x12\r\n\x05topic\x18\x01 \x01(\t\x12\x46\n\x0b\x65nd_offsets\x18\x02 \x03(\x0b\x32\x31.magnetar.v1.CompactTopicResponse.EndOffsetsEntry\x12\x13\n\x0b\x64irty_bytes\x18\x03 \x01(\x04\x12\x0f\n\x07problem\x18\x04 \x01(\t\x1a\x31\n\x0f\x45ndOffsetsEntry\x12\x0b\n\x03key\x18\x01 \x01(\x04\x12\r\n\x05value\x18\x02 \x01(\x04:\x02\x38\x01\"\x8c\x01\n\x13\x43ompactShardRequest\x12\r\n\x05topic\x18\x01 \x01(\t\x12\x10\n\x08shard_id\x18\x02 \x01(\x04\x12\x11\n\tpassed_on\x18\x03 \x01(\x08\x12\x12\n\nend_offset\x18\x04 \x01(\x04\x12\x0f\n\x07\x64ry_run\x18\x05 \x01(\x08\x12\x1c\n\x14keeps_active_segment\x18\x06 \x01(\x08\"P\n\x14\x43ompactShardResponse\x12\x12\n\nend_offset\x18\x01 \x01(\x04\x12\x13\n\x0b\x64irty_bytes\x18\x02 \x01(\x04\x12\x0f\n\x07problem\x18\x03 \x01(\t\"\x7f\n\x0f\x44ropKeysRequest\x12\r\n\x05topic\x18\x01 \x01(\t\x12\x10\n\x08shard_id\x18\x02 \x01(\x04\x12\x11\n\tpassed_on\x18\x03 \x01(\x08\x12\x0c\n\x04salt\x18\x04 \x01(\x0c\x12\r\n\x05\x63ount\x18\x05 \x01(\r\x12\r\n\x05\x66irst\x18\x06 \x01(\r\x12\x0c\n\x04keys\x18\x07 \x03(\x0c\"x\n\x10\x44ropKeysResponse\x12\x10\n\x08\x61\x64mitted\x18\x01 \x01(\x08\x12\x10\n\x08received\x18\x02 \x01(\r\x12\x0c\n\x04\x64one\x18\x03 \x01(\x08\x12\x0f\n\x07problem\x18\x04 \x01(\t\x12\x12\n\nsize_bytes\x18\x05 \x01(\x04\x12\r\n\x05waits\x18\x06 \x01(\x08\x62\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -36,19 +36,19 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['_COMPACTTOPICRESPONSE_ENDOFFSETSENTRY']._loaded_options = None
   _globals['_COMPACTTOPICRESPONSE_ENDOFFSETSENTRY']._serialized_options = b'8\001'
   _globals['_COMPACTTOPICREQUEST']._serialized_start=46
-  _globals['_COMPACTTOPICREQUEST']._serialized_end=240
-  _globals['_COMPACTTOPICREQUEST_ENDOFFSETSENTRY']._serialized_start=191
-  _globals['_COMPACTTOPICREQUEST_ENDOFFSETSENTRY']._serialized_end=240
-  _globals['_COMPACTTOPICRESPONSE']._serialized_start=243
-  _globals['_COMPACTTOPICRESPONSE']._serialized_end=441
-  _globals['_COMPACTTOPICRESPONSE_ENDOFFSETSENTRY']._serialized_start=191
-  _globals['_COMPACTTOPICRESPONSE_ENDOFFSETSENTRY']._serialized_end=240
-  _globals['_COMPACTSHARDREQUEST']._serialized_start=443
-  _globals['_COMPACTSHARDREQUEST']._serialized_end=553
-  _globals['_COMPACTSHARDRESPONSE']._serialized_start=555
-  _globals['_COMPACTSHARDRESPONSE']._serialized_end=635
-  _globals['_DROPKEYSREQUEST']._serialized_start=637
-  _globals['_DROPKEYSREQUEST']._serialized_end=764
-  _globals['_DROPKEYSRESPONSE']._serialized_start=766
-  _globals['_DROPKEYSRESPONSE']._serialized_end=886
+  _globals['_COMPACTTOPICREQUEST']._serialized_end=255
+  _globals['_COMPACTTOPICREQUEST_ENDOFFSETSENTRY']._serialized_start=206
+  _globals['_COMPACTTOPICREQUEST_ENDOFFSETSENTRY']._serialized_end=255
+  _globals['_COMPACTTOPICRESPONSE']._serialized_start=258
+  _globals['_COMPACTTOPICRESPONSE']._serialized_end=456
+  _globals['_COMPACTTOPICRESPONSE_ENDOFFSETSENTRY']._serialized_start=206
+  _globals['_COMPACTTOPICRESPONSE_ENDOFFSETSENTRY']._serialized_end=255
+  _globals['_COMPACTSHARDREQUEST']._serialized_start=459
+  _globals['_COMPACTSHARDREQUEST']._serialized_end=599
+  _globals['_COMPACTSHARDRESPONSE']._serialized_start=601
+  _globals['_COMPACTSHARDRESPONSE']._serialized_end=681
+  _globals['_DROPKEYSREQUEST']._serialized_start=683
+  _globals['_DROPKEYSREQUEST']._serialized_end=810
+  _globals['_DROPKEYSRESPONSE']._serialized_start=812
+  _globals['_DROPKEYSRESPONSE']._serialized_end=932
 # @@protoc_insertion_point(module_scope)

@@ -7,7 +7,7 @@ from typing import ClassVar as _ClassVar, Optional as _Optional
 DESCRIPTOR: _descriptor.FileDescriptor
 
 class CompactTopicRequest(_message.Message):
-    __slots__ = ("topic", "end_offsets", "dry_run", "requested")
+    __slots__ = ("topic", "end_offsets", "dry_run", "requested", "force")
     class EndOffsetsEntry(_message.Message):
         __slots__ = ("key", "value")
         KEY_FIELD_NUMBER: _ClassVar[int]
@@ -19,11 +19,13 @@ class CompactTopicRequest(_message.Message):
     END_OFFSETS_FIELD_NUMBER: _ClassVar[int]
     DRY_RUN_FIELD_NUMBER: _ClassVar[int]
     REQUESTED_FIELD_NUMBER: _ClassVar[int]
+    FORCE_FIELD_NUMBER: _ClassVar[int]
     topic: str
     end_offsets: _containers.ScalarMap[int, int]
     dry_run: bool
     requested: bool
-    def __init__(self, topic: _Optional[str] = ..., end_offsets: _Optional[_Mapping[int, int]] = ..., dry_run: bool = ..., requested: bool = ...) -> None: ...
+    force: bool
+    def __init__(self, topic: _Optional[str] = ..., end_offsets: _Optional[_Mapping[int, int]] = ..., dry_run: bool = ..., requested: bool = ..., force: bool = ...) -> None: ...
 
 class CompactTopicResponse(_message.Message):
     __slots__ = ("topic", "end_offsets", "dirty_bytes", "problem")
@@ -45,18 +47,20 @@ class CompactTopicResponse(_message.Message):
     def __init__(self, topic: _Optional[str] = ..., end_offsets: _Optional[_Mapping[int, int]] = ..., dirty_bytes: _Optional[int] = ..., problem: _Optional[str] = ...) -> None: ...
 
 class CompactShardRequest(_message.Message):
-    __slots__ = ("topic", "shard_id", "passed_on", "end_offset", "dry_run")
+    __slots__ = ("topic", "shard_id", "passed_on", "end_offset", "dry_run", "keeps_active_segment")
     TOPIC_FIELD_NUMBER: _ClassVar[int]
     SHARD_ID_FIELD_NUMBER: _ClassVar[int]
     PASSED_ON_FIELD_NUMBER: _ClassVar[int]
     END_OFFSET_FIELD_NUMBER: _ClassVar[int]
     DRY_RUN_FIELD_NUMBER: _ClassVar[int]
+    KEEPS_ACTIVE_SEGMENT_FIELD_NUMBER: _ClassVar[int]
     topic: str
     shard_id: int
     passed_on: bool
     end_offset: int
     dry_run: bool
-    def __init__(self, topic: _Optional[str] = ..., shard_id: _Optional[int] = ..., passed_on: bool = ..., end_offset: _Optional[int] = ..., dry_run: bool = ...) -> None: ...
+    keeps_active_segment: bool
+    def __init__(self, topic: _Optional[str] = ..., shard_id: _Optional[int] = ..., passed_on: bool = ..., end_offset: _Optional[int] = ..., dry_run: bool = ..., keeps_active_segment: bool = ...) -> None: ...
 
 class CompactShardResponse(_message.Message):
     __slots__ = ("end_offset", "dirty_bytes", "problem")

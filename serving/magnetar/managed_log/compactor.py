@@ -231,6 +231,13 @@ class Compactor:
             self._began_s = -math.inf
         self.tick()
 
+    async def find_active_segment(self) -> int:
+        """Returns the first offset of the active segment, or 0 if there is none. Raises OffsetTrimmed or ReadFailed."""
+        active = ActiveSegment(self._appender, self._reads, self._bytes_above)  # A round may be using `_active`.
+        if (rules := self._trimmer.rules.compaction) is not None and rules.active is not None:
+            await active.advance(rules.active, max(self._active.first_offset, self._compacted_to))
+        return active.first_offset
+
     def tick(self) -> None:
         """Starts a round in the background if one may be due. Call this every few seconds."""
         rules = self._trimmer.rules.compaction

@@ -74,13 +74,14 @@ async def test_the_state_survives_the_loss_of_the_job_its_disk_and_a_broker(thre
                     await catch_up(running)
                 names = await client.admin.topics.list()
                 [changelog] = [name for name in names if "changelog" in name and job in name]
-                await client.admin.topics.compact(changelog, wait=True)
+                await client.admin.topics.compact(changelog, wait=True, force=True)
                 (tmp_path / "first/crash").touch()
                 await publish()
                 if job != "quix":
                     await asyncio.sleep(0.3)
                     running.kill()
                 await asyncio.to_thread(running.wait, PATIENCE_S)
+            await client.admin.topics.compact(changelog, wait=job != "streams")  # Its transaction may be open.
             owner = (await client.admin.topics.describe(changelog)).shards[0].owner
             await asyncio.to_thread(cluster.kill, owner)
             await asyncio.sleep(2 * LogSettings().compaction_interval_s)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import math
 
 import pytest
@@ -9,6 +10,7 @@ import pytest
 from magnetar.kafka.protocol.apis import ApiKey
 from testing.kafka_client import RawKafkaClient
 from testing.kafka_reader import KafkaReader
+from testing.kafka_user import KafkaUser
 from testing.record_batches import KafkaRecord, record_batch
 
 TOPIC = "public/default/orders"
@@ -117,3 +119,15 @@ async def test_an_operator_compacts_the_active_segment_but_the_last_tombstone_st
     assert partition.log.compactor.look_again_us(partition.log.keeping.compaction) is None
     await partition.publish("cc")
     assert await partition.left() == "..c..cc"
+
+
+async def test_an_operator_compacts_the_active_segment_of_quix_streams_only_by_force(broker, bootstrap, native):
+    topic, reader = "changelog__shop--clicks--default", KafkaReader(broker)
+    settings = {"cleanup.policy": "compact", "segment.bytes": 50_000, "min.cleanable.dirty.ratio": 1}
+    await asyncio.to_thread(KafkaUser(bootstrap).create, topic, settings)
+    for _ in range(4):
+        await reader.publish(record_batch([KafkaRecord(bytes(20_000), b"a")]), topic=topic)
+    assert "pass --force" in (await native.admin.topics.compact(topic, wait=True)).problem
+    assert [offset for offset, _ in await reader.read(topic=topic)] == [1, 2, 3]
+    assert not (await native.admin.topics.compact(topic, wait=True, force=True)).problem
+    assert [offset for offset, _ in await reader.read(topic=topic)] == [3]

@@ -30,6 +30,9 @@ def compact(
         bool, typer.Option("--requested", help="Apply cleanup.policy=compact that was set under an earlier release.")
     ] = False,
     yes: Annotated[bool, typer.Option("--yes", help="Confirm --requested.")] = False,
+    force: Annotated[
+        bool, typer.Option("--force", help="Also compact the active segment of a Quix Streams changelog.")
+    ] = False,
     dry_run: DryRunOption = False,
     output: OutputOption = Output.table,
     server: ServerOption = DEFAULT_SERVER,
@@ -41,12 +44,12 @@ def compact(
     found = run_with_client(
         server,
         timeout,
-        lambda client: client.admin.topics.compact(topic, wait=wait, requested=requested, dry_run=dry_run),
+        lambda client: client.admin.topics.compact(topic, wait=wait, requested=requested, dry_run=dry_run, force=force),
     )
     if output is Output.json:
         emit_json({**plain(found), "dry_run": dry_run})
     elif found.done:
-        print(f"{found.topic} is compacted")
+        print(f"{found.topic} is compacted" + (f", but {found.problem}" if found.problem else ""))
     else:
         print(f"{'would compact' if dry_run else 'compacting'} {human_size(found.dirty_bytes)} of {found.topic}")
         if found.problem:

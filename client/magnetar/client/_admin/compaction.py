@@ -22,7 +22,8 @@ class CompactionProgress:
 
     Attributes:
         dirty_bytes: The approximate size of the messages that are not compacted yet.
-        done: Whether all messages that the topic had at the start of the call are compacted.
+        done: Whether all messages that the topic had at the start of the call are compacted, apart from an active
+            segment that needs `force`.
         problem: What prevents further compaction, or an empty string.
     """
 
@@ -36,7 +37,7 @@ class CompactionCalls(AdminCalls):
     """Base class of the admin API for topics."""
 
     async def compact(
-        self, topic: str, *, wait: bool = False, requested: bool = False, dry_run: bool = False
+        self, topic: str, *, wait: bool = False, requested: bool = False, dry_run: bool = False, force: bool = False
     ) -> CompactionProgress:
         """Compacts the current messages of a compacted topic now, regardless of its compaction ratio.
 
@@ -49,19 +50,21 @@ class CompactionCalls(AdminCalls):
             requested: Whether to enable compaction if a Kafka client set `cleanup.policy=compact` while the cluster ran
                 a release that kept all messages.
             dry_run: If true, only the progress is reported.
+            force: Whether to compact the active segment of a Quix Streams changelog too. The job loses state unless
+                it was stopped cleanly.
 
         Raises:
             TopicNotFound: The topic does not exist.
             OrderRefused: The topic is not compacted, or a problem has prevented progress for 30 seconds.
         """
-        request = pb.CompactTopicRequest(topic=full_topic(topic), requested=requested, dry_run=dry_run)
+        request = pb.CompactTopicRequest(topic=full_topic(topic), requested=requested, dry_run=dry_run, force=force)
         last = await self._call("CompactTopic", request, pb.CompactTopicResponse)
         pause_s, stalled_s = POLL_FIRST_S, 0.0
         while wait and not dry_run and last.end_offsets:
             if stalled_s >= STALLED_S:
                 raise OrderRefused(f"compaction is not finished: {last.problem} (topic=`{last.topic}`)")
             await asyncio.sleep(pause_s)
-            request = pb.CompactTopicRequest(topic=last.topic, end_offsets=last.end_offsets)
+            request = pb.CompactTopicRequest(topic=last.topic, end_offsets=last.end_offsets, force=force)
             before, last = last, await self._call("CompactTopic", request, pb.CompactTopicResponse)
             stalled_s = stalled_s + pause_s if last.problem and last.dirty_bytes >= before.dirty_bytes else 0.0
             pause_s = min(1.5 * pause_s, POLL_S_MAX)

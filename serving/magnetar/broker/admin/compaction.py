@@ -5,11 +5,12 @@ from __future__ import annotations
 from functools import partial
 
 from magnetar.broker.stats.shard_owners import ShardOwners
-from magnetar.catalog.compaction import CLEANUP, is_only_requested, with_kafka_settings
+from magnetar.catalog.compaction import CLEANUP, is_only_requested, needs_active_segment, with_kafka_settings
 from magnetar.catalog.errors import operation_refused, topic_name
 from magnetar.catalog.layout import shard_of
 from magnetar.catalog.policy import InvalidPolicy
 from magnetar.catalog.topics import TopicCatalog
+from magnetar.managed_log.errors import OffsetTrimmed, ReadFailed
 from magnetar.metadata.cluster.feature_level import feature_blocker
 from magnetar.metadata.model.keyspace import Keyspace
 from magnetar.metadata.model.levels import COMPACTION
@@ -22,6 +23,11 @@ from magnetar.runtime.bounded import bounded_map
 from magnetar.shard.shard import ServedShard
 from magnetar.v1 import compaction_pb2 as pb
 from magnetar.wire.entry import OFFSET_MAX
+
+ACTIVE_SEGMENT_KEPT = (
+    "the active segment was left alone, because Quix Streams needs it after a crash: "
+    "to compact it too, stop the job cleanly and pass --force"
+)
 
 
 class CompactionAdmin:
@@ -42,8 +48,10 @@ class CompactionAdmin:
                 remedy = "pass --requested to apply the settings that a Kafka client gave to an earlier release"
             raise operation_refused(f"the topic is not compacted: {remedy} (topic=`{topic.topic}`)")
         ends = request.end_offsets or dict.fromkeys((shard.shard_id for shard in topic.shards), OFFSET_MAX)
+        keeps_active = needs_active_segment(topic) and not request.force
+        for_shard = partial(pb.CompactShardRequest, dry_run=request.dry_run, keeps_active_segment=keeps_active)
         asked = [
-            pb.CompactShardRequest(topic=topic.topic, shard_id=one, end_offset=ends[one], dry_run=request.dry_run)
+            for_shard(topic=topic.topic, shard_id=one, end_offset=ends[one])
             for one in sorted({shard.shard_id for shard in topic.shards} & set(ends))
         ]
         response = pb.CompactTopicResponse(topic=topic.topic)
@@ -52,6 +60,8 @@ class CompactionAdmin:
                 response.end_offsets[one.shard_id] = found.end_offset
                 response.dirty_bytes += found.dirty_bytes
                 response.problem = response.problem or found.problem
+        if keeps_active and not response.end_offsets:
+            response.problem = ACTIVE_SEGMENT_KEPT
         return response
 
     async def _confirm(self, topic: TopicRecord, *, dry_run: bool) -> TopicRecord:
@@ -94,6 +104,11 @@ async def _compact(shard: ServedShard, request: pb.CompactShardRequest) -> pb.Co
     end, compactor = min(request.end_offset, shard.log.end_offset), shard.log.compactor
     if compactor is None:  # This broker has not learned of the policy yet.
         return pb.CompactShardResponse(end_offset=end, dirty_bytes=shard.log.backlog_bytes(shard.log.start_offset))
+    if request.keeps_active_segment:
+        try:
+            end = min(end, await compactor.find_active_segment())
+        except (OffsetTrimmed, ReadFailed) as error:
+            return pb.CompactShardResponse(end_offset=end, dirty_bytes=compactor.dirty_bytes, problem=str(error))
     if compactor.has_reached(end):
         return pb.CompactShardResponse()
     if not request.dry_run:
