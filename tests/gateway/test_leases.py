@@ -9,7 +9,8 @@ import pytest
 from gateway.test_grpc import Request, finish, received
 
 from magnetar.api.v1 import gateway_pb2 as pb
-from magnetar.client import EARLIEST, Backoff, ConsumerBusy, DeadLetter, MessageId
+from magnetar.client import EARLIEST, Backoff, ConsumerBusy, DeadLetter, MessageId, connect
+from magnetar.client._transport import connection
 from magnetar.client.consumer import core_of
 from magnetar.gateway.core import leased_queue
 from magnetar.gateway.core.receipts import receipt_for
@@ -306,6 +307,25 @@ async def test_the_order_changes_between_runs_and_leases_stay(site, monkeypatch)
         assert numbers_in([await queue.receive(PATIENCE_S)]) == [2]
     assert not (await site.subscriptions.describe(TOPIC, WORK)).key_ordered
     ok(await site.gateways[0].on_queue("extend", leased))
+
+
+async def test_an_older_client_turns_off_only_the_key_order_of_older_clients(site, monkeypatch):
+    async def order_after_older_client(key_ordered):
+        with monkeypatch.context() as patch:
+            patch.setattr(connection, "FEATURES", [name for name in connection.FEATURES if name != "leases"])
+            async with (
+                connect(site.address) as old,
+                old.queue_consumer(TOPIC, subscription=WORK, key_ordered=key_ordered),
+            ):
+                return (await site.subscriptions.describe(TOPIC, WORK)).key_ordered
+
+    assert [await order_after_older_client(order) for order in (True, False, True)] == [True, False, True]
+    async with worker(site, key_ordered=True):
+        assert await order_after_older_client(True)
+    with pytest.raises(ConsumerBusy, match="too old"):
+        await order_after_older_client(False)
+    async with worker(site, key_ordered=False):
+        assert not await order_after_older_client(False)
 
 
 async def test_messages_without_a_key_do_not_wait_for_each_other(site):

@@ -207,13 +207,24 @@ class SubscriptionRecords:
                 return record
         raise too_many_changes("subscription", name)
 
-    async def set_key_order(self, topic: str, name: str, subscription_id: int, key_ordered: bool) -> SubscriptionRecord:
-        """Turns the key order of a queue on or off. Raises RpcError(SUBSCRIPTION_NOT_FOUND) or MetadataUnavailable."""
+    async def set_key_order(
+        self, topic: str, name: str, subscription_id: int, key_ordered: bool, *, can_inherit: bool
+    ) -> SubscriptionRecord:
+        """Turns the key order of a queue on or off. `can_inherit` is false for a client from before stored key order.
+
+        Raises RpcError(SUBSCRIPTION_NOT_FOUND or CONSUMER_BUSY) or MetadataUnavailable.
+        """
 
         def change(record: SubscriptionRecord | None) -> SubscriptionRecord:
             if record is None or record.subscription_id != subscription_id:
                 raise subscription_not_found(topic, name)
-            return record.with_key_order(key_ordered)
+            if record.is_key_order_protected and not key_ordered and not can_inherit:
+                raise RpcError(
+                    common_pb2.ERROR_REASON_CONSUMER_BUSY,
+                    "the subscription is key-ordered, and this client or gateway is too old to inherit or change "
+                    f"that: pass key_ordered=True, or upgrade it (subscription=`{name}`)",
+                )
+            return record.with_key_order(key_ordered, protects=can_inherit)
 
         updater = RecordUpdater(
             self._store, self._keyspace, "subscription", decode_subscription, encode_subscription, None

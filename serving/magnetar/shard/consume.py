@@ -317,6 +317,7 @@ class ConsumeSession:
         self.can_release = False
         self.knows_geo = False
         self._knows_limits = False
+        self._knows_leases = False
         self.reads_kafka_records = False
         self._client = ""
         self._cluster = ""
@@ -349,6 +350,7 @@ class ConsumeSession:
         if not frame.HasField("hello") or len(frame.ListFields()) != 1:
             raise _violation("the first frame of a stream must contain only the hello message")
         self._knows_limits = LIMITS in frame.hello.features
+        self._knows_leases = LEASES in frame.hello.features
         self.can_release = DELIVERY in frame.hello.features
         self.knows_geo = GEO in frame.hello.features
         self.reads_kafka_records = KAFKA in frame.hello.features
@@ -612,7 +614,7 @@ class ConsumeSession:
         if isinstance(subscription, QueueSubscription) and LEASES in self._broker.features:
             if request.inherits_key_order:
                 return None
-            await shard.store_key_order(subscription, request.key_ordered)
+            await shard.store_key_order(subscription, request.key_ordered, can_inherit=self._knows_leases)
         return request.key_ordered
 
     async def _open_reader(self, consumer: OpenConsumer, request: broker_pb2.OpenReader) -> None:

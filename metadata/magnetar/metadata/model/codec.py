@@ -834,6 +834,7 @@ def encode_subscription(record: SubscriptionRecord) -> bytes:
         exchange_term=record.exchange.term,
         exchange_revision=record.exchange.revision,
         key_order_changes=record.key_order_changes,
+        is_key_order_protected=record.is_key_order_protected,
     ).SerializeToString(deterministic=True)
 
 
@@ -856,6 +857,7 @@ def decode_subscription(data: bytes) -> SubscriptionRecord:
         is_local=message.is_local,
         exchange=Exchange(message.exchange_term, message.exchange_revision),
         key_order_changes=message.key_order_changes,
+        is_key_order_protected=message.is_key_order_protected,
     )
 
 

@@ -785,6 +785,8 @@ class SubscriptionRecord:
         exchange: Set in the link's subscription.
         key_order_changes: How often the key order of a queue was turned on or off. Unlike a flag, the number shows
             which of two records is newer.
+        is_key_order_protected: Whether a client that can inherit key order has asked for it. Older clients then cannot
+            turn it off, because they send the same request if the application says nothing about the order.
     """
 
     topic: str
@@ -802,13 +804,17 @@ class SubscriptionRecord:
     is_local: bool = False
     exchange: Exchange = Exchange()
     key_order_changes: int = 0
+    is_key_order_protected: bool = False
 
     @property
     def is_key_ordered(self) -> bool:
         return self.key_order_changes % 2 == 1
 
-    def with_key_order(self, key_ordered: bool) -> SubscriptionRecord:
-        return replace(self, key_order_changes=self.key_order_changes + (self.is_key_ordered != key_ordered))
+    def with_key_order(self, key_ordered: bool, *, protects: bool = False) -> SubscriptionRecord:
+        is_protected = key_ordered and (protects or self.is_key_order_protected)
+        # Protecting an existing order counts as turning it off and on, so that the record is recognized as newer.
+        changes = 1 if self.is_key_ordered != key_ordered else 2 * (is_protected != self.is_key_order_protected)
+        return replace(self, key_order_changes=self.key_order_changes + changes, is_key_order_protected=is_protected)
 
 
 @dataclass(frozen=True, slots=True)

@@ -296,6 +296,12 @@ class QueueSubscription(Subscription):
         """Whether the subscription's record says that the queue is key-ordered."""
         return self._record is not None and self._record.is_key_ordered
 
+    def has_stored(self, key_ordered: bool, *, can_inherit: bool) -> bool:
+        """Returns whether the record already has the order that a consumer asks for."""
+        if key_ordered and can_inherit:
+            return self._record is not None and self._record.is_key_order_protected
+        return key_ordered == self.stored_order
+
     def check_order(self, key_ordered: bool) -> None:
         """Raises RpcError(CONSUMER_BUSY) if attached consumers depend on the other order."""
         if key_ordered != self._keeps_order and self._is_order_in_use:

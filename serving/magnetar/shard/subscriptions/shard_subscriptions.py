@@ -193,22 +193,24 @@ class SubscribedShard:
         async with self._changing(load) as record:
             return await self._open_subscription(record, began_us)
 
-    async def store_key_order(self, queue: QueueSubscription, key_ordered: bool) -> None:
+    async def store_key_order(self, queue: QueueSubscription, key_ordered: bool, *, can_inherit: bool) -> None:
         """Stores the order that an attaching consumer asks for, so that later consumers inherit it.
 
         Raises RpcError(CONSUMER_BUSY or SUBSCRIPTION_NOT_FOUND) or MetadataUnavailable.
         """
-        if key_ordered == queue.stored_order:
+        if queue.has_stored(key_ordered, can_inherit=can_inherit):
             return
         if not key_ordered:
             # The former owner's consumers may be about to reconnect, and they depend on the order.
             await asyncio.sleep(self.grace_ends_at - asyncio.get_running_loop().time())
         async with self._subscription_changes:
-            if key_ordered != queue.stored_order:
+            if not queue.has_stored(key_ordered, can_inherit=can_inherit):
                 queue.check_order(key_ordered)
                 records = self._topics.subscriptions
                 queue.record_changed(
-                    await records.set_key_order(self.topic, queue.name, queue.subscription_id, key_ordered)
+                    await records.set_key_order(
+                        self.topic, queue.name, queue.subscription_id, key_ordered, can_inherit=can_inherit
+                    )
                 )
 
     async def _open_subscription(self, record: SubscriptionRecord, began_us: int) -> Subscription:
