@@ -59,8 +59,9 @@ async def pulled(gateway, count, **query):
         lambda one: one.id,
         lambda one: pickle.loads(pickle.dumps(one.id)),
         lambda one: pickle.loads(pickle.dumps(one)).id,
+        lambda one: MessageId.parse(one.id.receipt),
     ],
-    ids=["id", "pickled id", "pickled message"],
+    ids=["id", "pickled id", "pickled message", "receipt"],
 )
 async def test_an_id_from_before_a_seek_does_not_acknowledge_the_replay(site, form):
     await site.publish(0, 1)

@@ -307,8 +307,8 @@ class Consumer(Receiver[ValueT_co]):
         A stream consumer acknowledges the message and all earlier messages in its shard and in that shard's ancestors
         (the shards that were split or merged into it). If you process several shards in parallel, finish the ancestors
         first. A stream consumer also accepts a message id. If you acknowledge later, keep only the id, because a
-        message keeps its whole batch in memory. A `message.id` from before a seek has no effect. An id that was parsed
-        from text names only a position, so it also applies to a message that was received again.
+        message keeps its whole batch in memory. A `message.id` from before a seek has no effect, and neither has its
+        text `message.id.receipt`. `str(message.id)` names only a position, so it also applies after a seek.
 
         A queue consumer acknowledges only the given message, or each message of the given batch.
 

@@ -11,7 +11,7 @@ from typing import Any
 
 from magnetar.client.errors import InvalidArgument
 
-_ID = re.compile(r"([0-9]{1,20}):([0-9]{1,20}|-)")
+_ID = re.compile(r"([0-9]{1,20}):([0-9]{1,20}|-)(?:@([0-9a-f]{14}))?")
 _END = 1 << 64
 """The exclusive upper bound of shard ids and offsets in the wire format."""
 
@@ -32,7 +32,7 @@ class MessageId(_Received):
     Ids from the same shard can be ordered. Ordering ids from different shards raises TypeError.
 
     The id of a message from a stream consumer also remembers its delivery, so acknowledging it after a seek has no
-    effect. The text form of the id does not.
+    effect. `str(id)` names only the position, so store `id.receipt` if you acknowledge from text.
 
     Attributes:
         shard: The shard id.
@@ -44,12 +44,19 @@ class MessageId(_Received):
 
     @classmethod
     def parse(cls, text: str) -> MessageId:
-        """Parses the "shard:offset" text that `str` returns. Raises InvalidArgument if the text is malformed."""
+        """Parses the "shard:offset" text that `str` returns, or a `receipt`. Raises InvalidArgument."""
         match = _ID.fullmatch(text)
         shard, offset = (int(match[1]), None if match[2] == "-" else int(match[2])) if match else (_END, None)
         if max(shard, offset or 0) >= _END:
             raise InvalidArgument(f"a message id must look like 'shard:offset', such as 3:1200 (id=`{text}`)")
+        if match and match[3] and offset is not None:
+            return received_id(shard, offset, int(match[3], 16))
         return cls(shard, offset)
+
+    @property
+    def receipt(self) -> str:
+        """The id as text that also names its delivery by a stream consumer. `ack` and `parse` accept it."""
+        return f"{self}@{version:014x}" if (version := cursor_version_of(self)) else str(self)
 
     def __str__(self) -> str:
         return f"{self.shard}:{'-' if self.offset is None else self.offset}"
