@@ -13,7 +13,7 @@ from magnetar.client import EARLIEST, Backoff, ConsumerBusy, DeadLetter, Message
 from magnetar.client._transport import connection
 from magnetar.client.consumer import core_of
 from magnetar.gateway.core import leased_queue
-from magnetar.gateway.core.receipts import receipt_for
+from magnetar.gateway.core.receipts import Subscription, parse_receipts, receipt_for
 from magnetar.shard.dispatch import key_ordered, leases
 from testing.broker_fixtures import cluster  # noqa: F401
 from testing.gateway_world import PATIENCE_S, numbers_in, ok, refusal
@@ -101,6 +101,17 @@ async def test_a_receipt_neither_creates_its_subscription_again_nor_applies_to_a
     await site.subscriptions.create(TOPIC, WORK, start=EARLIEST)
     assert refusal(await site.gateways[1].on_queue("ack", message)) == (409, "not_held")
     assert await site.backlog() == 1
+
+
+async def test_a_receipt_does_not_acknowledge_a_message_that_was_never_delivered(site):
+    """After a restore from a backup, the offset of an earlier receipt belongs to such a message."""
+    await site.publish(0, 1)
+    [message] = await site.gateways[0].pull()
+    subscription = Subscription("", f"public/default/{TOPIC}", WORK)
+    [receipt], _ = parse_receipts([message["receipt"]], subscription)
+    earlier = {"receipt": receipt._replace(offset=1).text(subscription)}
+    assert refusal(await site.gateways[0].on_queue("ack", earlier)) == (409, "not_held")
+    assert await site.backlog() == 2
 
 
 # --- leases ---

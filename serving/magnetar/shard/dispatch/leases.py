@@ -8,6 +8,8 @@ so it outlasts the gateway and the shard's owner. To the dispatcher, a leased me
 2. A lease begins *uncounted*, because the message may never reach a worker. Its delivery is counted at most once: when
    the gateway reports that a worker has the message, or when the worker extends the lease or nacks the message.
 3. Only a request with the id of a message's current, unexpired lease changes that lease.
+4. A receipt acknowledges only a message that has been delivered. After a restore from a backup, its offset can belong
+   to a new message.
 
 Pure: this module does no I/O.
 """
@@ -68,6 +70,11 @@ def taking(request: LeaseRequest, granted: Mapping[int, int], slots: bytes, now_
     offsets = BitMap64(granted)
     leases = pack_leases([granted[offset] for offset in offsets], is_counted=False)
     return CursorRedelivery(offsets, due_us=request.due_us(now_us), slots=slots, time_us=now_us, leases=leases)
+
+
+def was_delivered(offset: int, returned: Redeliveries) -> bool:
+    """Returns whether an unacknowledged message has a lease, even an expired one, or an earlier delivery."""
+    return offset in returned.leases.offsets or returned.count(offset) > 0
 
 
 def affected(request: LeaseRequest, returned: Redeliveries) -> dict[int, int]:

@@ -19,7 +19,7 @@ from magnetar.metadata.model.records import (
 from magnetar.node.rpc import RpcError, invalid_argument, unavailable
 from magnetar.shard.dispatch.dispatcher import Deliver, Notice
 from magnetar.shard.dispatch.key_ordered import KeyOrderedDispatch
-from magnetar.shard.dispatch.leases import LeaseAction, LeaseRequest
+from magnetar.shard.dispatch.leases import LeaseAction, LeaseRequest, was_delivered
 from magnetar.shard.dispatch.offset_set import indices
 from magnetar.shard.dispatch.queue import QueueDispatch
 from magnetar.shard.dispatch.redelivery import NackedMessages, RedeliveryQueue, ReturnCause
@@ -256,9 +256,11 @@ class QueueSubscription(Subscription):
         if self.is_sought:
             return list(range(len(request.leases)))
         if request.action is LeaseAction.ACK:
-            end = self._log.stable_offset
-            self.ack(None, 0, joined((offset, offset + 1) for offset, _ in request.leases if offset < end))
-            return [index for index, (offset, _) in enumerate(request.leases) if offset >= end]
+            cursor, end = self._cursor, self._log.stable_offset
+            offsets = (offset for offset, _ in request.leases if offset < end)
+            known = {offset for offset in offsets if was_delivered(offset, cursor.returned) or cursor.is_acked(offset)}
+            self.ack(None, 0, joined((offset, offset + 1) for offset in known))
+            return [index for index, (offset, _) in enumerate(request.leases) if offset not in known]
         self._task.wake()
         with self._translating_log_errors():
             if request.action is LeaseAction.TAKE:
