@@ -13,6 +13,7 @@ from magnetar.api.v1 import gateway_pb2 as pb
 from magnetar.client import LATEST, InvalidArgument, MessageTooLarge, PartlyStored, connect
 from magnetar.client._producer.router import Router
 from testing.broker_world import Cluster
+from testing.gateway_world import JSONL
 
 KEYS = [f"item-{n}" for n in range(20)]
 ONE_MISSING = [*KEYS[:7], None, *KEYS[8:]]
@@ -114,6 +115,21 @@ async def test_a_lower_size_limit_refuses_a_whole_call_and_no_small_message(tmp_
                 await producer.send_many([b"small", bytes(100_000)])
             await producer.send_many([bytes(1000)] * 50)
             assert [message.payload for message in await stored(client, "t")] == [bytes(1000)] * 50
+
+
+@pytest.mark.slow
+async def test_a_request_that_fails_in_one_shard_names_its_stored_messages(client, topic, start_gateway):
+    await client.admin.topics.create(topic, shards=2)
+    await client.admin.subscriptions.create(topic, "behind")
+    await client.admin.topics.policy(topic, quota_bytes=2 << 20)
+    gateway = await start_gateway(timeout_s=2.0)
+    while (await gateway.post(random.Random(1).randbytes(1 << 20), key="full")).is_success:
+        pass
+    body = "\n".join(json.dumps({"id": key}) for key in KEYS)
+    error = (await gateway.post(body, JSONL, key_field="id")).json()["error"]
+    found = await stored_keys(client, topic)
+    assert error["code"] == "quota_exceeded"
+    assert error["outcomes"] == ["stored" if key in found else "unknown" for key in KEYS]
 
 
 async def test_the_first_event_for_an_event_source_has_data(gateway):

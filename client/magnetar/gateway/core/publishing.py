@@ -12,6 +12,7 @@ from typing import NamedTuple
 from magnetar.client import (
     ClientClosed,
     InvalidArgument,
+    MagnetarError,
     MessageTooLarge,
     PartlyStored,
     Producer,
@@ -118,6 +119,8 @@ def _check(new: NewMessages, name: str, sequence: int | None) -> None:
         raise InvalidArgument(f"a sequence must be 0 to {SEQUENCE_MAX} (sequence=`{sequence}`)")
 
 
-def outcomes_of(error: PartlyStored) -> list[str]:
-    """Returns "stored", "refused" or "unknown" for each message of the request."""
+def outcomes_of(error: Exception) -> list[str]:
+    """Returns "stored", "refused" or "unknown" for each message of a request, or nothing if all have failed alike."""
+    if not isinstance(error, MagnetarError) or not (isinstance(error, PartlyStored) or None in error.errors):
+        return []
     return ["stored" if own is None else "refused" if isinstance(own, REFUSALS) else "unknown" for own in error.errors]

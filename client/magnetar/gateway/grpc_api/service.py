@@ -13,7 +13,6 @@ import grpc.aio
 from grpc_reflection.v1alpha import reflection, reflection_pb2
 
 from magnetar.api.v1 import gateway_pb2 as pb
-from magnetar.client import PartlyStored
 from magnetar.client._core.names import full_topic
 from magnetar.gateway.core.errors import INTERNAL, for_caller
 from magnetar.gateway.core.gateway import Gateway, offsets_of
@@ -123,8 +122,7 @@ class _Service:
 
 def _trailers(error: Exception) -> tuple[tuple[str, bytes], ...]:
     """Returns the outcomes of a partly stored request. They are bitmaps, because clients limit metadata to 8 KiB."""
-    if not isinstance(error, PartlyStored):
+    if not (outcomes := outcomes_of(error)):
         return ()
-    outcomes = outcomes_of(error)
     bits = {kind: sum(1 << n for n, one in enumerate(outcomes) if one == kind) for kind in ("stored", "refused")}
     return tuple((f"magnetar-{kind}-bin", one.to_bytes(-(-len(outcomes) // 8), "little")) for kind, one in bits.items())

@@ -9,7 +9,7 @@ from prometheus_client import CONTENT_TYPE_LATEST, generate_latest
 from starlette.routing import compile_path
 from starlette.types import Receive, Scope, Send
 
-from magnetar.client import PartlyStored
+from magnetar.client import MagnetarError
 from magnetar.gateway.core.errors import INTERNAL, for_caller, shown
 from magnetar.gateway.core.gateway import Gateway
 from magnetar.gateway.core.publishing import outcomes_of
@@ -130,6 +130,6 @@ async def _report(exchange: Exchange, error: Exception) -> None:
     exchange.code = status.code
     if not exchange.is_started:
         details: dict[str, object] = {}
-        if isinstance(error, PartlyStored):
-            details = {"outcomes": outcomes_of(error), "ids": [None if id is None else str(id) for id in error.ids]}
+        if isinstance(error, MagnetarError) and (outcomes := outcomes_of(error)):
+            details = {"outcomes": outcomes, "ids": [None if id is None else str(id) for id in error.ids]}
         await exchange.refuse(status.http, status.code, message, **details)

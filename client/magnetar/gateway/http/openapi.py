@@ -97,11 +97,9 @@ SCHEMAS = {
             message=_text("The cause and the remedy."),
             receipts=_array(_RECEIPT, description="With `not_held`: the receipts that had no effect."),
             outcomes=_array(
-                _text("`stored`, `refused` or `unknown`."), description="With `partly_stored`: one per message."
+                _text("`stored`, `refused` or `unknown`."), description="After a partial publish: one per message."
             ),
-            ids=_array(
-                {"type": ["string", "null"]}, description="With `partly_stored`: the id of each stored message."
-            ),
+            ids=_array({"type": ["string", "null"]}, description="With `outcomes`: the id of each stored message."),
         ),
     ),
 }
