@@ -13,9 +13,10 @@ from contextlib import suppress
 from pathlib import Path
 
 import pytest
-from taskiq import SmartRetryMiddleware, TaskiqResult
-from taskiq.exceptions import SendTaskError
+from taskiq import Context, SmartRetryMiddleware, TaskiqResult
+from taskiq.exceptions import NoResultError, SendTaskError
 from taskiq.kicker import AsyncKicker
+from taskiq.receiver import Receiver
 
 from magnetar.client import LATEST, Client, connect
 from magnetar.client.testing import wait_until_empty
@@ -188,3 +189,33 @@ async def test_a_postponement_and_the_pause_before_a_retry_are_separate(app: App
     await retrying.on_error(kicker._prepare_message(), failed, ValueError())
     async with app.client.reader(f"{app.topic}.later", stop=LATEST) as reader:
         assert [round(int(one.properties[DUE_PROPERTY]) / 1e6 - sent, -2) async for one in reader] == delays
+
+
+async def test_a_requeued_task_is_not_postponed_again(app: App) -> None:
+    message = AsyncKicker("mail", app.broker, {"deliver_after": 900})._prepare_message()
+    with pytest.raises(NoResultError):
+        await Context(message, app.broker).requeue()
+    async with app.client.reader(app.topic, stop=LATEST) as reader:
+        assert len([one async for one in reader]) == 1
+
+
+async def test_a_task_does_not_time_out_in_the_prefetch_buffer_of_taskiq(
+    app: App, server: str, caplog: pytest.LogCaptureFixture
+) -> None:
+    broker, finished = MagnetarBroker(server, topic=app.topic, ack_timeout=0.2), asyncio.Event()
+
+    @broker.task(task_name="blocked")
+    async def blocked(number: int) -> None:
+        await finished.wait()
+
+    for number in range(5):
+        await app.send("blocked", number)
+    worker = asyncio.create_task(Receiver(broker, max_async_tasks=1, max_prefetch=50).listen(finished))
+    try:
+        await until(lambda: "not acknowledged in time" in caplog.text)
+        await asyncio.sleep(0.5)
+        assert caplog.text.count("not acknowledged in time") == 1
+    finally:
+        finished.set()
+        await worker
+        await broker.shutdown()

@@ -14,13 +14,14 @@ Start the workers with `taskiq worker MODULE:broker`.
 from __future__ import annotations
 
 import logging
-from collections.abc import AsyncGenerator, Mapping
+from collections.abc import AsyncGenerator, Callable, Mapping
 from contextlib import AsyncExitStack, suppress
 from functools import partial
 from typing import Any
 
 from magnetar.client._core.dead_letters import DeadLetter
 from magnetar.client._core.text_forms import Duration
+from magnetar.client._fetcher.ack_timeout_fetcher import AckTimeoutFetcher
 from magnetar.client.client import FROM_ENVIRONMENT, Client, connect
 from magnetar.client.consumer import QueueConsumer
 from magnetar.client.errors import AlreadyExists, ClientClosed, InvalidArgument, NotAuthorized, RetriableError
@@ -50,7 +51,7 @@ class MagnetarBroker(AsyncBroker):
         subscription: The subscription that the workers share.
         dead_letter: After how many deliveries a task that keeps killing its workers moves to a dead letter topic. If
             None, such a task is delivered again indefinitely.
-        ack_timeout: How long a worker may hold a task before the task is delivered again. None means no limit.
+        ack_timeout: How long a task may run before it is delivered again. None means no limit.
         connection: Further arguments for `connect`, such as `token` and `ca`.
     """
 
@@ -115,14 +116,14 @@ class MagnetarBroker(AsyncBroker):
         """Returns how long to postpone this run of a task.
 
         The label `delay` has two meanings in Taskiq. Brokers use it to postpone a task, and `SmartRetryMiddleware`
-        reads it as the pause before a retry. The middleware copies all labels to the retry.
+        reads it as the pause before a retry. The middleware and `Context.requeue` copy all labels to the next run.
         """
         labels = message.labels
         retrying = next((one for one in self.middlewares if isinstance(one, SmartRetryMiddleware)), None)
         if "_retries" in labels:
             has_waited = retrying is not None and retrying.schedule_source is not None
             return None if has_waited else _seconds(labels, "delay")
-        if "deliver_after" in labels:
+        if "deliver_after" in labels and "X-Taskiq-requeue" not in labels:
             return _seconds(labels, "deliver_after")
         delay_s, task = _seconds(labels, "delay"), self.find_task(message.task_name)
         if retrying is None or task is None or delay_s != _seconds(task.labels, "delay"):
@@ -144,7 +145,7 @@ class MagnetarBroker(AsyncBroker):
         ).__aenter__()
         try:
             async for message in queue:
-                yield AckableMessage(data=message.payload, ack=partial(_ack, queue, message))
+                yield _task_of(queue, message)
         finally:
             queue.stop()
 
@@ -152,6 +153,28 @@ class MagnetarBroker(AsyncBroker):
         if self._open is None:
             raise ClientClosed("this Taskiq broker is not started: call `await broker.startup()` first")
         return self._open
+
+
+class _TimedTask(AckableMessage):
+    """A task whose ack timeout starts when Taskiq reads its data, and not while it waits in Taskiq's prefetch buffer.
+
+    Taskiq has no hook for this: middlewares do not learn which delivery they are called for.
+    """
+
+    start: Callable[[], None]
+
+    def __getattribute__(self, name: str) -> Any:
+        if name == "data":
+            self.start()
+        return super().__getattribute__(name)
+
+
+def _task_of(queue: QueueConsumer, message: Message) -> AckableMessage:
+    source, ack = message.batch.source, partial(_ack, queue, message)
+    if not isinstance(source, AckTimeoutFetcher):
+        return AckableMessage(data=message.payload, ack=ack)
+    source.pause(message.batch, message.index)
+    return _TimedTask(data=message.payload, ack=ack, start=partial(source.restart, message.batch, message.index))
 
 
 async def _ack(queue: QueueConsumer, message: Message) -> None:
