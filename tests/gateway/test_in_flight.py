@@ -66,6 +66,34 @@ def test_the_end_of_a_call_counts_only_for_a_message_that_must_be_the_cause(is_o
     assert in_flight.ended(is_orderly=is_orderly) == (([], [B]) if is_orderly else ([B], []))
 
 
+def test_only_the_message_that_a_caller_is_stuck_on_counts_until_the_caller_responds():
+    in_flight = sent(A)
+    in_flight.advance(8)
+    in_flight.sent(again := A._replace(lease_id=1), 8)
+    assert in_flight.advance(16) == ([again], [])
+    in_flight.sent(B, 16)
+    assert in_flight.advance(24) == ([], [B])
+    in_flight.requested([A], 25, is_finished=True)
+    in_flight.sent(C, 25)
+    assert in_flight.advance(33) == ([C], [])
+    in_flight.sent(B, 33, is_suspect=True)
+    assert in_flight.ended(is_orderly=False) == ([], [B])
+
+
+@pytest.mark.parametrize(("is_finished", "failures"), [(True, ([B], [C])), (False, ([], [B, C]))])
+def test_messages_wait_behind_the_jobs_of_an_earlier_call(is_finished, failures):
+    in_flight = sent(B, C)
+    in_flight.requested([A], 7, is_finished=is_finished)
+    assert [in_flight.advance(14.9), in_flight.advance(15)] == [([], []), failures]
+
+
+@pytest.mark.parametrize(("redeliveries", "counted"), [(1, 0), (2, 0), (3, 1)])
+def test_a_suspect_in_the_buffer_of_a_dying_caller_is_excused_at_first(redeliveries, counted):
+    in_flight = sent(A)
+    in_flight.sent(B._replace(redeliveries=redeliveries), 1, is_suspect=True)
+    assert len(in_flight.ended(is_orderly=False).counted) == counted
+
+
 def test_a_receipt_has_a_fixed_form():
     subscription = Subscription("", "a/b/orders", "mailer")
     receipt = Receipt(3, 1200, cursor_version("main", "mailer", 5, 2), (1 << 48) - 1, 255, 1000, is_last=True)

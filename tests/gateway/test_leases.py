@@ -117,6 +117,16 @@ async def test_a_receipt_does_not_acknowledge_a_message_that_was_never_delivered
 # --- leases ---
 
 
+async def test_a_call_continues_when_its_message_is_acknowledged_at_another_gateway(site):
+    await site.publish(0, 1)
+    call = await site.gateways[0].subscribe(max_in_flight=1, visibility_timeout_seconds=3600)
+    [first] = await received(call, 1)
+    following = asyncio.create_task(received(call, 1))
+    assert not (await asyncio.wait([following], timeout=1.5))[0]
+    ok(await site.gateways[1].on_queue("ack", {"receipt": first.receipt}))
+    assert numbers_in(await asyncio.wait_for(following, PATIENCE_S)) == [1]
+
+
 async def test_a_lease_and_its_key_order_outlast_a_split_and_all_servers(site):
     await site.publish(0, key="ann")
     [first] = await site.gateways[0].pull(key_ordered=True, max_deliveries=1)
@@ -220,6 +230,27 @@ async def test_messages_that_wait_in_the_buffer_of_a_call_do_not_time_out(site):
         await asyncio.sleep(0.2)  # All jobs together take longer than the timeout and the grace period of the lease.
         await call.write(Request(ack={"receipts": [message.receipt]}))
         assert await call.read() == pb.SubscribeResponse(acknowledged=[message.receipt])
+    assert await site.dead_letters() == []
+
+
+async def test_a_caller_that_hangs_makes_one_dead_letter_and_is_still_offered_all_messages(site):
+    await site.publish(*range(4))
+    call = await site.gateways[0].subscribe(max_in_flight=1, visibility_timeout_seconds=0.1, max_deliveries=1)
+    while numbers_in(await received(call, 1)) != [3]:
+        pass
+    assert len(await until(site.dead_letters)) == 1
+
+
+async def test_the_messages_of_a_new_call_lose_no_attempts_while_the_caller_works_on_an_earlier_one(site):
+    await site.publish(0, 1)
+    done, running = await pulled(site.gateways[0], 2, visibility_timeout=3600)
+    ok(await site.gateways[0].on_queue("ack", done))
+    call = await site.gateways[1].subscribe(visibility_timeout_seconds=0.1, max_deliveries=1)
+    receipts = [done["receipt"], running["receipt"]]  # Only a receipt without effect gets a response.
+    await call.write(Request(extend={"receipts": receipts, "visibility_timeout_seconds": 3600}))
+    assert await call.read() == pb.SubscribeResponse(expired=receipts[:1])
+    await site.publish(2)
+    assert numbers_in(await asyncio.wait_for(received(call, 2), PATIENCE_S)) == [2, 2]
     assert await site.dead_letters() == []
 
 

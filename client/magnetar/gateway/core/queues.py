@@ -38,11 +38,19 @@ class Watcher(Protocol):
     def extended(self, receipts: Collection[Receipt], visibility_s: float) -> None: ...
 
 
+class Call(Protocol):
+    """A gRPC call with a consumer of its own. It learns which requests came from its caller."""
+
+    queue: LeasedQueue
+
+    def requested(self, receipts: Collection[Receipt], *, is_finished: bool) -> None: ...
+
+
 class Queues:
     """The queues of one gateway.
 
     `ack`, `nack` and `extend` return the receipts for which they had no effect, once the other changes are durable.
-    Their argument `via` is the consumer of a gRPC call. Without it, they use a consumer from the pool.
+    Their argument `via` is the gRPC call of the request. Without it, they use a consumer from the pool.
     """
 
     def __init__(self, callers: Callers, limits: Limits, metrics: GatewayMetrics) -> None:
@@ -123,21 +131,21 @@ class Queues:
         held = await self.held.pull(subscription, start, options.deliveries_max, count, wait_s, visibility_s)
         return [(one.receipt, one.message) for one in held]
 
-    async def ack(self, subscription: Subscription, texts: Sequence[str], via: LeasedQueue | None = None) -> list[str]:
+    async def ack(self, subscription: Subscription, texts: Sequence[str], via: Call | None = None) -> list[str]:
         receipts, short = parse_receipts(texts, subscription)
         if short:
             short = await self.held.ack(subscription, short, only_held=await self.has_leases(subscription.token))
         return short + await self._settle(subscription, LEASE_ACTION_ACK, receipts, 0.0, via)
 
     async def nack(
-        self, subscription: Subscription, texts: Sequence[str], delay_s: float | None, via: LeasedQueue | None = None
+        self, subscription: Subscription, texts: Sequence[str], delay_s: float | None, via: Call | None = None
     ) -> list[str]:
         receipts, short = parse_receipts(texts, subscription)
         short = await self.held.nack(subscription, short, delay_s)
         return short + await self._settle(subscription, LEASE_ACTION_NACK, receipts, delay_s, via)
 
     async def extend(
-        self, subscription: Subscription, texts: Sequence[str], visibility_s: float, via: LeasedQueue | None = None
+        self, subscription: Subscription, texts: Sequence[str], visibility_s: float, via: Call | None = None
     ) -> list[str]:
         receipts, short = parse_receipts(texts, subscription)
         short = await self.held.extend(subscription, short, visibility_s)
@@ -149,7 +157,7 @@ class Queues:
         action: LeaseAction,
         receipts: dict[Receipt, str],
         seconds: float | None,
-        via: LeasedQueue | None,
+        via: Call | None,
     ) -> list[str]:
         last = [] if action == LEASE_ACTION_ACK else [receipt for receipt in receipts if receipt.is_last]
 
@@ -162,7 +170,8 @@ class Queues:
         if not receipts:
             return []
         if via is not None:
-            refused = await via.settle(action, receipts, seconds)
+            via.requested(receipts, is_finished=action != LEASE_ACTION_EXTEND)
+            refused = await via.queue.settle(action, receipts, seconds)
         else:
             options = self._options_for(subscription, next(iter(last or receipts)), needs_dead_letters=bool(last))
             refused = await self._pooled(subscription, options, None, settle)

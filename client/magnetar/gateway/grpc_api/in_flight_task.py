@@ -8,16 +8,22 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Collection
+from contextlib import suppress
+from itertools import groupby
 
-from magnetar.client import Message
+from magnetar.client import MagnetarError, Message
 from magnetar.gateway.core.leased_queue import GRACE_S, LeasedQueue, is_suspect
 from magnetar.gateway.core.receipts import Receipt
-from magnetar.gateway.grpc_api.in_flight import Failures, InFlight
+from magnetar.gateway.grpc_api.in_flight import InFlight
 from magnetar.gateway.settings import RECEIVED_MAX
-from magnetar.v1.broker_pb2 import LEASE_ACTION_COUNT, LEASE_ACTION_NACK, LEASE_ACTION_RENEW, LeaseAction
+from magnetar.runtime.tasks import TaskSet
+from magnetar.v1.broker_pb2 import LEASE_ACTION_CHECK, LEASE_ACTION_COUNT, LEASE_ACTION_NACK, LEASE_ACTION_RENEW
 
 CHECK_S_MAX = 0.25
 """The longest interval between two checks for timeouts while messages are in flight."""
+
+ASK_AFTER_S_MAX = 1.0
+"""How long a caller may be silent before the brokers are asked whether it has settled messages at another gateway."""
 
 
 class InFlightTask:
@@ -30,7 +36,7 @@ class InFlightTask:
     def __init__(
         self, queue: LeasedQueue, in_flight_max: int, visibility_s: float, on_expired: Callable[[int], None]
     ) -> None:
-        self._queue = queue
+        self.queue = queue
         self._in_flight_max = in_flight_max
         self._visibility_s = visibility_s
         self._on_expired = on_expired
@@ -38,6 +44,8 @@ class InFlightTask:
         self._loop = asyncio.get_running_loop()
         self._changed = asyncio.Event()
         self._timer: asyncio.TimerHandle | None = None
+        self._quiet_since_s = self._loop.time()
+        self._asking = TaskSet()
 
     def __len__(self) -> int:
         return len(self._core)
@@ -47,12 +55,18 @@ class InFlightTask:
         while (room := self._in_flight_max - len(self._core)) <= 0 or self._core.suspects_allowed <= 0:
             self._changed.clear()
             await self._changed.wait()
-        leased = await self._queue.take(min(room, RECEIVED_MAX), self._visibility_s, self._core.suspects_allowed)
+        leased = await self.queue.take(min(room, RECEIVED_MAX), self._visibility_s, self._core.suspects_allowed)
         now_s = self._loop.time()
+        if not self._core:
+            self._quiet_since_s = now_s
         for receipt, message in leased.items():
             self._core.sent(receipt, now_s, is_suspect=receipt.redeliveries > 0 and is_suspect(message))
         self._check_later()
         return leased
+
+    def requested(self, receipts: Collection[Receipt], *, is_finished: bool) -> None:
+        self._quiet_since_s = self._loop.time()
+        self._core.requested(receipts, self._quiet_since_s, is_finished=is_finished)
 
     def settled(self, receipts: Collection[Receipt]) -> None:
         self._core.settled(receipts, self._loop.time())
@@ -63,9 +77,13 @@ class InFlightTask:
 
     def caller_left(self, *, is_orderly: bool) -> None:
         """Returns all messages to the queue at once."""
-        self._fail(LEASE_ACTION_NACK, self._core.ended(is_orderly=is_orderly))
+        failures = self._core.ended(is_orderly=is_orderly)
+        self.queue.send(LEASE_ACTION_NACK, failures.counted)
+        self.queue.send(LEASE_ACTION_NACK, failures.excused, is_excused=True)
 
     def close(self) -> None:
+        for task in self._asking:
+            task.cancel()
         if self._timer is not None:
             self._timer.cancel()
 
@@ -75,16 +93,23 @@ class InFlightTask:
 
     def _check(self) -> None:
         self._timer, now_s = None, self._loop.time()
+        # A caller that seems stuck may only be ignoring these messages. Growing pauses let other messages reach it.
+        pause_s = self._visibility_s if self._core.is_stuck else 0.0
         failures = self._core.advance(now_s)
-        self._fail(LEASE_ACTION_COUNT, failures)
+        self.queue.send(LEASE_ACTION_COUNT, failures.counted)
+        for earlier, excused in groupby(failures.excused, lambda receipt: receipt.redeliveries):
+            self.queue.send(LEASE_ACTION_COUNT, excused, max(0, earlier - 1) * pause_s, is_excused=True)
         self._on_expired(len(failures.counted) + len(failures.excused))
         if any(receipt.is_last for receipt in failures.counted):
-            self._queue.sweep()
+            self.queue.sweep()
         for until_s, receipts in self._core.renewals().items():
-            self._queue.send(LEASE_ACTION_RENEW, receipts, until_s - now_s + GRACE_S)
+            self.queue.send(LEASE_ACTION_RENEW, receipts, until_s - now_s + GRACE_S)
+        if not self._asking and now_s >= self._quiet_since_s + min(ASK_AFTER_S_MAX, self._visibility_s / 4):
+            self._quiet_since_s = now_s
+            self._asking.spawn(self._forget_settled(), name="check leases")
         self._changed.set()
         self._check_later()
 
-    def _fail(self, action: LeaseAction, failures: Failures) -> None:
-        self._queue.send(action, failures.counted)
-        self._queue.send(action, failures.excused, is_excused=True)
+    async def _forget_settled(self) -> None:
+        with suppress(MagnetarError):  # The next check asks again.
+            self.settled(await self.queue.settle(LEASE_ACTION_CHECK, self._core.receipts, 0.0))

@@ -115,7 +115,7 @@ class SubscribeCall:
                 LeasedQueue.open(client, subscription, QueueOptions(deliveries_max, key_ordered), start) as queue,
             ):
                 in_flight = InFlightTask(queue, in_flight_max, visibility_s, gateway.metrics.expired.inc)
-                await self._run_leased(subscription, queue, in_flight)
+                await self._run_leased(subscription, in_flight)
             return
         async with gateway.queues.held.open(subscription, start, deliveries_max, key_ordered=key_ordered) as held:
             await self._exchange(
@@ -123,7 +123,7 @@ class SubscribeCall:
                 lambda request: self._handle_for_queue(subscription, request, None),
             )
 
-    async def _run_leased(self, subscription: Subscription, queue: LeasedQueue, in_flight: InFlightTask) -> None:
+    async def _run_leased(self, subscription: Subscription, in_flight: InFlightTask) -> None:
         async def deliver() -> None:
             try:
                 leased = await in_flight.take()
@@ -134,7 +134,7 @@ class SubscribeCall:
 
         try:
             with self._gateway.queues.watching(subscription, in_flight):
-                await self._exchange(deliver, lambda request: self._handle_for_queue(subscription, request, queue))
+                await self._exchange(deliver, lambda request: self._handle_for_queue(subscription, request, in_flight))
             in_flight.caller_left(is_orderly=not self._context.cancelled())
         except BaseException as error:
             # If a server has ended the call, the caller may still be working, so its leases must last.
@@ -151,7 +151,7 @@ class SubscribeCall:
         deliveries = await queue.take(min(RECEIVED_MAX, in_flight_max - len(queue.held)), None, visibility_s)
         await self._send([one.message for one in deliveries], [one.receipt for one in deliveries])
 
-    async def _handle_for_queue(self, subscription: Subscription, request: Request, via: LeasedQueue | None) -> None:
+    async def _handle_for_queue(self, subscription: Subscription, request: Request, via: InFlightTask | None) -> None:
         queues, acknowledged = self._gateway.queues, set[str]()
         match request.WhichOneof("request"):
             case "ack":

@@ -44,6 +44,7 @@ class LeaseAction(Enum):
     NACK = 5
     RELEASE = 6
     ACK = 7
+    CHECK = 8
 
 
 _COUNTING = (LeaseAction.COUNT, LeaseAction.EXTEND, LeaseAction.NACK)

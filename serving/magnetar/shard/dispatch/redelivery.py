@@ -142,6 +142,8 @@ class RedeliveryQueue:
 
     def change_leases(self, request: LeaseRequest) -> dict[int, int]:
         """Applies a request to existing leases, and returns the ids of the changed leases by offset."""
+        if request.action is LeaseAction.CHECK:
+            return leases.affected(request, self._cursor.returned)
         self.end_delays()
         found = leases.affected(request, self._cursor.returned)
         for change in leases.changing(request, found, self._cursor.returned, self._log.time_us()):
