@@ -373,7 +373,7 @@ class Entrance:
         caller = await _identified(caller, self.authorizer, context)
         checks = self.authorizer
         stream = ServerStream(context, caller, checks.authorize, self.address_for, checks.decided, checks.administered)
-        if self.rule is not Rule.ANYONE:
+        if self.rule is not Rule.ANYONE and not self._may_be_forwarded(caller):
             # Without a resource, the check admits any broker, which may be forwarding a client's call. Brokers never
             # forward a call with a request stream, so such a call is checked with an empty resource instead.
             stream.needs = self.rule, Resource() if self.method.client_streaming else None
@@ -400,10 +400,24 @@ class Entrance:
         data = await _read_in_time(stream.context)
         if data is grpc.aio.EOF:
             raise malformed(f"the call has no {self.method.input_type.name}")
-        if self.authorizer is not None and self.rule in OF_RESOURCES:
-            stream.needs = requirement(self.rule, parse(GetMessageClass(self.method.input_type), data))
-            stream.check(*stream.needs)
+        if self.authorizer is not None and (self.rule in OF_RESOURCES or self._is_forwardable):
+            request = parse(GetMessageClass(self.method.input_type), data)
+            if (
+                self.rule in OF_RESOURCES
+                or getattr(request, "passed_on", False)
+                or self._may_be_forwarded(stream.caller)
+            ):
+                stream.needs = requirement(self.rule, request)
+                stream.check(*stream.needs)
         return bytes(data)
+
+    @property
+    def _is_forwardable(self) -> bool:
+        return self.rule is not Rule.BROKERS and "passed_on" in self.method.input_type.fields_by_name
+
+    def _may_be_forwarded(self, caller: Caller) -> bool:
+        """Returns whether a broker may be forwarding a client's call, which only the request shows."""
+        return caller.port is PortKind.SERVERS and caller.principal == "broker" and self._is_forwardable
 
 
 async def _read_in_time(context: GrpcContext) -> Any:

@@ -132,8 +132,8 @@ def methods(services: list[Service]) -> Iterator[tuple[Any, str]]:
             yield method, known if known in names else method.name
 
 
-async def is_let_in(channel: grpc.aio.Channel, method: Any, caller: str) -> bool:
-    request = GetMessageClass(method.input_type)()
+async def is_let_in(channel: grpc.aio.Channel, method: Any, caller: str, **fields: Any) -> bool:
+    request = GetMessageClass(method.input_type)(**fields)
     if "topic" in method.input_type.fields_by_name:
         request.topic = "a/b/c"
     elif "namespace" in method.input_type.fields_by_name and method.containing_service.name.startswith("Geo"):
@@ -180,3 +180,16 @@ async def test_released_methods_keep_their_rules(services: list[Service]) -> Non
     of_brokers = [service for service in services if service.descriptor.name != "BookieService"]
     rules = {name: rule.name for service in of_brokers for name, rule in service.rules.items()}
     assert {name: rules[name] for name in released} == released
+
+
+async def test_brokers_and_no_others_may_forward_each_call_that_can_be_forwarded(services: list[Service]) -> None:
+    """A forwarded call is not audited again, so a client must not be able to pose as one."""
+    authorizer = Authorizer("test", authenticate, enforce(granted))
+    server = await serve([answering(service) for service in services], "127.0.0.1:0", authorizer=authorizer)
+    callers, found = (ADMIN, OPERATE, OPERATOR, BROKER), {}
+    async with grpc.aio.insecure_channel(f"127.0.0.1:{server.port}") as channel:
+        for method, name in methods(services):
+            if "passed_on" in method.input_type.fields_by_name:
+                found[name] = [caller for caller in callers if await is_let_in(channel, method, caller, passed_on=True)]
+    await server.stop(0)
+    assert found == {name: [BROKER] for name in ("AbortTransaction", "ListTransactions", *found)}
