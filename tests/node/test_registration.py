@@ -160,3 +160,15 @@ async def test_a_store_that_refuses_for_a_moment_does_not_end_the_registration()
         async with asyncio.timeout(10):
             assert [await sessions.get(), await sessions.get()] == [session, session]
         await registration.close()
+
+
+async def test_a_server_registers_again_although_handling_the_loss_failed() -> None:
+    async with MemoryStore() as store:
+        sessions = asyncio.Queue[int]()
+        registration = Registration(store, KEY, b"", LEASE_S, on_session=sessions.put_nowait, on_lost=[].pop)
+        assert await registration.register() == sessions.get_nowait()
+        stored = await store.get(KEY)
+        assert stored is not None
+        await store.revoke_lease(stored.lease_id)
+        assert await asyncio.wait_for(sessions.get(), 20) > stored.create_revision
+        await registration.close()

@@ -29,6 +29,7 @@ import random
 from collections import Counter
 from collections.abc import Callable, Coroutine, Mapping, Sequence
 from dataclasses import replace
+from functools import partial
 from typing import Any
 
 import structlog
@@ -65,6 +66,7 @@ from magnetar.metadata.watch_prefix import Follower
 from magnetar.repair import audit
 from magnetar.repair.audit import AuditSnapshot
 from magnetar.repair.metrics import RepairMetrics
+from magnetar.runtime.supervisor import Supervisor
 
 ELECTION = "auditor"
 PASS_S = 5.0
@@ -135,7 +137,7 @@ class AuditTask:
         """For each lost bookie, when this auditor first found it missing and the last message logged about it."""
 
     def start(self) -> None:
-        self._root = asyncio.create_task(self._run(), name=f"auditor {self._candidate}")
+        self._root = Supervisor(log).keep_running(self._run, "audit", candidate=self._candidate)
 
     async def stop(self) -> None:
         if self._root is not None:
@@ -156,11 +158,13 @@ class AuditTask:
             lost = asyncio.create_task(self._election.wait_lost())
             leading = asyncio.create_task(self._lead())
             term_holds = self._election.still_leader()
-            duties = [asyncio.create_task(duty(term_holds)) for duty in self._duties]
+            duties = Supervisor(log)
+            for duty in self._duties:
+                duties.keep_running(partial(duty, term_holds), "rebalance bookies")
             try:
                 await asyncio.wait((lost, leading), return_when=asyncio.FIRST_COMPLETED)
             finally:
-                for task in (lost, leading, *duties):
+                for task in (lost, leading, duties):
                     task.cancel()
                 await asyncio.gather(lost, leading, *duties, return_exceptions=True)
             log.info("auditor lost its leadership", candidate=self._candidate)

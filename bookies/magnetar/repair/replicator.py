@@ -47,6 +47,7 @@ from magnetar.repair.metrics import RepairMetrics
 from magnetar.repair.operation_rates import OperationRates
 from magnetar.repair.space import NO_SPACE, UNLIMITED
 from magnetar.repair.throttle import Throttle
+from magnetar.runtime.supervisor import Supervisor
 
 COPIES_AT_ONCE = 2
 UNREPLICATED_DELAY_US = 10_000_000
@@ -119,7 +120,7 @@ class Replicator:
         )
 
     def start(self) -> None:
-        self._root = asyncio.create_task(self._run(), name=f"replicator {self._bookie_id}")
+        self._root = Supervisor(log).keep_running(self._run, "copy ledgers", bookie=self._bookie_id)
 
     async def stop(self) -> None:
         """Stops the replicator. Interrupted copies resume when this bookie is restarted."""
@@ -225,6 +226,7 @@ class Replicator:
 
     async def _follow(self) -> None:
         for follower in self._followers:
+            await follower.close()  # It may still run from before a failure.
             while True:
                 try:
                     await follower.start()

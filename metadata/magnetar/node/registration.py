@@ -25,6 +25,7 @@ from magnetar.metadata.store import (
     absent,
     unchanged,
 )
+from magnetar.runtime.supervisor import Supervisor
 
 RETRY_S = 0.5
 """Pause between two attempts to register again."""
@@ -92,7 +93,7 @@ class Registration:
                 raise IdInUse(f"the id is in use by a running process: stop it or choose another id (key=`{self.key}`)")
             await asyncio.sleep(self._lease_s / POLLS_PER_LEASE)
         self._begin(session)
-        self._keeper = asyncio.create_task(self._keep(), name=f"registration {self.key}")
+        self._keeper = Supervisor(log).keep_running(self._keep, "stay registered", key=self.key)
         return session
 
     async def update(self, value: bytes) -> None:
@@ -173,11 +174,12 @@ class Registration:
 
     async def _keep(self) -> None:
         while True:
-            assert self._lease is not None
-            await self._lease.wait_lost()
-            log.warning("session lost", key=self.key, session=self.session)
-            self._lost_session, self.session = self.session, None
-            self._on_lost()
+            if self.session is not None:  # Otherwise this task failed after the loss, and was restarted.
+                assert self._lease is not None
+                await self._lease.wait_lost()
+                log.warning("session lost", key=self.key, session=self.session)
+                self._lost_session, self.session = self.session, None
+                self._on_lost()
             session = await self._register_again()
             # Use the same log level as for the lost session, so that a log that shows the loss also shows the recovery.
             log.warning("registered again", key=self.key, session=session)

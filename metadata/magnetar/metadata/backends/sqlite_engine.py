@@ -32,6 +32,7 @@ from magnetar.metadata.backends.sqlite_tables import Revision, Tables
 from magnetar.metadata.store import MetadataError, MetadataUnavailable
 from magnetar.runtime.files import sync_directory
 from magnetar.runtime.shielding import shield
+from magnetar.runtime.supervisor import Supervisor
 
 GROUP_REQUESTS_MAX = 256
 WAITING_REQUESTS_MAX = 10_000
@@ -138,7 +139,7 @@ class SqliteEngine:
         now = engine.clock()
         for lease_id, ttl_s in leases.items():
             engine.leases.add(lease_id, ttl_s, now)
-        engine._ticker = asyncio.create_task(engine._run_ticks(), name="metadata-leases")
+        engine._ticker = Supervisor(log).keep_running(engine._run_ticks, "expire leases")
         return engine
 
     async def ask(
