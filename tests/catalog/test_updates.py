@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-from contextlib import asynccontextmanager
 from datetime import timedelta
 
 import pytest
@@ -12,9 +11,12 @@ from magnetar.catalog.errors import operation_refused
 from magnetar.catalog.updates import RecordUpdater
 from magnetar.client import connect
 from magnetar.metadata.cluster.instance import cluster_instance
-from magnetar.metadata.store import exists
+from magnetar.metadata.deletion import deleting
+from magnetar.metadata.store import Delete, MetadataUnavailable, Put, exists
 from magnetar.node.rpc import RpcError
 from testing.broker_world import KEYSPACE, PATIENCE_S, Cluster
+from testing.faulty_store import deliver, lose_request
+from testing.stale_reads import unseen
 
 KEY = KEYSPACE.root + "counter"
 TOPIC = "public/default/orders"
@@ -36,26 +38,6 @@ def counters(cluster):
 async def admin(cluster):
     async with connect((await cluster.start_broker()).address, timeout=PATIENCE_S) as client:
         yield client.admin
-
-
-@asynccontextmanager
-async def unseen(cluster, prefix, change):
-    """Makes a change, and hides it from reads until the next transaction."""
-    store = cluster.store
-    past, txn = store.inner.snapshot(), store.txn
-    await change
-    store.past[prefix] = past
-
-    async def healing(*arguments):
-        try:
-            return await txn(*arguments)
-        finally:
-            store.past.clear()
-
-    with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(store, "txn", healing)
-        yield
-    store.past.clear()
 
 
 async def test_concurrent_updates_are_all_applied(counters):
@@ -121,3 +103,52 @@ async def test_a_topic_does_not_seem_shared_after_a_stale_read(cluster):
     async with unseen(cluster, KEYSPACE.topic(TOPIC), topics.exclusivity.claim(TOPIC, 0, lambda: None)):
         topics._cache.forget(TOPIC)
         assert (await topics.exclusivity.share(TOPIC, 0)).is_outdated
+
+
+async def test_drains_begin_and_end_after_a_stale_read(cluster, admin, monkeypatch):
+    async def enough_bookies(*_arguments):
+        return [], []
+
+    monkeypatch.setattr("magnetar.broker.admin.bookies.BookieAdmin.check_drain", enough_bookies)
+    bookie = (await cluster.start_bookie("bookie0")).id
+    key = KEYSPACE.bookie_drain(bookie)
+    async with unseen(cluster, key, admin.bookies.drain(bookie)):
+        await admin.bookies.undrain(bookie)
+    assert await cluster.store.get(key) is None
+    await admin.bookies.drain(bookie)
+    async with unseen(cluster, key, admin.bookies.undrain(bookie)):
+        await admin.bookies.drain(bookie)
+    assert await cluster.store.get(key) is not None
+
+
+async def test_a_broker_is_undrained_after_a_stale_read(cluster, admin):
+    broker = (await admin.brokers.list())[0].id
+    key = KEYSPACE.broker_drain(broker)
+    async with unseen(cluster, KEYSPACE.broker_drains_prefix(), cluster.store.txn([], [Put(key, b"")])):
+        await admin.brokers.undrain(broker)
+    assert await cluster.store.get(key) is None
+
+
+async def test_a_stale_read_does_not_confirm_a_lost_deletion(cluster):
+    cluster.store.fall_behind(KEY)
+    written = await cluster.store.txn([], [Put(KEY, b"1")])
+    with pytest.raises(MetadataUnavailable):
+        async with deleting(cluster.store, KEY, written.revision):
+            raise MetadataUnavailable("the request was lost")
+
+
+async def test_a_subscription_is_deleted_after_a_lost_request_and_a_stale_read(cluster, admin):
+    for number in range(3):
+        await cluster.start_bookie(f"bookie{number}")
+    await admin.topics.create(TOPIC)
+    await admin.subscriptions.create(TOPIC, "billing")
+    store, key = cluster.store, KEYSPACE.subscription(TOPIC, "billing")
+
+    async def fault(*arguments):
+        store.heal()
+        store.stale[key] = [None]
+        return await lose_request(*arguments)
+
+    store.fault_of = lambda operations: fault if Delete(key) in operations else deliver
+    await admin.subscriptions.delete(TOPIC, "billing")
+    assert await store.inner.get(key) is None

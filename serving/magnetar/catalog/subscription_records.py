@@ -302,7 +302,7 @@ class SubscriptionRecords:
                 if (await self._store.txn([unchanged(key, found.mod_revision), *compares], operations)).succeeded:
                     return record
             except MetadataUnavailable:
-                left = await self.get(topic, name)
+                left = await self.current(topic, name)
                 if left is not None and left.subscription_id == record.subscription_id:
                     raise
                 # The delete took effect. Report success, because a retry would fail with SUBSCRIPTION_NOT_FOUND.

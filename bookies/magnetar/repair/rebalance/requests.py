@@ -207,15 +207,15 @@ class RebalanceRequests:
             _check_changeable(stored.operation, state)
             txn = change_operation(self._keyspace, stored, changed)
             if state is OperationState.CANCELLED:
-                await self._end_drains(operation_id, txn)
+                await self._end_drains(operation_id, stored.revision, txn)
             if dry_run or await self._send(txn):
                 return stored.operation if dry_run else (await self._existing(operation_id)).operation
             await asyncio.sleep(backoff.next_s())
         raise InvalidOperation(f"too many concurrent changes to this operation; try again (operation=`{operation_id}`)")
 
-    async def _end_drains(self, operation_id: str, txn: CopyTxn) -> None:
+    async def _end_drains(self, operation_id: str, revision: int, txn: CopyTxn) -> None:
         """Makes the transaction end the operation's drains, which the auditor would otherwise continue."""
-        async for item in listing.items(self._store, self._keyspace.bookie_drains_prefix()):
+        async for item in listing.items(self._store, self._keyspace.bookie_drains_prefix(), at_least=revision):
             if decode_drain(item.value).operation == operation_id:
                 txn.compares.append(unchanged(item.key, item.mod_revision))
                 txn.operations.append(Delete(item.key))

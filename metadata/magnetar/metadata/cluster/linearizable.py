@@ -8,7 +8,9 @@ such a write to the compares: it deletes the key of ledger 0, which never exists
 from __future__ import annotations
 
 from magnetar.metadata.model.keyspace import Keyspace
-from magnetar.metadata.store import Compare, Delete, MetadataStore, TxnResult
+from magnetar.metadata.store import Compare, Delete, KeyValue, MetadataStore, MetadataUnavailable, TxnResult, unchanged
+
+READS_MAX = 5
 
 
 async def compare_with_present(store: MetadataStore, keyspace: Keyspace, *compares: Compare) -> TxnResult:
@@ -17,3 +19,12 @@ async def compare_with_present(store: MetadataStore, keyspace: Keyspace, *compar
     Raises MetadataUnavailable.
     """
     return await store.txn(compares, [Delete(keyspace.ledger(0))])
+
+
+async def read_present(store: MetadataStore, keyspace: Keyspace, key: str) -> KeyValue | None:
+    """Reads a key, and confirms that the result is not stale. Raises MetadataUnavailable."""
+    for _ in range(READS_MAX):
+        found = await store.get(key)
+        if (await compare_with_present(store, keyspace, unchanged(key, found.mod_revision if found else 0))).succeeded:
+            return found
+    raise MetadataUnavailable(f"the metadata store keeps responding with old data: key=`{key}`")

@@ -134,9 +134,13 @@ class AccessAdmin:
         present = (await compare_with_present(self._store, self._keyspace)).revision
         return [decode_grant(item.value) async for item in listing.items(self._store, prefix, at_least=present)]
 
-    async def manageable_grants(self, context: Context) -> list[GrantRecord]:
-        """Reads all grants that the caller may manage from the store. Raises MetadataUnavailable."""
-        stored = listing.items(self._store, self._keyspace.grants_prefix())
+    async def manageable_grants(self, context: Context, *, to_revoke: bool = False) -> list[GrantRecord]:
+        """Reads all grants that the caller may manage. With `to_revoke`, the result is never stale.
+
+        Raises MetadataUnavailable.
+        """
+        present = (await compare_with_present(self._store, self._keyspace)).revision if to_revoke else 0
+        stored = listing.items(self._store, self._keyspace.grants_prefix(), at_least=present)
         grants = [decode_known_permissions(item.value) async for item in stored]
         return [grant for grant in grants if _may_manage(grant, context)]
 
@@ -343,7 +347,7 @@ class AccessAdmin:
             )
         operator_stays = await self._check_operated(decode_token(found.value).principal, [key])
         if not request.dry_run:
-            async with deleting(self._store, key):
+            async with deleting(self._store, key, found.mod_revision):
                 written = await self._store.txn(operator_stays, [Delete(key)])
                 if not written.succeeded:
                     raise too_many_changes("token", request.token_id)

@@ -16,11 +16,12 @@ from magnetar.catalog.errors import RETRY_AFTER_MS, operation_refused
 from magnetar.catalog.placement import CLUSTER, replications_in_use
 from magnetar.ledger.replication import Replication
 from magnetar.metadata.cluster.cluster_records import ClusterRecords
+from magnetar.metadata.cluster.linearizable import read_present
 from magnetar.metadata.deletion import deleting
 from magnetar.metadata.model.codec import decode_bookie, decode_cookie, encode_cookie, encode_drain
 from magnetar.metadata.model.keyspace import Keyspace
 from magnetar.metadata.model.records import REPAIRED, BookieRegistration, BookieState, Drain, Replicas
-from magnetar.metadata.store import Compare, Delete, MetadataStore, Operation, Put, absent, exists, unchanged
+from magnetar.metadata.store import Compare, Delete, KeyValue, MetadataStore, Operation, Put, absent, exists, unchanged
 from magnetar.node.authorization import Rule
 from magnetar.node.declarations import Changes, rpc
 from magnetar.node.rpc import Context, invalid_argument, unavailable
@@ -90,7 +91,7 @@ class BookieAdmin:
         """Drains a bookie. Unless the bookie is already drained, this fails if `check_drain` does."""
         bookie, key = request.bookie_id, self._drain_key(request.bookie_id)
         await self._check_known(bookie)
-        changed = await self._store.get(key) is None
+        changed = await self._read(key, request.dry_run) is None
         compares, warnings = await self.check_drain([bookie]) if changed else ([], await self._rack_warnings([bookie]))
         ledgers = await self._count_ledgers(bookie)
         if changed and not request.dry_run:
@@ -147,9 +148,9 @@ class BookieAdmin:
     ) -> repair_pb2.UndrainBookieResponse:
         bookie, key = request.bookie_id, self._drain_key(request.bookie_id)
         await self._check_known(bookie)
-        found = await self._store.get(key)
+        found = await self._read(key, request.dry_run)
         if found is not None and not request.dry_run:
-            async with deleting(self._store, key):
+            async with deleting(self._store, key, found.mod_revision):
                 await self._change([unchanged(key, found.mod_revision)], [Delete(key)])
         ledgers = await self._count_ledgers(bookie)
         return repair_pb2.UndrainBookieResponse(changed=found is not None, ledgers=ledgers)
@@ -177,7 +178,7 @@ class BookieAdmin:
         if not request.dry_run:
             compares = [unchanged(keys.cookie(bookie), cookie), absent(keys.bookie(bookie))]
             deletions = [Delete(keys.cookie(bookie)), Delete(keys.bookie_drain(bookie)), Delete(keys.loss(bookie))]
-            async with deleting(self._store, keys.cookie(bookie)):
+            async with deleting(self._store, keys.cookie(bookie), cookie):
                 await self._change(compares, [*deletions])
         return repair_pb2.DecommissionBookieResponse()
 
@@ -191,7 +192,7 @@ class BookieAdmin:
         bookie, keys = request.bookie_id, self._keyspace
         self._drain_key(bookie)
         revision = await self._check_known(bookie)
-        found = await self._store.get(keys.cookie(bookie))
+        found = await self._read(keys.cookie(bookie), request.dry_run)
         if await self._store.get(keys.bookie(bookie)) is not None:
             raise operation_refused(
                 f"the bookie is running, so its disk is not lost: stop it first (bookie=`{bookie}`)"
@@ -201,6 +202,9 @@ class BookieAdmin:
             compares = [unchanged(keys.cookie(bookie), revision), absent(keys.bookie(bookie))]
             await self._change(compares, [Put(keys.cookie(bookie), encode_cookie(abandoned))])
         return repair_pb2.ForgetDiskResponse(ledgers=await self._count_ledgers(bookie))
+
+    async def _read(self, key: str, dry_run: bool) -> KeyValue | None:
+        return await (self._store.get(key) if dry_run else read_present(self._store, self._keyspace, key))
 
     def _drain_key(self, bookie: str) -> str:
         try:

@@ -12,6 +12,7 @@ from collections.abc import Container, Mapping
 from magnetar.catalog.errors import RETRY_AFTER_MS, operation_refused
 from magnetar.metadata import listing
 from magnetar.metadata.cluster.cluster_records import ClusterRecords
+from magnetar.metadata.cluster.linearizable import compare_with_present
 from magnetar.metadata.deletion import deleting
 from magnetar.metadata.model.codec import decode_broker
 from magnetar.metadata.model.keyspace import Keyspace
@@ -78,14 +79,15 @@ class BrokerAdmin:
 
     @rpc("UndrainBroker", needs=Rule.OPERATE, changes=Changes.AUDITED)
     async def undrain(self, request: pb.UndrainBrokerRequest, _context: Context) -> pb.UndrainBrokerResponse:
-        was_draining = request.broker_id in await self._drained()
-        if not was_draining:
+        present = 0 if request.dry_run else (await compare_with_present(self._store, self._keyspace)).revision
+        drains = listing.items(self._store, self._keyspace.broker_drains_prefix(), at_least=present)
+        found = {self._keyspace.parse_broker_drain(item.key): item async for item in drains}.get(request.broker_id)
+        if found is None:
             _known(await self._brokers(), request.broker_id)
         elif not request.dry_run:
-            key = self._keyspace.broker_drain(request.broker_id)
-            async with deleting(self._store, key):
-                await self._store.txn([], [Delete(key)])
-        return pb.UndrainBrokerResponse(was_draining=was_draining)
+            async with deleting(self._store, found.key, found.mod_revision):
+                await self._store.txn([], [Delete(found.key)])
+        return pb.UndrainBrokerResponse(was_draining=found is not None)
 
     async def _brokers(self) -> dict[str, tuple[Owner, BrokerRegistration]]:
         found = {}
