@@ -45,7 +45,7 @@ from magnetar.schema_registry.registry import Registered, SchemaRegistry
 from magnetar.schema_registry.schema_text import SCHEMA_BYTES_MAX
 from testing.bookie_cluster import KEYSPACE as CLUSTER
 from testing.broker_world import Cluster
-from testing.faulty_store import FaultyStore, lose_reply, lose_request
+from testing.faulty_store import FaultyStore, deliver, lose_reply, lose_request
 from testing.memory_store import MemoryStore
 
 KEYSPACE = Keyspace("c1")
@@ -111,7 +111,8 @@ async def test_a_deletion_is_reported_although_the_store_does_not_answer_in_time
     faulty = FaultyStore(store)
     registry = SchemaRegistry(faulty, KEYSPACE, "public/default")
     await registry.register(ANYONE, "orders-value", schema("a"))
-    faulty.faults += [lose_request, lose_reply, lose_reply]
+    for fault in (lose_request, lose_reply, lose_reply):
+        faulty.faults += [deliver, fault]  # Each deletion first asks for the store's revision.
     with pytest.raises(MetadataUnavailable):
         await registry.delete(ANYONE, "orders-value")
     for permanent in (False, True):

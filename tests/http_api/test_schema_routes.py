@@ -21,6 +21,7 @@ from magnetar.rpc.http_listener import HttpLimits
 from testing.bookie_cluster import KEYSPACE
 from testing.broker_fixtures import cluster  # noqa: F401
 from testing.broker_world import PATIENCE_S
+from testing.stale_reads import unseen
 
 STRING = '"string"'
 
@@ -198,3 +199,13 @@ async def test_idle_connections_of_one_host_make_way(port, ask):
     assert await is_closed(idle[0][0])
     for _, writer in idle:
         writer.close()
+
+
+async def test_a_stale_read_hides_no_version_and_no_deletion(cluster, ask):  # noqa: F811
+    prefix = KEYSPACE.subject_versions_prefix()
+    await ask("POST /subjects/a/versions", schema='"int"')
+    async with unseen(cluster, prefix, ask("POST /subjects/a/versions", schema='"long"')):
+        assert await ask("DELETE /subjects/a") == [1, 2]
+    await ask("POST /subjects/b/versions", schema=STRING)
+    async with unseen(cluster, prefix, ask("DELETE /subjects/b")):
+        assert await ask("POST /subjects/b/versions", schema=STRING) == 50301

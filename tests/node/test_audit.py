@@ -1,4 +1,4 @@
-"""What the audit log says of refusals that come in great number."""
+"""What the audit log says of repeated refusals and unusual requests, and how it handles a failing disk."""
 
 from __future__ import annotations
 
@@ -9,9 +9,11 @@ from typing import Any
 
 import pytest
 from prometheus_client import CollectorRegistry
+from structlog.testing import capture_logs
 
 from magnetar.node.audit import OF_PRINCIPAL_MAX, REPEATED_S, AuditLog
 from magnetar.node.authorization import Caller, Resource, Rule
+from magnetar.v1 import archive_pb2
 from testing.clock import Clock
 
 Lines = Callable[[], list[dict[str, Any]]]
@@ -61,3 +63,33 @@ def test_a_caller_with_many_different_refusals_hides_none_of_others(
         clock.now += REPEATED_S
         audit.write_repeated()
         (audit._file or Path()).write_text("")
+
+
+def test_a_repeated_failure_is_counted_and_no_other_is_dropped(audit: AuditLog, lines: Lines) -> None:
+    for number in [0, 0, *range(OF_PRINCIPAL_MAX + 1)]:
+        audit.administered(Caller(), {"number": number}, "timed out")
+    assert [line["request"]["number"] for line in lines()] == list(range(OF_PRINCIPAL_MAX + 1))
+
+
+def test_a_large_request_keeps_its_target(audit: AuditLog, lines: Lines) -> None:
+    audit.administered(Caller(), {"ranges": [1] * 2_000, "topic": "a/b/c"})
+    assert lines()[0]["request"] == {"topic": "a/b/c", "characters": 6_030}
+
+
+def test_credentials_in_a_location_are_left_out(audit: AuditLog, lines: Lines) -> None:
+    source = {"url": "s3://key:se/cr?et@bucket/a", "endpoint": "https://127.0.0.1?sig=secret"}
+    audit.administered(Caller(), archive_pb2.RestoreTopicRequest(source=source))
+    assert lines()[0]["request"]["source"] == {"url": "s3://...bucket/a", "endpoint": "https://127.0.0.1..."}
+
+
+async def test_an_entry_survives_a_full_disk(audit: AuditLog, tmp_path: Path) -> None:
+    file = tmp_path / "audit.log"
+    file.unlink()
+    file.mkdir()
+    with capture_logs() as logged:
+        audit.administered(Caller(), {"topic": "a/b/c"})
+    file.rmdir()
+    file.write_text('{"time": "20')
+    await audit.flush()
+    _, line = file.read_text().splitlines()
+    assert json.loads(line)["request"] == logged[-1]["request"] == {"topic": "a/b/c"}

@@ -13,6 +13,7 @@ import structlog
 
 from magnetar.metadata.listing import pages
 from magnetar.metadata.store import Change, KeyValue, MetadataError, MetadataStore, Reset
+from magnetar.runtime.supervisor import Supervisor
 
 RETRY_S = 0.2
 """The delay before a retry after the store did not respond."""
@@ -62,10 +63,10 @@ class Follower:
         self.revision = 0
         self._task: asyncio.Task[None] | None = None
 
-    async def start(self) -> None:
-        """Returns after the first listing. Raises MetadataUnavailable."""
+    async def start(self, tasks: Supervisor | None = None) -> None:
+        """Returns after the first listing. Later failures are reported to `tasks`. Raises MetadataUnavailable."""
         revision = await self._list()
-        self._task = asyncio.create_task(self._run(revision), name=f"follow {self._prefix}")
+        self._task = asyncio.create_task(self._run(revision, tasks or Supervisor(log)), name=f"follow {self._prefix}")
 
     async def close(self) -> None:
         if self._task is not None:
@@ -90,7 +91,7 @@ class Follower:
         self._listed(found)
         return revision
 
-    async def _run(self, listed_at: int | None) -> None:
+    async def _run(self, listed_at: int | None, tasks: Supervisor) -> None:
         pause_s = RETRY_S
         while True:
             try:
@@ -98,12 +99,13 @@ class Follower:
                 # Whatever ends the watch, list the keys again, because the callback may have failed to apply a change.
                 listed_at = None
                 pause_s = RETRY_S
+                tasks.forget(self)
                 await self._watch(revision)
             except MetadataError:
                 await asyncio.sleep(RETRY_S)
-            except Exception:
+            except Exception as error:
                 # One undecodable record must not block changes to all the others, so list again after a delay.
-                log.exception("following a metadata prefix failed: listing it again", prefix=self._prefix)
+                tasks.report_bug(error, "follow the metadata", self, prefix=self._prefix)
                 await asyncio.sleep(pause_s)
                 pause_s = min(2 * pause_s, UNREADABLE_MAX_S)
 

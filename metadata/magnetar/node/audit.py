@@ -1,7 +1,7 @@
 """The audit log, which records who changed something and whose calls were rejected.
 
-Each line is one JSON object, without payloads or tokens. A repeated rejection is written once, and then once a minute
-with its count, so that a client that keeps retrying cannot fill the disk.
+Each line is one JSON object, without payloads or tokens. A repeated rejection or failure is written once, and then once
+a minute with its count, so that a client that keeps retrying cannot fill the disk.
 """
 
 from __future__ import annotations
@@ -9,8 +9,10 @@ from __future__ import annotations
 import collections
 import json
 import os
+import re
 import time
 from collections.abc import Callable, Mapping
+from contextlib import suppress
 from dataclasses import dataclass
 from datetime import UTC, datetime
 from pathlib import Path
@@ -30,7 +32,13 @@ OF_PRINCIPAL_MAX = KINDS_MAX // 2
 """The limit per caller, so that a caller who varies its requests cannot keep other callers out of the log."""
 
 REQUEST_CHARACTERS_MAX = 4_000
-"""The maximum size of a request in an audit entry. For a larger request, only its size is written."""
+"""The maximum size of a request in an audit entry. A larger request loses its largest fields."""
+ERROR_CHARACTERS_MAX = 300
+UNWRITTEN_MAX = 1_000
+"""The maximum number of entries that wait for the file. Older ones remain only in the process log."""
+FLUSH_S = 5.0
+
+_URL_SECRETS = re.compile(r"(?s)(?:^([a-z0-9]+://)?.*@)|[?#].*")
 
 log = structlog.get_logger("magnetar.audit")
 
@@ -41,7 +49,7 @@ class AuditFileError(Exception):
 
 @dataclass(slots=True)
 class _Repeated:
-    """A rejection that was logged at `since_s` and has occurred `times` more times since."""
+    """A rejection or failure that was logged at `since_s` and has occurred `times` more times since."""
 
     since_s: float
     entry: Mapping[str, Any]
@@ -60,6 +68,8 @@ class AuditLog:
     ) -> None:
         self.has_file = file is not None
         self._file = file
+        self._unwritten = collections.deque[str](maxlen=UNWRITTEN_MAX)
+        self._has_failed = False
         if file is not None:
             try:
                 _append(file, "")
@@ -89,23 +99,32 @@ class AuditLog:
         self._refused.labels(outcome).inc()
         target = "" if resource is None else " ".join(filter(None, (resource.topic, resource.subscription)))
         key = (outcome, caller.principal, caller.method, target, why if rule is None else rule.name)
-        known = self._repeated.get(key)
-        if known is not None:
-            known.times += 1
-        elif len(self._repeated) < KINDS_MAX and self._kinds[caller.principal] < OF_PRINCIPAL_MAX:
-            self._kinds[caller.principal] += 1
-            needs = "a valid token" if rule is None else rule.value
-            entry = {**_who(caller), "target": target, "decision": outcome, "needs": needs, "reason": why}
-            self._repeated[key] = _Repeated(self._clock(), entry)
+        needs = "a valid token" if rule is None else rule.value
+        self._count(key, {**_who(caller), "target": target, "decision": outcome, "needs": needs, "reason": why})
+
+    def administered(self, caller: Caller, request: Message | Mapping[str, Any], error: str = "") -> None:
+        """Writes what an administrator has changed, or may have changed before the `error`.
+
+        Skips RPCs that are dry runs or that a broker has forwarded.
+        """
+        if getattr(request, "dry_run", False) or getattr(request, "passed_on", False):
+            return
+        shown = _shortened(request if isinstance(request, Mapping) else _fields(request))
+        entry = {**_who(caller), "decision": "allowed", "request": shown}
+        if error:
+            entry["error"] = error[:ERROR_CHARACTERS_MAX]
+        if not error or not self._count(("failed", caller.principal, caller.method, str(shown)), entry):
             self._write(entry)
 
-    def administered(self, caller: Caller, request: Message | Mapping[str, Any]) -> None:
-        """Writes what an administrator has changed. Skips dry runs, and requests that a broker has forwarded."""
-        fields = request if isinstance(request, Mapping) else MessageToDict(request, preserving_proto_field_name=True)
-        if not fields.get("dry_run") and not fields.get("passed_on"):
-            text = json.dumps(fields, default=str)
-            shown = json.loads(text) if len(text) <= REQUEST_CHARACTERS_MAX else {"characters": len(text)}
-            self._write({**_who(caller), "decision": "allowed", "request": shown})
+    def _count(self, key: tuple[str, ...], entry: Mapping[str, Any]) -> bool:
+        """Writes a new entry, or counts a repeated one. Returns False if too many entries are tracked to do either."""
+        if (known := self._repeated.get(key)) is not None:
+            known.times += 1
+        elif len(self._repeated) < KINDS_MAX and self._kinds[entry["principal"]] < OF_PRINCIPAL_MAX:
+            self._kinds[entry["principal"]] += 1
+            self._repeated[key] = _Repeated(self._clock(), entry)
+            self._write(entry)
+        return key in self._repeated
 
     def write_repeated(self) -> None:
         """Writes the counts of repeated rejections that are due. Call this periodically."""
@@ -122,10 +141,47 @@ class AuditLog:
             log.warning("access", **entry)
             return
         line = json.dumps({"time": datetime.now(UTC).isoformat(timespec="milliseconds"), **entry})
+        self._unwritten.append(f"{line}\n")
         try:
-            _append(self._file, f"{line}\n")
+            self._write_unwritten()
         except OSError as error:
             log.error("the audit log cannot be written: check its disk", problem=str(error))
+            log.warning("access", **entry)
+
+    async def flush(self) -> None:
+        """Writes the entries that the file has not accepted yet. Call this periodically. Raises OSError."""
+        self._write_unwritten()
+
+    def _write_unwritten(self) -> None:
+        while self._file is not None and self._unwritten:
+            start = "\n" if self._has_failed and _ends_within_line(self._file) else ""
+            self._has_failed = True
+            _append(self._file, start + self._unwritten[0])
+            self._has_failed = False
+            self._unwritten.popleft()
+
+
+def _fields(request: Message) -> dict[str, Any]:
+    """Returns the fields of a request. A store's location may not have been checked for credentials yet."""
+    fields = MessageToDict(request, preserving_proto_field_name=True)
+    for location in fields.values():
+        for name in location.keys() & {"url", "endpoint"} if isinstance(location, dict) else ():
+            if not location[name].startswith("file:///"):
+                location[name] = _URL_SECRETS.sub(r"\1...", location[name])
+    return fields
+
+
+def _shortened(fields: Mapping[str, Any]) -> dict[str, Any]:
+    """Returns the fields as JSON values. A large request keeps its small fields, which name its target."""
+    text = json.dumps(fields, default=str)
+    values: dict[str, Any] = json.loads(text)
+    if len(text) <= REQUEST_CHARACTERS_MAX:
+        return values
+    shown, room = {}, REQUEST_CHARACTERS_MAX
+    for size, name in sorted((len(json.dumps({name: value})), name) for name, value in values.items()):
+        if (room := room - size) >= 0:
+            shown[name] = values[name]
+    return shown | {"characters": len(text)}
 
 
 def _append(file: Path, text: str) -> None:
@@ -135,6 +191,16 @@ def _append(file: Path, text: str) -> None:
     """
     with os.fdopen(os.open(file, os.O_WRONLY | os.O_CREAT | os.O_APPEND, 0o600), "w", encoding="ascii") as opened:
         opened.write(text)
+
+
+def _ends_within_line(file: Path) -> bool:
+    """Returns whether the last line is incomplete, as it can be after the disk was full."""
+    with suppress(OSError):
+        if file.stat().st_size:
+            with file.open("rb") as opened:
+                opened.seek(-1, os.SEEK_END)
+                return opened.read(1) != b"\n"
+    return False
 
 
 def _who(caller: Caller) -> dict[str, str]:

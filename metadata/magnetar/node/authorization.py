@@ -157,8 +157,8 @@ It is not called for the items of a list, which is filtered to what the caller m
 """
 
 
-Administered: TypeAlias = Callable[[Caller, Any], None]
-"""Receives the request, as a message or as its fields, of each administrative change."""
+Administered: TypeAlias = Callable[[Caller, Any, str], None]
+"""Receives the request, as a message or as its fields, of each administrative change, and its error or ""."""
 
 
 class OpenStream(Protocol):

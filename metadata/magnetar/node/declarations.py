@@ -34,9 +34,9 @@ class Changes(Enum):
     ROUTINE = auto()
     """The method is part of publishing or consuming, or of the servers' own work. Its calls are not audited."""
     AUDITED = auto()
-    """The method makes an administrative change. Each successful call is audited."""
+    """The method makes an administrative change. Each call that may have made it is audited."""
     REPORTED = auto()
-    """The request does not show whether it is an administrative change, so the handler calls `Context.audit`."""
+    """The request does not show whether it is an administrative change, so the handler uses `Context.auditing`."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -128,10 +128,12 @@ def _with_bytes(method: MethodDescriptor, declaration: Declaration, handler: Han
 
     async def unary(data: bytes, context: Context) -> bytes:
         request = parse(request_class, data)
-        is_audited = declaration.asks_for_change(request)
-        response: Message | bytes = await handler(request, context)
-        if is_audited:
-            context.audit(request_class.FromString(data))  # The handler may have modified `request`.
+        response: Message | bytes
+        if declaration.asks_for_change(request):
+            with context.auditing(request_class.FromString(data)):  # The handler may modify `request`.
+                response = await handler(request, context)
+        else:
+            response = await handler(request, context)
         return response if isinstance(response, bytes) else response.SerializeToString()
 
     async def server_streaming(data: bytes, stream: ServerStream) -> None:

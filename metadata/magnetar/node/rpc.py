@@ -9,7 +9,8 @@ whose response has an `error` field.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Awaitable, Callable, Iterator, Mapping
+from contextlib import contextmanager
 from dataclasses import dataclass, replace
 from typing import Any, Protocol, TypeAlias, TypeVar
 
@@ -54,6 +55,16 @@ _STATUS: Mapping[int, grpc.StatusCode] = {
     common_pb2.ERROR_REASON_OFFSET_TRIMMED: grpc.StatusCode.OUT_OF_RANGE,
     common_pb2.ERROR_REASON_INTERNAL: grpc.StatusCode.INTERNAL,
 }
+
+_UNCHANGED = frozenset(
+    {
+        grpc.StatusCode.INVALID_ARGUMENT,
+        grpc.StatusCode.NOT_FOUND,
+        grpc.StatusCode.ALREADY_EXISTS,
+        grpc.StatusCode.PERMISSION_DENIED,
+    }
+)
+"""The statuses of requests that were rejected before they changed anything."""
 
 log = structlog.get_logger("magnetar.rpc")
 
@@ -170,10 +181,34 @@ class Context:
         self._decided = decided
         self._administered = administered
 
-    def audit(self, request: Message | Mapping[str, Any]) -> None:
-        """Records in the audit log that the caller has made this administrative change."""
+    def audit(self, request: Message | Mapping[str, Any], error: str = "") -> None:
+        """Records in the audit log that the caller has made this administrative change, or may have before `error`."""
         if self._administered is not None:
-            self._administered(self.caller, request)
+            self._administered(self.caller, request, error)
+
+    @contextmanager
+    def auditing(
+        self,
+        request: Message | Mapping[str, Any],
+        *rejections: type[Exception],
+        only_if: Callable[[], bool] = lambda: True,
+    ) -> Iterator[None]:
+        """Audits the change that the block makes, even if the block fails or is cancelled after it was stored.
+
+        Args:
+            rejections: Further errors that are raised only before anything has changed.
+            only_if: Called after the block. Returns False if the block is known to have changed nothing.
+        """
+        try:
+            yield
+        except rejections:
+            raise
+        except (Exception, asyncio.CancelledError) as error:
+            if only_if() and not (isinstance(error, RpcError) and _STATUS.get(error.reason) in _UNCHANGED):
+                self.audit(request, str(error) or "the request was cancelled or timed out")
+            raise
+        if only_if():
+            self.audit(request)
 
     def for_caller(self, refused: RpcError) -> RpcError:
         """Returns the error with the owner's address translated for the kind of port that this caller used."""

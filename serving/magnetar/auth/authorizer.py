@@ -23,7 +23,7 @@ from magnetar.metadata.model.codec import DamagedRecord
 from magnetar.metadata.model.keyspace import Keyspace
 from magnetar.metadata.store import Change, KeyValue, MetadataError, MetadataStore
 from magnetar.metadata.watch_prefix import Follower
-from magnetar.node.audit import AuditLog
+from magnetar.node.audit import FLUSH_S, AuditLog
 from magnetar.node.authorization import (
     ANONYMOUS,
     Authenticate,
@@ -38,6 +38,7 @@ from magnetar.node.authorization import (
     is_asked_again,
 )
 from magnetar.node.rpc import RpcError, unavailable
+from magnetar.runtime.supervisor import Supervisor
 from magnetar.v1 import common_pb2
 
 SKEW_US = 30_000_000
@@ -90,9 +91,11 @@ class AccessView:
         self.identity_provider: Authenticate | None = None
         """Authenticates tokens that this cluster did not issue. Raises TokenProblem for an invalid token."""
 
-    async def start(self) -> None:
+    async def start(self, tasks: Supervisor | None = None) -> None:
         """Loads all access records. No port may be opened before this returns. Raises MetadataUnavailable."""
-        await self._follower.start()
+        await self._follower.start(tasks)
+        if tasks is not None and self._audit.has_file:
+            tasks.every(FLUSH_S, self._audit.flush, "write the audit log")
 
     async def close(self) -> None:
         await self._follower.close()
@@ -139,13 +142,13 @@ class AccessView:
         if problem is not None:
             self._audit.refused(caller, problem, rule, resource, observed=observed)
 
-    def _administered(self, caller: Caller, request: Any) -> None:
+    def _administered(self, caller: Caller, request: Any, error: str) -> None:
         """Writes an administrative request to the audit log. Implements `authorizer.Administered`.
 
         With access control off, callers cannot be told apart, so the request is logged only if there is an audit file.
         """
         if self.mode is not AccessMode.OFF or self._audit.has_file:
-            self._audit.administered(caller, request)
+            self._audit.administered(caller, request, error)
 
     def seen_namespace(self, caller: Caller) -> str:
         """Returns the `tenant/namespace` or `tenant` that contains all topics visible to the caller.

@@ -442,7 +442,7 @@ class Broker:
     async def _start(self, http_address: str, schedule_target: Callable[[BrokerLinks], ScheduleTarget] | None) -> None:
         await self.features.read()
         await self.clock.start()
-        await self.access.start()
+        await self.access.start(self.tasks)
         self.schedules.exchange_term = self.geo.exchange_term
         self.lag_task.is_served_by_peer = self.geo.subscriptions.is_served_by_peer
         self.lag_task.failing_tasks = self.tasks.problems
@@ -473,9 +473,9 @@ class Broker:
             plain_metadata=self.settings.plain_metadata,
         )
         await self.ownership.register(registration)
-        await self.view.start()
-        await self.topics.start()
-        await self._leaving.start()
+        await self.view.start(self.tasks)
+        await self.topics.start(self.tasks)
+        await self._leaving.start(self.tasks)
         self._serving = True
         if self._kafka is not None:
             await self._kafka.serve()

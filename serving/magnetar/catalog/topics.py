@@ -35,7 +35,7 @@ from magnetar.catalog.producer_names import ProducerNames
 from magnetar.catalog.subscription_records import FIRST_EPOCH, SubscriptionRecords
 from magnetar.catalog.topic_cache import CAS_ATTEMPTS, StoredTopic, TopicCache, usable
 from magnetar.catalog.topic_limits import Admission, TopicLimits
-from magnetar.catalog.updates import update_topic
+from magnetar.catalog.updates import RecordChange, result_of, update_topic
 from magnetar.managed_log.segments.retention import RetentionRules
 from magnetar.metadata import listing
 from magnetar.metadata.cluster.feature_level import feature_blocker
@@ -72,6 +72,7 @@ from magnetar.metadata.store import (
 from magnetar.metadata.watch_prefix import Follower
 from magnetar.node.authorization import Caller
 from magnetar.node.rpc import invalid_argument, unavailable
+from magnetar.runtime.supervisor import Supervisor
 from magnetar.wire.names import LINK, check_name, schedule_of
 
 PAGE_KEYS = 1_000
@@ -140,9 +141,9 @@ class TopicCatalog:
             Follower(store, keyspace.geo_prefix(), self.geo.listed, self.geo.changed),
         )
 
-    async def start(self) -> None:
+    async def start(self, tasks: Supervisor | None = None) -> None:
         for follower in self._followers:
-            await follower.start()
+            await follower.start(tasks)
 
     async def close(self) -> None:
         for follower in self._followers:
@@ -488,14 +489,15 @@ class TopicCatalog:
         """Raises RpcError if the topic's replication does not allow the change."""
         geo_topics.check_change(before, after, self.geo.of_topic(before.topic), self.policies.known)
 
-    async def change(self, topic: str, change: Callable[[TopicRecord], TopicRecord]) -> StoredTopic:
+    async def change(self, topic: str, change: RecordChange[TopicRecord]) -> StoredTopic:
         """Updates the topic's record by applying `change` to it. The update is durable on return.
 
         Raises RpcError(TOPIC_NOT_FOUND), MetadataUnavailable, or any exception raised by `change`.
         """
 
-        def checked(before: TopicRecord) -> TopicRecord:
-            if (after := change(before)) != before:
+        async def checked(before: TopicRecord) -> TopicRecord:
+            after: TopicRecord = await result_of(change(before))
+            if after != before:
                 self.check_change(before, after)
             return after
 

@@ -72,7 +72,7 @@ class RecordUpdater(Generic[T, Missing]):
             revision = 0 if found is None else found.mod_revision
             is_current = unchanged(key, revision)
             try:
-                after: T | Missing = await _result(change(before))
+                after: T | Missing = await result_of(change(before))
             except RpcError:
                 if dry_run or await self._holds(is_current):
                     raise
@@ -104,7 +104,7 @@ async def update_topic(
             raise topic_not_found(topic)
         if only_usable:
             usable(topic, StoredTopic(record, 0))
-        return await _result(change(record))
+        return await result_of(change(record))
 
     updater = RecordUpdater(store, keyspace, "topic", decode_topic, encode_topic, None)
     record, revision = await updater.update(keyspace.topic(topic), topic, existing)
@@ -112,5 +112,5 @@ async def update_topic(
     return StoredTopic(record, revision)
 
 
-async def _result(value: T | Awaitable[T]) -> T:
+async def result_of(value: T | Awaitable[T]) -> T:
     return cast("T", await value if isawaitable(value) else value)

@@ -9,6 +9,7 @@ import base64
 import json
 import uuid
 from collections.abc import AsyncIterator, Awaitable, Callable
+from contextlib import AbstractContextManager
 from dataclasses import dataclass
 from typing import Any, TypeAlias
 
@@ -40,12 +41,18 @@ LIST_CHARACTERS_MAX = 32 << 20
 
 @dataclass(frozen=True, slots=True)
 class Call:
-    """An authenticated request. `audit` records a successful administrative change."""
+    """An authenticated request."""
 
     registry: SchemaRegistry
     context: Context
     request: HttpRequest
-    audit: Callable[[], None]
+
+    def auditing(self, **values: object) -> AbstractContextManager[None]:
+        """Audits the administrative change that the block makes. `values` describe the request's body."""
+        options = {
+            name: value for name, value in self.request.query.items() if name in ("permanent", "force", "normalize")
+        }
+        return self.context.auditing({**options, **values, "path": self.request.path}, SchemaProblem)
 
 
 Handler: TypeAlias = Callable[[Call], Awaitable[Any]]
@@ -226,8 +233,8 @@ async def _register(call: Call) -> Any:
     fields = request.fields()
     schema, schema_id, version = parse_schema(fields), parse_wanted(fields, "id"), parse_wanted(fields, "version")
     if schema_id and (await registry.configuration.effective(context, request.subject)).mode is RegistryMode.IMPORT:
-        found, _ = await registry.import_version(context, Registered(request.subject, version, schema_id, schema))
-        call.audit()
+        with call.auditing(id=schema_id, version=version):
+            found, _ = await registry.import_version(context, Registered(request.subject, version, schema_id, schema))
     else:
         normalize = request.is_set("normalize")
         if schema_id:
@@ -265,8 +272,10 @@ async def _referenced_by(call: Call) -> Any:
 async def _delete(call: Call) -> Any:
     request = call.request
     version = request.version if "version" in request.parameters else None
-    numbers = await call.registry.delete(call.context, request.subject, version, permanent=request.is_set("permanent"))
-    call.audit()
+    with call.auditing():
+        numbers = await call.registry.delete(
+            call.context, request.subject, version, permanent=request.is_set("permanent")
+        )
     return numbers if version is None else numbers[0]
 
 
@@ -296,9 +305,10 @@ async def _get_config(call: Call) -> Any:
 @_route("PUT", "/config", "/config/{subject}")
 async def _set_config(call: Call) -> Any:
     settings, names = parse_config(call.request.fields())
-    await call.registry.configuration.update(call.context, call.request.subject, settings, names)
-    call.audit()
-    return config_json(settings.compatibility, settings.normalize, "compatibility")
+    shown = config_json(settings.compatibility, settings.normalize, "compatibility")
+    with call.auditing(**dict.fromkeys(names) | shown):
+        await call.registry.configuration.update(call.context, call.request.subject, settings, names)
+    return shown
 
 
 @_route("DELETE", "/config", "/config/{subject}")
@@ -310,8 +320,8 @@ async def _delete_config(call: Call) -> Any:
     )
     if subject and own.compatibility is None and own.normalize is None:
         raise SchemaProblem(RegistryCode.NO_SUBJECT, "the subject has no configuration")
-    await configuration.update(call.context, subject, SubjectSettings(), CONFIG)
-    call.audit()
+    with call.auditing():
+        await configuration.update(call.context, subject, SubjectSettings(), CONFIG)
     return config_json(effective.compatibility, own.normalize, "compatibilityLevel")
 
 
@@ -329,8 +339,8 @@ async def _get_mode(call: Call) -> Any:
 async def _set_mode(call: Call) -> Any:
     request, configuration = call.request, call.registry.configuration
     mode = parse_mode(request.fields())
-    await configuration.set_mode(call.context, request.subject, mode, force=request.is_set("force"))
-    call.audit()
+    with call.auditing(mode=mode.value):
+        await configuration.set_mode(call.context, request.subject, mode, force=request.is_set("force"))
     return {"mode": mode.value}
 
 
@@ -340,6 +350,6 @@ async def _delete_mode(call: Call) -> Any:
     mode = (await configuration.own(call.context, subject)).mode
     if subject and mode is None:
         raise SchemaProblem(RegistryCode.NO_SUBJECT, "the subject has no mode")
-    await configuration.set_mode(call.context, subject, None)
-    call.audit()
+    with call.auditing():
+        await configuration.set_mode(call.context, subject, None)
     return {"mode": (mode or RegistryMode.READWRITE).value}

@@ -70,11 +70,7 @@ class SchemaRest:
     async def _outcome(self, handler: Handler, request: HttpRequest) -> tuple[int, bytes]:
         try:
             broker, context = self._broker, await self._context(request)
-
-            def audit() -> None:
-                context.audit({**request.query, "path": request.path})
-
-            result = await handler(Call(broker.schemas, context, request, audit))
+            result = await handler(Call(broker.schemas, context, request))
             return 200, result if isinstance(result, bytes) else json.dumps(result).encode()
         except SchemaProblem as problem:
             return problem.code.status, error_body(problem.code, problem.message)

@@ -12,6 +12,7 @@ from magnetar.metadata.model.records import Owner
 from magnetar.metadata.store import Change, KeyValue, MetadataStore
 from magnetar.metadata.watch_prefix import Follower
 from magnetar.node.authorization import PortKind
+from magnetar.runtime.supervisor import Supervisor
 
 
 class Reachable(Protocol):
@@ -87,9 +88,9 @@ class ClusterView:
             Follower(store, keyspace.owned_prefix(), self._owned_listed, self._owned_changed, parse=self._owned),
         )
 
-    async def start(self) -> None:
+    async def start(self, tasks: Supervisor | None = None) -> None:
         for follower in self._followers:
-            await follower.start()
+            await follower.start(tasks)
 
     async def close(self) -> None:
         for follower in self._followers:

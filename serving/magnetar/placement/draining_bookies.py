@@ -12,6 +12,7 @@ from magnetar.metadata.model.codec import decode_loss
 from magnetar.metadata.model.keyspace import Keyspace
 from magnetar.metadata.store import Change, KeyValue, MetadataStore
 from magnetar.metadata.watch_prefix import Follower
+from magnetar.runtime.supervisor import Supervisor
 
 
 class LeavingBookies:
@@ -24,10 +25,10 @@ class LeavingBookies:
             Follower(store, keyspace.losses_prefix(), self._losses_listed, self._losses_changed),
         )
 
-    async def start(self) -> None:
+    async def start(self, tasks: Supervisor | None = None) -> None:
         """Starts the watches. Raises MetadataUnavailable."""
         for follower in self._followers:
-            await follower.start()
+            await follower.start(tasks)
 
     async def close(self) -> None:
         for follower in self._followers:

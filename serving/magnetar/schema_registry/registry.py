@@ -37,7 +37,7 @@ from magnetar.schema_registry.errors import RegistryCode, SchemaProblem, no_sche
 from magnetar.schema_registry.identity import CheckedSchema, Match, guid_digest, guid_of, id_in_guid
 from magnetar.schema_registry.permissions import SubjectPermissions, TenantsOf, isolated_tenants
 from magnetar.schema_registry.replicated import ReplicatedSubjects
-from magnetar.schema_registry.store import SchemaStore
+from magnetar.schema_registry.store import Change, SchemaStore
 from magnetar.schema_registry.subjects import is_topic_name
 from magnetar.schema_registry.versions import (
     active,
@@ -132,10 +132,15 @@ class SchemaRegistry:
                 await self._store.add_schema(change, schema_id, checked.record, checked.digests(Match.NORMALIZED))
             change.is_fenced |= bool(schema.references)
             self._store.add_version(change, subject, number, SubjectVersion(schema_id))
-            if await self._store.commit(change):
-                context.audit({"subject": subject, "version": number, "schema_id": schema_id})
+            if await self._commit(context, change, {"subject": subject, "version": number, "schema_id": schema_id}):
                 return await self.with_schema(subject, number, SubjectVersion(schema_id))
         raise too_many_changes("subject", subject)
+
+    async def _commit(self, context: Context, change: Change, audited: Mapping[str, object]) -> bool:
+        may_be_stored = True
+        with context.auditing(audited, only_if=lambda: may_be_stored):
+            may_be_stored = await self._store.commit(change)
+        return may_be_stored
 
     async def import_version(
         self, context: Context, wanted: Registered, *, dry_run: bool = False
@@ -151,6 +156,8 @@ class SchemaRegistry:
         if not 0 < schema_id < SCHEMA_ID_MAX or wanted.version > SCHEMA_ID_MAX:
             raise SchemaProblem(RegistryCode.INVALID_SCHEMA, f"ids and versions must be from 1 to {SCHEMA_ID_MAX - 1}")
         await self._store.require(SCHEMA_MODES, "schemas cannot be imported")
+        if not dry_run:
+            await self._store.catch_up()
         check_writable(subject, await self._store.effective_settings(subject))
         for _ in range(CAS_ATTEMPTS):
             change, versions = await self._store.begin(), await self._store.versions(subject)
@@ -339,6 +346,8 @@ class SchemaRegistry:
         """
         subject = self._permissions.check(context, Rule.SCHEMAS, subject)
         check_writable(subject, await self._store.effective_settings(subject))
+        if not dry_run:
+            await self._store.catch_up()
         selected = select_for_deletion(subject, await self._store.versions(subject), version, permanent=permanent)
         pending, conflicts = list(selected.items()), 0
         while pending:
@@ -354,7 +363,7 @@ class SchemaRegistry:
                 del pending[-DELETIONS_MAX:]
             elif (conflicts := conflicts + 1) == CAS_ATTEMPTS:
                 raise too_many_changes("subject", subject)
-        if permanent and version is None and await self._store.settings(subject) != SubjectSettings():
+        if permanent and version is None and await self._store.has_settings(subject):
             await self._store.update_settings(subject, SubjectSettings(), [*CONFIG, "mode"])
         return list(selected)
 

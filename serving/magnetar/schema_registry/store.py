@@ -14,6 +14,7 @@ from magnetar.catalog.errors import operation_refused
 from magnetar.catalog.updates import RecordUpdater
 from magnetar.metadata import listing
 from magnetar.metadata.cluster.feature_level import feature_blocker
+from magnetar.metadata.cluster.linearizable import compare_with_present
 from magnetar.metadata.model.codec import decode_counter, encode_counter
 from magnetar.metadata.model.keyspace import Keyspace
 from magnetar.metadata.model.schema_codec import (
@@ -83,6 +84,13 @@ class SchemaStore:
         self._keyspace = keyspace
         self._records = SizedCache[int, SchemaRecord](CACHE_BYTES_MAX)
         self._features: set[str] = set()
+        self._revision = 0
+        """The versions of a subject are never read from before this revision."""
+
+    async def catch_up(self) -> None:
+        """Makes `versions` reflect all earlier changes, including those of other brokers."""
+        present = await compare_with_present(self._store, self._keyspace)
+        self._revision = max(self._revision, present.revision)
 
     async def require(self, feature: str, what: str) -> None:
         """Raises RpcError unless the cluster's feature level, which never decreases, allows the feature."""
@@ -121,7 +129,7 @@ class SchemaStore:
         prefix = self._keyspace.subject_versions_prefix(to_key(subject))
         return {
             self._keyspace.parse_subject_version(item.key)[1]: decode_subject_version(item.value)
-            async for item in listing.items(self._store, prefix)
+            async for item in listing.items(self._store, prefix, at_least=self._revision)
         }
 
     async def subjects(
@@ -200,7 +208,9 @@ class SchemaStore:
         if change.is_fenced:
             change.compares.append(unchanged(self._keyspace.schema_next(), change.revision))
             change.writes.append(Put(self._keyspace.schema_next(), encode_counter(change.next_id)))
-        return (await self._store.txn(change.compares, change.writes)).succeeded
+        result = await self._store.txn(change.compares, change.writes)
+        self._revision = max(self._revision, result.revision)
+        return result.succeeded
 
     async def delete(
         self, change: Change, subject: str, versions: Mapping[int, SubjectVersion], *, permanent: bool
@@ -211,17 +221,18 @@ class SchemaStore:
         """
         change.is_fenced, last = True, None
         for number, version in versions.items():
-            found = await self._store.get(self._keyspace.subject_version(to_key(subject), number))
+            key = self._keyspace.subject_version(to_key(subject), number)
+            found = await self._store.get(key)
+            change.compares.append(unchanged(key, 0 if found is None else found.mod_revision))
             if found is None or decode_subject_version(found.value) != version:
                 continue  # Another deletion came first, and the number may now belong to a new version.
             deleted = encode_subject_version(replace(version, deleted=True))
-            change.compares.append(unchanged(found.key, found.mod_revision))
             change.writes.append(Delete(found.key) if permanent else Put(found.key, deleted))
-            last = found
+            last = number
         try:
-            return last is None or await self.commit(change)
+            return await self.commit(change)
         except MetadataUnavailable:
-            if last is None or await self._store.get(last.key) == last:
+            if last is None or (await self.versions(subject)).get(last) == versions[last]:
                 raise
             return True  # The deletion took effect, so a retry by the client would find no such version.
 
@@ -231,6 +242,11 @@ class SchemaStore:
         """Returns the subject's own settings, or those of the cluster if `subject` is ""."""
         found = await self._store.get(self._keyspace.schema_settings(to_key(subject)))
         return SubjectSettings() if found is None else decode_subject_settings(found.value)
+
+    async def has_settings(self, subject: str) -> bool:
+        """Returns whether the subject has its own settings, as of the last `catch_up` or later."""
+        key = self._keyspace.schema_settings(to_key(subject))
+        return key in [item.key async for item in listing.items(self._store, key, at_least=self._revision)]
 
     async def effective_settings(self, subject: str) -> EffectiveSettings:
         cluster = await self.settings("")

@@ -4,8 +4,10 @@ from __future__ import annotations
 
 import pytest
 
+from magnetar.auth import authorizer
 from magnetar.client import connect
 from magnetar.managed_log.log import ManagedLog
+from magnetar.metadata import watch_prefix
 from magnetar.placement.served_shards import ServedShards
 from testing.broker_world import PATIENCE_S, eventually
 
@@ -41,3 +43,28 @@ async def test_a_shard_that_cannot_be_trimmed_is_reported_until_it_is_released(b
     assert broker.tasks.problems() == {"trim a shard": "RuntimeError: a bug"}
     broker.served.release(shard, "moved")
     assert not broker.tasks.problems()
+
+
+async def test_a_watch_that_cannot_apply_changes_is_reported(broker, monkeypatch):
+    monkeypatch.setattr(watch_prefix, "RETRY_S", 0.01)
+    async with connect(broker.address, timeout=PATIENCE_S) as client:
+        with pytest.MonkeyPatch.context() as patch:
+            patch.setattr(broker.topics.policies, "changed", None)
+            patch.setattr(broker.topics.policies, "listed", None)
+            await client.admin.namespaces.policy("public/default", max_shards=3)
+            await eventually(lambda: "follow the metadata" in broker.tasks.problems())
+    await eventually(lambda: not broker.tasks.problems())
+
+
+async def test_an_audit_file_that_cannot_be_written_is_reported(cluster, tmp_path, monkeypatch):
+    monkeypatch.setattr(authorizer, "FLUSH_S", 0.01)
+    file = tmp_path / "audit.log"
+    broker = await cluster.start_broker(audit_file=str(file))
+    file.unlink()
+    file.mkdir()
+    async with connect(broker.address, timeout=PATIENCE_S) as client:
+        await client.admin.topics.create("orders")
+    await eventually(lambda: "write the audit log" in broker.tasks.problems())
+    file.rmdir()
+    await eventually(lambda: not broker.tasks.problems())
+    assert "CreateTopic" in file.read_text()

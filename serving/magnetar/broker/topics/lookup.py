@@ -144,9 +144,9 @@ class Resolver:
             context.check(Rule.ADMIN, Resource(topic))
             was_shared = True
 
-        change = await self._topics.exclusivity.claim(topic, request.newest_known, check_admin)
-        if was_shared and not change.is_outdated:
-            context.audit(request)
+        with context.auditing(request, only_if=lambda: was_shared):
+            change = await self._topics.exclusivity.claim(topic, request.newest_known, check_admin)
+            was_shared = was_shared and not change.is_outdated
         return broker_pb2.ClaimTopicResponse(epoch=change.epoch, outdated=change.is_outdated)
 
     @rpc("WatchLayout", needs=Rule.TOPIC, changes=Changes.NOTHING)

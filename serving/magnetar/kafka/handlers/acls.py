@@ -42,10 +42,13 @@ class AclRequests:
             ApiKey.DELETE_ACLS: self._delete_acls,
         }
 
-    async def _matching(self, acl_filter: Message, context: Context) -> dict[Acl, list[GrantRecord]]:
+    async def _matching(
+        self, acl_filter: Message, context: Context, *, to_revoke: bool = False
+    ) -> dict[Acl, list[GrantRecord]]:
         """Returns the matching ACLs that the caller may manage, each with the single-action grants that produce it."""
         found = defaultdict(list)
-        async for grant in in_slices(await self._broker.access_admin.manageable_grants(context), 200):
+        grants = await self._broker.access_admin.manageable_grants(context, to_revoke=to_revoke)
+        async for grant in in_slices(grants, 200):
             for acl, action in acls_of(grant, self._namespace):
                 if matches(acl_filter, acl):
                     found[acl].append(replace(grant, actions=frozenset({action})))
@@ -82,8 +85,8 @@ class AclRequests:
     async def _create(self, request: KafkaRequest, creation: Message, context: Context) -> None:
         grant = grant_of(creation, self._namespace)
         if grant.actions:
-            await self._change(grant, context, revoke=False)
-            request.changed(creation)
+            with request.context.auditing(creation):
+                await self._change(grant, context, revoke=False)
         elif grant.topics != ALL_TOPICS:
             context.check(Rule.GRANTS, Resource(grant.topics))
             if allowing(self._broker.access.grants_of(grant.principal), Rule.TOPIC, Resource(grant.topics)) is None:
@@ -103,7 +106,7 @@ class AclRequests:
         return {"filter_results": results}
 
     async def _find(self, acl_filter: Message, context: Context) -> Message:
-        return {"found": await self._matching(acl_filter, context)}
+        return {"found": await self._matching(acl_filter, context, to_revoke=True)}
 
     async def _delete(self, request: KafkaRequest, acl: Acl, grants: list[GrantRecord], context: Context) -> None:
         """Revokes the grants behind an ACL, except those that also apply to topics that Kafka clients cannot see."""
@@ -111,8 +114,8 @@ class AclRequests:
         wider = [grant for grant in grants if is_topic and not grant.topics.startswith(f"{self._namespace}/")]
         for grant in grants:
             if grant not in wider:
-                await self._change(grant, context, revoke=True)
-                request.changed(acl.message())
+                with request.context.auditing(acl.message()):
+                    await self._change(grant, context, revoke=True)
         if wider:
             raise operation_refused(
                 "the ACL comes from a grant that also applies to other namespaces: revoke it with `magnetar access "

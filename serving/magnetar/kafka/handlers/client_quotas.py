@@ -68,9 +68,8 @@ class QuotaRequests:
     async def _alter(self, request: KafkaRequest, entry: Message, context: Context) -> None:
         change = _limit_change(entry)
         change.dry_run = request.body["validate_only"]
-        await self._limits.configure(change, context)
-        if not change.dry_run:
-            request.changed(entry)
+        with request.context.auditing(entry, only_if=lambda: not change.dry_run):
+            await self._limits.configure(change, context)
 
 
 def _check_filter(components: list[Message]) -> None:

@@ -7,7 +7,6 @@ still receive the messages that they have not acknowledged. Space is freed in wh
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Mapping
 from typing import TYPE_CHECKING
 
 from magnetar.kafka.partitions.configs import forbids_deletion
@@ -27,6 +26,9 @@ TO_THE_END = -1
 NO_OFFSET = -1
 DELETE_S = 30.0
 """The maximum duration of a request. The client's timeout applies if it is shorter."""
+UNFINISHED = ErrorCode.REQUEST_TIMED_OUT
+REJECTIONS = frozenset({ErrorCode.OFFSET_OUT_OF_RANGE, ErrorCode.POLICY_VIOLATION})
+"""After any other error of an open shard, its records may have been deleted."""
 
 
 class RecordDeletions:
@@ -42,21 +44,25 @@ class RecordDeletions:
     async def _delete_records(self, request: KafkaRequest) -> Response:
         due_s, topics = request.due_s(DELETE_S), []
         async for topic in in_slices(request.body["topics"]):
-            asked = {one["partition_index"]: one["offset"] for one in topic["partitions"]}
-            shards = await self._partitions.open(request, topic["name"], asked, uses=True)
-            partitions = await self._delete_in(shards, asked, due_s)
-            topics.append({"name": topic["name"], "partitions": partitions})
-            if any(one["error_code"] == ErrorCode.NONE for one in partitions):
-                request.changed(topic)
+            topics.append({"name": topic["name"], "partitions": await self._delete_in(request, topic, due_s)})
         return {"topics": topics}
 
-    async def _delete_in(
-        self, shards: Mapping[int, ServedShard | ErrorCode], asked: Mapping[int, int], due_s: float
-    ) -> list[Message]:
-        async def delete(number: int) -> Message:
-            return await self._delete(number, shards[number], asked[number], due_s)
+    async def _delete_in(self, request: KafkaRequest, topic: Message, due_s: float) -> list[Message]:
+        asked = {one["partition_index"]: one["offset"] for one in topic["partitions"]}
+        shards = await self._partitions.open(request, topic["name"], asked, uses=True)
+        outcomes = {number: UNFINISHED for number in asked if isinstance(shards[number], ServedShard)}
 
-        return await bounded_map(delete, asked)
+        async def delete(number: int) -> Message:
+            result = await self._delete(number, shards[number], asked[number], due_s)
+            if number in outcomes:
+                outcomes[number] = result["error_code"]
+            return result
+
+        try:
+            return await bounded_map(delete, asked)
+        finally:
+            if codes := set(outcomes.values()) - REJECTIONS:
+                request.context.audit(topic, ", ".join(code.name for code in sorted(codes) if code))
 
     async def _delete(self, number: int, shard: ServedShard | ErrorCode, offset: int, due_s: float) -> Message:
         """Deletes the records of one partition and returns its part of the response."""

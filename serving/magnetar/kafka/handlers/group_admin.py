@@ -127,7 +127,8 @@ class GroupList:
                     return ErrorCode.GROUP_ID_NOT_FOUND
                 if known.core.state is not GroupState.EMPTY:
                     return ErrorCode.NON_EMPTY_GROUP
-                await groups.delete(group)
+                with request.context.auditing({"group_id": group}):
+                    await groups.delete(group)
         except Exception as problem:
             return code_of(problem)
         return ErrorCode.NONE

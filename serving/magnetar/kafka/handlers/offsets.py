@@ -296,9 +296,11 @@ class OffsetHandler:
         }
         groups = await self._coordinator.groups(group)
         async with self._failover.deleting(groups, group, sorted(own)):
-            return await self._delete_own(groups, group, topics, own)
+            return await self._delete_own(request, groups, group, topics, own)
 
-    async def _delete_own(self, groups: GroupShard, group: str, topics: list[Message], own: Collection[str]) -> Message:
+    async def _delete_own(
+        self, request: KafkaRequest, groups: GroupShard, group: str, topics: list[Message], own: Collection[str]
+    ) -> Message:
         known = groups.groups.get(group)
         if known is None:
             return {"error_code": ErrorCode.GROUP_ID_NOT_FOUND, "topics": []}
@@ -313,7 +315,9 @@ class OffsetHandler:
             for partition in topic["partitions"]
         }
         shards = [shard_id for shard_id, one in known.offsets.items() if (one.topic, one.partition) in named]
-        await groups.delete_offsets(group, shards)
+        deleted = [topic for topic in topics if errors[topic["name"]] is ErrorCode.NONE]
+        with request.context.auditing({"group_id": group, "topics": deleted}, only_if=lambda: bool(shards)):
+            await groups.delete_offsets(group, shards)
         return {"topics": [_response_to_deletion(topic, errors[topic["name"]]) for topic in topics]}
 
 

@@ -8,6 +8,7 @@ from __future__ import annotations
 import hashlib
 from collections import defaultdict
 from collections.abc import Callable, Sequence
+from contextlib import ExitStack
 from functools import partial
 from typing import TYPE_CHECKING
 
@@ -103,10 +104,12 @@ class ScramUserRequests:
                 return _error(ErrorCode.RESOURCE_NOT_FOUND, "the user has no password for this mechanism")
             else:
                 writes.append(Delete(key))
-        written = await self._store.txn([], writes)
-        for change in changes:
-            # The audit log must not get the salted password, with which anyone could log in.
-            request.changed({"name": user, "mechanism": change["mechanism"], "deleted": not _sets_password(change)})
+        with ExitStack() as audits:
+            for change in changes:
+                # The audit log must not get the salted password, with which anyone could log in.
+                shown = {"name": user, "mechanism": change["mechanism"], "deleted": not _sets_password(change)}
+                audits.enter_context(request.context.auditing(shown))
+            written = await self._store.txn([], writes)
         await self._access.applied(written.revision)
         return {}
 

@@ -144,8 +144,10 @@ class TopicRequests:
     async def _delete_topics(self, request: KafkaRequest) -> Response:
         async def delete(asked: Message) -> Message:
             name = await self._name_of(asked["topic_id"]) if asked["name"] is None else asked["name"]
-            await self._broker.delete_topic((await self._visible(self._named(request, name))).topic)
-            return {"name": name}
+            topic = self._named(request, name)
+            asked["name"] = name  # The audit log needs the name, because the id means nothing after the deletion.
+            await self._broker.delete_topic((await self._visible(topic)).topic)
+            return {}
 
         if request.version < 6:
             asked = [{"name": name, "topic_id": NO_ID} for name in request.body["topic_names"]]
@@ -208,15 +210,18 @@ class TopicRequests:
                 raise TopicProblem(ErrorCode.INVALID_REQUEST, problem)
             record = await self._visible(self._named(request, asked["resource_name"]))
             change = with_changes if request.key == ApiKey.INCREMENTAL_ALTER_CONFIGS else with_settings
-            after, named = change(record, asked["configs"]), {one["name"] for one in asked["configs"]}
-            await self._topics.check_kafka_allowed(record.topic)
-            named |= dict(record.kafka_settings).keys() - dict(after.kafka_settings).keys()
-            self._compacted(after, named)
-            if not request.body["validate_only"]:
-                tiered = named if await self._has_store(dict(after.kafka_settings), named) else set()
-                await self._topics.change(
-                    record.topic, lambda found: self._compacted(_tiered(change(found, asked["configs"]), tiered), named)
-                )
+            is_planned = request.body["validate_only"]
+
+            async def altered_record(before: TopicRecord) -> TopicRecord:
+                after, named = change(before, asked["configs"]), {one["name"] for one in asked["configs"]}
+                await self._topics.check_kafka_allowed(before.topic)
+                named |= dict(before.kafka_settings).keys() - dict(after.kafka_settings).keys()
+                compacted = self._compacted(after, named)
+                if is_planned or not await self._has_store(dict(after.kafka_settings), named):
+                    return compacted
+                return self._compacted(_tiered(after, named), named)
+
+            await (altered_record(record) if is_planned else self._topics.change(record.topic, altered_record))
             return {}
 
         found = await _each(request, request.body["resources"], alter, ("resource_type", "resource_name"))
@@ -295,13 +300,13 @@ async def _each(
             share the request's timeout, and each change waits for the metadata store several times.
     """
     due_s = request.due_s(RESPONSE_S)
+    changes = RULES[request.key] is Rule.ADMIN and not request.body.get("validate_only")
 
     async def result(one: Message) -> Message:
         try:
-            async with asyncio.timeout_at(due_s):
-                outcome = await respond(one)
-            if RULES[request.key] is Rule.ADMIN and not request.body.get("validate_only"):
-                request.changed(one)
+            with request.context.auditing(one, TopicProblem, InvalidSetting, InvalidPolicy, only_if=lambda: changes):
+                async with asyncio.timeout_at(due_s):
+                    outcome = await respond(one)
         except Exception as error:
             problem = _problem_of(error)
             if problem is None:

@@ -15,6 +15,7 @@ from enum import IntEnum
 from typing import Any, TypeAlias
 
 from magnetar.node.authorization import ANONYMOUS, Authorizer, Caller, PortKind, Resource, Rule
+from magnetar.node.rpc import Context
 
 Message: TypeAlias = dict[str, Any]
 
@@ -248,8 +249,9 @@ class KafkaConnection:
         self._authorizer.decided(self.caller, rule, resource, problem)
         return NEEDS_TOKEN if problem and self.caller.principal == ANONYMOUS else problem
 
-    def administered(self, method: str, asked: Message) -> None:
-        self._authorizer.administered(replace(self.caller, method=method), asked)
+    def context(self, method: str) -> Context:
+        checks, caller = self._authorizer, replace(self.caller, method=method)
+        return Context(caller, checks.authorize, decided=checks.decided, administered=checks.administered)
 
     def has_permission(self, rule: Rule, topic: str = "") -> bool:
         """Like `allows`, but writes nothing to the audit log."""
@@ -297,9 +299,10 @@ class KafkaRequest:
         wanted_s = self.body.get("timeout_ms", 0) / 1_000
         return asyncio.get_running_loop().time() + (min(wanted_s, most_s) if wanted_s > 0 else most_s)
 
-    def changed(self, asked: Message) -> None:
-        """Records an administrative change by the client in the audit log."""
-        self.connection.administered(ApiKey(self.key).name.title().replace("_", ""), asked)
+    @property
+    def context(self) -> Context:
+        """The request as a native call, through which its administrative changes are audited."""
+        return self.connection.context(ApiKey(self.key).name.title().replace("_", ""))
 
 
 Response: TypeAlias = Message | None
