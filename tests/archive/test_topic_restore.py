@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import shutil
-from typing import Any
 
 import pytest
 from archive.archived_cluster import ArchivedCluster, by_key, flip, payloads
@@ -14,6 +13,8 @@ from magnetar.archive import list_topics, open_topic
 from magnetar.catalog.partitions import partition_shards
 from magnetar.client import EARLIEST, AlreadyExists, ArchiveDamaged, OrderRefused, Schema, TopicNotFound
 from magnetar.metadata.model.schema_records import SchemaRecord, SchemaReference, SchemaType
+from magnetar.node.authorization import Caller
+from magnetar.node.rpc import Context
 from magnetar.tier.objects import decode_head
 from magnetar.tier.store import StoreUnavailable
 from testing.broker_world import TOPIC, eventually
@@ -194,24 +195,16 @@ async def test_a_paused_cluster_restores_nothing(archived: ArchivedCluster) -> N
     assert archived.files() == files
 
 
-class Operator:
-    """The context of a caller that may do everything."""
-
-    def audit(self, *_: Any) -> None:
-        pass
-
-    def check(self, *_: Any) -> None:
-        pass
-
-
 @pytest.mark.slow
 async def test_schemas_keep_their_ids_and_references(cluster: ArchivedCluster, empty: ArchivedCluster) -> None:
     size = SchemaRecord(SchemaType.AVRO, '{"type": "enum", "name": "Size", "symbols": ["S", "L"]}')
     order = '{"type": "record", "name": "Order", "fields": [{"name": "size", "type": "Size"}]}'
     await cluster.admin.schemas.register("unrelated-value", Mixin)
-    await cluster.broker.schemas.register(Operator(), "sizes", size)
+    await cluster.broker.schemas.register(Context(Caller(), None), "sizes", size)
     await cluster.broker.schemas.register(
-        Operator(), "orders-value", SchemaRecord(SchemaType.AVRO, order, (SchemaReference("Size", "sizes", 1),))
+        Context(Caller(), None),
+        "orders-value",
+        SchemaRecord(SchemaType.AVRO, order, (SchemaReference("Size", "sizes", 1),)),
     )
     await cluster.create()
     async with cluster.client.producer("orders") as producer:
