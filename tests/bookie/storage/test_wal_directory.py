@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import random
 import shutil
 from pathlib import Path
 
@@ -11,13 +12,15 @@ from magnetar.bookie.bookie import Bookie
 from magnetar.bookie.storage import wal_directory
 from magnetar.bookie.storage.cookies import BookieStartError
 from magnetar.bookie.storage.disk import DiskState, DiskUsage
-from magnetar.bookie.storage.entry_store import GroupWrites
+from magnetar.bookie.storage.entry_store import GroupWrites, LedgerMark
 from magnetar.bookie.storage.rocksdb import RocksEntryStore
 from magnetar.bookie.storage.wal_directory import LOST_FILE, WalUnusable
 from magnetar.metadata.model.keyspace import Keyspace
 from magnetar.metadata.model.records import BookieState
 from magnetar.node.settings import BookieSettings
 from testing.memory_store import MemoryStore
+
+FENCED = LedgerMark(b"token", 1, fenced=True)
 
 
 async def opened(host: Path, wal: str) -> RocksEntryStore:
@@ -28,6 +31,10 @@ async def crashed(host: Path, wal: str) -> Path:
     """Leaves the files as a killed process does: the entry is only in the log."""
     store = await opened(host, wal)
     await store.commit(GroupWrites(entries=[(1, 0, b"entry")]))
+    return await kill(store, host)
+
+
+async def kill(store: RocksEntryStore, host: Path) -> Path:
     shutil.copytree(host, host.with_suffix(".crashed"))
     await store.close()
     shutil.rmtree(host)
@@ -118,3 +125,92 @@ def test_a_full_log_disk_makes_the_bookie_read_only() -> None:
     disk = DiskState(0.95, 0.90, unit_bytes=10)
     disk.update(DiskUsage(9_000, 10_000), DiskUsage(39, 200))
     assert disk.state is BookieState.READ_ONLY
+
+
+async def with_several_logs(host: Path) -> list[Path]:
+    """Leaves a crashed store whose fences are only in its log files, and returns those files, oldest first."""
+    store = await opened(host, "wal")
+    for ledger in range(1, 5):
+        for entry, size_bytes in enumerate([10, 32_600, 100_000]):
+            await store.commit(GroupWrites(entries=[(ledger, entry, bytes(size_bytes))], marks={ledger: FENCED}))
+        if ledger < 4:
+            store._entries.flush(True)
+    await kill(store, host)
+    return sorted((host / "wal").glob("*.log"))
+
+
+@pytest.mark.parametrize("wal", ["wal", ""])
+@pytest.mark.parametrize("deleted", [0, 2])
+async def test_a_store_does_not_open_if_an_older_log_file_is_gone(tmp_path: Path, deleted: int, wal: str) -> None:
+    host = tmp_path / "host"
+    (await with_several_logs(host))[deleted].unlink()
+    for _ in range(2):
+        with pytest.raises(WalUnusable, match="does not continue"):
+            await contents(host, wal)
+    (host / "data" / "store" / LOST_FILE).touch()
+    assert await contents(host, wal) == (bytes(10), True)
+
+
+async def test_an_old_data_directory_does_not_open_with_the_current_log(tmp_path: Path) -> None:
+    host = await crashed(tmp_path / "host", "wal")
+    shutil.copytree(host / "data", tmp_path / "old" / "data")
+    await with_several_logs(host)
+    with pytest.raises(WalUnusable, match="does not continue"):
+        await contents(tmp_path / "old", "../host/wal")
+    assert await contents(host, "wal") == (bytes(10), False)
+
+
+@pytest.mark.slow
+async def test_reused_and_torn_log_files_are_not_mistaken_for_a_gap(tmp_path: Path) -> None:
+    host, rng = tmp_path / "host", random.Random(1)
+    for _ in range(3):
+        store = await opened(host, "wal")
+        assert not store.incomplete
+        for entry in range(100):
+            await store.commit(GroupWrites(entries=[(2, entry, rng.randbytes(1 << rng.randrange(17)))]))
+            if rng.random() < 0.15:
+                rng.choice([store._entries, store._ledgers]).flush(True)
+        await kill(store, host)
+        with max(host.glob("wal/*.log")).open("ab") as newest:
+            newest.write(rng.randbytes(100))
+    assert await contents(host, "wal") == (None, False)
+
+
+async def test_a_store_that_recorded_a_loss_survives_the_next_crash(tmp_path: Path) -> None:
+    host = await crashed(tmp_path / "host", "wal")
+    for file in host.rglob("*.log"):
+        file.unlink()
+    assert await contents(await crashed(host, "wal"), "wal") == (b"entry", False)
+
+
+async def test_an_unconfirmed_group_in_one_column_family_is_not_a_gap(tmp_path: Path) -> None:
+    host = tmp_path / "host"
+    store = await opened(host, "wal")
+    await store.commit(GroupWrites())
+    store._entries[bytes(16)] = (2).to_bytes(8)
+    await store.close()
+    assert await contents(await crashed(host, "wal"), "wal") == (b"entry", False)
+
+
+async def test_an_outdated_copy_of_the_log_is_not_preferred_to_the_original(tmp_path: Path) -> None:
+    host = tmp_path / "host"
+    store = await opened(host, "wal")
+    shutil.copytree(host / "wal", host / "copy")
+    await store.commit(GroupWrites(entries=[(1, 0, b"entry")]))
+    await kill(store, host)
+    with pytest.raises(WalUnusable, match="outdated copy"):
+        await contents(host, "copy")
+    shutil.copytree(host / "wal", host / "copy", dirs_exist_ok=True)
+    assert await contents(host, "copy") == (b"entry", False)
+
+
+@pytest.mark.parametrize("wal", ["", "other", "../host/wal"])
+async def test_a_copy_of_the_data_directory_leaves_the_log_of_a_running_store_alone(tmp_path: Path, wal: str) -> None:
+    host = tmp_path / "host"
+    store = await opened(host, "wal")
+    shutil.copytree(host / "data", tmp_path / "copy" / "data")
+    with pytest.raises(WalUnusable, match="another bookie uses"):
+        await contents(tmp_path / "copy", wal)
+    await store.commit(GroupWrites(entries=[(1, 0, b"entry")]))
+    await kill(store, host)
+    assert await contents(host, "wal") == (b"entry", False)

@@ -202,6 +202,7 @@ class RocksEntryStore:
         self._entries = opened.entries
         self._unchecked = UncheckedBlobs(opened.db, "entries")
         self._ledgers = opened.ledgers
+        self._records = opened.meta
         self._entries_handle = opened.db.get_column_family_handle("entries")
         self._ledgers_handle = opened.db.get_column_family_handle("ledgers")
         self._meta_handle = opened.db.get_column_family_handle("meta")
@@ -226,7 +227,7 @@ class RocksEntryStore:
 
         Raises:
             StoreDamaged: The stored data is damaged.
-            WalUnusable: The write-ahead log is missing, or `wal_dir` belongs to another store.
+            WalUnusable: The write-ahead log is missing or has a gap, or `wal_dir` belongs to another store.
             StoreUnopenable: The store cannot be opened for another reason.
         """
         return await asyncio.to_thread(cls._open, directory, memory_bytes, wal_dir)
@@ -237,9 +238,13 @@ class RocksEntryStore:
         with ExitStack() as on_failure:
             try:
                 directory.mkdir(parents=True, exist_ok=True)
-                side_file = on_failure.enter_context(closing(_SideFile.open(directory / "last-group")))
                 wal = on_failure.enter_context(closing(WalDirectory(path, wal_dir)))
-                wal.prepare(lambda old: _open_database(path, old, memory_bytes, None).db.close())
+                side_file = on_failure.enter_context(closing(_SideFile.open(wal.side_file)))
+                wal.prepare(
+                    lambda old: _open_database(path, old, memory_bytes, None).db.close(),
+                    lambda: _flushed_group(path),
+                    side_file.number or 0,
+                )
             except OSError as error:
                 raise StoreUnopenable(f"{error.strerror} path=`{error.filename}`") from error
             store = cls(_open_database(path, wal.path, memory_bytes, side_file.number), side_file, wal)
@@ -267,6 +272,10 @@ class RocksEntryStore:
             self._commit(writes, number)
         else:
             await self._run(self._committer, self._commit, writes, number)
+        if self._wal.is_separate and (writes.meta or self.incomplete):
+            # The check for gaps in the log does not cover `meta`, and the group numbers jump after a loss.
+            numbered = (self._entries, self._ledgers) if self.incomplete else ()
+            await self._run(self._committer, _flush, self._records, *numbered)
         self._group = number
         self._meta.update(writes.meta)
         if self.incomplete:
@@ -461,8 +470,13 @@ class RocksEntryStore:
         for executor in (self._committer, self._readers, self._compactor):
             executor.shutdown(wait=True, cancel_futures=True)
         self._flushes.set_urgent(True)
+        if self._wal.is_separate:
+            with suppress(StoreFailed, OSError):  # The log still has every group.
+                _flush(self._records, self._entries, self._ledgers)
+                self._wal.allow_downgrade()
         # RocksDB's lock is released when the last reference to a column family is dropped, not by close().
         del self._entries, self._unchecked, self._ledgers, self._entries_handle, self._ledgers_handle, self._meta_handle
+        del self._records
         self._db.close()
         del self._db
         self._flushes.set_urgent(False)
@@ -536,11 +550,39 @@ def _open_database(path: Path, wal_dir: Path, memory_bytes: int, side_number: in
         entries_number = _stored_number(opened["entries"], _ENTRIES_NUMBER_KEY)
         ledgers_number = _stored_number(opened["ledgers"], _LEDGERS_NUMBER_KEY)
         records = _records(opened["meta"])
+        known = (entries_number, ledgers_number, side_number or 0)
+        incomplete = _why_incomplete(entries_number, ledgers_number, side_number)
+        if wal_dir != path and entries_number != ledgers_number and not incomplete:
+            # Only one family has flushed a group that was never confirmed. That must not look like a gap in the log.
+            opened["entries"][_ENTRIES_NUMBER_KEY] = opened["ledgers"][_LEDGERS_NUMBER_KEY] = _NUMBER.pack(max(known))
+            _flush(*opened.values())
     except Exception as error:
         raise _opening_error(path, error) from error
-    known = (entries_number, ledgers_number, side_number or 0)
-    incomplete = _why_incomplete(entries_number, ledgers_number, side_number)
     return _Opened(db, opened["entries"], opened["ledgers"], opened["meta"], max(known), incomplete, records)
+
+
+def _flushed_group(path: Path) -> int:
+    """Returns the last group that is in the tables of both numbered families. It does not replay a separate log."""
+    if not (path / "CURRENT").exists():
+        return 0
+    options = rocksdict.Options(raw_mode=True)
+    options.set_max_open_files(OPEN_FILES_MAX)
+    keys = {"entries": _ENTRIES_NUMBER_KEY, "ledgers": _LEDGERS_NUMBER_KEY}
+    try:
+        if not keys.keys() <= set(rocksdict.Rdict.list_cf(str(path))):
+            return 0
+        db = rocksdict.Rdict(str(path), options, dict.fromkeys(keys, options), rocksdict.AccessType.read_only())
+        return min(_stored_number(db.get_column_family(name), key) for name, key in keys.items())
+    except Exception as error:
+        raise _opening_error(path, error) from error
+
+
+def _flush(*families: Any) -> None:
+    try:
+        for family in families:
+            family.flush(True)
+    except Exception as error:
+        raise StoreFailed(f"a flush failed: error=`{error}`") from error
 
 
 def _why_incomplete(entries_number: int, ledgers_number: int, side_number: int | None) -> str:

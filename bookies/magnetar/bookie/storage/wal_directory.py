@@ -10,8 +10,12 @@ with that id and the directory's last path. A store without a pointer keeps its 
 | is in its previous directory | It is replayed and flushed there, and a new log starts in the configured directory. |
 | is in neither | Startup fails, unless an operator has declared the log lost. The store is then incomplete. |
 
-Startup also fails if the configured directory holds the log of another store. A directory with the right id whose log
-files are missing or outdated is detected by the group numbers (see `rocksdb.py`).
+Startup also fails if the configured directory holds the log of another store, or if the commit groups in the log do not
+continue those in the tables without a gap. Groups that are missing at the end of the log make the store incomplete (see
+`rocksdb.py`).
+
+A release without `wal_dir` ignores the pointer, and would open the store without its log. While a separate log may hold
+unflushed groups, the side file is therefore renamed, and a directory takes its place, which such a release cannot open.
 
 Replacing the pointer completes a move. The earlier steps can be repeated after a crash.
 """
@@ -20,16 +24,23 @@ from __future__ import annotations
 
 import os
 import uuid
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from contextlib import suppress
+from functools import partial
 from pathlib import Path
 
 from magnetar.bookie.storage.directory import DirectoryInUse, DirectoryLock
+from magnetar.bookie.storage.wal_records import BLOCK_BYTES, record_endings
 from magnetar.runtime.files import sync_directory
 
 ID_FILE = "wal-id"
 POINTER_FILE = "wal-location"
 LOST_FILE = "wal-lost"
+SIDE_FILE = "last-group"
+RENAMED_SIDE_FILE = "wal-last-group"
+
+_BEFORE_NUMBER = b"\x08" + bytes(8) + b"\x08"
+"""A group's write batch ends with the key of ledger 0 and the group's number, each preceded by its length."""
 
 
 class WalUnusable(Exception):
@@ -48,7 +59,10 @@ class WalDirectory:
         self._database = database
         self._pointer = database.parent / POINTER_FILE
         self._lost_file = database.parent / LOST_FILE
-        self._lock: DirectoryLock | None = None
+        self._side_file = database.parent / SIDE_FILE
+        self._renamed_side_file = database.parent / RENAMED_SIDE_FILE
+        self._locks: dict[Path, DirectoryLock] = {}
+        self.is_separate = configured is not None
         self.path = database if configured is None else configured.resolve()
         self.is_lost = self._lost_file.exists()
         store = database.parent.resolve()
@@ -57,57 +71,115 @@ class WalDirectory:
                 f"wal_dir overlaps the data directory: choose another directory, or unset it (wal_dir=`{configured}`)"
             )
 
-    def prepare(self, flush: Callable[[Path], object]) -> None:
+    @property
+    def side_file(self) -> Path:
+        """The current path of the file that holds the number of the last durable group."""
+        is_renamed = self._side_file.is_dir() or (self._renamed_side_file.exists() and not self._side_file.exists())
+        return self._renamed_side_file if is_renamed else self._side_file
+
+    def prepare(self, flush: Callable[[Path], object], flushed: Callable[[], int], durable: int) -> None:
         """Makes `path` the store's log directory. Raises WalUnusable or OSError.
 
         Args:
             flush: Opens the database with the log in the given directory, writes that log to tables, and closes it.
+            flushed: Returns the last group that is completely in the tables.
+            durable: The number in the side file.
         """
+        if self._pointer.exists() and _logs(self._database):
+            self._follow_downgrade()
         current = self._find()
-        if self.path != self._database:
-            self._take_lock()
-        if current == self.path:
-            if self.path != self._database:
-                self._point_to(_read(self.path / ID_FILE))
+        self._take_lock(self.path)
+        if current is not None and current != self._database:
+            self._take_lock(current)
+            self._check_groups(current, flushed(), durable)
+        if current != self.path:
+            self._move(current, flush)
+        elif self.is_separate:
+            self._point_to(_read(self.path / ID_FILE))
+        if self.is_separate:
+            self._prevent_downgrade()
+        else:
+            self.allow_downgrade()
+
+    def _follow_downgrade(self) -> None:
+        """Abandons the separate log, because an older release has since started a log beside the tables."""
+        if self.is_separate and self._is_own(self.path):
+            self._take_lock(self.path)
+            _remove_logs(self.path)
+        self._remove_pointer()
+
+    def _check_groups(self, directory: Path, last: int, durable: int) -> None:
+        """Raises WalUnusable if replaying the log would hide a loss, or cause one. `last` is the last flushed group."""
+        if self.is_lost:
             return
-        if self.path != self._database and _logs(self.path):
+        for number in _group_numbers(directory):
+            if number > last + 1:
+                raise WalUnusable(
+                    "the write-ahead log does not continue the data directory, because a log file is missing or "
+                    "damaged, or the data directory is an older copy: restore the right files; if they are lost, "
+                    f"{self._last_resort} (wal_dir=`{directory}` expected=`{last + 1}` found=`{number}`)"
+                )
+            last = max(last, number)
+        if last < durable and directory != self._last_path:
+            raise WalUnusable(
+                "wal_dir holds an outdated copy of the write-ahead log: copy the log again; if the original is lost, "
+                f"{self._last_resort} (wal_dir=`{directory}` last_wal_dir=`{self._last_path}`)"
+            )
+
+    def _move(self, current: Path | None, flush: Callable[[Path], object]) -> None:
+        if self.is_separate and _logs(self.path):
             raise WalUnusable(
                 "wal_dir holds the write-ahead log of another data directory: use the directories that belong "
                 f"together, or empty wal_dir if that data directory is lost (wal_dir=`{self.path}`)"
             )
         if current is not None and _logs(current):
             flush(current)
-            for file in _logs(current):
-                file.unlink()
-            sync_directory(current)
+            _remove_logs(current)
         self._start_log()
+        if current in self._locks:
+            self._locks.pop(current).close()
+
+    @property
+    def _last_resort(self) -> str:
+        return f"create the file {self._lost_file}, and the bookie will fetch the missing entries from other bookies"
+
+    @property
+    def _last_path(self) -> Path:
+        return Path(_read(self._pointer).partition("\n")[2])
+
+    def _is_own(self, directory: Path) -> bool:
+        wal_id = _read(self._pointer).partition("\n")[0]
+        return bool(wal_id) and _read(directory / ID_FILE) == wal_id
 
     def _find(self) -> Path | None:
         """Returns the directory that holds the store's log, or None if the log was declared lost."""
         if not self._pointer.exists():
             return self._database
-        wal_id, _, last_path = _read(self._pointer).partition("\n")
-        for directory in (self.path, Path(last_path)):
-            if wal_id and _read(directory / ID_FILE) == wal_id:
+        for directory in (self.path, self._last_path):
+            if self._is_own(directory):
                 return directory
         if self.is_lost:
             return None
         raise WalUnusable(
             "the write-ahead log is missing, so acknowledged entries may be lost: mount its disk and set wal_dir; if "
-            f"the disk is lost, create the file {self._lost_file}, and the bookie will fetch the missing entries from "
-            f"other bookies (last_wal_dir=`{last_path}`)"
+            f"the disk is lost, {self._last_resort} (last_wal_dir=`{self._last_path}`)"
         )
 
-    def _take_lock(self) -> None:
+    def _take_lock(self, directory: Path) -> None:
+        if directory == self._database or directory in self._locks:
+            return
         try:
-            self._lock = DirectoryLock(self.path)
+            self._locks[directory] = DirectoryLock(directory)
         except DirectoryInUse as error:
             raise WalUnusable(f"another bookie uses wal_dir: give each bookie its own directory ({error})") from None
 
+    def _remove_pointer(self) -> None:
+        self._pointer.unlink()
+        sync_directory(self._pointer.parent)
+
     def _start_log(self) -> None:
-        if self.path == self._database:
-            self._pointer.unlink()
-            sync_directory(self._pointer.parent)
+        if not self.is_separate:
+            self._remove_pointer()
             return
         wal_id = uuid.uuid4().hex
         _write(self.path / ID_FILE, wal_id)
@@ -118,6 +190,19 @@ class WalDirectory:
         if _read(self._pointer) != (text := f"{wal_id}\n{self.path}"):
             _write(self._pointer, text)
 
+    def _prevent_downgrade(self) -> None:
+        self.side_file.replace(self._renamed_side_file)
+        self._side_file.mkdir(exist_ok=True)
+        sync_directory(self._side_file.parent)
+
+    def allow_downgrade(self) -> None:
+        """Lets older releases open the store. Call it only when no group depends on a separate log."""
+        if self.side_file == self._renamed_side_file:
+            with suppress(FileNotFoundError):
+                self._side_file.rmdir()
+            self._renamed_side_file.replace(self._side_file)
+            sync_directory(self._side_file.parent)
+
     def loss_recorded(self) -> None:
         """Removes the operator's declaration, so that it does not cover a later loss."""
         if self.is_lost:
@@ -125,8 +210,8 @@ class WalDirectory:
             self.is_lost = False
 
     def close(self) -> None:
-        if self._lock is not None:
-            self._lock.close()
+        for lock in self._locks.values():
+            lock.close()
 
 
 def log_bytes(directory: Path) -> int:
@@ -140,6 +225,21 @@ def log_bytes(directory: Path) -> int:
 
 def _logs(directory: Path) -> list[Path]:
     return [file for file in directory.glob("*.log") if file.stem.isdigit()]
+
+
+def _remove_logs(directory: Path) -> None:
+    for file in _logs(directory):
+        file.unlink()
+    sync_directory(directory)
+
+
+def _group_numbers(directory: Path) -> Iterator[int]:
+    for file in sorted(_logs(directory), key=lambda file: int(file.stem)):
+        with file.open("rb") as opened:
+            blocks = iter(partial(opened.read, BLOCK_BYTES), b"")
+            for ending in record_endings(blocks, int(file.stem), len(_BEFORE_NUMBER) + 8):
+                if ending[:-8] == _BEFORE_NUMBER:  # RocksDB also writes empty batches of its own.
+                    yield int.from_bytes(ending[-8:])
 
 
 def _read(file: Path) -> str:
