@@ -177,11 +177,11 @@ groups:
           summary: "scheduled messages at broker {{ $labels.instance }} are {{ $value | humanizeDuration }} late"
           description: The target topic is not accepting them, so the broker keeps retrying. Its log says why.
       - alert: MagnetarTaskFails
-        expr: magnetar_broker_failing_tasks > 0
+        expr: magnetar_broker_failing_tasks > 0 or magnetar_repair_failing_tasks > 0
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: "a background task of broker {{ $labels.instance }} keeps failing"
+          summary: "a background task of {{ $labels.instance }} keeps failing"
           description: Run `magnetar cluster health`, which names the task and its error.
       - alert: MagnetarTrimmingFails
         expr: increase(magnetar_broker_trim_failures_total[1h]) > 10

@@ -107,6 +107,7 @@ class Bookie:
         self.settings = settings
         self._loop = asyncio.get_running_loop()
         self._certificate = certificate
+        self.failing_tasks: Callable[[], dict[str, str]] = dict
         self.identity = identity
         self._store = store
         self._metadata = metadata
@@ -280,7 +281,7 @@ class Bookie:
             http_address=self._http_address,
             internal_address=self._internal_address,
             plain_metadata=self.settings.plain_metadata,
-            notices=() if self._certificate is None else tuple(self._certificate.notices()),
+            notices=self._notices(),
             gaps_known=self.identity.gaps_known,
             keep_deleted_s=int(self.settings.keep_deleted_s),
             disk_full_in_s=self._disk_full_in_s(),
@@ -425,6 +426,13 @@ class Bookie:
             log.warning("cannot update the registration, trying again later", bookie=self.id, reason=str(error))
         else:
             self._registered_state = record.state
+
+    def _notices(self) -> tuple[str, ...]:
+        failing = (
+            f'the background task "{name}" keeps failing: read the log of this bookie ({error[:300]})'
+            for name, error in sorted(self.failing_tasks().items())
+        )
+        return *failing, *(() if self._certificate is None else self._certificate.notices())
 
     async def _watch_disk(self) -> None:
         loop = self._loop

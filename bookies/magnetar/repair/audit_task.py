@@ -124,6 +124,7 @@ class AuditTask:
         self._election = Election(store, keyspace, ELECTION, candidate, rng=self._rng)
         self._term_holds = absent(keyspace.election(ELECTION))
         self._changed = asyncio.Event()
+        self.supervisor = Supervisor(log)
         self._root: asyncio.Task[None] | None = None
         self._swept_at = 0.0
         self._index_position: dict[str, str] = {}
@@ -137,7 +138,7 @@ class AuditTask:
         """For each lost bookie, when this auditor first found it missing and the last message logged about it."""
 
     def start(self) -> None:
-        self._root = Supervisor(log).keep_running(self._run, "audit", candidate=self._candidate)
+        self._root = self.supervisor.keep_running(self._run, "audit", candidate=self._candidate)
 
     async def stop(self) -> None:
         if self._root is not None:
@@ -158,7 +159,7 @@ class AuditTask:
             lost = asyncio.create_task(self._election.wait_lost())
             leading = asyncio.create_task(self._lead())
             term_holds = self._election.still_leader()
-            duties = Supervisor(log)
+            duties = self.supervisor.group()
             for duty in self._duties:
                 duties.keep_running(partial(duty, term_holds), "rebalance bookies")
             try:
@@ -167,6 +168,8 @@ class AuditTask:
                 for task in (lost, leading, duties):
                     task.cancel()
                 await asyncio.gather(lost, leading, *duties, return_exceptions=True)
+            if not self._election.leader:
+                self.supervisor.forget(self)
             log.info("auditor lost its leadership", candidate=self._candidate)
 
     async def _lead(self) -> None:
@@ -179,11 +182,12 @@ class AuditTask:
             while self._election.leader:
                 self._changed.clear()
                 await self._wait_for_changes(await self._pass())
+                self.supervisor.forget(self)
         except MetadataUnavailable as reason:
             log.info("auditor is waiting for the metadata store", reason=str(reason))
             await asyncio.sleep(RETRY_S)
-        except Exception:
-            log.exception("audit failed", candidate=self._candidate)
+        except Exception as error:
+            self.supervisor.report_bug(error, "audit", self, candidate=self._candidate)
             await asyncio.sleep(RETRY_S)
         finally:
             for follower in followers:

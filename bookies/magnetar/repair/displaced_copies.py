@@ -28,6 +28,7 @@ from magnetar.metadata.txns import copies
 from magnetar.metadata.txns.copies import StoredLedger, StoredTask
 from magnetar.repair.copying import NO_SOURCE, runs_of
 from magnetar.repair.replicator import Replicator
+from magnetar.runtime.supervisor import Supervisor
 
 PASS_S = 10.0
 TASKS_MAX = 64
@@ -67,6 +68,7 @@ class DisplacedCopies:
         self._displaced = displaced
         self._found_elsewhere = found_elsewhere
         self._now_us = now_us
+        self.supervisor = Supervisor(log)
         self._root: asyncio.Task[None] | None = None
 
     def start(self) -> None:
@@ -82,14 +84,15 @@ class DisplacedCopies:
             await asyncio.sleep(PASS_S)
             try:
                 await self.offer()
+                self.supervisor.forget(self)
             except (MetadataUnavailable, DamagedRecord) as reason:
                 log.info(
                     "the search for displaced copies is waiting for the metadata store",
                     bookie=self._bookie_id,
                     reason=str(reason),
                 )
-            except Exception:
-                log.exception("looking for displaced copies failed", bookie=self._bookie_id)
+            except Exception as error:
+                self.supervisor.report_bug(error, "find displaced copies", self, bookie=self._bookie_id)
 
     async def offer(self) -> None:
         """Runs one pass over the displaced ledgers. Raises MetadataUnavailable or DamagedRecord."""

@@ -29,6 +29,7 @@ class RepairMetrics:
             registry=registry,
         )
         self.tasks = gauge("tasks", "Copies still to be made, as seen by the elected auditor", "reason")
+        self.failing_tasks = gauge("failing_tasks", "Kinds of background tasks that keep failing", "bookie")
         self.unassigned = gauge("unassigned_tasks", "Copies that no bookie can accept")
         self.lost_bookies = gauge("lost_bookies", "Bookies without a session")
         self.under_replicated = gauge(

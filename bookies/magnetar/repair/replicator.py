@@ -112,6 +112,7 @@ class Replicator:
         self._chunk_lock = asyncio.Lock()
         self._throttle = Throttle(self.settings.bytes_per_s, 0.0)
         self._operation_rates = OperationRates()
+        self.supervisor = Supervisor(log)
         self._root: asyncio.Task[None] | None = None
         self._followers = (
             Follower(store, keyspace.copies_prefix(), self._tasks_listed, self._tasks_changed, parse=self._task),
@@ -120,7 +121,7 @@ class Replicator:
         )
 
     def start(self) -> None:
-        self._root = Supervisor(log).keep_running(self._run, "copy ledgers", bookie=self._bookie_id)
+        self._root = self.supervisor.keep_running(self._run, "copy ledgers", bookie=self._bookie_id)
 
     async def stop(self) -> None:
         """Stops the replicator. Interrupted copies resume when this bookie is restarted."""

@@ -34,6 +34,7 @@ from magnetar.repair.copying import HeldEntries, first_group, runs_of
 from magnetar.repair.metrics import RepairMetrics
 from magnetar.repair.replicator import Replicator
 from magnetar.repair.throttle import Throttle
+from magnetar.runtime.supervisor import Supervisor
 
 BYTES_PER_S = 4 << 20
 READ_BYTES = 1 << 20
@@ -110,6 +111,7 @@ class Scrubber:
         self._note_gaps = note_gaps
         self._now_us = now_us
         self._throttle = Throttle(BYTES_PER_S, 0.0)
+        self.supervisor = Supervisor(log)
         self._root: asyncio.Task[None] | None = None
 
     def start(self) -> None:
@@ -126,6 +128,7 @@ class Scrubber:
         while True:
             try:
                 await self._finish(current)
+                self.supervisor.forget(self)
                 unsettled, current = current.unsettled, _ScrubPass()
                 self._metrics.last_scrub.labels(self._bookie_id).set(self._now_us() / 1e6)
                 # A ledger that is waiting for an operator must not prevent the other ledgers from being checked.
@@ -138,8 +141,8 @@ class Scrubber:
             except (MetadataUnavailable, DamagedRecord, UnknownKey) as reason:
                 log.warning("scrub interrupted: it will resume shortly", bookie=self._bookie_id, reason=str(reason))
                 await asyncio.sleep(RETRY_S)
-            except Exception:
-                log.exception("scrub failed", bookie=self._bookie_id)
+            except Exception as error:
+                self.supervisor.report_bug(error, "scrub", self, bookie=self._bookie_id)
                 await asyncio.sleep(RETRY_S)
 
     async def scrub(self) -> int:

@@ -11,6 +11,7 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable, Collection
 from functools import partial
 
+import structlog
 from prometheus_client import CollectorRegistry
 
 from magnetar.ledger.transport.bookie_rpc import BookieRpc, Bookies
@@ -25,6 +26,7 @@ from magnetar.repair.replicator import Replicator
 from magnetar.repair.scrub import Scrubber
 from magnetar.repair.space import UNLIMITED
 from magnetar.runtime.clock import wall_clock_us
+from magnetar.runtime.supervisor import Supervisor
 
 
 class RepairWorkers:
@@ -57,6 +59,8 @@ class RepairWorkers:
         now_us: Callable[[], int] = wall_clock_us,
     ) -> None:
         metrics = RepairMetrics.of(registry)
+        self.tasks = Supervisor(structlog.get_logger("magnetar.repair"))
+        metrics.failing_tasks.labels(bookie_id).set_function(lambda: len(self.tasks.problems()))
         self.replicator = Replicator(bookie_id, local, bookies, store, keyspace, metrics, now_us=now_us, room=room)
         self.scrubber = Scrubber(
             bookie_id,
@@ -73,10 +77,14 @@ class RepairWorkers:
             bookie_id, local, self.replicator, bookies, store, keyspace, displaced, found_elsewhere, now_us
         )
         operations = OperationsTask(store, keyspace, metrics, now_us=now_us)
-        balancer = [] if lifetimes is None else [partial(balance, store, keyspace, metrics, lifetimes, now_us)]
+        balancer = (
+            [] if lifetimes is None else [partial(balance, store, keyspace, metrics, lifetimes, now_us, self.tasks)]
+        )
         self.audit_task = AuditTask(
             bookie_id, store, keyspace, metrics, now_us=now_us, duties=[operations.run, *balancer]
         )
+        for part in (self.replicator, self.scrubber, self.displaced_copies, operations, self.audit_task):
+            self.tasks.adopt(part.supervisor)
 
     def start(self) -> None:
         self.replicator.start()

@@ -15,6 +15,7 @@ import structlog
 import uvloop
 
 from magnetar.node.logs import STDERR
+from magnetar.runtime.supervisor import Supervisor
 
 log = structlog.get_logger("magnetar.lifecycle")
 
@@ -42,14 +43,20 @@ class Stack:
 
     Attributes:
         stop_s: Returns the time limit for `close_in_time`. It is called when the process begins to stop.
+        supervisors: The parts that are background tasks. The server adopts them, and so reports their failures.
     """
 
     def __init__(self) -> None:
         self.stop_s: Callable[[], float] = lambda: STOP_S
+        self.supervisors: list[Supervisor] = []
         self._stops: list[tuple[str, Callable[[], Awaitable[None]]]] = []
 
     def push(self, name: str, stop: Callable[[], Awaitable[None]]) -> None:
         self._stops.append((name, stop))
+
+    def push_tasks(self, name: str, tasks: Supervisor) -> None:
+        self.supervisors.append(tasks)
+        self.push(name, tasks.stop)
 
     async def close(self) -> None:
         while self._stops:

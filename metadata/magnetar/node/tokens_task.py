@@ -28,6 +28,7 @@ from magnetar.node.authorization import Caller, TokenProblem
 from magnetar.node.rpc import unavailable
 from magnetar.node.tokens import SKEW_S, JwtClaims, JwtRules, VerificationKey, check_signature, claims_of, read_keys
 from magnetar.rpc.version import VERSION
+from magnetar.runtime.supervisor import Supervisor
 
 READ_S = 600.0
 UNKNOWN_KEY_S = 30.0
@@ -81,6 +82,7 @@ class JwtTokens:
         *,
         access: KeysAccess = KeysAccess(),
     ) -> None:
+        self.tasks = Supervisor(log, is_operational=lambda error: isinstance(error, KeysUnreadable))
         self._access = access
         self._rules = rules
         self._source = source
@@ -169,10 +171,7 @@ class JwtTokens:
     async def run(self) -> None:
         """Keeps the keys up to date. Runs until it is cancelled."""
         while True:
-            try:
-                await self.read()
-            except KeysUnreadable as problem:
-                log.warning("the keys of the identity provider cannot be read", problem=str(problem))
+            await self.tasks.attempt_round(self.read, "read the identity provider's keys", self)
             self._wanted.clear()
             try:
                 async with asyncio.timeout(READ_S if self._is_read else UNKNOWN_KEY_S):

@@ -74,6 +74,12 @@ class Supervisor:
         group._failures = self._failures
         return group
 
+    def adopt(self, *others: Supervisor) -> None:
+        """Also reports and counts the failures of other supervisors, except in groups that they have already made."""
+        for other in others:
+            self._failures.update(other._failures)
+            other._failures, other._count_failure = self._failures, self._count_failure
+
     def spawn(
         self, work: Work, name: str, *, on_failure: Callable[[Exception], object] | None = None, **ids: object
     ) -> asyncio.Task[None]:

@@ -82,6 +82,7 @@ class Placement:
         self.drainer = Drainer(broker_id, ownership, view, served, hand_offs, rng)
         election = Election(store, keyspace, ELECTION, broker_id, lease_s=settings.lease_s, rng=rng)
         moves = ShardMovesTask(store, keyspace, view, hand_offs, metrics, now_us)
+        tasks.adopt(moves.supervisor)
         interval_s = settings.balance_interval_s if settings.balance else None
         self.balance_task = BalanceTask(election, view, served, peers, metrics, hand_offs, moves, interval_s, tasks)
         self.autoscale_task = AutoscaleTask(

@@ -99,6 +99,7 @@ async def _start(settings: BookieSettings, repair_bookie: str | None, parts: Sta
         settings.cluster, store, keyspace, parts, tls if settings.internal_listen else None
     )
     workers = repair_workers(bookie, directory, store, keyspace, registry)
+    workers.tasks.adopt(*parts.supervisors)
     workers.start()
     repairing.append(workers)
     parts.push("repair", workers.stop)
@@ -109,7 +110,7 @@ def repair_workers(
     bookie: Bookie, directory: BookieDirectory, store: MetadataStore, keyspace: Keyspace, registry: CollectorRegistry
 ) -> RepairWorkers:
     """Creates the repair workers of a registered bookie. The caller must start them."""
-    return RepairWorkers(
+    workers = RepairWorkers(
         bookie.id,
         bookie.local(),
         directory,
@@ -123,6 +124,8 @@ def repair_workers(
         room=bookie.room_bytes,
         lifetimes=lambda: segment_lifetimes(store, keyspace),
     )
+    bookie.failing_tasks = workers.tasks.problems
+    return workers
 
 
 async def _authorizer(cluster: str, mode: FollowedMode, parts: Stack) -> Authorizer:

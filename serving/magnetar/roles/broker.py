@@ -75,6 +75,7 @@ async def _start(settings: BrokerSettings, parts: Stack) -> Ready:
         kafka=kafka,
         identity_provider=await identity_provider(settings, registry, parts),
     )
+    broker.tasks.adopt(*parts.supervisors)
     parts.push("broker", broker.stop)
     parts.stop_s = broker.stop_s
     started.append(broker)

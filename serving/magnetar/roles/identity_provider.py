@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import structlog
 from prometheus_client import CollectorRegistry
 
 from magnetar.node.authorization import Authenticate
@@ -10,7 +9,6 @@ from magnetar.node.lifecycle import Stack
 from magnetar.node.settings import BrokerSettings
 from magnetar.roles.process import RoleError
 from magnetar.runtime.clock import wall_clock_us
-from magnetar.runtime.supervisor import Supervisor
 
 
 async def identity_provider(settings: BrokerSettings, registry: CollectorRegistry, parts: Stack) -> Authenticate | None:
@@ -33,7 +31,6 @@ async def identity_provider(settings: BrokerSettings, registry: CollectorRegistr
             await tokens.read()
         except KeysUnreadable as problem:
             raise RoleError(str(problem)) from None
-    tasks = Supervisor(structlog.get_logger(__name__))
-    tasks.keep_running(tokens.run, "follow the identity provider's keys")
-    parts.push("identity provider", tasks.stop)
+    tokens.tasks.keep_running(tokens.run, "follow the identity provider's keys")
+    parts.push_tasks("identity provider", tokens.tasks)
     return tokens.identified

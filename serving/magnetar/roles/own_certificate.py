@@ -34,7 +34,7 @@ async def own_certificate(
         raise RoleError(str(refused)) from None
     tasks = Supervisor(structlog.get_logger(__name__))
     tasks.keep_running(certificate.follow, "follow the certificate")
-    parts.push("certificate", tasks.stop)
+    parts.push_tasks("certificate", tasks)
     return certificate
 
 

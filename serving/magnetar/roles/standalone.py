@@ -229,6 +229,7 @@ async def _start(standalone: Standalone, store: SqliteStore, parts: lifecycle.St
         kafka=kafka,
         identity_provider=await identity_provider(settings, registry, parts),
     )
+    broker.tasks.adopt(*parts.supervisors)
     parts.push("broker", broker.stop)
     parts.stop_s = broker.stop_s
 

@@ -85,7 +85,7 @@ class StandaloneSecurity:
         tasks = Supervisor(log, is_operational=lambda error: isinstance(error, CertificatesError | MetadataError))
         tasks.keep_running(self.certificate.follow, "follow the certificate")
         tasks.every(CHECKED_S, self._keep_valid, "renew the certificate and the token")
-        parts.push("certificate", tasks.stop)
+        parts.push_tasks("certificate", tasks)
 
     def _renew_certificate(self) -> None:
         """Creates the CA if it is missing, and issues a new certificate if needed. Raises CertificatesError."""

@@ -2,14 +2,31 @@
 
 from __future__ import annotations
 
+import jwt
 import pytest
+from cryptography.hazmat.primitives.asymmetric import ec
+from prometheus_client import CollectorRegistry
+from structlog.testing import capture_logs
 
 from magnetar.auth import authorizer
 from magnetar.client import connect
 from magnetar.managed_log.log import ManagedLog
 from magnetar.metadata import watch_prefix
+from magnetar.metadata.store import Delete, Put
+from magnetar.node.lifecycle import Stack
+from magnetar.node.settings import BrokerSettings
 from magnetar.placement.served_shards import ServedShards
+from magnetar.roles.bookie import repair_workers
+from magnetar.roles.identity_provider import identity_provider
 from testing.broker_world import PATIENCE_S, eventually
+
+
+@pytest.fixture
+async def directory(cluster):
+    directory = cluster.new_directory()
+    await directory.start()
+    yield directory
+    await directory.stop()
 
 
 async def fail(*_arguments, **_options):
@@ -68,3 +85,54 @@ async def test_an_audit_file_that_cannot_be_written_is_reported(cluster, tmp_pat
     file.rmdir()
     await eventually(lambda: not broker.tasks.problems())
     assert "CreateTopic" in file.read_text()
+
+
+async def test_unreadable_keys_of_the_identity_provider_are_reported(broker, tmp_path, monkeypatch):
+    for name in ("node.tokens_task.READ_S", "node.tokens_task.UNKNOWN_KEY_S", "runtime.supervisor.OUTAGE_S"):
+        monkeypatch.setattr(f"magnetar.{name}", 0.01)
+    key = jwt.algorithms.ECAlgorithm.to_jwk(ec.generate_private_key(ec.SECP256R1()).public_key())
+    file, parts = tmp_path / "jwks.json", Stack()
+    file.write_text(f'{{"keys": [{key}]}}')
+    settings = BrokerSettings(id="a", jwt_issuer="https://id.example", jwt_keys=str(file), jwt_audience="test")
+    await identity_provider(settings, CollectorRegistry(), parts)
+    broker.tasks.adopt(*parts.supervisors)
+    moved = file.rename(tmp_path / "moved")
+    await eventually(lambda: "read the identity provider's keys" in broker.tasks.problems())
+    moved.rename(file)
+    await eventually(lambda: not broker.tasks.problems())
+    await parts.close()
+
+
+@pytest.mark.parametrize(
+    ("task", "work", "pause"),
+    [
+        ("audit", "audit_task.AuditTask._pass", "audit_task.RETRY_S"),
+        ("scrub", "scrub.Scrubber._finish", "scrub.RETRY_S"),
+        ("find displaced copies", "displaced_copies.DisplacedCopies.offer", "displaced_copies.PASS_S"),
+        ("rebalance", "workers.OperationsTask._advance_all", "rebalance.operation_loop.RETRY_S"),
+        ("balance the bookies", "balancing.balancer_task.Balancer.step", "balancing.balancer_task.PASS_S"),
+    ],
+)
+async def test_a_failing_task_of_a_bookie_is_reported(cluster, directory, monkeypatch, task, work, pause):
+    for name in (pause, "scrub.FIRST_PASS_AFTER_S", "audit_task.PASS_S"):
+        monkeypatch.setattr(f"magnetar.repair.{name}", 0.01)
+    bookie, registry = cluster.bookies["bookie0"], CollectorRegistry()
+    workers = repair_workers(bookie, directory, cluster.store, cluster.keyspace, registry)
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(f"magnetar.repair.{work}", fail)
+        workers.start()
+        await eventually(lambda: registry.get_sample_value("magnetar_repair_failing_tasks", {"bookie": bookie.id}))
+        await bookie._report()
+        await eventually(lambda: any(f'"{task}" keeps failing' in str(one.notices) for one in directory.registered()))
+    await eventually(lambda: not workers.tasks.problems())
+    await workers.stop()
+
+
+async def test_new_bookies_are_noticed_after_an_unreadable_key(cluster, directory):
+    key = cluster.keyspace.bookies_prefix() + "not/a/bookie"
+    with capture_logs() as logged:
+        await cluster.store.txn([], [Put(key, b"")])
+        await eventually(lambda: any("tracking the registered bookies" in entry["event"] for entry in logged))
+    await cluster.store.txn([], [Delete(key)])
+    await cluster.start_bookie("new")
+    await eventually(lambda: "new" in {one.bookie_id for one in directory.registered()})

@@ -139,7 +139,7 @@ class BookieDirectory:
     async def _follow(self) -> None:
         """Lists and watches the bookies, and starts over after each gap in the watch.
 
-        The loop only exits because of a bug, or if the metadata store rejects the first listing.
+        The loop only exits if the first listing is rejected or unreadable.
         """
         backoff = ExponentialBackoff(self._rng.random)
         prefix = self._keyspace.bookies_prefix()
@@ -157,8 +157,10 @@ class BookieDirectory:
                     raise
                 await asyncio.sleep(backoff.next_s())
             except Exception:
-                log.exception("tracking the registered bookies failed: restart this process")
-                raise
+                if not self._listed.is_set():
+                    raise
+                log.exception("tracking the registered bookies failed: listing them again")
+                await asyncio.sleep(backoff.next_s())
 
     async def _watch(self, prefix: str, from_revision: int) -> None:
         """Applies changes until the watch misses events or ends, or until it is time to list the bookies again."""

@@ -43,6 +43,7 @@ from magnetar.repair.rebalance.operation_txns import (
     number,
 )
 from magnetar.repair.rebalance.requests import new_operation
+from magnetar.runtime.supervisor import Supervisor
 
 PASS_S = 2.0
 PASS_IDLE_S = 15.0
@@ -68,6 +69,7 @@ async def balance(
     metrics: RepairMetrics,
     lifetimes: Lifetimes,
     now_us: Callable[[], int],
+    tasks: Supervisor,
     leader: Compare,
 ) -> None:
     """Runs the balancer until cancelled. `leader` is a condition that holds while this process is elected."""
@@ -78,11 +80,13 @@ async def balance(
             try:
                 if await balancer.is_due(now_s := asyncio.get_running_loop().time()):
                     await balancer.step(now_s)
+                    tasks.forget(balancer)
             except (MetadataUnavailable, DamagedRecord) as reason:
                 log.info("automatic balancing interrupted: trying again", reason=str(reason))
-            except Exception:
-                log.exception("automatic balancing failed")
+            except Exception as error:
+                tasks.report_bug(error, "balance the bookies", balancer)
     finally:
+        tasks.forget(balancer)
         balancer.report(None)
 
 

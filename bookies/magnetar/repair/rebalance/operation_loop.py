@@ -23,6 +23,7 @@ from magnetar.metadata.watch_prefix import Follower
 from magnetar.repair.rebalance.operation_records import OperationRecords, of_kind
 from magnetar.repair.rebalance.operation_txns import StoredOperation, store_progress
 from magnetar.repair.rebalance.progress import MoveT, OperationProgress, OperationT
+from magnetar.runtime.supervisor import Supervisor
 
 RETRY_S = 1.0
 
@@ -58,6 +59,7 @@ class OperationLoop(ABC, Generic[OperationT, MoveT, CoreT]):
         moves: type[MoveT],
         core: Callable[[OperationT, Sequence[Sequence[MoveT]]], CoreT],
     ) -> None:
+        self.supervisor = Supervisor(log)
         self._operations = operations
         self._moves: type[MoveT] = moves
         self._core: Callable[[OperationT, Sequence[Sequence[MoveT]]], CoreT] = core
@@ -99,6 +101,7 @@ class OperationLoop(ABC, Generic[OperationT, MoveT, CoreT]):
         finally:
             self._running.clear()
             self._report(())
+            self.supervisor.forget(self)
             await follower.close()
 
     def _on_listed(self, _items: Sequence[KeyValue]) -> None:
@@ -124,11 +127,14 @@ class OperationLoop(ABC, Generic[OperationT, MoveT, CoreT]):
             ]
             names = {one.operation.operation_id for one in live}
             self._running = {name: held for name, held in self._running.items() if name in names}
-            return await self._advance_all(live, leader)
+            pause_s = await self._advance_all(live, leader)
         except (MetadataUnavailable, DamagedRecord) as reason:
             log.warning("rebalancing interrupted: trying again", reason=str(reason))
-        except Exception:
-            log.exception("rebalancing failed")
+        except Exception as error:
+            self.supervisor.report_bug(error, "rebalance", self)
+        else:
+            self.supervisor.forget(self)
+            return pause_s
         self._running.clear()
         return RETRY_S
 
