@@ -11,6 +11,7 @@ import time
 from collections import deque
 from collections.abc import Coroutine, Iterator
 from concurrent.futures import Future
+from contextlib import contextmanager
 from queue import SimpleQueue
 from typing import Any
 
@@ -129,6 +130,17 @@ def test_a_stream_acknowledges_by_id_what_its_user_got(cluster: ScriptedCluster,
         assert cluster.topics["public/default/clicks"].shards[1].subscriptions["s"].floor == 1
 
 
+@contextmanager
+def paused(client: Client) -> Iterator[None]:
+    """Holds up the client's thread. A future that is already done would run a new callback in the test's thread."""
+    resume = threading.Event()
+    client._portal().post(lambda: resume.wait(30))
+    try:
+        yield
+    finally:
+        resume.set()
+
+
 def test_a_callback_may_make_calls_that_do_not_wait(cluster: ScriptedCluster, client: Client) -> None:
     """Such as acknowledging a message when its result is stored."""
     subscriptions = cluster.create("jobs").shards[1].subscriptions
@@ -149,7 +161,8 @@ def test_a_callback_may_make_calls_that_do_not_wait(cluster: ScriptedCluster, cl
         first, second = queue.receive(timeout=5), queue.receive(timeout=5)
         calls = ((queue.ack, first), (queue.nack, second), (results.send_nowait, b"next"), (results.send, b"waits"))
         for one in calls:
-            results.send_nowait(b"done").add_done_callback(lambda _, one=one: call(*one))
+            with paused(client):
+                results.send_nowait(b"done").add_done_callback(lambda _, one=one: call(*one))
             outcome = outcomes.get(timeout=10)
             if one[0] == results.send:
                 assert "make the call in another thread" in str(outcome)
@@ -170,7 +183,8 @@ def test_a_callback_cannot_close_the_client_that_calls_it(client: Client) -> Non
             outcome.put(error)
 
     with client.producer("clicks") as producer:
-        producer.send_nowait(b"0").add_done_callback(close)
+        with paused(client):
+            producer.send_nowait(b"0").add_done_callback(close)
         assert "make the call in another thread" in str(outcome.get(timeout=10))
         producer.send(b"1")
 
