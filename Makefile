@@ -56,7 +56,7 @@ test-other-python: $(OTHER_VENV)/.ready ## Run the client's tests on the newest 
 # Old versions of fastavro treat an Avro duration as 12 bytes, so the test that sends a timedelta does not apply.
 test-lowest: $(LOWEST_VENV)/.ready ## Test with the lowest version of each library; ONLY=tests
 	$(LOWEST_VENV)/bin/python -m pytest -n 2 -m 'not slow and not system' -k 'not durations_of_avro' $(or $(ONLY),$(addprefix tests/, \
-		wire client/schema client/test_testing.py schema_registry http_api pipelines/model pipelines/sql pipelines/sinks \
+		wire layout/test_commands.py client/schema client/test_testing.py schema_registry http_api pipelines/model pipelines/sql pipelines/sinks \
 		broker/with_clients/test_periodic.py broker/with_clients/test_tracing.py end_to_end/test_taskiq.py gateway/test_http.py gateway/test_grpc.py))
 
 cluster-test: $(VENV)/.dev ## Test real processes with kills, partitions and full disks; ONLY=tests

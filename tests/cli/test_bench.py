@@ -5,12 +5,14 @@ from __future__ import annotations
 import asyncio
 import gzip
 import json
+import random
 import signal
 import subprocess
 from collections.abc import AsyncIterator, Iterator
 from pathlib import Path
 from typing import Any
 
+import duckdb
 import pytest
 
 from magnetar.cli.bench import limits
@@ -270,6 +272,16 @@ def test_percentiles_are_exact_to_three_digits() -> None:
     assert latencies.figures_ms() == pytest.approx({"p50": 500, "p95": 950, "p99": 990, "p999": 999, "max": 1000}, 1e-3)
     latencies.record(1e9)
     assert latencies.figures_ms()["max"] == pytest.approx(3.6e6, 1e-3)
+
+
+def test_percentiles_of_weighted_latencies_are_those_of_the_sorted_values() -> None:
+    chance, latencies, values = random.Random(1), Latencies(), []
+    for _ in range(5000):
+        latency_us, count = round(10 ** chance.uniform(0, 8)), chance.randint(1, 3)
+        latencies.record(latency_us / 1e6, count)
+        values += [latency_us / 1e3] * count
+    exact = duckdb.execute("select quantile_disc(v, [.5, .95, .99, .999, 1]) from unnest(?) t(v)", [values]).fetchone()
+    assert list(latencies.figures_ms().values()) == pytest.approx(exact[0], 1e-3)
 
 
 @pytest.mark.slow

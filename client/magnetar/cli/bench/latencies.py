@@ -1,37 +1,39 @@
-"""Latencies in an HdrHistogram: any number of them in constant memory, exact to three digits."""
+"""A histogram of latencies: any number of them in bounded memory, exact to three digits."""
 
 from __future__ import annotations
 
-from typing import Any
-
-from magnetar.cli.framework.command import CommandFailed
-from magnetar.cli.servers.installation import server_missing
+import math
+from bisect import bisect_left
+from collections import Counter
+from itertools import accumulate
 
 LATENCY_US_MAX = 3600 * 10**6
-DIGITS = 3
-PERCENTILES = {"p50": 50.0, "p95": 95.0, "p99": 99.0, "p999": 99.9}
+SIGNIFICANT_BITS = 11
+"""A bucket is at most 1/1024 of its value wide, so there are fewer than 24,000 buckets."""
+PER_MILLE = {"p50": 500, "p95": 950, "p99": 990, "p999": 999, "max": 1000}
 
 
 class Latencies:
-    """The latencies of calls or messages. Raises CommandFailed if the HdrHistogram library is not installed."""
+    """The latencies of calls or messages."""
 
     def __init__(self) -> None:
-        try:
-            from hdrh.histogram import HdrHistogram
-        except ModuleNotFoundError as error:
-            raise CommandFailed(server_missing(error)) from None
-        self._histogram: Any = HdrHistogram(1, LATENCY_US_MAX, DIGITS)
+        self._counts: Counter[int] = Counter()  # By the highest latency of the bucket, in microseconds.
 
     def record(self, latency_s: float, count: int = 1) -> None:
-        self._histogram.record_value(min(max(1, round(latency_s * 1e6)), LATENCY_US_MAX), count)
+        latency_us = min(max(1, round(latency_s * 1e6)), LATENCY_US_MAX)
+        width_us = 1 << max(0, latency_us.bit_length() - SIGNIFICANT_BITS)
+        self._counts[latency_us | (width_us - 1)] += count
 
     def __len__(self) -> int:
-        return int(self._histogram.get_total_count())
+        return self._counts.total()
 
     def figures_ms(self) -> dict[str, float]:
         """Returns the percentiles by name and the maximum, or an empty dict if nothing was recorded."""
-        if not len(self):
+        if not (total := len(self)):
             return {}
-        at = self._histogram.get_value_at_percentile
-        figures = {name: at(percentile) / 1e3 for name, percentile in PERCENTILES.items()}
-        return {**figures, "max": self._histogram.get_max_value() / 1e3}
+        buckets = sorted(self._counts)
+        ranks = list(accumulate(self._counts[bucket] for bucket in buckets))
+        return {
+            name: buckets[bisect_left(ranks, math.ceil(total * share / 1000))] / 1e3
+            for name, share in PER_MILLE.items()
+        }
