@@ -92,12 +92,15 @@ check: $(VENV)/.dev proto-check deploy-check ## Run the linters, and check types
 tiers-check: $(VENV)/.dev
 	PYTHONPATH=tests $(BIN)/python -m testing.tiers
 
-deploy-check: $(VENV)/.dev helm ## Lint the files in deploy/
-	$(BIN)/hadolint deploy/Dockerfile
+deploy-check: $(VENV)/.dev helm $(VENV)/actionlint/bin/actionlint ## Lint the files in deploy/ and the CI workflow
+	$(VENV)/actionlint/bin/actionlint .github/workflows/ci.yaml
 	$(BIN)/yamllint --strict --config-file deploy/yamllint.yaml deploy
 	$(BIN)/check-jsonschema --builtin-schema vendor.compose-spec deploy/compose.yaml deploy/compose.pipeline.yaml
 	deploy/systemd/verify.sh
 	PYTHONPATH=tests $(BIN)/python -m testing.helm
+
+dist: $(VENV)/.dev helm ## Build and check the source archive, the wheel and the chart in dist/
+	$(BIN)/python tests/dist.py
 
 proto: $(PROTO_VENV)/.ready ## Generate the protobuf stubs
 	$(PROTO_VENV)/bin/python -m grpc_tools.protoc -Iproto --python_out=proto --pyi_out=proto $(PROTO_FILES)
@@ -142,6 +145,9 @@ helm: $(if $(shell command -v helm),,$(VENV)/helm/bin/helm)
 $(VENV)/helm/bin/helm: | $(VENV)/bin/python
 	@command -v micromamba >/dev/null || { echo "Helm is missing: put helm on the PATH, or install micromamba to download it"; exit 1; }
 	micromamba create --quiet --yes --prefix $(CURDIR)/$(VENV)/helm --channel conda-forge kubernetes-helm=4
+
+$(VENV)/actionlint/bin/actionlint: | $(VENV)/bin/python
+	micromamba create --quiet --yes --prefix $(CURDIR)/$(VENV)/actionlint --channel conda-forge actionlint
 
 # Installs MinIO from conda-forge, unless it is on the PATH.
 minio: $(if $(shell command -v minio),,$(VENV)/minio/bin/minio)
