@@ -34,19 +34,19 @@ screenshots: $(VENV)/.dev ## Take the README's screenshot of the console
 test: $(VENV)/.test ## Run the unit tests; needs only Python
 	$(PYTEST) -n 3 --tier unit
 
-test-integration: $(VENV)/.dev ## Run the tests that are slow or start servers
+test-integration: $(VENV)/.dev etcd ## Run the tests that are slow or start servers
 	$(PYTEST) --tier integration
 	$(PYTEST) -n 2 -p testing.traced -m "not slow and not process" tests/client
 
-test-system: $(VENV)/.dev helm minio postgresql ## Run the tests that need root or other programs
+test-system: $(VENV)/.dev etcd helm minio postgresql ## Run the tests that need root or other programs
 	$(PYTEST) --tier system
 
-test-all: $(VENV)/.dev helm minio postgresql ## Run all three tiers of tests
+test-all: $(VENV)/.dev etcd helm minio postgresql ## Run all three tiers of tests
 	$(PYTEST)
 
 test-fast: test
 
-test-delayed: $(VENV)/.dev helm minio postgresql ## Run the tests with random delays; SEED=x, ONLY=tests
+test-delayed: $(VENV)/.dev etcd helm minio postgresql ## Run the tests with random delays; SEED=x, ONLY=tests
 	$(BIN)/python -m pytest -n 10 --dist worksteal -p testing.delays --delays $(or $(SEED),$(shell date +%s)) $(ONLY)
 
 test-other-python: $(OTHER_VENV)/.ready ## Run the client's tests on the newest Python; ONLY=tests
@@ -59,7 +59,7 @@ test-lowest: $(LOWEST_VENV)/.ready ## Test with the lowest version of each libra
 		wire layout/test_commands.py client/schema client/test_testing.py schema_registry http_api pipelines/model pipelines/sql pipelines/sinks \
 		broker/with_clients/test_periodic.py broker/with_clients/test_tracing.py end_to_end/test_taskiq.py gateway/test_http.py gateway/test_grpc.py))
 
-cluster-test: $(VENV)/.dev ## Test real processes with kills, partitions and full disks; ONLY=tests
+cluster-test: $(VENV)/.dev etcd ## Test real processes with kills, partitions and full disks; ONLY=tests
 	$(BIN)/python -m pytest -s --durations 20 $(or $(ONLY),tests/cluster)
 
 sim: $(VENV)/.dev ## Simulate clusters with faults; SEEDS=n, WITH=geo,tiers, or SEED=x to repeat one
@@ -72,7 +72,7 @@ sim-pipelines:
 	$(MAKE) sim WITH=pipelines
 
 soak: ROUNDS ?= 10
-soak: $(VENV)/.dev ## Repeat the cluster tests and the simulator for hours
+soak: $(VENV)/.dev etcd ## Repeat the cluster tests and the simulator for hours
 	for round in $$(seq $(ROUNDS)); do $(BIN)/python -m pytest tests/cluster -s || exit 1; done
 	$(BIN)/python tests/simulation/run.py --seeds 10000 --brief
 	$(BIN)/python tests/simulation/run.py --plant all --seeds 500
@@ -138,6 +138,21 @@ $(VENV)/.test: pyproject.toml | $(VENV)/bin/python
 $(VENV)/.dev: pyproject.toml | $(VENV)/bin/python
 	$(BIN)/python -m pip install --quiet --disable-pip-version-check -e '.[server,dev]'
 	@touch $@ $(VENV)/.server $(VENV)/.test
+
+# Builds etcd and etcdctl from their Go modules, because Debian and conda-forge have only versions that are too old.
+ETCD_VERSION := 3.5.36
+GO := $(or $(shell command -v go),$(CURDIR)/$(VENV)/go/bin/go)
+etcd: $(VENV)/etcd-$(ETCD_VERSION)/.ready
+
+$(VENV)/etcd-$(ETCD_VERSION)/.ready: | $(VENV)/bin/python $(GO)
+	mkdir -p $(@D) && cd $(@D) && echo 'module etcd' >go.mod && export CGO_ENABLED=0 \
+		&& $(GO) get go.etcd.io/etcd/server/v3@v$(ETCD_VERSION) go.etcd.io/etcd/etcdctl/v3@v$(ETCD_VERSION) \
+		&& $(GO) build -o bin/etcd go.etcd.io/etcd/server/v3 && $(GO) build -o bin/etcdctl go.etcd.io/etcd/etcdctl/v3
+	ln -sf $(CURDIR)/$(@D)/bin/* $(BIN)
+	@touch $@
+
+$(CURDIR)/$(VENV)/go/bin/go: | $(VENV)/bin/python
+	micromamba create --quiet --yes --prefix $(CURDIR)/$(VENV)/go --channel conda-forge go-nocgo
 
 # Installs Helm from conda-forge, unless it is on the PATH.
 helm: $(if $(shell command -v helm),,$(VENV)/helm/bin/helm)

@@ -16,10 +16,10 @@ suite-kafka-differential: $(VENV)/.dev ## Download Kafka, and compare its respon
 suite-gateway-clients: $(VENV)/.dev ## Download gRPC for Go and Node.js and schemathesis, and test the gateway with them
 	$(BIN)/python -m pytest --durations 10 $(or $(ONLY),tests/gateway/clients)
 
-suite-kubernetes: $(VENV)/.dev helm $(VENV)/kubernetes/bin/kubectl ## Test the Helm chart and its documented commands against a Kubernetes control plane that micromamba downloads
+suite-kubernetes: $(VENV)/.dev etcd helm $(VENV)/kubernetes/bin/kubectl ## Test the Helm chart and its documented commands against a Kubernetes control plane that micromamba downloads
 	CI=true $(BIN)/python -m pytest -n 2 tests/cluster/test_kubernetes.py  # With CI=true, a skipped test fails
 
-suite-packaging: $(VENV)/.dev $(VENV)/debian/.ready $(VENV)/compose/bin/docker-compose ## Test the manual's commands for systemd, Docker and Compose on a Debian system that debootstrap downloads
+suite-packaging: $(VENV)/.dev etcd $(VENV)/debian/.ready $(VENV)/compose/bin/docker-compose ## Test the manual's commands for systemd, Docker and Compose on a Debian system that debootstrap downloads
 	CI=true $(BIN)/python -m pytest tests/cluster/test_packaging.py
 
 suite-seaweedfs: $(VENV)/.dev $(VENV)/seaweedfs/bin/weed ## Test tiered storage on a SeaweedFS that micromamba downloads
@@ -34,7 +34,7 @@ suite-spark-flink: $(VENV)/.dev ## Download Spark and Flink and check that they 
 suite-random-queries: $(VENV)/.dev ## Compare random subqueries, and random queries over messy columns, with DuckDB; FACTOR=20 multiplies their number
 	EXAMPLES_FACTOR=$(or $(FACTOR),20) $(BIN)/python -m pytest tests/pipelines/sql/test_messy_columns.py tests/pipelines/sql/test_subqueries.py tests/compat/test_running_queries_of_93672703.py
 
-suite-full-size: $(VENV)/.dev ## Run the full-size tests: Kafka clients with 1,000 lost responses and 500 shard moves, ten consumers reading 4 GB concurrently, and an hour of splits and kills; needs 15 GB of disk
+suite-full-size: $(VENV)/.dev etcd ## Run the full-size tests: Kafka clients with 1,000 lost responses and 500 shard moves, ten consumers reading 4 GB concurrently, and an hour of splits and kills; needs 15 GB of disk
 	FULL_SIZE=1 $(BIN)/python -m pytest -s -m full_size $(or $(ONLY),tests/broker/tier tests/kafka/test_faults.py tests/kafka/transactions tests/cluster)
 
 suite-fuzz: $(VENV)/.dev ## Fuzz the decoders of batches, Kafka requests and Kafka records with atheris; FUZZ_S=300 sets the seconds per decoder

@@ -23,11 +23,11 @@ from cluster.network import Network
 from confluent_kafka.admin import AdminClient
 
 from magnetar.client.sync import Client, connect
+from testing.etcd_programs import etcd_program
 from testing.ports import free_port
 
 MAGNETAR = str(Path(sys.executable).with_name("magnetar"))
-ETCD = "/usr/bin/etcd"
-"""Debian's: the one of the test extra is too old for tests that kill it."""
+ETCD = str(etcd_program())
 
 LEASE_S = 5.0
 TAKEOVER_S = LEASE_S + 1.0

@@ -75,7 +75,7 @@ bench-peers: $(VENV)/.dev ## Run the benchmarks against NATS, Kafka and Pulsar, 
 bench-scaling: $(VENV)/.dev ## Measure the throughput of 3, 6 and 9 bookies that each have the same limited disk bandwidth
 	$(BIN)/python tests/performance/scaling.py --data-dir $(or $(DATA_DIR),.)
 
-bench-topics: $(VENV)/.dev ## Measure memory, idle CPU time, listings and failover with 10,000 and 100,000 topics; TOPICS='n m' sets other numbers; needs Debian's etcd-server
+bench-topics: $(VENV)/.dev etcd ## Measure memory, idle CPU time, listings and failover with 10,000 and 100,000 topics; TOPICS='n m' sets other numbers
 	$(BIN)/python tests/performance/many_topics.py $(if $(TOPICS),--topics $(TOPICS)) --data-dir $(or $(DATA_DIR),.)
 
 bench-pipelines: $(VENV)/.dev ## Measure the latency from an input row to its result, compared with Quix Streams and Spark, which are downloaded

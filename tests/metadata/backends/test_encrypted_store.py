@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from metadata.conftest import Etcd, etcd_program
+from metadata.conftest import Etcd
 from prometheus_client import CollectorRegistry
 
 from magnetar.metadata.backends.etcd import EtcdMetadata
@@ -20,6 +20,7 @@ from magnetar.node.certificates import KeyPair, new_authority
 from magnetar.node.server import InternalPort
 from magnetar.node.tls import ServerCertificate
 from testing.certificate_files import write_certificate
+from testing.etcd_programs import etcd_program
 from testing.ports import free_ports
 
 IMPATIENT = Times(attempt_s=2.0, call_s=2.0, ping_s=0.1)

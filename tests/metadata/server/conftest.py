@@ -9,12 +9,12 @@ from pathlib import Path
 
 import grpc.aio
 import pytest
-from metadata.conftest import etcd_program
 from prometheus_client import CollectorRegistry
 
 from magnetar.metadata.server.retention import Retention
 from magnetar.metadata.server.server import MetadataServer
 from testing.clock import Clock
+from testing.etcd_programs import etcd_program
 from testing.metadata_process import MetadataProcess
 
 WAIT_S = 30.0
