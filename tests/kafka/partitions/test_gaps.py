@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import math
 
 import pytest
 from aiokafka import AIOKafkaConsumer, TopicPartition
@@ -19,8 +20,14 @@ from testing.record_batches import KafkaRecord, record_batch
 KAFKA_PYTHON, KAFKA_GO = 4, 10
 
 
-async def shard_of(broker):
-    topic = await broker.topics.get("public/default/orders")
+@pytest.fixture(autouse=True)
+def searches_have_no_time_limit(monkeypatch) -> None:
+    monkeypatch.setattr("magnetar.kafka.partitions.gaps.SEARCH_S", math.inf)
+    monkeypatch.setattr("magnetar.kafka.partitions.reader.GAP_S", math.inf)
+
+
+async def shard_of(broker, name: str = "orders"):
+    topic = await broker.topics.get(f"public/default/{name}")
     return await broker.shard(topic.topic, topic.shards[0].shard_id)
 
 
@@ -51,6 +58,8 @@ async def compacted(broker, native, topic: str, keys: str) -> None:
         if records:
             await KafkaReader(broker).publish(record_batch(records, codec=1), topic=topic)
     await native.admin.topics.compact(topic, wait=True)
+    log = (await shard_of(broker, topic)).log
+    await eventually(lambda: log.record.compaction.purged_to == log.end_offset)
 
 
 @pytest.mark.parametrize("keys", ["a", "abc"])
