@@ -7,7 +7,7 @@ A placement policy sets a topic's ensemble size and quorums, and says whether it
 from __future__ import annotations
 
 from collections.abc import Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 
 from magnetar.catalog.policy import InvalidPolicy, policy_of, resolved
 from magnetar.catalog.policy_records import PolicyRecords
@@ -15,7 +15,7 @@ from magnetar.ledger.replication import Replication
 from magnetar.metadata import listing
 from magnetar.metadata.model.codec import decode_topic
 from magnetar.metadata.model.keyspace import Keyspace
-from magnetar.metadata.model.records import PlacementPolicy, Policy, Replicas
+from magnetar.metadata.model.records import PlacementPolicy, Policy, Replicas, TopicRecord
 from magnetar.metadata.store import MetadataStore
 from magnetar.node.wording import number_of
 
@@ -52,6 +52,16 @@ def bookies_needed(wanted: Replication) -> str:
     return f"{bookies} in named racks, counting at most {wanted.rack_members_max} per rack"
 
 
+def placement_for(record: TopicRecord, applied: PlacementPolicy, default: Replicas) -> PlacementPolicy:
+    """Returns the topic's effective placement, with the ack quorum raised to its `min.insync.replicas`.
+
+    The write quorum limits that setting, as the replication factor does in Kafka 4.
+    """
+    replicas = applied.replicas or default
+    wanted = min(int(dict(record.kafka_settings).get("min.insync.replicas", 1)), replicas.write_quorum)
+    return replace(applied, replicas=replace(replicas, ack_quorum=wanted)) if wanted > replicas.ack_quorum else applied
+
+
 def check_placement(applied: PlacementPolicy, default: Replicas) -> None:
     """Validates an effective placement policy. Raises InvalidPolicy."""
     replicas = applied.replicas or default
@@ -79,7 +89,8 @@ async def replications_in_use(store: MetadataStore, keyspace: Keyspace, default:
     async for item in listing.items(store, keyspace.topics_prefix()):
         record = decode_topic(item.value)
         if not record.deleting:
-            replication = Replication.of_policy(policy_of(record, policies).placement, default)
+            placement = placement_for(record, policy_of(record, policies).placement, default)
+            replication = Replication.of_policy(placement, default)
             scopes.setdefault(replication, f"topic {record.topic}")
             if replication.rack_members_max:
                 strict_shards.update({shard.shard_id: record.topic for shard in record.shards})

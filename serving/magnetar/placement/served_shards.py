@@ -19,6 +19,7 @@ import structlog
 
 from magnetar.catalog.errors import RETRY_AFTER_MS, is_operational, rpc_error_of
 from magnetar.catalog.layout import shard_of
+from magnetar.catalog.placement import placement_for
 from magnetar.catalog.policy import policy_of
 from magnetar.catalog.topics import TopicCatalog
 from magnetar.ledger.client import LedgerError, LedgerOwnership
@@ -233,7 +234,8 @@ class ServedShards(ShardTable):
             return None
 
     def _placement(self, topic: TopicRecord) -> PlacementPolicy:
-        return policy_of(topic, self._topics.policies.known).placement
+        applied = policy_of(topic, self._topics.policies.known).placement
+        return placement_for(topic, applied, self._parts.ledgers.replication(None).replicas)
 
     async def _open_claimed(
         self, metadata: ShardMetadata, arrived: Arrival | None = None, *, is_unused: bool = False

@@ -8,7 +8,7 @@ from dataclasses import replace
 from magnetar.broker.tier.service import TierService
 from magnetar.catalog.compaction import check_compactable, check_lags
 from magnetar.catalog.errors import namespace_name, operation_refused, topic_name
-from magnetar.catalog.placement import bookies_needed, check_placement
+from magnetar.catalog.placement import bookies_needed, check_placement, placement_for
 from magnetar.catalog.policy import DEFAULT, InvalidPolicy, changed, check, default_of, resolved, why_never_offloaded
 from magnetar.catalog.topics import TopicCatalog
 from magnetar.catalog.updates import update_topic
@@ -88,7 +88,10 @@ class PolicyAdmin:
             applied, sources = resolved(scopes, DEFAULT if record is None else default_of(record))
         except (DamagedRecord, InvalidPolicy) as error:
             raise invalid_argument(str(error)) from None
-        replicas = Replication.of_policy(applied.placement, self._replicas).replicas
+        placement = applied.placement if record is None else placement_for(record, applied.placement, self._replicas)
+        if placement != applied.placement:
+            sources["replicas"] = "topic"
+        replicas = Replication.of_policy(placement, self._replicas).replicas
         return pb.ConfigurePolicyResponse(
             scaling=scaling_policy_to_message(applied.scaling),
             keeping=retention_policy_to_message(applied.keeping),

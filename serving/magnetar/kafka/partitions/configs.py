@@ -8,7 +8,7 @@
    own form of these settings. If an operator changes the policy directly, Kafka clients see the policy's values.
    `max.message.bytes` and the settings for timestamps take effect when messages are published. The settings for tiered
    storage change the policy only if the cluster has an object store at the time when a client sets them. Apart from
-   those for compaction, all other settings have no effect.
+   those for compaction and `min.insync.replicas` (`catalog/placement.py`), all other settings have no effect.
 4. `catalog/compaction.py` translates the settings for compaction. Below the feature level for compaction, a topic with
    `cleanup.policy=compact` keeps all of its messages.
 
