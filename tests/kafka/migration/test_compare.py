@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import json
 import ssl
+import subprocess
 
 import pytest
 from confluent_kafka import Producer
@@ -14,11 +15,15 @@ from cryptography.hazmat.primitives.serialization import BestAvailableEncryption
 from magnetar.catalog.partitions import PARTITIONS_MAX
 from magnetar.cli.kafka import cluster as kafka_cluster
 from magnetar.cli.kafka import survey
+from magnetar.cli.kafka.properties import read_endpoint
 from magnetar.cli.verbs import run_command_line
 from magnetar.client import connect
-from testing.broker_world import Cluster
+from magnetar.kafka.protocol.apis import ApiKey
+from testing.broker_world import Cluster, eventually
+from testing.kafka_client import GROUP, RawKafkaClient
 from testing.kafka_user import KafkaUser
 from testing.ports import free_port
+from testing.record_batches import KafkaRecord, altered, record_batch
 from testing.secured_kafka import broker, ca, token, user
 
 __all__ = ["broker", "ca", "token"]
@@ -82,9 +87,9 @@ async def test_each_part_of_a_message_and_of_a_topic_is_compared(old, new, compa
     assert (exit_code, {line for line in listed(found) if not line.startswith("notice")}) == (10, expected)
     assert [(await compare("--topics", topic))[0] for topic in ("same", "absent", "none")] == [0, 3, 1]
     assert (await compare("--print", "switch", "--topics", "key"))[0] == 10
-    _, created, altered = (await compare("--print", "topics"))[1]["lines"]
+    _, created, changed = (await compare("--print", "topics"))[1]["lines"]
     assert "--create --topic absent --partitions 1 --config cleanup.policy=delete" in created
-    assert altered.endswith("--topic other --add-config 'retention.ms=[-1]'")
+    assert changed.endswith("--topic other --add-config 'retention.ms=[-1]'")
 
 
 async def test_groups_are_compared_by_their_next_message(old, new, compare):
@@ -146,6 +151,81 @@ async def test_a_partition_that_cannot_be_read_does_not_count_as_equal(old, new,
     assert (exit_code, found["result"]) == (1, "unknown")
 
 
+async def publish(side: KafkaUser, topic: str, batch: bytes) -> None:
+    await asyncio.to_thread(side.create, topic)
+    async with RawKafkaClient(side.address) as client:
+        data = [{"name": topic, "partition_data": [{"index": 0, "records": [batch]}]}]
+        response = await client.ask(ApiKey.PRODUCE, version=9, acks=-1, timeout_ms=60_000, topic_data=data)
+    assert not response["responses"][0]["partition_responses"][0]["error_code"]
+
+
+async def test_no_group_is_passed_over(old, new, client, compare):
+    await client.join(protocol_type="custom", session_timeout_ms=300_000, rebalance_timeout_ms=300_000)
+    await client.sync(**{client.member_id: b"all"})
+    assert not await client.commit(0)
+    await asyncio.to_thread(new.create, "orders")
+    for side, offset in ((old, 9), (new, 0)):
+        await asyncio.to_thread(side.commit, "beyond", {("orders", 0): offset})
+    assert listed((await compare())[1]) >= {f"divergence group {name} on orders:0" for name in (GROUP, "beyond")}
+    assert "no matching group" in (await compare("--groups", "mistyped"))[1]
+    assert "groups" not in (await compare("--groups", ""))[1]["compared"]
+
+
+async def test_an_aborted_message_is_not_mistaken_for_a_deleted_one(old, new, compare):
+    def fill() -> None:
+        for side in (old, new):
+            side.create("orders")
+        old.send("orders", MESSAGES)
+        old.delete_records("orders", 6)
+        producer = Producer(old.settings | {"transactional.id": "aborts"})
+        producer.init_transactions(60)
+        producer.begin_transaction()
+        producer.produce("orders", "aborted", timestamp=1)
+        producer.flush(60)
+        producer.abort_transaction(60)
+        old.send("orders", MESSAGES, timestamp=2)
+        new.send("orders", [(None, "aborted")], timestamp=1)
+        new.send("orders", MESSAGES, timestamp=2)
+        assert any(old.read("orders") for _ in range(100))
+
+    await asyncio.to_thread(fill)
+    assert "divergence extra-messages orders:0" in listed((await compare())[1])
+
+
+async def test_a_quix_streams_job_cannot_switch_if_the_offsets_of_its_input_change(old, new, compare):
+    def fill(side: KafkaUser, deleted: int) -> None:
+        for job, messages in (("kept", MESSAGES), ("moved", MESSAGES[deleted:])):
+            side.create(job)
+            side.create(f"changelog__{job}--{job}--default")
+            side.send(job, messages, timestamp=1)
+            side.commit(job, {(job, 0): len(messages)})
+
+    await asyncio.to_thread(fill, old, 0)
+    await asyncio.to_thread(old.delete_records, "moved", 2)
+    before = await compare("--before")
+    await asyncio.to_thread(fill, new, 2)
+    for _, found in (before, await compare()):
+        assert [one for one in listed(found) if "notice" not in one] == ["divergence offsets moved on moved:0"]
+    assert (await compare("--topics", "moved"))[0] == 0
+
+
+async def test_messages_that_mirror_maker_changes_or_cannot_keep_are_explained(old, new, compare):
+    for topic, timestamp in {"untimed": -1, "changed": -1, "negative": -5}.items():
+        await publish(old, topic, record_batch([KafkaRecord(b"1", timestamp=timestamp)]))
+    await publish(
+        old, "header", altered(record_batch([KafkaRecord(b"", headers=(("name", b""),))]).replace(b"name", b"n\xe4me"))
+    )
+    await publish(old, "dense", record_batch([bytes(1_000)] * 300, codec=1))
+    await asyncio.to_thread(old.alter, "dense", "retention.bytes", "200000")
+    assert {one for one in listed((await compare("--before"))[1]) if " messages " in one} == {
+        "notice messages untimed:0", "notice messages changed:0", "divergence messages negative:0",
+        "unknown messages header:0", "divergence messages dense:0",
+    }  # fmt: skip
+    for topic, value, exit_code in (("untimed", b"1", 0), ("changed", b"2", 10)):
+        await publish(new, topic, record_batch([value]))
+        assert (await compare("--topics", topic))[0] == exit_code
+
+
 async def test_reading_a_native_topic_does_not_give_it_partitions(broker, compare):
     async with connect(f"127.0.0.1:{broker.port}") as client, client.producer("orders") as producer:
         await producer.send(b"1")
@@ -189,8 +269,49 @@ async def test_a_properties_file_for_java_logs_in_and_its_secrets_are_not_printe
         file.read_text().replace(token, token + "x"),
         f"security.protocol=SASL_SSL \\\nsasl.password={token}",
         f"security.protocol=SASL_SSL\nsasl.mechanism=PLAIN \\\nsasl.password={token}",
+        f"security.protocol=SASL_SSL\\\nsasl.password {token}",
+        f"ssl.truststore.location=C:\\\nssl.key.pem={token}",
+        "security.protocol=SASL_PLAINTEXT\nsasl.mechanism=OAUTHBEARER\nenable.sasl.oauthbearer.unsecure.jwt=true\n"
+        f"sasl.oauthbearer.config=principal=ann token={token}",
     ):
         file.write_text(wrong)
         exit_code, error = await compare("--old-config", file)
         assert exit_code in (1, 2)
         assert token not in error
+
+
+@pytest.mark.process
+@pytest.mark.parametrize("store", ["both.pem", "new.p12", "legacy.p12"])
+async def test_the_certificate_in_a_key_store_is_presented(tmp_path, store):
+    for command in (
+        "req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -subj /CN=ann -keyout key -out crt",
+        "pkcs12 -export -inkey key -in crt -passout pass:made-up -out new.p12",
+        "pkcs12 -export -inkey key -in crt -passout pass:made-up -out legacy.p12 -legacy",
+    ):
+        await asyncio.to_thread(subprocess.run, ["openssl", *command.split()], cwd=tmp_path, check=True)
+    (tmp_path / "both.pem").write_text((tmp_path / "key").read_text() + (tmp_path / "crt").read_text())
+    (file := tmp_path / "client.properties").write_text(
+        f"security.protocol=SSL\nssl.truststore.location={tmp_path}/crt\nssl.endpoint.identification.algorithm=\n"
+        f"ssl.keystore.location={tmp_path / store}\nssl.keystore.password=made-up\nssl.key.password=made-up\n"
+    )
+    context, subjects = ssl.create_default_context(ssl.Purpose.CLIENT_AUTH, cafile=tmp_path / "crt"), []
+    context.load_cert_chain(tmp_path / "both.pem")
+    context.verify_mode = ssl.CERT_REQUIRED
+
+    def accept(_, writer: asyncio.StreamWriter) -> None:
+        subjects.append(writer.get_extra_info("peercert")["subject"])
+        writer.transport.abort()
+
+    async with await asyncio.start_server(accept, "127.0.0.1", 0, ssl=context) as server:
+        address = f"127.0.0.1:{server.sockets[0].getsockname()[1]}"
+        client = Producer(
+            {"bootstrap.servers": address, "log_level": 0, **read_endpoint("old", address, file).settings}
+        )
+        await eventually(lambda: subjects)
+        await asyncio.to_thread(client.close)
+    assert subjects[0] == ((("commonName", "ann"),),)
+
+
+def test_a_file_for_java_may_have_surrogate_pairs_and_settings_for_brokers(tmp_path):
+    (file := tmp_path / "client.properties").write_text("ssl.client.auth=required\nssl.key.password=\\ud83d\\ude00")
+    assert read_endpoint("old", "", file).settings == {"ssl.key.password": "\U0001f600"}

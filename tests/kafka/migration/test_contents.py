@@ -62,6 +62,7 @@ def test_lag_and_retention_are_told_from_lost_and_extra_messages(old, new, delet
         (". a1 a2 c1", "a2 c1", {"lost": 1}),
         (". a1 a2 c1", "a2 a1 c1", {"lost": 2}),
         ("a1 . c1", "a1 a2 c1", {"extra": 1}),
+        (". a2 b1 c1", "a1 a2 b1 b1 c1", {"extra": 2}),  # MirrorMaker repeated a message.
     ],
 )
 def test_compaction_does_not_excuse_a_wrong_value(old, new, expected):

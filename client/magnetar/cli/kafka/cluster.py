@@ -4,13 +4,15 @@ from __future__ import annotations
 
 import marshal
 import time
+import warnings
 from collections.abc import Callable, Iterator
 from functools import cached_property
 from hashlib import blake2b
+from operator import methodcaller
 from typing import Any
 
 from magnetar.cli.framework.command import EXIT_ERROR, EXIT_TIMEOUT, EXIT_USAGE, REFUSED_GRACE_S, CommandFailed
-from magnetar.cli.kafka.contents import Bounds, Record
+from magnetar.cli.kafka.contents import NO_TIMESTAMP, Bounds, Record
 from magnetar.cli.kafka.properties import Endpoint
 from magnetar.cli.kafka.settings import Topic
 from magnetar.wire.kafka import client_ids
@@ -27,6 +29,11 @@ POLL_S = 0.1
 DIGEST_BYTES = 16
 _WITHOUT_REFERENCES = 2
 """The last version of `marshal` that encodes equal values equally, whichever objects they share."""
+_HEADERS = methodcaller("headers")
+"""For a name that is not UTF-8, confluent-kafka sets an exception but still returns a damaged list.
+
+This way of calling always turns that into a SystemError. A direct call stops doing so once Python has optimized it.
+"""
 _CONSUMER = {
     "group.id": client_ids.COMPARE,
     "enable.auto.commit": False,
@@ -50,6 +57,7 @@ class Unreadable(CommandFailed):
     def __init__(self, message: str, code: int) -> None:
         super().__init__(message)
         self.code = code
+        self.is_permanent = code == KafkaError._BAD_MSG
 
 
 class KafkaCluster:
@@ -167,10 +175,21 @@ class KafkaCluster:
         consumer.assign([TopicPartition(topic, partition, bounds.start)])
         while (message := self._next(consumer)).offset() < bounds.stable:
             if message.error() is None:
-                yield _record(message)
+                yield self._record(message)
                 if message.offset() + 1 == bounds.stable:
                     break
         consumer.unassign()
+
+    def _record(self, message: Any) -> Record:
+        try:
+            headers = _HEADERS(message) or None
+        except (SystemError, UnicodeDecodeError):
+            cause = f"a header name at offset {message.offset()} is not UTF-8, so MirrorMaker cannot copy it unchanged"
+            raise self._unreadable("messages", KafkaError(KafkaError._BAD_MSG, cause)) from None
+        key, value, timestamp = message.key(), message.value(), message.timestamp()[1]
+        encoded = marshal.dumps((key, value, headers), _WITHOUT_REFERENCES)
+        digest = blake2b(encoded, digest_size=DIGEST_BYTES).digest() + timestamp.to_bytes(8, signed=True)
+        return Record(message.offset(), key, digest, timestamp, len(encoded), value is None)
 
     def _next(self, consumer: kafka.Consumer) -> Any:
         """Returns the next message, or the event for the end of the partition."""
@@ -190,7 +209,14 @@ class KafkaCluster:
         listed = self._ask("groups", self._admin.list_consumer_groups)
         if listed.errors:
             raise self._unreadable("groups", listed.errors[0])
-        return sorted({group.group_id for group in listed.valid})
+        # That list omits the groups with a protocol of their own, which commit offsets too. The older call has them.
+        try:
+            with warnings.catch_warnings(action="ignore", category=DeprecationWarning):
+                others = self._admin.list_groups(timeout=self._timeout_s)
+        except KafkaException as error:
+            raise self._unreadable("groups", error.args[0]) from None
+        names = {group.group_id for group in listed.valid}
+        return sorted(names | {group.id for group in others if group.protocol_type})
 
     def committed(self, group: str) -> dict[tuple[str, int], int]:
         asked = [kafka.ConsumerGroupTopicPartitions(group)]
@@ -216,8 +242,6 @@ class KafkaCluster:
         return len(self._ask("SCRAM users", self._admin.describe_user_scram_credentials))
 
 
-def _record(message: Any) -> Record:
-    key, value, timestamp = message.key(), message.value(), message.timestamp()[1]
-    encoded = marshal.dumps((key, value, message.headers() or None, timestamp), _WITHOUT_REFERENCES)
-    digest = blake2b(encoded, digest_size=DIGEST_BYTES).digest()
-    return Record(message.offset(), key, digest, timestamp, len(encoded), value is None)
+def without_timestamp(record: Record) -> Record:
+    """Returns a record that matches every message with the same key, value and headers."""
+    return record._replace(digest=record.digest[:DIGEST_BYTES], timestamp=NO_TIMESTAMP)

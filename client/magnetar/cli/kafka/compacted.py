@@ -40,6 +40,14 @@ SELECT place FROM only_new n WHERE NOT (:old_has_gaps AND (
     OR EXISTS (SELECT 1 FROM originals WHERE key = n.key AND place > :copied_to)
     OR is_tombstone AND NOT EXISTS (SELECT 1 FROM originals WHERE key = n.key)))
 """
+# Compaction explains only as many further copies between two pairs as the old partition has offsets between them.
+_WITHOUT_ROOM = """
+SELECT first, count - (coalesce((SELECT original FROM pairs WHERE copy > first ORDER BY copy), :old_end) - previous - 1)
+FROM (
+    SELECT min(place) AS first, count(*) AS count,
+        coalesce((SELECT original FROM pairs WHERE copy < place ORDER BY copy DESC), -1) AS previous
+    FROM only_new GROUP BY previous)
+"""
 _POSITION = """
 SELECT (SELECT copy + 1 FROM pairs WHERE original < :offset ORDER BY original DESC),
     (SELECT copy FROM pairs WHERE original >= :offset ORDER BY original)
@@ -69,6 +77,9 @@ def align_compacted(
             return found
         database.executescript(_PAIRS)
         found = _by_key(database, deleted, old_has_gaps, new_has_gaps)
+        if not (found.lost or found.extra or found.uncopied):
+            for offset, excess in database.execute(_WITHOUT_ROOM, {"old_end": old_end}):
+                found.extra.add(offset, max(excess, 0))
         if not found.extra and database.execute("SELECT 1 FROM only_new LIMIT 1").fetchall():
             _store(database, "uncommitted", with_aborted)
             aborted = "SELECT digest FROM uncommitted WHERE place NOT IN (SELECT place FROM originals)"

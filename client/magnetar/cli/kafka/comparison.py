@@ -9,12 +9,14 @@ from __future__ import annotations
 import sqlite3
 from collections import defaultdict
 from collections.abc import Iterator
+from dataclasses import dataclass, field
 
 from magnetar.cli.framework.command import CommandFailed
 from magnetar.cli.framework.differences import Severity
+from magnetar.cli.kafka.cluster import without_timestamp
 from magnetar.cli.kafka.compacted import align_compacted
-from magnetar.cli.kafka.contents import Alignment, Bounds, Record, align
-from magnetar.cli.kafka.readiness import DELETE_REJECTED, check_size_limit
+from magnetar.cli.kafka.contents import NO_TIMESTAMP, Alignment, Bounds, Record, align
+from magnetar.cli.kafka.readiness import DELETE_REJECTED, RAISE_RETENTION, UNTIMED, check_size_limit
 from magnetar.cli.kafka.settings import AFTER_COPYING, Topic, differing
 from magnetar.cli.kafka.survey import Survey
 from magnetar.text.format import human_bytes, number_of
@@ -26,6 +28,19 @@ _WAIT = "Wait for MirrorMaker. If nothing changes, check its log: a failed task 
 _COPY_AGAIN = "Copy the topic again from the start, with the settings from --print mirror-maker"
 _SWITCH = "When all messages are copied, stop MirrorMaker and run the commands from --print switch"
 _SETTINGS = "Change the setting in the new cluster before messages expire there. --print topics has the commands"
+
+
+@dataclass(slots=True)
+class _Originals:
+    """What a read of an old partition has seen.
+
+    Attributes:
+        suspects: The last message for each reason to be rejected, and the last large one.
+    """
+
+    first_offset: int | None = None
+    has_untimed: bool = False
+    suspects: dict[str, Record] = field(default_factory=dict)
 
 
 class Comparison:
@@ -76,40 +91,65 @@ class Comparison:
         survey.each_partition(old, min(old.partitions, new.partitions), self._compare_partition)
 
     def _compare_partition(self, topic: Topic, number: int, subject: str) -> None:
-        survey, why_rejected = self._survey, self._survey.why_rejected(topic)
+        survey, seen = self._survey, _Originals()
         new, old = survey.new.bounds(topic.name, number), survey.old.bounds(topic.name, number)
-        suspects: dict[str, Record] = {}  # The last message for each reason to be rejected, and the last large one.
-
-        def originals() -> Iterator[Record]:
-            for record in survey.read_old(topic, number, old):
-                if (problem := why_rejected(record)) or record.size_bytes > DEFAULT_REQUEST_BYTES:
-                    suspects[problem] = record
-                yield record
-
-        offsets = {offset for offset, _ in self._commits[topic.name, number].values() if offset is not None}
-        arguments = originals(), survey.new.read(topic.name, number, new), old.start, new, offsets
-        if topic.cleans_by("compact"):
-            with_aborted = survey.old.read(topic.name, number, old, "read_uncommitted")
-            try:
-                found = align_compacted(*arguments, old_end=old.stable, with_aborted=with_aborted)
-            except sqlite3.OperationalError as error:
-                raise CommandFailed(f"cannot write a temporary file: set TMPDIR to a larger disk ({error})") from None
-        else:
-            found = align(*arguments)
-        self._report_messages(subject, found)
+        counted = survey.report.compared["message"]
+        found = self._align(topic, number, old, new, seen, with_times=True)
+        if seen.has_untimed and (found.lost or found.extra or found.uncopied):
+            survey.add(Severity.NOTICE, "messages", subject, f"{UNTIMED}, so timestamps are not compared")
+            survey.report.compared["message"] = counted
+            found = self._align(topic, number, old, new, seen, with_times=False)
+        is_trimmed = new.start > 0 and topic.retention_bytes is not None
+        self._report_messages(subject, found, RAISE_RETENTION if is_trimmed else _COPY_AGAIN)
         if found.uncopied:
-            self._report_uncopied(subject, found, suspects)
+            self._report_uncopied(subject, found, seen.suspects)
         for name, bounds in (("old", old), ("new", new)):
             if bounds.stable < bounds.end:
                 detail = f"the {name} cluster has an open transaction at offset {bounds.stable}"
                 survey.add(Severity.LAG, "messages", subject, detail, "Wait until the transaction has ended")
-        self._compare_groups(topic.name, number, found, new)
+        self._compare_groups(topic.name, number, found, new, old.end)
 
-    def _report_messages(self, subject: str, found: Alignment) -> None:
+    def _align(
+        self, topic: Topic, number: int, old: Bounds, new: Bounds, seen: _Originals, *, with_times: bool
+    ) -> Alignment:
+        survey, why_rejected = self._survey, self._survey.why_rejected(topic)
+
+        def compared(records: Iterator[Record]) -> Iterator[Record]:
+            return records if with_times else map(without_timestamp, records)
+
+        def with_aborted(end: int) -> Iterator[Record]:
+            return compared(survey.old.read(topic.name, number, old._replace(stable=end), "read_uncommitted"))
+
+        def originals() -> Iterator[Record]:
+            for record in survey.read_old(topic, number, old):
+                if (problem := why_rejected(record)) or record.size_bytes > DEFAULT_REQUEST_BYTES:
+                    seen.suspects[problem] = record
+                if seen.first_offset is None:
+                    seen.first_offset = record.offset
+                seen.has_untimed |= record.timestamp == NO_TIMESTAMP
+                yield record
+
+        offsets = {offset for offset, _ in self._commits[topic.name, number].values() if offset is not None}
+        arguments = compared(originals()), compared(survey.new.read(topic.name, number, new)), old.start, new, offsets
+        if topic.cleans_by("compact"):
+            try:
+                found = align_compacted(*arguments, old_end=old.stable, with_aborted=with_aborted(old.stable))
+            except sqlite3.OperationalError as error:
+                raise CommandFailed(f"cannot write a temporary file: set TMPDIR to a larger disk ({error})") from None
+        else:
+            found = align(*arguments)
+        if (last := found.before_first) is not None:  # Its original may be aborted instead of deleted.
+            aborted = with_aborted(old.stable if seen.first_offset is None else seen.first_offset)
+            if any(record.digest == last.digest for record in aborted):
+                found.extra.add(last.offset)
+                found.outlived.count -= 1
+        return found
+
+    def _report_messages(self, subject: str, found: Alignment, if_lost: str) -> None:
         add = self._survey.add
         if found.lost:
             detail = f"the message at old offset {found.lost.first} is missing, changed or out of order in the copy"
-            add(Severity.DIVERGENCE, "messages", subject, detail, _COPY_AGAIN)
+            add(Severity.DIVERGENCE, "messages", subject, detail, if_lost)
         if found.extra:
             detail = (
                 f"{number_of(found.extra.count, 'extra message')} (aborted, repeated or from another producer), "
@@ -135,7 +175,7 @@ class Comparison:
                 )
         self._survey.add(severity, "messages", subject, detail, remedy)
 
-    def _compare_groups(self, topic: str, number: int, found: Alignment, bounds: Bounds) -> None:
+    def _compare_groups(self, topic: str, number: int, found: Alignment, bounds: Bounds, old_end: int) -> None:
         for group, (old, new) in self._commits[topic, number].items():
             subject = f"{group} on {topic}:{number}"
             if old is None:
@@ -146,10 +186,16 @@ class Comparison:
                     )
                     self._survey.add(Severity.DIVERGENCE, "group", subject, detail, remedy)
                 continue
+            if old > old_end:
+                detail = f"old offset {old} is beyond the end, so auto.offset.reset decides on the next message"
+                self._survey.add(Severity.DIVERGENCE, "group", subject, detail, "Reset the offset in the old cluster")
+                continue
             if (position := found.positions.get(old)) is None:  # The report already has the missing messages.
                 if new is None:
                     self._survey.add(Severity.LAG, "group", subject, "the group has no offset yet", _SWITCH)
                 continue
+            if not position.lowest <= old <= position.highest and self._survey.has_quix_state(group):
+                self._survey.add_lost_state(subject)
             if new is not None and position.lowest <= new <= position.highest:
                 continue
             if new is None:

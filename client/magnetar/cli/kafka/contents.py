@@ -11,6 +11,8 @@ from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
+NO_TIMESTAMP = -1
+
 
 class Record(NamedTuple):
     """What a comparison keeps of a message. `size_bytes` is its size without compression."""
@@ -63,6 +65,7 @@ class Alignment:
         lost: Old messages whose copy is missing or different, although the copy goes on.
         extra: New messages that are not copies of committed messages, or are second copies.
         outlived: New messages that precede the old partition's first message, whose originals were deleted.
+        before_first: The last of those messages.
         positions: The new position for each old offset that was asked for, if the copy has reached it.
     """
 
@@ -70,6 +73,7 @@ class Alignment:
     lost: Tally = field(default_factory=Tally)
     extra: Tally = field(default_factory=Tally)
     outlived: Tally = field(default_factory=Tally)
+    before_first: Record | None = None
     positions: dict[int, Position] = field(default_factory=dict)
 
 
@@ -97,8 +101,11 @@ def align(
                 return copy, passed
             if found.outlived.count + doubtful.count >= deleted or (first and first.timestamp != copy.timestamp):
                 passed.add(copy.offset)
+            elif first:
+                doubtful.add(copy.offset)
             else:
-                (doubtful if first else found.outlived).add(copy.offset)
+                found.outlived.add(copy.offset)
+                found.before_first = copy
             position, last_digest = copy.offset + 1, copy.digest
         return None, passed
 

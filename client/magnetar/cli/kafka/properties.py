@@ -13,12 +13,14 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 from magnetar.cli.framework.command import EXIT_USAGE, CommandFailed
+from magnetar.cli.framework.output import printable
 
 FILE_BYTES_MAX = 4 << 20
 
 _SECURITY = re.compile(r"security\.protocol|(enable\.)?(ssl|sasl)\.[a-z0-9._]+")
 _ONLY_JAVA = re.compile(
     r"ssl\.(truststore\..*|keystore\..*|(enabled\.)?protocols?|\w+manager\..*|provider|cipher\.suites|secure\..*)"
+    r"|ssl\.client\.auth|sasl\.enabled\.mechanisms"
     r"|sasl\.(jaas\.config|login\..*|client\.callback\..*)"
 )
 _RENAMED = {
@@ -28,6 +30,7 @@ _RENAMED = {
 }
 _SECRET = re.compile(r"password|secret|passphrase|\.config$|\.key(\.pem)?$")
 _PROPERTY = re.compile(r"([^=:\s]*)\s*[=:]?\s*(.*)")
+_NEXT_PROPERTY = re.compile(r"[a-z]+(\.[a-z0-9_]+)+[\s=:]+\S")
 _JAAS_OPTION = re.compile(r"""(\w+)\s*=\s*(?:"((?:\\.|[^"\\])*)"|'((?:\\.|[^'\\])*)'|([^\s;]+))""")
 _PEM = re.compile(r"(-----BEGIN [A-Z ]+-----)([^-]*)(-----END [A-Z ]+-----)")
 _ESCAPES = {"n": "\n", "r": "\r", "t": "\t", "f": "\f"}
@@ -52,10 +55,12 @@ class Endpoint:
     settings: Mapping[str, str] = field(default_factory=dict, repr=False)
 
     def without_secrets(self, text: str) -> str:
-        for name, value in self.settings.items():
-            if value and _SECRET.search(name):
-                text = re.sub(rf"(?<!\w){re.escape(value)}(?!\w)", "[hidden]", text)
-        return text
+        for name in filter(_SECRET.search, self.settings):
+            value = self.settings[name]
+            # librdkafka quotes the rest of a list of options, from the one that it does not know.
+            for secret in filter(None, value.split() if name.endswith(".config") else [value]):
+                text = re.sub(rf"(?<!\w){re.escape(secret)}(?!\w)", "[hidden]", text)
+        return printable(text)
 
 
 def read_endpoint(name: str, servers: str, file: Path | None) -> Endpoint:
@@ -67,10 +72,14 @@ def read_endpoint(name: str, servers: str, file: Path | None) -> Endpoint:
         text = data.decode("utf-8-sig")
     except UnicodeDecodeError:
         text = data.decode("latin-1")
-    given = {key: value for key, value in _properties(text) if _SECURITY.fullmatch(key)}
-    for key, value in given.items():
-        if not _SECRET.search(key) and re.search(r"(password|secret)\s*[=:]", value):  # An error would show it.
+    given = {}
+    for key, value, runs_on in _properties(text):
+        if not _SECURITY.fullmatch(key):
+            continue
+        # An error about this value would show the other property, which may be a secret.
+        if not _SECRET.search(key) and (runs_on or re.search(r"(password|secret)\s*[=:]", value)):
             raise CommandFailed(f"{key} continues into another property: check its line in {file}", EXIT_USAGE)
+        given[key] = value
     return Endpoint(name, servers, file.absolute(), tuple(given), _for_librdkafka(given))
 
 
@@ -82,8 +91,11 @@ def _read(file: Path) -> bytes:
     return data
 
 
-def _properties(text: str) -> Iterator[tuple[str, str]]:
-    """Yields the names and values in the format of `java.util.Properties`."""
+def _properties(text: str) -> Iterator[tuple[str, str, bool]]:
+    """Parses the format of `java.util.Properties`.
+
+    Yields each name, its value, and whether the value continues into a line that looks like another property.
+    """
     parts: list[str] = []
     for line in map(str.lstrip, re.split(r"\r\n|[\r\n]", text + "\n")):
         if not parts and line.startswith(("#", "!")):
@@ -91,15 +103,16 @@ def _properties(text: str) -> Iterator[tuple[str, str]]:
         if (len(line) - len(line.rstrip("\\"))) % 2:
             parts.append(line[:-1])
         elif found := _PROPERTY.match("".join(parts) + line):
+            yield found[1], found[2].strip(), any(map(_NEXT_PROPERTY.match, [*parts, line][1:]))
             parts.clear()
-            yield found[1], found[2].strip()
 
 
 def _unescaped(text: str) -> str:
     def character(found: re.Match[str]) -> str:
         return chr(int(found[1], 16)) if found[1] else _ESCAPES.get(found[2], found[2])
 
-    return re.sub(r"\\(?:u([0-9a-fA-F]{4})|(.))", character, text)
+    units = re.sub(r"\\(?:u([0-9a-fA-F]{4})|(.))", character, text)
+    return units.encode("utf-16", "surrogatepass").decode("utf-16", "replace")
 
 
 def _for_librdkafka(written: Mapping[str, str]) -> dict[str, str]:
@@ -128,13 +141,25 @@ def _pem_lines(text: str) -> str:
 
 
 def _identity(path: str, password: str) -> dict[str, str]:
+    from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat, pkcs12
+
     data = _read(Path(path))
     if data.startswith(_JKS):
         remedy = "convert it with `keytool -importkeystore -deststoretype PKCS12`"
         raise CommandFailed(f"a key store in the JKS format is not supported: {remedy} (file=`{path}`)", EXIT_USAGE)
     if b"-----BEGIN" in data:
         return {"ssl.certificate.location": path, "ssl.key.location": path}
-    return {"ssl.keystore.location": path, "ssl.keystore.password": password}
+    try:  # librdkafka cannot decrypt the stores that older versions of Java and OpenSSL wrote.
+        key, own, others = pkcs12.load_key_and_certificates(data, password.encode() or None)
+    except ValueError:
+        key, own, others = None, None, []
+    if key is None or own is None:
+        problem = f"the key store has no readable key: check the file and ssl.keystore.password (file=`{path}`)"
+        raise CommandFailed(problem, EXIT_USAGE)
+    return {
+        "ssl.key.pem": key.private_bytes(Encoding.PEM, PrivateFormat.PKCS8, NoEncryption()).decode(),
+        "ssl.certificate.pem": "".join(one.public_bytes(Encoding.PEM).decode() for one in (own, *others)),
+    }
 
 
 def _trusted(file: Path, password: str) -> str:

@@ -7,12 +7,16 @@ from functools import partial
 
 from magnetar.cli.framework.differences import Severity
 from magnetar.cli.kafka.cluster import Unreadable
-from magnetar.cli.kafka.contents import Tally
+from magnetar.cli.kafka.contents import NO_TIMESTAMP, Tally
 from magnetar.cli.kafka.settings import MESSAGE_BYTES, Topic, carried_over
 from magnetar.cli.kafka.survey import Survey
-from magnetar.text.format import number_of
+from magnetar.text.format import human_bytes, number_of
 
 DELETE_REJECTED = "Delete these messages in the old cluster, or leave the topic out with --topics"
+RAISE_RETENTION = "Raise retention.bytes in the old cluster, then copy the topic from the start"
+UNTIMED = "some messages have no timestamp, and their copies get the time of copying"
+_Jobs = defaultdict[tuple[str, int], dict[str, int]]
+"""The offset of each Quix Streams job with state, by partition."""
 _WEEK_MS = "604800000"
 _ELSEWHERE = {
     "compression.type": ("producer", "Let the producers compress their messages"),
@@ -23,7 +27,12 @@ _ELSEWHERE = {
 
 
 def check_readiness(survey: Survey) -> None:
-    survey.each_topic(partial(_check_topic, survey))
+    jobs = _Jobs(dict)
+    with survey.checking("group", "all groups"):
+        for group in filter(survey.has_quix_state, survey.group_names() if survey.quix_changelogs else ()):
+            for partition, offset in survey.old.committed(group).items():
+                jobs[partition][group] = offset
+    survey.each_topic(partial(_check_topic, survey, jobs))
     remedy = "Create the users and grants again. Grants cannot deny access or name a host"
     for noun, count in (("ACL", survey.old.count_acls), ("SCRAM user", survey.old.count_users)):
         try:
@@ -39,7 +48,7 @@ def check_size_limit(survey: Survey, topic: Topic) -> None:
         survey.add(Severity.NOTICE, "setting", topic.name, detail, "Check that no producer sends larger batches")
 
 
-def _check_topic(survey: Survey, topic: Topic) -> None:
+def _check_topic(survey: Survey, jobs: _Jobs, topic: Topic) -> None:
     check_size_limit(survey, topic)
     for name, value in carried_over(topic, survey.new.message_bytes_max).items():
         # Kafka reports a retention that comes from `log.retention.hours` as a default.
@@ -55,14 +64,26 @@ def _check_topic(survey: Survey, topic: Topic) -> None:
         detail = "the new cluster already has this topic, with messages or with more partitions"
         remedy = "Delete the new topic, or omit --before if copying has begun"
         survey.add(Severity.DIVERGENCE, "topic", topic.name, detail, remedy)
-    survey.each_partition(topic, topic.partitions, partial(_check_messages, survey))
+    survey.each_partition(topic, topic.partitions, partial(_check_messages, survey, jobs))
 
 
-def _check_messages(survey: Survey, topic: Topic, number: int, subject: str) -> None:
+def _check_messages(survey: Survey, jobs: _Jobs, topic: Topic, number: int, subject: str) -> None:
     bounds, why_rejected = survey.old.bounds(topic.name, number), survey.why_rejected(topic)
     tallies = defaultdict[str, Tally](Tally)
+    size_bytes, unchanged_to, has_untimed = 0, 0, False
     for record in survey.read_old(topic, number, bounds):
         tallies[why_rejected(record)].add(record.offset)
+        size_bytes += record.size_bytes
+        unchanged_to += record.offset == unchanged_to
+        has_untimed |= record.timestamp == NO_TIMESTAMP
+    if has_untimed:
+        survey.add(Severity.NOTICE, "messages", subject, UNTIMED)
+    if topic.retention_bytes is not None and size_bytes > topic.retention_bytes:
+        detail = f"the copy is not compressed and takes about {human_bytes(size_bytes)}, which exceeds retention.bytes"
+        survey.add(Severity.DIVERGENCE, "messages", subject, detail, RAISE_RETENTION)
+    for group, offset in jobs[topic.name, number].items():
+        if offset > unchanged_to:
+            survey.add_lost_state(f"{group} on {subject}")
     for problem, tally in tallies.items():
         if problem:
             detail = f"{number_of(tally.count, 'message')} {problem}, first at offset {tally.first}"

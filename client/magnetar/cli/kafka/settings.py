@@ -38,6 +38,12 @@ class Topic:
     def cleans_by(self, policy: str) -> bool:
         return policy in self.value(CLEANUP).split(",")
 
+    @property
+    def retention_bytes(self) -> int | None:
+        """The size above which a partition loses its oldest messages, if there is one."""
+        limit = int(self.value("retention.bytes"))
+        return limit if limit >= 0 and self.cleans_by("delete") else None
+
     def value(self, name: str) -> str:
         """Returns a setting in a form that is the same for all values with the same meaning."""
         text = self.settings.get(name, UNLIMITED).strip()

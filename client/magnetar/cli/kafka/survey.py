@@ -6,11 +6,12 @@ import re
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass, field
+from functools import cached_property
 
 from magnetar.cli.framework.command import CommandFailed
 from magnetar.cli.framework.differences import Difference, Report, Severity
 from magnetar.cli.kafka.cluster import KafkaCluster, Unreadable
-from magnetar.cli.kafka.contents import Bounds, Record
+from magnetar.cli.kafka.contents import NO_TIMESTAMP, Bounds, Record
 from magnetar.cli.kafka.settings import Topic
 from magnetar.wire.names import is_name
 
@@ -21,6 +22,7 @@ INTERNAL_TOPICS = re.compile(
 )
 TEMPORARY_GROUPS = re.compile(r"console-consumer-.*")
 LEAVE_OUT = "Move the topic's data by other means, and leave the topic out with --topics"
+QUIX_CHANGELOG = "changelog__"
 
 
 @dataclass
@@ -48,7 +50,28 @@ class Survey:
         return names
 
     def group_names(self) -> list[str]:
-        return _selected(self.old.groups(), self.group_pattern, TEMPORARY_GROUPS)
+        """Returns the selected groups. Raises CommandFailed if a pattern that is not empty selects none."""
+        names = _selected(self.old.groups(), self.group_pattern, TEMPORARY_GROUPS)
+        if not names and self.group_pattern is not None and self.group_pattern.pattern:
+            raise CommandFailed("the old cluster shows no matching group: check --groups, or pass '' to compare none")
+        return names
+
+    @cached_property
+    def quix_changelogs(self) -> list[str]:
+        return [name for name in self.topic_names() if name.startswith(QUIX_CHANGELOG)]
+
+    def has_quix_state(self, group: str) -> bool:
+        return any(name.startswith(f"{QUIX_CHANGELOG}{group}--") for name in self.quix_changelogs)
+
+    def add_lost_state(self, subject: str) -> None:
+        """Reports a Quix Streams job whose input gets other offsets.
+
+        Each value in its changelog names the input offset that caused it. The job ignores the values whose offsets are
+        not below those of its group.
+        """
+        detail = "the offsets change, so this Quix Streams job would ignore state in its changelog"
+        remedy = "Leave the job's changelogs out with --topics, and rebuild its state under a new consumer group"
+        self.add(Severity.DIVERGENCE, "offsets", subject, detail, remedy)
 
     def add(self, severity: Severity, kind: str, subject: str, detail: str, remedy: str = "") -> None:
         self.report.add(difference := Difference(severity, kind, subject, detail, remedy))
@@ -62,7 +85,8 @@ class Survey:
         try:
             yield
         except Unreadable as error:
-            self.add(Severity.UNKNOWN, kind, subject, str(error), "Check the client's permissions, or try again")
+            remedy = LEAVE_OUT if error.is_permanent else "Check the client's permissions, or try again"
+            self.add(Severity.UNKNOWN, kind, subject, str(error), remedy)
             self.old.identify()
             self.new.identify()
 
@@ -95,13 +119,17 @@ class Survey:
             yield record
 
     def why_rejected(self, topic: Topic) -> Callable[[Record], str]:
-        """Returns a function that says why the new cluster would reject a message of the topic, or returns ""."""
+        """Returns a function that says why a message of the topic cannot be copied, or returns ""."""
         needs_keys, limit = topic.cleans_by("compact"), self.new.message_bytes_max
-        too_large, keyless = (
-            f"larger than the new cluster's limit of {limit:,} bytes",
-            "without a key in a compacted topic",
-        )
-        return lambda record: too_large if record.size_bytes > limit else keyless * (needs_keys and record.key is None)
+
+        def why(record: Record) -> str:
+            if record.size_bytes > limit:
+                return f"larger than the new cluster's limit of {limit:,} bytes"
+            if record.timestamp < NO_TIMESTAMP:
+                return "with a negative timestamp"
+            return "without a key in a compacted topic" if needs_keys and record.key is None else ""
+
+        return why
 
 
 def why_not_copied(topic: str, partitions: int) -> str:
