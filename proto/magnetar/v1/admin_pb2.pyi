@@ -1301,7 +1301,7 @@ class ListBookiesResponse(_message.Message):
     def __init__(self, bookies: _Optional[_Iterable[_Union[BookieDescription, _Mapping]]] = ...) -> None: ...
 
 class BookieDescription(_message.Message):
-    __slots__ = ("bookie_id", "address", "http_address", "version", "rack", "state", "ledgers", "bytes", "disk_free_bytes", "disk_total_bytes", "draining", "copies", "unknown_gaps", "disk_full_in_s")
+    __slots__ = ("bookie_id", "address", "http_address", "version", "rack", "state", "ledgers", "bytes", "disk_free_bytes", "disk_total_bytes", "draining", "copies", "unknown_gaps", "disk_full_in_s", "bytes_incomplete")
     BOOKIE_ID_FIELD_NUMBER: _ClassVar[int]
     ADDRESS_FIELD_NUMBER: _ClassVar[int]
     HTTP_ADDRESS_FIELD_NUMBER: _ClassVar[int]
@@ -1316,6 +1316,7 @@ class BookieDescription(_message.Message):
     COPIES_FIELD_NUMBER: _ClassVar[int]
     UNKNOWN_GAPS_FIELD_NUMBER: _ClassVar[int]
     DISK_FULL_IN_S_FIELD_NUMBER: _ClassVar[int]
+    BYTES_INCOMPLETE_FIELD_NUMBER: _ClassVar[int]
     bookie_id: str
     address: str
     http_address: str
@@ -1330,7 +1331,8 @@ class BookieDescription(_message.Message):
     copies: int
     unknown_gaps: bool
     disk_full_in_s: int
-    def __init__(self, bookie_id: _Optional[str] = ..., address: _Optional[str] = ..., http_address: _Optional[str] = ..., version: _Optional[str] = ..., rack: _Optional[str] = ..., state: _Optional[_Union[_metadata_pb2.BookieState, str]] = ..., ledgers: _Optional[int] = ..., bytes: _Optional[int] = ..., disk_free_bytes: _Optional[int] = ..., disk_total_bytes: _Optional[int] = ..., draining: bool = ..., copies: _Optional[int] = ..., unknown_gaps: bool = ..., disk_full_in_s: _Optional[int] = ...) -> None: ...
+    bytes_incomplete: bool
+    def __init__(self, bookie_id: _Optional[str] = ..., address: _Optional[str] = ..., http_address: _Optional[str] = ..., version: _Optional[str] = ..., rack: _Optional[str] = ..., state: _Optional[_Union[_metadata_pb2.BookieState, str]] = ..., ledgers: _Optional[int] = ..., bytes: _Optional[int] = ..., disk_free_bytes: _Optional[int] = ..., disk_total_bytes: _Optional[int] = ..., draining: bool = ..., copies: _Optional[int] = ..., unknown_gaps: bool = ..., disk_full_in_s: _Optional[int] = ..., bytes_incomplete: bool = ...) -> None: ...
 
 class SplitShardRequest(_message.Message):
     __slots__ = ("topic", "shard_id", "at_slots", "parts", "key", "mark", "dry_run", "reason", "passed_on", "parts_max")

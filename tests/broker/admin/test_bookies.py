@@ -45,8 +45,8 @@ KEYS = Keyspace("test")
 REFUSED = common_pb2.ERROR_REASON_REFUSED
 
 
-async def no_open_ledgers() -> dict[str, int]:
-    return {}
+async def no_open_ledgers() -> tuple[dict[str, int], set[int]]:
+    return {}, set()
 
 
 class World:

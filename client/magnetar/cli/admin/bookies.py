@@ -46,7 +46,7 @@ add_list(
     ["bookie", "address", "state", "rack", "ledgers", "copies", "bytes", "disk free", "full in", "version"],
     lambda one: (
         one.id, one.address, _state(one), one.rack, one.ledgers, one.copies,
-        Counted(Size(one.bytes), is_complete=one.state != "LOST" or not one.ledgers),
+        Counted(Size(one.bytes), is_complete=not one.bytes_incomplete and (one.state != "LOST" or not one.ledgers)),
         Counted(Size(one.disk_free_bytes), is_complete=one.state != "LOST"),
         "" if one.disk_full_in_s is None else human_seconds(one.disk_full_in_s), one.version,
     ),

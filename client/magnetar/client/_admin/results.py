@@ -398,6 +398,7 @@ class BookieDescription:
         unknown_gaps: Whether the bookie has lost entries and has not yet determined which.
         disk_full_in_s: Seconds until the disk accepts no more messages, at the rate of the last few hours. None if the
             disk is not expected to fill up.
+        bytes_incomplete: Whether `bytes` omits the newest segments of shards that no broker could report.
     """
 
     id: str
@@ -414,6 +415,7 @@ class BookieDescription:
     copies: int
     unknown_gaps: bool = False
     disk_full_in_s: int | None = None
+    bytes_incomplete: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -660,6 +662,7 @@ def bookie_description(bookie: admin_pb2.BookieDescription) -> BookieDescription
         copies=bookie.copies,
         unknown_gaps=bookie.unknown_gaps,
         disk_full_in_s=bookie.disk_full_in_s or None,
+        bytes_incomplete=bookie.bytes_incomplete,
     )
 
 

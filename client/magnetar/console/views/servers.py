@@ -215,7 +215,7 @@ def stored_size(bookies: Sequence[BookieDescription], unknown: str = "unknown") 
 
 def _are_sizes_complete(bookies: Sequence[BookieDescription]) -> bool:
     """Only a broker that serves a shard knows the size of its open segment, and a lost bookie can prevent that."""
-    return not any(one.state == "LOST" and one.ledgers for one in bookies)
+    return not any(one.bytes_incomplete or (one.state == "LOST" and one.ledgers) for one in bookies)
 
 
 def fullest_disk(bookies: Sequence[BookieDescription]) -> Figure:

@@ -8,7 +8,7 @@ continues even if that broker exits.
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Collection, Container, Mapping, Sequence
 from dataclasses import replace
 from functools import partial
 
@@ -20,7 +20,14 @@ from magnetar.metadata.cluster.linearizable import read_present
 from magnetar.metadata.deletion import deleting
 from magnetar.metadata.model.codec import decode_bookie, decode_cookie, encode_cookie, encode_drain
 from magnetar.metadata.model.keyspace import Keyspace
-from magnetar.metadata.model.records import REPAIRED, BookieRegistration, BookieState, Drain, Replicas
+from magnetar.metadata.model.records import (
+    REPAIRED,
+    BookieRegistration,
+    BookieState,
+    Drain,
+    LedgerRecord,
+    Replicas,
+)
 from magnetar.metadata.store import Compare, Delete, KeyValue, MetadataStore, Operation, Put, absent, exists, unchanged
 from magnetar.node.authorization import Rule
 from magnetar.node.declarations import Changes, rpc
@@ -38,7 +45,7 @@ class BookieAdmin:
 
     Args:
         replicas: The quorums that apply if no policy sets any.
-        open_bytes: Returns the bytes that each bookie stores in open ledgers.
+        open_bytes: Returns the bytes that each bookie stores in open ledgers, and the shards that were counted.
     """
 
     def __init__(
@@ -47,7 +54,7 @@ class BookieAdmin:
         keyspace: Keyspace,
         replicas: Replicas,
         now_us: Callable[[], int],
-        open_bytes: Callable[[], Awaitable[Mapping[str, int]]],
+        open_bytes: Callable[[], Awaitable[tuple[Mapping[str, int], Container[int]]]],
     ) -> None:
         self._store = store
         self._keyspace = keyspace
@@ -64,7 +71,8 @@ class BookieAdmin:
         known = set(registered)
         async for item in self._records.under(self._keyspace.cookies_prefix()):
             known.add(self._keyspace.parse_cookie(item.key))
-        held = Counter(await self.open_bytes())
+        open_bytes, counted = await self.open_bytes()
+        held = Counter(open_bytes)
         ledgers: Counter[str] = Counter()
         async for item in self._records.under(self._keyspace.index_prefix()):
             ledgers[self._keyspace.parse_index(item.key)[0]] += 1
@@ -74,7 +82,22 @@ class BookieAdmin:
             bookies=[_bookie(one, registered.get(one), ledgers[one], held[one]) for one in sorted(known | set(ledgers))]
         )
         await self._add_drains_and_copies(response)
+        await self._mark_uncounted(response, counted)
         return response
+
+    async def _mark_uncounted(self, response: admin_pb2.ListBookiesResponse, counted: Container[int]) -> None:
+        """Marks the bookies that have an open segment of a shard that was not counted."""
+        newest, members = set[int](), dict[int, frozenset[str]]()
+        async for record in self._records.shards():
+            if record.shard_id in counted:
+                continue
+            if isinstance(record, LedgerRecord):
+                members[record.ledger_id] = record.bookies()
+            else:
+                newest.update(segment.ledger_id for segment in record.segments[-1:])
+        incomplete = {bookie for ledger_id in newest for bookie in members.get(ledger_id, ())}
+        for bookie in response.bookies:
+            bookie.bytes_incomplete = bookie.bookie_id in incomplete
 
     async def _add_drains_and_copies(self, response: admin_pb2.ListBookiesResponse) -> None:
         """Adds whether each bookie is drained, and how many of its replicas still have to be copied elsewhere."""
@@ -125,7 +148,7 @@ class BookieAdmin:
 
     async def _check_space(self, bookies: Sequence[str]) -> DrainSpace:
         leaving = {*bookies, *await self._drained()}
-        open_bytes = await self.open_bytes()
+        open_bytes, _ = await self.open_bytes()
         snapshot = await OperationRecords(self._store, self._keyspace).snapshot(ledgers=(), on=leaving)
         space = await compute(partial(drain_space, leaving=leaving), replace(snapshot, open_bytes=open_bytes))
         if space.short_bytes:

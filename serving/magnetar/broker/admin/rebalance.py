@@ -79,7 +79,7 @@ class RebalanceAdmin:
         if drain and (request.topic or max_bytes is not None):
             raise invalid_argument("a drain moves everything off a bookie: leave out --max-bytes and --topic")
         if request.goal != metadata_pb2.GOAL_BROKERS:
-            goal, open_bytes = _goal(request.goal), await self._bookies.open_bytes()
+            goal, (open_bytes, _) = _goal(request.goal), await self._bookies.open_bytes()
             warnings = (await self._check_drain(drain))[1] if drain else ()
             found = await self._requests.plan(
                 goal, max_bytes=max_bytes, shards=shards, drain=drain, open_bytes=open_bytes

@@ -43,22 +43,24 @@ class OpenLedgers:
         for number, shard in enumerate(self._served(), 1):
             replicas = shard.log.open_bytes_held()
             held.update(replicas)
-            if by_shard and replicas:
+            if by_shard:
                 shard_bytes[shard.shard_id] = bytes_on(replicas, bookie)
             if number % SHARDS_PER_YIELD == 0:
                 await asyncio.sleep(0)
         return pb.ReportOpenLedgersResponse(bytes=held, shard_bytes=shard_bytes)
 
-    async def bytes_held(self) -> Counter[str]:
-        """Returns the bytes that each bookie stores in the open ledgers of all brokers that respond."""
-        held = Counter[str]()
-        reports = await self._reports.collect("ReportOpenLedgers", pb.ReportOpenLedgersRequest(), self._report)
+    async def bytes_held(self) -> tuple[Counter[str], set[int]]:
+        """Returns the bytes that each bookie stores in open ledgers, and the shards whose owners have reported them."""
+        held, shards = Counter[str](), set[int]()
+        request = pb.ReportOpenLedgersRequest(by_shard=True)
+        reports = await self._reports.collect("ReportOpenLedgers", request, lambda: self._report(by_shard=True))
         for broker, report in reports.items():
             if isinstance(report, RpcError):
                 log.warning("open ledgers are not counted", owner=broker, problem=report.message)
             else:
                 held.update(report.bytes)
-        return held
+                shards.update(report.shard_bytes)
+        return held, shards
 
     async def bytes_by_shard(self, bookie: str) -> tuple[Counter[int], list[str]]:
         """Returns the bytes in each shard's open ledger (see `bytes_on`), and the brokers that did not report them."""
@@ -71,7 +73,7 @@ class OpenLedgers:
                 silent.append(broker)
             else:
                 held.update(report.shard_bytes)
-        return held, silent
+        return +held, silent
 
 
 def bytes_on(replicas: Mapping[str, int], bookie: str) -> int:
