@@ -12,6 +12,7 @@ from archive.archived_cluster import ArchivedCluster, payloads
 from magnetar.archive import list_topics
 from magnetar.client import EARLIEST, ArchiveDamaged, MagnetarError
 from magnetar.metadata.cluster.backup_task import restore
+from testing.gateway_world import gateway_for
 
 pytestmark = pytest.mark.slow
 
@@ -42,6 +43,8 @@ async def use_features(cluster: ArchivedCluster) -> None:
         await producer.send(b"later", deliver_after=3600)
         async with client.transaction() as transaction:
             transaction.send(producer, b"committed")
+    await admin.access.grant("token:app", "public/default/jobs", "produce")
+    await admin.rebalance.auto(enabled=True)
     await admin.topics.create("prices")
     await admin.topics.policy("prices", cleanup="compact")
     async with client.producer("prices", schema=Price) as producer:
@@ -71,6 +74,8 @@ async def test_a_cluster_with_internal_topics_is_restored_as_its_dry_run_says(ar
 
     assert {topic: await archived.rows(topic) for topic in before} == before
     assert await archived.admin.schemas.list()
+    assert (await archived.admin.access.check("token:app", "produce", "jobs")).allowed
+    assert (await archived.admin.rebalance.auto()).enabled
     async with AIOKafkaConsumer(**kafka(archived), group_id="group") as consumer:
         assert await consumer.committed(PARTITION) == 1
     await archived.admin.tier.resume(take_over=True)
@@ -78,6 +83,25 @@ async def test_a_cluster_with_internal_topics_is_restored_as_its_dry_run_says(ar
         transaction.send(producer, b"after")
     await archived.evict()
     assert payloads(await archived.rows()) == [*archived.sent, b"after"]
+
+
+async def test_a_lease_of_a_lost_message_does_not_cover_the_message_at_its_offset(cluster: ArchivedCluster) -> None:
+    await cluster.create("jobs", evicts=False)
+    await cluster.admin.subscriptions.create("jobs", "work", type="queue", start=EARLIEST)
+    async with gateway_for(cluster.broker.address, "jobs") as gateway:
+        await gateway.publish("kept")
+        await gateway.on_queue("ack", *await gateway.pull())
+        await cluster.back_up()
+        [shard] = cluster.broker.served
+        shard.log._appender.end_segment()
+        await gateway.publish("lost")
+        [lost] = await gateway.pull()
+    await cluster.lose_metadata()
+    await cluster.restore_metadata()
+    async with gateway_for(cluster.broker.address, "jobs") as gateway:
+        assert await gateway.publish("new") == [lost["id"]]
+        await gateway.on_queue("ack", lost)
+        assert [message["payload"] for message in await gateway.pull(wait=30)] == ["new"]
 
 
 async def test_a_missing_codec_is_not_damage(cluster: ArchivedCluster, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 from pydantic import BaseModel
 
-from magnetar.client import NotPrimary
+from magnetar.client import LATEST, NotPrimary
 from magnetar.managed_log.tier_access import TierSettings
 from magnetar.tier.store import StoreUnavailable
 from testing.geo_admin import add_peer, call, enable, paired, restore_backup, roll_back, topic_when
@@ -148,3 +148,19 @@ async def test_a_drill_contacts_no_peer_and_changes_no_archive(linked: Regions) 
     with pytest.raises(StoreUnavailable, match="drill=true"):
         await east.broker.tier.access.delete(next(iter(objects)))
     assert (east.link.calls.total(), bucket.objects, await backlog(linked.west)) == (calls, objects, [0])
+
+
+async def test_a_replicated_topic_is_restored_together_with_its_archive(linked: Regions, tmp_path) -> None:
+    east = linked.east
+    await restart(east, crash=False, tier_settings=TierSettings(poll_s=0.02))
+    admin = (await east.client()).admin
+    await admin.tier.set((tmp_path / "archive").as_uri())
+    await send(east, TOPIC, Order(amount=0))
+    await admin.topics.policy(TOPIC, retention="1d")
+    past = east.store.inner.snapshot()
+    for amount in (1, 2):
+        await send(east, TOPIC, Order(amount=amount))
+        await admin.tier.offload(TOPIC, wait=True)
+    await restore_backup(east, past)
+    async with (await east.client()).reader(TOPIC, schema=Order, stop=LATEST) as reader:
+        assert [message.value.amount async for message in reader][-2:] == [1, 2]

@@ -48,7 +48,7 @@ class Conditions:
         """Returns the work or the fault for which balancing must wait, or "" if there is none."""
         cluster = self.cluster
         if self.is_restored:
-            return "the metadata was restored from a backup, and the recovery is not finished"
+            return "the metadata was restored from a backup: finish with `magnetar cluster repair --forget-unknown`"
         if not cluster.settings.enabled:
             return "repair is switched off"
         if down := sorted(self.cookies.keys() - cluster.bookies.keys() - cluster.given_up):

@@ -204,6 +204,10 @@ class TopicConsumer:
             else:
                 await self.status.change()
 
+    @property
+    def layout_epoch(self) -> int:
+        return self._layout.epoch
+
     async def learn_layout(self, epoch: int) -> None:
         """Waits until the layout has at least this epoch. Raises ClusterUnavailable."""
         delays = ExponentialBackoff(random.random)

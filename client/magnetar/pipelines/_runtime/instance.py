@@ -22,6 +22,7 @@ from contextlib import AsyncExitStack, suppress
 from typing import TypeVar
 
 from magnetar.client import EARLIEST, Client, Message, RetriableError
+from magnetar.client.consumer import core_of
 from magnetar.pipelines._model.functions import StepFailed
 from magnetar.pipelines._runtime.compacted_topics import compacted, create_targets
 from magnetar.pipelines._runtime.missing_topics import find_missing_topics
@@ -35,6 +36,7 @@ from magnetar.pipelines._runtime.removed_steps import (
     report_lost_state,
     report_needless_drops,
 )
+from magnetar.pipelines._runtime.restores import skip_used_numbers
 from magnetar.pipelines._runtime.rows import by_batch
 from magnetar.pipelines._runtime.run_state import Role, RunOptions, RunStatistics
 from magnetar.pipelines._runtime.sources import PipelineSources
@@ -130,7 +132,9 @@ class PipelineInstance:
         await self._begin(self._options.drop)
         tables = self._pipeline.tables
         streams = [topic for topic in self._pipeline.topics if topic not in tables]
-        if not await self._open(tables, streams) or (self._pipeline.queries and not await self._learn_columns()):
+        if not await self._open(tables, streams, max(one.layout_epoch for one in core_of(presence).by_topic)):
+            return
+        if self._pipeline.queries and not await self._learn_columns():
             return
         self._sources.update_shards()
         await self._read_tables(tables)
@@ -194,12 +198,13 @@ class PipelineInstance:
                 sample = await sample_if_exists(self._client, topic)
             await asyncio.to_thread(queries.learn, topic, *sample)
 
-    async def _open(self, tables: Sequence[str], streams: Sequence[str]) -> bool:
+    async def _open(self, tables: Sequence[str], streams: Sequence[str], state_epoch: int) -> bool:
         """Opens the inputs and the targets. Returns False if the run ends before all input topics exist."""
         start = EARLIEST if self._options.start is None else self._options.start
         with self._waiting.on("the policies of the topics are checked"):
             await create_targets(self._client, self._pipeline, self._state, self._options.report)
             self._steps.compacted = await compacted(self._client, self._pipeline.topics)
+        skip_used_numbers(self._pipeline, self._state, state_epoch, self._options.report)
         with self._waiting.on("the pipeline's subscriptions are checked"):
             await skip_former_results(self._client, self._pipeline, self._state, self._publishing)
         missing = await self._missing_topics()

@@ -19,6 +19,7 @@ from magnetar.pipelines._model.functions import FunctionState, InputRow, StepFai
 from magnetar.pipelines._model.steps import EachStep
 from magnetar.pipelines._model.topic_schema import NO_RULES, Shape, TopicSchema
 from magnetar.pipelines._runtime.mirrored_rows import MirroredRows
+from magnetar.pipelines._runtime.restores import offsets_reused
 from magnetar.pipelines._runtime.rows import ReceivedRows, of_one_batch, row_of
 from magnetar.pipelines._sql.watermark import NEVER
 from magnetar.pipelines._state.checkpoint import StateRow
@@ -79,6 +80,7 @@ class StepsOfRun:
         """The last offset received from each shard."""
         self._published_us: dict[tuple[str, int], int] = {}
         """The publish time of the last message received from each shard."""
+        self._processed_us: dict[tuple[str, int], int] = {}
         self._passed: dict[tuple[str, int], int] = {}
         self._needed: dict[tuple[str, int], int] = {}
         """The first offset of each shard that open windows need, as recorded in the state."""
@@ -101,10 +103,17 @@ class StepsOfRun:
             following = self._next.setdefault((topic, shard), 0 if row is None else json.loads(row.value)["next"])
         return following
 
+    def _processed_until(self, topic: str, shard: int) -> int:
+        """Returns the latest publish time of a shard's processed messages, or 0 if no release has recorded it."""
+        if (topic, shard) not in self._processed_us:
+            row = self._state.rows(f"position/{topic}").get(str(shard))
+            self._processed_us[topic, shard] = 0 if row is None else json.loads(row.value).get("time", 0)
+        return self._processed_us[topic, shard]
+
     def save(self) -> None:
         """Writes the position in each shard to the state."""
         for topic, shard in self._moved:
-            position = json.dumps({"next": self._next[topic, shard]})
+            position = json.dumps({"next": self._next[topic, shard], "time": self._processed_until(topic, shard)})
             self._state.put(f"position/{topic}", str(shard), StateRow(position.encode()))
         if self._moved or self._state.has_changed:
             self._needed = {}
@@ -125,10 +134,11 @@ class StepsOfRun:
                 retired_at = None if int(shard) in shards else position.get("retired", int(now_s))
                 if retired_at is not None and now_s - retired_at >= RETIRED_S:
                     self._state.put(space, shard, None)
+                    self._processed_us.pop((topic, int(shard)), None)
                     for known in (self._next, self._taken, self._published_us, self._passed, self._needed):
                         known.pop((topic, int(shard)), None)
                 elif position.get("retired") != retired_at:
-                    kept = {"next": position["next"], "retired": retired_at}
+                    kept = {**position, "retired": retired_at}
                     kept = {name: value for name, value in kept.items() if value is not None}
                     self._state.put(space, shard, StateRow(json.dumps(kept).encode()))
 
@@ -196,6 +206,11 @@ class StepsOfRun:
                 break
             some = of_one_batch(messages, at)
             topic, shard, offsets = some[0].topic, some[0].batch.shard, _offsets_of(some)
+            processed_us, published_us = self._processed_until(topic, shard), some[0].batch.publish_time_us
+            if offsets[0] < self.next_in(topic, shard) and 0 < processed_us < published_us:
+                failure = offsets_reused(self._pipeline.name, topic, shard, processed_us)
+                self._taken.pop((topic, shard), None)  # The new rows must not be acknowledged.
+                break
             if again := bisect_right(offsets, self._taken.get((topic, shard), -1)):
                 # Redelivered after a seek. Open windows already hold these rows, but they must be acknowledged again.
                 self._passed.pop((topic, shard), None)
@@ -209,7 +224,9 @@ class StepsOfRun:
                 some, offsets = some[:done], offsets[:done]
             if some:
                 self._note(topic, shard, offsets, old)
-                self._published_us[topic, shard] = some[0].batch.publish_time_us
+                self._published_us[topic, shard] = published_us
+                if old < len(some):
+                    self._processed_us[topic, shard] = max(processed_us, published_us)
                 if topic in for_queries:
                     for_queries[topic].add(some, old)
             at += len(some)

@@ -1,0 +1,42 @@
+"""Protects a pipeline from a restore of the cluster's metadata, which can cut each topic at a different point.
+
+- If the state topic has lost commits, the targets have seen higher result numbers than the state has. They would
+  discard new results as duplicates, so the numbers jump after a restore.
+- If an input topic has lost messages, new rows get offsets that the pipeline has already processed. Their later publish
+  times reveal that. The pipeline stops, because its state includes rows that no longer exist.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+from magnetar.client.message import from_microseconds
+from magnetar.pipelines._model.functions import StepFailed
+from magnetar.pipelines._runtime.sink_writer import dead_letter_topic
+from magnetar.pipelines._state.outbox import last_number, set_last_number
+from magnetar.pipelines._state.store import PipelineState
+from magnetar.pipelines.pipeline import Pipeline
+
+EPOCHS_SKIPPED = 1 << 20
+"""A restore adds a multiple of this to the layout epoch of every topic. A later restore leads to a higher epoch."""
+NUMBERS_SKIPPED = 1 << 40
+
+
+def skip_used_numbers(pipeline: Pipeline, state: PipelineState, epoch: int, report: Callable[[str], None]) -> None:
+    """Skips the result numbers that lost commits may have used. `epoch` is the layout epoch of the state topic."""
+    least = epoch // EPOCHS_SKIPPED * NUMBERS_SKIPPED
+    targets = [*pipeline.targets, *filter(None, (dead_letter_topic(pipeline, name) for name in pipeline.sinks))]
+    behind = [target for target in targets if last_number(state, target) < least]
+    if behind and behind == targets:
+        report("the cluster was restored from a backup: results from after the backup may be missing or repeated")
+    for target in behind:
+        set_last_number(state, target, least)
+
+
+def offsets_reused(pipeline: str, topic: str, shard: int, processed_us: int) -> StepFailed:
+    """Returns the error for a shard whose last processed row was published at `processed_us`."""
+    return StepFailed(
+        "a topic has lost messages, as in a restore, and new rows reuse the offsets of processed ones: start again "
+        f"with empty state, for example with `magnetar pipelines reset {pipeline} --from "
+        f"{from_microseconds(processed_us + 1).isoformat()}` (topic=`{topic}` shard=`{shard}`)"
+    )
