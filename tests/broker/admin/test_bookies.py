@@ -144,8 +144,8 @@ async def test_a_drain_is_refused_if_it_does_not_fit_beside_other_drains_and_ope
     await world.store.txn([], [Delete(KEYS.ledger(1)), Delete(KEYS.ledger(2))])
     assert "will be 94% full" in (await world.drain("b", dry_run=True)).warning
 
-    async def open_bytes() -> dict[str, int]:
-        return {"b": 30}
+    async def open_bytes() -> tuple[dict[str, int], set[int]]:
+        return {"b": 30}, set()
 
     world.admin.open_bytes = open_bytes
     with pytest.raises(RpcError, match="missing_bytes=`30`"):

@@ -114,7 +114,7 @@ class BookieAdmin:
         """Drains a bookie. Unless the bookie is already drained, this fails if `check_drain` does."""
         bookie, key = request.bookie_id, self._drain_key(request.bookie_id)
         await self._check_known(bookie)
-        changed = await self._read(key, request.dry_run) is None
+        changed = await self._store.get(key) is None or await self._read(key, request.dry_run) is None
         compares, warnings = await self.check_drain([bookie]) if changed else ([], await self._rack_warnings([bookie]))
         ledgers = await self._count_ledgers(bookie)
         if changed and not request.dry_run:
@@ -171,7 +171,7 @@ class BookieAdmin:
     ) -> repair_pb2.UndrainBookieResponse:
         bookie, key = request.bookie_id, self._drain_key(request.bookie_id)
         await self._check_known(bookie)
-        found = await self._read(key, request.dry_run)
+        found = await self._store.get(key) or await self._read(key, request.dry_run)
         if found is not None and not request.dry_run:
             async with deleting(self._store, key, found.mod_revision):
                 await self._change([unchanged(key, found.mod_revision)], [Delete(key)])
@@ -227,6 +227,7 @@ class BookieAdmin:
         return repair_pb2.ForgetDiskResponse(ledgers=await self._count_ledgers(bookie))
 
     async def _read(self, key: str, dry_run: bool) -> KeyValue | None:
+        """Reads a key whose value may show that there is nothing to do. Only a dry run trusts a stale value."""
         return await (self._store.get(key) if dry_run else read_present(self._store, self._keyspace, key))
 
     def _drain_key(self, bookie: str) -> str:

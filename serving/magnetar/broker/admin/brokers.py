@@ -17,7 +17,7 @@ from magnetar.metadata.deletion import deleting
 from magnetar.metadata.model.codec import decode_broker
 from magnetar.metadata.model.keyspace import Keyspace
 from magnetar.metadata.model.records import BrokerRegistration, Owner, ShardRecord
-from magnetar.metadata.store import Delete, MetadataStore, Put, absent, exists
+from magnetar.metadata.store import Delete, KeyValue, MetadataStore, Put, absent, exists
 from magnetar.node.authorization import Rule
 from magnetar.node.declarations import Changes, rpc
 from magnetar.node.rpc import Context, unavailable
@@ -79,15 +79,20 @@ class BrokerAdmin:
 
     @rpc("UndrainBroker", needs=Rule.OPERATE, changes=Changes.AUDITED)
     async def undrain(self, request: pb.UndrainBrokerRequest, _context: Context) -> pb.UndrainBrokerResponse:
-        present = 0 if request.dry_run else (await compare_with_present(self._store, self._keyspace)).revision
-        drains = listing.items(self._store, self._keyspace.broker_drains_prefix(), at_least=present)
-        found = {self._keyspace.parse_broker_drain(item.key): item async for item in drains}.get(request.broker_id)
+        found = await self._drain_of(request.broker_id)
+        if found is None and not request.dry_run:
+            present = await compare_with_present(self._store, self._keyspace)
+            found = await self._drain_of(request.broker_id, present.revision)
         if found is None:
             _known(await self._brokers(), request.broker_id)
         elif not request.dry_run:
             async with deleting(self._store, found.key, found.mod_revision):
                 await self._store.txn([], [Delete(found.key)])
         return pb.UndrainBrokerResponse(was_draining=found is not None)
+
+    async def _drain_of(self, broker_id: str, at_least: int = 0) -> KeyValue | None:
+        drains = listing.items(self._store, self._keyspace.broker_drains_prefix(), at_least=at_least)
+        return {self._keyspace.parse_broker_drain(item.key): item async for item in drains}.get(broker_id)
 
     async def _brokers(self) -> dict[str, tuple[Owner, BrokerRegistration]]:
         found = {}
