@@ -14,6 +14,7 @@ from deltalake import DeltaTable, QueryBuilder, TableFeatures
 
 from magnetar.pipelines import Delta, DuckDB, Postgres
 from magnetar.pipelines.sinks import RowsRejected, SinkRejected
+from testing.postgres_server import postgres_server
 from testing.tables import FILES, use_catalogue
 
 
@@ -93,16 +94,31 @@ def test_a_commit_is_synchronous_and_has_no_timeout_whatever_the_defaults_are(po
 
 
 def test_the_refusals_of_postgresql_are_no_outages(postgres, database):
-    database.execute("CREATE TABLE t (id int UNIQUE, wait interval); CREATE PUBLICATION p FOR TABLE t")
-    database.execute("CREATE ROLE barred; CREATE UNLOGGED TABLE u (id int)")
+    database.execute("CREATE TABLE t (id int UNIQUE); CREATE PUBLICATION p FOR TABLE t")
+    database.execute("CREATE ROLE barred")
     with pytest.raises(SinkRejected, match="replica identity"):
         write(Postgres(postgres.dsn, "t", key="id"), 1)
     with pytest.raises(SinkRejected, match="not permitted to log in"):
         Postgres(f"{postgres.dsn} user=barred", "t").last("w")
-    with pytest.raises(SinkRejected, match="ALTER TABLE u SET LOGGED"):
-        Postgres(postgres.dsn, "u").columns("w")
-    with pytest.raises(RowsRejected, match=r"column wait .*give the number a unit"):
-        write(Postgres(postgres.dsn, "t"), {"wait": 2_000_000})
+
+
+def test_an_unlogged_table_is_written_until_a_crash_has_emptied_it(postgres):
+    with postgres_server(programs=postgres.programs) as server:
+        server.execute("CREATE UNLOGGED TABLE t (id int)")
+        (sink := Postgres(server.dsn, "t")).columns("w")
+        write(sink, {"id": 1})
+        server.execute("TRUNCATE t")
+        write(sink, {"id": 2})
+        server.execute("SELECT pg_stat_reset_shared('archiver')")
+        write(sink, {"id": 3})
+        server.stop()
+        server.start()
+        for attempt in (lambda: write(sink, {"id": 4}), lambda: Postgres(server.dsn, "t").columns("w")):
+            with pytest.raises(SinkRejected, match=r"has emptied .* SET LOGGED") as raised:
+                attempt()
+        server.execute(str(raised.value).partition(" after ")[2])
+        write(sink, {"id": 4})
+        assert server.execute("TABLE t") == "4\n"
 
 
 def in_duckdb(folder, statement):

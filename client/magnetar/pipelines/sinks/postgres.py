@@ -65,8 +65,14 @@ that exceeds a timeout would be retried forever.
 """
 
 _UNLOGGED = """
-SELECT oid::regclass::text FROM pg_class WHERE relpersistence = 'u' AND relkind = 'r'
+SELECT bool_or(pg_relation_size(oid) = 0),
+    (SELECT coalesce(extract(epoch FROM stats_reset) * 1e6, 0)::int8 FROM pg_stat_archiver)
+FROM pg_class WHERE relpersistence = 'u' AND relkind = 'r'
     AND oid IN (SELECT to_regclass($1) UNION SELECT relid FROM pg_partition_tree(to_regclass($1)))
+"""
+"""Returns whether an unlogged part of a table is empty (NULL if it has none), and when the server's statistics began.
+
+A crash or a failover discards both the rows and the statistics, whereas TRUNCATE or a clean restart does not.
 """
 
 _ROW_ERRORS = ("22", "23", "54000", "P0001")
@@ -127,6 +133,7 @@ class Postgres:
 
     widens = True
     pause_s = 0.0
+    _may_be_unlogged = False
 
     def __init__(
         self,
@@ -176,12 +183,8 @@ class Postgres:
     def columns(self, writer: str) -> list[Column]:
         """Returns the columns of the table, or an empty list if it does not exist. See `Sink`."""
         with self._connected() as database:
-            for (table,) in database.execute(_UNLOGGED, (self._table,)):
-                raise SinkRejected(
-                    f"{self.name}: a crash would empty this unlogged table, and its results would not be written "
-                    f"again: run ALTER TABLE {table} SET LOGGED"
-                )
             numbers, exists = self._numbers(database)
+            self._may_be_unlogged = self._check_unlogged(database, numbers if exists else None, writer)
             widens = exists and numbers.has_writers() and numbers.is_created_by_sink()
             required = {name for (name,) in database.execute(_REQUIRED, (self._table,))}
             return [one._replace(nullable=one.name not in required, widens=widens) for one in self._columns(database)]
@@ -208,7 +211,27 @@ class Postgres:
                 for statement in self._alterations(database, columns, rows, numbers):
                     database.execute(statement)
                 columns = self._columns(database)
+            if self._may_be_unlogged:
+                self._check_unlogged(database, numbers, writer, is_writing=True)
             self._apply(database, columns, rows, deleted, numbers, writer)
+
+    def _check_unlogged(
+        self, database: psycopg.Connection[Any], numbers: ResultNumbers | None, writer: str, *, is_writing: bool = False
+    ) -> bool:
+        """Returns whether the table is unlogged. Raises SinkRejected if a crash has removed the writer's results."""
+        [(is_empty, since_us)] = database.execute(_UNLOGGED, (self._table,))
+        if is_empty is None or numbers is None:
+            return is_empty is not None
+        known_us = numbers.last(mark := f"{writer} unlogged")
+        if is_empty and known_us not in (0, since_us):
+            raise SinkRejected(
+                f"{self.name}: a crash of PostgreSQL has emptied this unlogged table: run ALTER TABLE {self._table} "
+                "SET LOGGED and write its results again with `magnetar pipelines reset`, or continue without them "
+                f"after {numbers.deletion_of(mark)}"
+            )
+        if is_writing and known_us != since_us:
+            numbers.advance(mark, known_us, since_us)
+        return True
 
     def _numbers(self, database: psycopg.Connection[Any]) -> tuple[ResultNumbers, bool]:
         """Returns the target's result numbers, and whether their table exists.

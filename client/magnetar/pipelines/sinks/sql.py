@@ -108,6 +108,11 @@ class ResultNumbers:
         )
         return bool(self._execute(statement, (last, writer, self._target, after)).fetchall())
 
+    def deletion_of(self, writer: str) -> str:
+        """Returns the statement with which an operator removes a number."""
+        writer, target = (one.replace("'", "''") for one in (writer, self._target))
+        return f"DELETE FROM {self._table} WHERE writer = '{writer}' AND target = '{target}'"
+
     def has_writers(self) -> bool:
         """Returns whether any pipeline has written to the target."""
         return bool(self._execute(f"SELECT 1 FROM {self._table} WHERE target = $1 LIMIT 1", (self._target,)).fetchall())
