@@ -198,3 +198,46 @@ def test_only_the_compared_part_of_a_document_must_not_be_rounded(is_text):
 def test_equal_documents_form_one_group_however_they_are_written():
     rows = [{"id": id, "a": a} for id, a in enumerate([{"x": 1, "y": 2}, {"y": 2.0, "x": 1}, 1, "1"])]
     assert outcome("SELECT min(id) AS id, count(*) FROM t GROUP BY a", rows)[0] == {(0, 2): 1, (2, 1): 1, (3, 1): 1}
+
+
+def rows_of(values):
+    return [{"id": id, "a": a, "b": values[0]} for id, a in enumerate(values)]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("type", "condition", "values", "wrong"),
+    [
+        ("JSON", "a > b", ["2025-01-09", "2025-01-10"], 100),
+        ("JSON", """a > '"Ann"'""", ["Ann", "é"], "Ann Lee"),
+        ("JSON", "a LIKE '%red%'", [{"x": 1}, ["red"]], "red"),
+        ("JSON", "length(a -> 0) = 2", [[1], [22]], ["22"]),
+        ("jsonb", "(a -> 'x') > (b -> 'x')", ['{"n": 1, "x": "a"}', '{"x": "b"}'], '{"x": 9}'),
+        ("citext", "a <> b", ["ann", "bob"], "Ann"),
+        ("interval", "a <> b", ["1 day", "1 mon 02:00:00"], "24:00:00"),
+    ],
+)
+def test_a_query_on_the_text_of_a_defined_field_runs_until_a_value_would_go_wrong(type, condition, values, wrong):
+    query, definition = f"SELECT id FROM t WHERE {condition}", (None, type) if type == "JSON" else (text_of(type), None)
+    assert outcome(query, rows_of(values), *definition) == ({(1,): 1}, {})
+    with pytest.raises(InvalidArgument, match="a has the type"):
+        outcome(query, rows_of([*values, wrong]), *definition, sample=2)
+
+
+@pytest.mark.parametrize("condition", ["a > '2025'", "upper((a::STRUCT(x JSON)).x) = 'A'"])
+def test_a_use_that_no_check_of_the_values_covers_is_refused_at_once(condition):
+    with pytest.raises(InvalidArgument, match="a has the type JSON"):
+        outcome(f"SELECT id FROM t WHERE {condition}", rows_of([None]), declared="JSON")
+
+
+@pytest.mark.parametrize("condition", ["a > 100", "100.0 < a", "a BETWEEN 100 AND 500"])
+def test_a_fraction_fits_unless_its_rounding_could_change_a_comparison(condition):
+    found, dead = outcome(f"SELECT id FROM t WHERE {condition}", rows_of([19.99, 250.75, 99.99]), declared="JSON")
+    assert (found, list(dead)) == ({(1,): 1}, [2])
+
+
+@pytest.mark.parametrize("is_text", [False, True])
+def test_a_document_equals_a_literal_in_its_own_spelling(is_text):
+    rows = rows_of([json.dumps(one) if is_text else one for one in ({"x": [1]}, {"x": [1, 2]})])
+    query = """SELECT id FROM t WHERE a = '{"x": [1, 2]}' AND (a -> 'x') = '[1,2]'"""
+    assert outcome(query, rows, text_of("jsonb") if is_text else {"title": ""}) == ({(1,): 1}, {})

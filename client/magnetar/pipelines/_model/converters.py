@@ -17,6 +17,7 @@ from uuid import UUID as PythonUUID
 
 import pyarrow as pa
 
+from magnetar.client.errors import InvalidArgument
 from magnetar.pipelines._model.event_time import SECOND_US, time_of
 from magnetar.pipelines._model.guards import Guard, is_rounded, normalized
 from magnetar.pipelines._model.json_values import DECIMAL_TEXT, NOT_FINITE, LongNumber, from_json, json_text
@@ -127,6 +128,8 @@ def converter(type: ValueType, path: str, rules: Rules = EXACT) -> Convert:
     def checked(value: Any) -> Any:
         try:
             return None if value is None else convert(value)
+        except InvalidArgument:
+            raise  # A guard has refused the query. The row is not at fault.
         except _ERRORS as error:
             remedy = f"; {error}" if isinstance(error, _WithRemedy) else ""
             raise Misfit(
@@ -216,11 +219,15 @@ def _json(value: Any) -> bytes:
 
 def _guarded_json(guards: Sequence[Guard], *, is_text: bool) -> Convert:
     """Returns the converter for a JSON value that a query compares, or for text that holds such a value."""
-    is_compared = any(one.places is None for one in guards)
+    is_compared = any(one.normalizes for one in guards)
+    is_parsed = is_text and any(one.required is None or one.required.is_json for one in guards)
 
     def convert(value: Any) -> bytes:
-        parsed = from_json(value) if is_text else value
-        if any(one.places is not None and is_rounded(parsed, one.keys, one.places) for one in guards):
+        parsed = from_json(value) if is_parsed else value
+        for guard in guards:
+            if (text := guard.required) and not text.accepts(parsed if text.is_json else value, guard.keys):
+                raise InvalidArgument(text.refusal)
+        if any(one.places is not None and is_rounded(parsed, one.keys, one.places, one.bounds) for one in guards):
             raise _WithRemedy("a query would round it for a comparison, so cast the value to DOUBLE in that query")
         return _text(value) if is_text else _json(normalized(value) if is_compared else value)
 

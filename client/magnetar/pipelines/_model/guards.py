@@ -5,13 +5,45 @@ Pure: this module does no I/O.
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+import re
+from collections.abc import Iterator, Sequence
 from decimal import Context, Decimal
 from typing import Any, NamedTuple
 
-from magnetar.pipelines._model.json_values import LongNumber
+from magnetar.pipelines._model.json_values import LongNumber, json_text
 
 _INTEGER_DIGITS_MAX = 400
+
+_ROUNDED_MAX = Decimal("0.51")
+"""How far rounding moves a number, in units of the last kept place. DuckDB first parses the number as a double."""
+
+
+class RequiredText(NamedTuple):
+    """The values for which an operation on their text gives the right result.
+
+    Attributes:
+        pattern: A regular expression for that text.
+        refusal: The error with which any other value stops the query.
+        is_json: Whether the query reads the value as JSON.
+        has_items: Whether the query may read the items of a list instead of the list.
+    """
+
+    pattern: str
+    refusal: str
+    is_json: bool
+    has_items: bool
+
+    def accepts(self, value: Any, keys: Sequence[str | None]) -> bool:
+        texts = map(json_text, self._parts(value, keys)) if self.is_json else [value]
+        return all(re.fullmatch(self.pattern, one, re.DOTALL) for one in texts)
+
+    def _parts(self, value: Any, keys: Sequence[str | None]) -> Iterator[Any]:
+        if not keys:
+            yield value
+        elif isinstance(value, dict) and keys[0] in value:
+            yield from self._parts(value[keys[0]], keys[1:])
+        for item in value if self.has_items and isinstance(value, list) else ():
+            yield from self._parts(item, keys)
 
 
 class Guard(NamedTuple):
@@ -21,25 +53,36 @@ class Guard(NamedTuple):
         keys: The keys that lead to the part of the value that is compared. None stands for any key.
         places: The number of decimal places that an implicit cast keeps. Values with more are rejected. If this is
             None, the query compares JSON with JSON instead, and the values are normalised.
+        bounds: The constants that the cast value is compared with, if that is its only use. Rounding then matters only
+            for a value that it would make equal to one of them.
+        required: Replaces the other rules for a query that works on the text of the values.
     """
 
     path: str
     keys: tuple[str | None, ...] = ()
     places: int | None = None
+    bounds: tuple[Decimal, ...] = ()
+    required: RequiredText | None = None
+
+    @property
+    def normalizes(self) -> bool:
+        return self.places is None and self.required is None
 
 
-def is_rounded(value: Any, keys: Sequence[str | None], places: int) -> bool:
+def is_rounded(value: Any, keys: Sequence[str | None], places: int, bounds: Sequence[Decimal] = ()) -> bool:
     """Returns whether a value has a number with more decimal places under these keys. Text may be a number too."""
     if isinstance(value, list):
-        return any(is_rounded(one, keys, places) for one in value)
+        return any(is_rounded(one, keys, places, bounds) for one in value)
     if isinstance(value, dict):
         if keys and keys[0] is not None:
-            return is_rounded(value.get(keys[0]), keys[1:], places)
-        return is_rounded(list(value.values()), (), places)
+            return is_rounded(value.get(keys[0]), keys[1:], places, bounds)
+        return is_rounded(list(value.values()), (), places, bounds)
     if (keys and keys[0] is not None) or not isinstance(value, float | LongNumber | str):
         return False
     try:
-        exponent = _shortest(str(value)).as_tuple().exponent
+        exponent = (number := _shortest(str(value))).as_tuple().exponent
+        if bounds and all(abs(number - one).scaleb(places) > _ROUNDED_MAX for one in bounds):
+            return False
     except ArithmeticError:
         return False
     return isinstance(exponent, int) and -exponent > places

@@ -2,7 +2,8 @@
 
 Such a field is *opaque*. It has the type JSON, or it is a VARCHAR whose schema names another original type, such as an
 interval. A query may pass it on, extract from it and cast it. Any other operation is refused unless it gives the same
-result for the text as for the value. A `Guard` ensures that for the remaining operations.
+result for the text as for the value. A `Guard` ensures that for the remaining operations. If that depends on the
+values of a field with a declaration or a schema, the refusal waits for the first value that would go wrong.
 """
 
 from __future__ import annotations
@@ -19,18 +20,25 @@ import duckdb
 from magnetar.client.errors import InvalidArgument
 from magnetar.pipelines._model.columns import OWN, TopicColumns
 from magnetar.pipelines._model.field_paths import Field, path_text, with_types
-from magnetar.pipelines._model.guards import Guard, normalized
+from magnetar.pipelines._model.guards import Guard, RequiredText, normalized
 from magnetar.pipelines._model.json_values import from_json, json_text
 from magnetar.pipelines._model.plan import function_names, query_text, syntax_tree
-from magnetar.pipelines._model.sql.lineage import Origin, Use, Value, uses_in, with_marked_casts
+from magnetar.pipelines._model.sql.lineage import ORDERED_STRING, Origin, Use, Value, uses_in, with_marked_casts
 from magnetar.pipelines._model.sql.syntax import Node, expression, nodes, select, table
 from magnetar.pipelines._model.value_types import DOUBLE, JSON, OPEN_DECIMAL, VARCHAR, quoted
 
 _NUMBERS = re.compile(r"(numeric|decimal|money)\b")
 """The original types in which a value has one text, which is not the text that a user would write."""
 
-_SPELLED = re.compile(r"(interval|duration|(\w+\.)?citext)\b")
+_SPELLED = re.compile(r"(?:\w+\.)?(interval|duration|citext)\b")
 """The original types in which equal values can have different texts."""
+
+_ONE_SPELLING = {
+    "interval": r"(\d+ years? ?)?(\d+ mons? ?)?([12]?\d days? ?)?(([01]\d|2[0-3]):[\d:.]+)?",
+    "duration": r"[^Pp]*",  # An Avro duration, as opposed to ISO 8601 text.
+    "citext": r"[\x00-@\[-\x7f]*",
+}
+"""For each of these types, the texts among which no two have the same value."""
 
 _DIGESTS = re.compile(r"md5\w*|sha\d+|hash")
 
@@ -71,9 +79,14 @@ def checked_guards(
         one = fields[use.origin.field]
         if fault := _json_fault(one, use) if use.origin.is_json else _text_fault(one, use, fields):
             details = f"topic=`{one.input.topic}`" if step is None else f"step=`{step}` topic=`{one.input.topic}`"
-            raise InvalidArgument(f"{_explained(one, use, fault, is_step=step is not None)} ({details})")
-        if use.origin.is_json and (places := _places(use)) is not None:
-            found[one.input.topic].add(Guard(path_text(one.field.path), use.origin.keys, places))
+            refusal = f"{_explained(one, use, fault, is_step=step is not None)} ({details})"
+            if (pattern := _harmless_text(one, use, fields)) is None:
+                raise InvalidArgument(refusal)
+            required = RequiredText(pattern, refusal, use.origin.is_json, use.origin.is_part)
+            found[one.input.topic].add(Guard(path_text(one.field.path), use.origin.keys, required=required))
+        elif use.origin.is_json and (places := _places(use)) is not None:
+            bounds = use.bounds if one.is_declared or use.origin.is_part else ()
+            found[one.input.topic].add(Guard(path_text(one.field.path), use.origin.keys, places, bounds))
         elif use.kind == "equality" and one.field.type == JSON:
             found[one.input.topic].add(Guard(path_text(one.field.path)))
     return found
@@ -109,7 +122,7 @@ def _json_fault(one: _Opaque, use: Use) -> str | None:
             return "order its values as text, in which 9 is above 100"
         case "mix":
             return "parse the text that it is combined with as JSON"
-        case "literal" if not _is_unambiguous(use.detail, allows_numbers=one.is_declared or bool(use.origin.keys)):
+        case "literal" if not _is_unambiguous(one, use):
             return f"compare its JSON text with {use.detail[:60]!r}"
         case "cast" if one.may_be_decimal and _places(use) == 0:
             return "round its values"
@@ -124,25 +137,40 @@ def _text_fault(one: _Opaque, use: Use, fields: Sequence[_Opaque]) -> str | None
     type = one.field.shape.source_type
     if use.kind == "order":
         return "order its values as text, in which 9 is above 100"
-    if use.kind == "equality":
-        is_alike = all(other is not None and fields[other].field.shape.source_type == type for other in use.others)
-        if _SPELLED.match(type) or (_NUMBERS.match(type) and not is_alike):
-            return "compare its values as text, in which equal values can differ"
-    if use.kind == "literal" and type in ("json", "jsonb") and not _is_unambiguous(use.detail, allows_numbers=True):
+    if use.kind == "equality" and (_SPELLED.match(type) or (_NUMBERS.match(type) and not _is_alike(one, use, fields))):
+        return "compare its values as text, in which equal values can differ"
+    if use.kind == "literal" and type in ("json", "jsonb") and not _is_unambiguous(one, use):
         return f"compare its JSON text with {use.detail[:60]!r}"
     return "round its values" if _places(use) is not None and not type.endswith(",0)") else None
 
 
-def _is_unambiguous(literal: str, *, allows_numbers: bool) -> bool:
-    """Returns whether a literal is the only JSON text of a value. Text such as '10115' may be meant as a string."""
+def _is_alike(one: _Opaque, use: Use, fields: Sequence[_Opaque]) -> bool:
+    """Returns whether all operands of a comparison have the same original type."""
+    type = one.field.shape.source_type
+    return all(other is not None and fields[other].field.shape.source_type == type for other in use.others)
+
+
+def _harmless_text(one: _Opaque, use: Use, fields: Sequence[_Opaque]) -> str | None:
+    """Returns a pattern for the values with which a refused use is right, or None if there are no such values."""
+    if one.field.is_inferred or one.may_be_decimal or None in use.origin.keys or not _is_alike(one, use, fields):
+        return None
+    if use.origin.is_json:  # Only a string has a text of its own, which differs from its JSON text.
+        return {"order": f"{ORDERED_STRING}|true|false", "call": '[^"].*'}.get(use.kind)
+    spelled = _SPELLED.match(one.field.shape.source_type)
+    return _ONE_SPELLING[spelled[1]] if spelled and use.kind == "equality" else None
+
+
+def _is_unambiguous(one: _Opaque, use: Use) -> bool:
+    """Returns whether a literal is written as the field writes that value. Text such as '10115' may mean a string."""
     try:
-        value = from_json(literal)
+        value = normalized(from_json(literal := use.detail))
     except (ValueError, RecursionError):
         return True  # DuckDB reports text that is not JSON.
-    is_number = literal[0] in "-0123456789"
-    return (allows_numbers or not is_number) and json_text(normalized(value), spaces=True) == json_text(
-        value
-    ) == literal
+    if literal[0] in "-0123456789" and use.origin.is_json and not (one.is_declared or use.origin.keys):
+        return False
+    if one.field.type == JSON or (one.field.shape.source_type == "jsonb" and literal.count('":') < 2):
+        return literal == json_text(value, spaces=not use.origin.is_part)
+    return literal == json_text(value) == json_text(value, spaces=True)  # The order of keys or the spacing is unknown.
 
 
 def _places(use: Use) -> int | None:

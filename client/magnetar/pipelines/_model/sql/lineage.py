@@ -12,9 +12,13 @@ from __future__ import annotations
 import json
 import re
 from collections.abc import Iterable, Iterator, Mapping, Sequence
+from decimal import Decimal
 from typing import Any, Literal, NamedTuple, TypeAlias
 
 from magnetar.pipelines._model.sql.syntax import Node, column_path, expression, named, nodes
+
+ORDERED_STRING = r'"[^\x00-"\\]*"'
+"""The JSON strings that sort as their text does: they have no escape, and no character below the closing quote."""
 
 _EXPLICIT = "an explicit cast"
 
@@ -36,6 +40,7 @@ _EQUATING = re.compile(
 _ORDERING = re.compile(
     r"COMPARE_(LESS|GREATER|\w*BETWEEN)\w*|__between|min|max|least|greatest|median|\w*quantile\w*|\w*sort\w*|\w*grade_up"
 )
+_COMPARING = re.compile(r"COMPARE_\w+|__between")
 _BY_ORDER = re.compile(r"arg_?m(in|ax)\w*|m(in|ax)_by")
 _KEY = re.compile(r'\."([^"\\]*)"|\.(\w+)(?=[.\[]|$)|\[[-#*\d]+\]')
 
@@ -48,12 +53,14 @@ class Origin(NamedTuple):
         place: The lowercase names of the struct fields that lead to it in the value, or None if they are unknown.
         keys: The keys that were extracted from it as JSON. None stands for a key that is not constant.
         is_json: Whether DuckDB has it as JSON, as opposed to VARCHAR.
+        is_part: Whether it was extracted as JSON, by keys or by positions in lists.
     """
 
     field: int
     place: tuple[str, ...] | None
     is_json: bool
     keys: tuple[str | None, ...] = ()
+    is_part: bool = False
 
 
 Value: TypeAlias = frozenset[Origin]
@@ -71,13 +78,16 @@ class Use(NamedTuple):
         kind: `literal` is an equality with constant text, `mix` combines JSON with text that is parsed for the purpose,
             `cast` is an implicit cast, and `call` is any other function.
         detail: The text of a literal, the serialised type of a cast, or the name of a function.
-        others: The fields in all operands of an equality, with None for an operand that has no field.
+        others: The fields in all operands of an equality, with None for an operand that has no field. An ordering has
+            only that None, for which a constant JSON string does not count.
+        bounds: The constant numbers that the result of a cast is compared with.
     """
 
     origin: Origin
     kind: Kind
     detail: str = ""
     others: frozenset[int | None] = frozenset()
+    bounds: tuple[Decimal, ...] = ()
 
 
 def with_marked_casts(tree: Any) -> Any:
@@ -220,6 +230,11 @@ class _Tracer:
         if node["type"] == "CASE_EXPR":
             return self._case(node, row)
         children = node.get("children") or ([node["child"]] if "child" in node else [])
+        others = [one for one in children if _number(one) is None]
+        if _COMPARING.fullmatch(_name(node)) and [*map(_name, others)] == ["__cast"] and len(children) > 1:
+            bounds = tuple(number for one in children if (number := _number(one)) is not None)
+            if not _has_text(others[0]["return_type"]):
+                return self._implicit_cast(others[0], self._value(others[0]["children"][0], row), bounds)
         values = [self._value(one, row) for one in children]
         self._keys(node, row)
         if node.get("aggregate_type") == "DISTINCT" or node.get("distinct"):
@@ -235,19 +250,21 @@ class _Tracer:
             while _name(operand) == "__cast":
                 [operand] = operand["children"]
             found = self._value(operand, row)
+            if node["return_type"]["id"] != "VARCHAR" == operand["return_type"]["id"]:  # This takes a document apart.
+                found = _extracted(found, None)
             return frozenset(one._replace(is_json=True) for one in found if _has_json(node["return_type"]))
         for one in checks:
             self._value(one["when_expr"], row)
         return self._merged([self._value(one, row) for one in (*(c["then_expr"] for c in checks), node["else_expr"])])
 
-    def _implicit_cast(self, cast: Node, value: Value) -> Value:
+    def _implicit_cast(self, cast: Node, value: Value, bounds: tuple[Decimal, ...] = ()) -> Value:
         source, target = cast["children"][0].get("return_type"), cast["return_type"]
         if _has_json(target):
             is_parsed = _has_text(source) and not _has_json(source) and not value and _literal(cast) is None
             return frozenset([_PARSED]) if is_parsed else value
         if _has_text(target):  # The function that receives the text is the use.
             return value
-        self._use(value, "cast", json.dumps(target))
+        self._use(value, "cast", json.dumps(target), bounds=bounds)
         return _NONE
 
     def _call(self, call: Node, children: Sequence[Node], values: list[Value]) -> Value:
@@ -282,7 +299,9 @@ class _Tracer:
             return values[0]
         merged, type = self._merged(values), children[0].get("return_type", {}).get("id")
         if _ORDERING.fullmatch(name):
-            self._use(merged, "order")
+            pairs = zip(children, values, strict=True)
+            is_alike = all(value or re.fullmatch(ORDERED_STRING, _literal(one) or "") for one, value in pairs)
+            self._use(merged, "order", others=frozenset([] if is_alike else [None]))
         elif _EQUATING.fullmatch(name) or (name == "contains" and type == "LIST"):
             self._equate(values)
             for text in filter(None, map(_literal, children)):
@@ -302,8 +321,15 @@ class _Tracer:
         merged = _NONE.union(*values) - {_PARSED}
         self._use(merged, "equality", others=frozenset(fields.union(one.field for one in merged)))
 
-    def _use(self, value: Value, kind: Kind, detail: str = "", others: frozenset[int | None] = frozenset()) -> None:
-        self.uses += [Use(one, kind, detail, others) for one in sorted(value - {_PARSED}, key=str)]
+    def _use(
+        self,
+        value: Value,
+        kind: Kind,
+        detail: str = "",
+        others: frozenset[int | None] = frozenset(),
+        bounds: tuple[Decimal, ...] = (),
+    ) -> None:
+        self.uses += [Use(one, kind, detail, others, bounds) for one in sorted(value - {_PARSED}, key=str)]
 
 
 def _column(row: Sequence[Value], index: int) -> Value:
@@ -320,7 +346,9 @@ def _anywhere(value: Value) -> Value:
 
 
 def _extracted(value: Value, path: str | None) -> Value:
-    return frozenset(Origin(one.field, (), True, (*one.keys, *_keys_in(path))) for one in value - {_PARSED})
+    return frozenset(
+        Origin(one.field, (), True, (*one.keys, *_keys_in(path)), is_part=True) for one in value - {_PARSED}
+    )
 
 
 def _keys_in(path: str | None) -> Iterator[str | None]:
@@ -349,6 +377,18 @@ def _literal(node: Node) -> str | None:
         return _literal(node["children"][0])
     found = node["value"].get("value") if node["type"] == "VALUE_CONSTANT" else None
     return found if isinstance(found, str) else None
+
+
+def _number(node: Node) -> Decimal | None:
+    """Returns the value of a constant integer or decimal, or None for any other expression."""
+    while _name(node) == "__cast":  # An implicit cast only widens a number.
+        [node] = node["children"]
+    if node["type"] != "VALUE_CONSTANT" or type(digits := node["value"].get("value")) is not int:
+        return None
+    kind = node["value"]["type"]
+    if not re.fullmatch(r"\w*INT(EGER)?|DECIMAL", kind["id"]):
+        return None
+    return Decimal(digits).scaleb(-(kind.get("type_info") or {}).get("scale", 0))
 
 
 def _has_text(type: Node | None) -> bool:
