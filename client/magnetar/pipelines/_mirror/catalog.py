@@ -82,11 +82,13 @@ SELECT DISTINCT ON (number) attname::text, atttypid, atttypmod, type, modifier, 
   EXISTS (SELECT FROM pg_attribute m WHERE m.attname = a.attname AND m.atthasmissing
           AND m.attrelid IN (SELECT a.attrelid UNION SELECT relid FROM pg_partition_tree(a.attrelid))),
   a.xmin::text, coalesce(digest, ''),
-  concat((SELECT 'enum ' FROM pg_type WHERE oid = type AND typtype = 'e'), format_type(type, modifier))
+  CASE (SELECT array_agg(oid ORDER BY enumsortorder) = array_agg(oid ORDER BY enumlabel) FROM pg_enum
+        WHERE enumtypid = type)
+    WHEN true THEN 'text' WHEN false THEN 'enum ' || format_type(type, modifier) ELSE format_type(type, modifier) END
 FROM resolved JOIN pg_attribute a ON (attrelid, attnum) = (%(oid)s, number) LEFT JOIN digests USING (number)
 ORDER BY number, depth DESC
 """
-"""Returns the fields of each `Column` of a table."""
+"""Returns the fields of each `Column` of a table. An enum whose labels are in alphabetical order counts as text."""
 
 PUBLISHED = """
 SELECT c.oid, pubinsert AND pubupdate AND pubdelete AND pubtruncate AND r.prqual IS NULL AND r.prattrs IS NULL

@@ -66,6 +66,7 @@ _BY_OID: Mapping[int, ColumnType] = {
     16: _type("boolean", lambda text: "true" if text == "t" else "false"),
     17: _type("string", lambda text: f'"{text[2:]}"', sqlType="BLOB"),
     **dict.fromkeys((18, 19, 25, 1042, 1043), _TEXT),
+    **dict.fromkeys((774, 829, 1560, 1562), _TEXT),  # MAC addresses and bit strings compare as their text does.
     **dict.fromkeys((20, 21, 23, 26), _INTEGER),
     **dict.fromkeys((700, 701), _DOUBLE),
     1082: _type("string", format="date"),
@@ -79,6 +80,7 @@ _BY_OID: Mapping[int, ColumnType] = {
 def column_type(oid: int, modifier: int, name: str, *, is_array: bool) -> ColumnType:
     """Returns the type of a column. For a domain, pass its base type. For an array, pass the type of its items."""
     item = (_numeric(modifier) if oid == _NUMERIC else _BY_OID.get(oid)) or _type("string", sourceType=name)
+    item = _TEXT if name == "text" else item
     if not is_array:
         return item
 
