@@ -219,6 +219,7 @@ class StepsOfRun:
             old = bisect_left(offsets, self.next_in(topic, shard))
             if old < len(some) and (failure := self._mirrored.changed_key(topic, some)):
                 break
+            self._mirrored.note_source(some[0])
             if functions := self._functions[topic]:
                 done, failure = self._call_functions(functions, some, old, results)
                 some, offsets = some[:done], offsets[:done]

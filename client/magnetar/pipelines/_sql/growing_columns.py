@@ -28,7 +28,7 @@ from magnetar.pipelines._model.result_origins import reads_whole_rows
 from magnetar.pipelines._model.row_group import RowGroup
 from magnetar.pipelines._model.steps import SqlStep, StreamInput, TableInput
 from magnetar.pipelines._model.topic_schema import TopicSchema
-from magnetar.pipelines._model.value_types import COLUMNS_MAX, ValueType, arrow_type, type_name
+from magnetar.pipelines._model.value_types import COLUMNS_MAX, OPEN_DECIMAL, ValueType, arrow_type, type_name
 from magnetar.pipelines._state.outbox import is_sink
 from magnetar.pipelines._state.result_columns import ResultColumns
 
@@ -104,6 +104,34 @@ class GrowingColumns:
                 columns = columns.with_large(table)
                 yield Part(start, some, columns, table, unfit)
                 start, size = start + len(some), 4 * size
+
+    def with_decimals(self, columns: TopicColumns, sample: Sequence[InputRow], results: ResultColumns) -> TopicColumns:
+        """Gives a decimal type back to the columns that became JSON because their first values have many digits.
+
+        JSON passes the text of any decimal on to an existing numeric column, but a new column would store strings.
+        """
+        for name, defined in columns.schema.types.items():
+            is_open = defined in (OPEN_DECIMAL, pa.list_(OPEN_DECIMAL)) and name not in columns.fixed
+            if is_open and "JSON" in columns.types.get(name, "") and self._creates_json(columns, name, results):
+                values = [object_of(row.payload).get(name) for row in sample if _is_valid_row(columns, row)]
+                misfits = {type_name(one): len(to_array(one, values, name)[1]) for one in types_for(defined)}
+                if not misfits[best := min(misfits, key=misfits.__getitem__)] or columns.is_mirrored:
+                    columns = replace(columns, types={**columns.types, name: best})
+        return columns
+
+    def _creates_json(self, columns: TopicColumns, name: str, results: ResultColumns) -> bool:
+        """Returns whether a sink may get a new JSON column because this column lacks the type of its schema."""
+        defined = replace(columns, types={**columns.types, name: type_name(columns.schema.types[name])})
+        for step in self._steps:
+            passed = [name] if self._is_named(name) or reads_whole_rows(step.query) else []
+            known = {topic: one for topic in step.topics if (one := self._columns_of(topic))}
+            if {*known, self._topic} == {*step.topics}:
+                plans = (planned_columns(self._connection, step, known | {self._topic: c}) for c in (columns, defined))
+                before, after = (dict(one or ()) for one in plans)
+                passed = [one for one, type in before.items() if "JSON" in type and after.get(one, type) != type]
+            if any(results.may_create(step.target, one) for one in passed):
+                return True
+        return False
 
     def _widened(self, columns: TopicColumns, row: InputRow) -> TopicColumns:
         """Returns the columns that the row needs. A row that still would not fit changes nothing."""

@@ -221,6 +221,7 @@ class Queries:
                 why = reasons[0] if reasons else "the rows are empty"
                 raise InvalidArgument(f"queries need JSON objects with columns: {why} (topic=`{topic}`)")
             return False
+        found = self._growing[topic].with_decimals(found, full, self._results)
         found = replace(found, guarded=self._guarded_fields(topic, {**self._columns, topic: found}))
         parts = self._growing[topic].parts(found, RowGroup(full))
         unfit = [one for part in parts for one in part.unfit]
@@ -317,7 +318,7 @@ class Queries:
         found = {step.name: guarded_fields(self._connection, step, columns, topic) for step in steps}
         # New values are not normalised if they must match keys that were stored as they were written.
         stored = {guard for one in self._running if one.keeps_spellings for guard in found.get(one.step.name, ())}
-        kept = {one for one in stored if isinstance(one, Guard) and one.places is None}
+        kept = {one for one in stored if isinstance(one, Guard) and one.normalizes}
         kept |= {Guard(of.key)} if isinstance(of, TableInput) and of.key else set()
         return frozenset(guard for some in found.values() for guard in some - kept)
 
@@ -347,6 +348,9 @@ class Queries:
             results: Receives the results of the queries without windows, by step name.
         """
         table, rows, name = part.table, part.rows, self._inputs[topic].name
+        for joined in (one for step in self._queries if topic in step.topics for one in step.tables):
+            if joined.topic in self._columns and self._columns[joined.topic].is_mirrored:
+                self._tables[joined.topic].check_complete()
         dead = {index: reason for step in self.windows for index, reason in step.add(topic, table, rows)}
         queries = [query for query in self._steps if topic in query.streams]
         running = [one for one in self._running if topic in one.step.topics]

@@ -49,8 +49,8 @@ class Table:
         self._of, self._report, self._is_joined = of, report, is_joined
         self._unloaded: TopicColumns | None = None
         """The columns of the table if DuckDB does not have its rows yet."""
-        self._unfit: list[str] = []
-        """The reason for each stored row that does not fit the columns."""
+        self._unfit: dict[str, str] = {}
+        """The reason for each stored row that does not fit the columns, by key."""
         self._state = state
         self._space = f"table/{of.topic}"
         self._connection = connection
@@ -96,7 +96,16 @@ class Table:
         if len(self._unfit) > reported:
             self._report(
                 f"queries do not see {len(self._unfit):,} stored rows of a table: declare a type that fits them, or "
-                f"publish them again ({self._unfit[0]}; table=`{self._of.name}`)"
+                f"publish them again ({next(iter(self._unfit.values()))}; table=`{self._of.name}`)"
+            )
+
+    def check_complete(self) -> None:
+        """Raises StepFailed if a join would miss rows of a mirrored table, which has changed the type of a column."""
+        self.load()
+        for reason in self._unfit.values():
+            raise StepFailed(
+                f"a join would miss {len(self._unfit):,} stored rows of a table: restart the pipeline when the mirror "
+                f"has finished its snapshot, or declare a type that fits them ({reason}; table=`{self._of.name}`)"
             )
 
     def widened(self, columns: TopicColumns) -> TopicColumns:
@@ -109,11 +118,11 @@ class Table:
 
     def _stored_rows(self, columns: TopicColumns) -> Iterator[tuple[pa.Table, list[str], list[StateRow]]]:
         """Yields the stored rows that fit the columns with their keys, in chunks."""
-        stored, self._unfit = iter(self._state.rows(self._space).items()), []
+        stored, self._unfit = iter(self._state.rows(self._space).items()), {}
         while some := list(islice(stored, LOADED_ROWS)):
             rows = [InputRow(row.value, event_time_us=row.event_time_us) for _, row in some]
             table, unfit = to_rows(columns, rows, stored=True)
-            self._unfit += [reason for _, reason in unfit]
+            self._unfit |= {some[index][0]: reason for index, reason in unfit}
             kept = [some[index] for index in table[INDEX].to_pylist()]
             yield table, [key for key, _ in kept], [row for _, row in kept]
 
@@ -161,6 +170,7 @@ class Table:
                 dead.append((index, f"the row has no {self._of.key or 'key'}, which the table {self._of.name} needs"))
                 continue
             newest[key], last[key] = place, index
+            self._unfit.pop(key, None)
             if place is not None:
                 keys[place] = key
             time = row.event_time_us if row.event_time_us is not None else row.publish_time_us

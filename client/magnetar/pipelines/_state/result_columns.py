@@ -80,6 +80,8 @@ class ResultColumns:
         """Like `_tables`, but with all columns."""
         self.dropped: dict[str, set[str]] = {}
         """For each target of a query on mirrored tables, the result columns that those tables have dropped."""
+        self.from_debezium: set[str | None] = set()
+        """The targets of the steps that have received messages of Debezium."""
         self._binary: set[tuple[str, str]] = set()
         """The sinks and columns for which a query has returned bytes from the start."""
         self._fixed: set[str] = set()
@@ -97,6 +99,12 @@ class ResultColumns:
     def note_documents(self, target: str, names: Collection[str]) -> None:
         if target in self._sinks and not {*names} <= (known := {*self.documents(target)}):
             self._state.put(DOCUMENT_COLUMNS, target, StateRow(json.dumps(sorted(known.union(names))).encode()))
+
+    def may_create(self, target: str, name: str) -> bool:
+        """Returns whether a sink is known to lack a column. The results for a topic may reach any sink later."""
+        sinks = [target] if target in self._sinks else self._sinks
+        known = (one for one in sinks if one in self._stored or not hasattr(self._sinks[one], "columns"))
+        return any(name.lower() not in self._stored.get(one, {}) for one in known)
 
     def _has_pending(self, target: str) -> bool:
         return bool(self._state.rows(RESULTS + target))
@@ -248,6 +256,8 @@ class ResultColumns:
             raise ValueError(f"column {name} has text with a NUL character, which databases reject: {shown(value)}")
         known = NULL if type is None else arrow_type(type)
         if column := self._table_column(target, name):
+            if target in self.from_debezium:
+                _check_unit(target, column, value)
             found = _holding_in_table(target, column, known, value)
         else:
             found = holding(known, value, widens=target not in self._fixed)
@@ -381,6 +391,16 @@ def _key_in(type: str | None, value: object) -> object:
     if not written.is_finite() or not -(2**63) <= written < 2**63 or written != int(written):
         raise ValueError(f"the key is not a 64-bit integer: {shown(value)}")
     return int(written)
+
+
+def _check_unit(target: str, column: Column, value: object) -> None:
+    """Raises ValueError for an integer that PostgreSQL would take for seconds, whereas Debezium means microseconds."""
+    items = value if isinstance(value, list) else [value]
+    if (column.declared or "").startswith("interval") and any(isinstance(one, int) and one for one in items):
+        raise ValueError(
+            f"column {column.name} of {target} is an interval, which Debezium counts in microseconds: give the number "
+            f"a unit, as in to_microseconds({column.name}), or set interval.handling.mode=string ({shown(value)})"
+        )
 
 
 def _holding_in_table(target: str, column: Column, known: ValueType, value: object) -> ValueType | None:

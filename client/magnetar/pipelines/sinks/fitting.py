@@ -262,6 +262,4 @@ def problem_with(column: Column, value: object) -> str:
     shown = text if len(text) <= SHOWN_CHARACTERS_MAX else f"{text[:SHOWN_CHARACTERS_MAX]}..."
     is_rounded = column.type == pa.float32() and isinstance(value, float)
     remedy = " (use a 64-bit column, or round the value to 32 bits)" if is_rounded else ""
-    if (column.declared or "").lower().startswith("interval") and text.strip("'-").replace(".", "").isdigit():
-        remedy = " (give the number a unit, as in '90 seconds')"
     return f"has type {column.declared or column.type}, and this value does not fit: {shown}{remedy}"

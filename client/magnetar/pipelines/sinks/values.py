@@ -259,13 +259,10 @@ def _in_microseconds(text: str) -> str:
 def to_time_text(value: Any) -> str | None:
     """Converts a value to text that a database parses as an interval or a time.
 
-    A value with nanoseconds is rejected, because the database would round them off. So is a number, which
-    PostgreSQL takes for seconds, whereas Debezium means microseconds.
+    A value with nanoseconds is rejected, because the database would round them off.
     """
     if (value := parsed(value)) is None:
         return None
-    if isinstance(value, int | float | Decimal) and value:
-        raise TypeError("the number has no unit")
     if "\0" in (text := to_text(value)) or _TIME_BELOW_MICROSECONDS.search(text):
         raise ValueError("the text has too many digits or contains NUL")
     return text

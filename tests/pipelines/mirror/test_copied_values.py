@@ -1,0 +1,85 @@
+"""Values that have no exact type in a query keep their meaning in a copy or a join, or stop the run."""
+
+from __future__ import annotations
+
+import pytest
+
+from magnetar.client import MagnetarError
+from magnetar.pipelines import Pipeline, Postgres
+from magnetar.pipelines._mirror.topics import TableTopic
+from magnetar.pipelines._runtime.runner import PipelineRun
+
+
+async def test_quotients_among_the_first_rows_are_numbers_in_a_new_table(shop):
+    shop.sql("CREATE TABLE t (id int PRIMARY KEY, v numeric); INSERT INTO t VALUES (1, 0.5), (2, 1 / 3.0)")
+    for change in ("INSERT INTO t VALUES (3, 1 / 30000.0)", "UPDATE t SET v = v + 1"):
+        shop.sql(change)
+        await shop.copy(Postgres(shop.dsn, "c", key="id"), "SELECT id, v AS w FROM t")
+        assert shop.sql("TABLE c ORDER BY 1") == shop.sql("TABLE t ORDER BY 1")
+
+
+async def test_a_numeric_that_fits_no_decimal_needs_an_existing_column(shop):
+    shop.sql("CREATE TABLE t (id int PRIMARY KEY, v numeric); INSERT INTO t VALUES (1, 0.5), (2, 1e40)")
+    with pytest.raises(MagnetarError, match=r"v has type DECIMAL.*declare a type"):
+        await shop.copy(sink := Postgres(shop.dsn, "c", key="id"))
+    shop.sql("CREATE TABLE c (LIKE t INCLUDING ALL)")
+    await shop.copy(sink)
+    assert shop.sql("TABLE c ORDER BY 1") == shop.sql("TABLE t ORDER BY 1")
+
+
+async def test_a_join_stops_until_the_snapshot_has_replaced_the_rows_of_a_former_type(shop, monkeypatch):
+    shop.sql("CREATE TABLE t (id int PRIMARY KEY, v text); INSERT INTO t VALUES (1, 'a'), (2, 'bb')")
+    pipeline, publish = Pipeline(shop.name), TableTopic.publish
+    pipeline.table(shop.topic, name="t")
+    pipeline.stream(f"{shop.name}-orders", name="orders")
+    pipeline.sql("SELECT id, v::VARCHAR AS v FROM orders JOIN t USING (id)", to=Postgres(shop.dsn, "c"))
+
+    async def order(id):
+        async with shop.client.producer(f"{shop.name}-orders") as producer:
+            await producer.send(b'{"id": %d}' % id)
+        await PipelineRun(shop.client, pipeline, wait=False).run()
+
+    async def crashing(self, *arguments):
+        await publish(self, *arguments)
+        await self.flush()
+        raise ZeroDivisionError
+
+    await shop.run()
+    await order(1)
+    shop.sql("ALTER TABLE t ALTER v TYPE int USING length(v)")
+    with monkeypatch.context() as patch, pytest.raises(ZeroDivisionError):  # noqa: PT012
+        patch.setattr(TableTopic, "publish", crashing)
+        await shop.run()
+    with pytest.raises(MagnetarError, match=r"would miss 1 stored .*v has type BIGINT"):
+        await order(2)
+    await shop.run()
+    await order(1)
+    assert shop.sql("TABLE c") == [(1, "a"), (2, "2"), (1, "1")]
+
+
+async def test_an_enum_is_ordered_as_text_while_that_is_its_order(shop):
+    shop.sql("CREATE TYPE grade AS ENUM ('b', 'c'); CREATE TABLE t (id int PRIMARY KEY, v grade)")
+    shop.sql("INSERT INTO t VALUES (1, 'b'), (2, 'c')")
+    await shop.copy(sink := Postgres(shop.dsn, "c"), query := "FROM t WHERE v > 'b'")
+    assert shop.sql("TABLE c") == [(2, "c")]
+    shop.sql("ALTER TYPE grade ADD VALUE 'a'", "INSERT INTO t VALUES (3, 'a')")
+    with pytest.raises(MagnetarError, match="v has the type enum"):
+        await shop.copy(sink, query)
+
+
+async def test_a_number_is_seconds_in_an_interval_unless_it_comes_from_debezium(shop):
+    async def copy(query):
+        pipeline = Pipeline(shop.name)
+        pipeline.stream(shop.topic, name="t")
+        pipeline.sql(query, to=Postgres(shop.dsn, "c"))
+        await PipelineRun(shop.client, pipeline, wait=False).run()
+
+    shop.sql("CREATE TABLE c (wait interval)")
+    async with shop.client.producer(shop.topic) as producer:
+        await producer.send(b'{"wait": 90}')
+        await copy("FROM t")
+        await producer.send(b'{"wait": 2000000}', properties={"__debezium.context.connectorName": "postgresql"})
+    with pytest.raises(MagnetarError, match=r"column wait .*give the number a unit"):
+        await copy("FROM t")
+    await copy("SELECT to_microseconds(wait) AS wait FROM t")
+    assert shop.sql("SELECT wait::text FROM c") == [("00:01:30",), ("00:00:02",)]
