@@ -48,11 +48,18 @@ async def topics(native):
     return ["plain", "avro", "typed", MIRRORED]
 
 
-async def test_spark_reads_the_values_of_a_local_query(broker, bootstrap, topics):
+async def test_spark_reads_the_values_of_a_local_query(broker, bootstrap, native, topics):
+    early = {"id": 10**20, "a.b": 0.5, "items": [{"n": 10**20}]}
+    unfit = [{"id": 1, "new": 1}, {"items": [{"new": 1}]}, {"id": 19.99}, {"items": [{"n": 0.5}]}, {"a.b": 2**53 + 1}]
+    await send(native, "early", [early])
+    await send(native, "late", [early, {"id": 2, "new": None, "a.b": 2**60}, *unfit])
     python = fetching.python("spark", (SPARK, "pandas==2.3.*"))
     environment = submitting(broker.address) | QUICK_START | {"PYSPARK_PYTHON": str(python)}
-    printed = await run(python, PROGRAMS / "spark_rows.py", bootstrap, *topics, timeout_s=RUN_S, **environment)
-    for topic, rows in zip(topics, map(json.loads, printed.splitlines()), strict=True):
+    printed = await run(python, PROGRAMS / "spark_rows.py", bootstrap, *topics, "late", timeout_s=RUN_S, **environment)
+    *found, late = map(json.loads, printed.splitlines())
+    assert [row["_payload"] for row in late] == [None, None, *map(json.dumps, unfit)]
+    assert (late[2]["id"], late[4]["id"], late[5]["items"], late[6]["a.b"]) == ("1", None, None, None)
+    for topic, rows in zip(topics, found, strict=True):
         assert not any(row["_payload"] for row in rows)
         newest = {row["_key"] or at: row for at, row in enumerate(rows)}.values()
         wanted = await local_rows(broker.address, topic, by_key=topic == MIRRORED)
@@ -70,14 +77,20 @@ async def test_flink_reads_the_values_of_a_local_query_or_fails(
     async with native.producer("declared") as producer:  # The id of this schema has a brace and is not UTF-8.
         await producer.send(b'\0\0\0{\xc3{"id": 19.99}')
     await send(native, "plain", [{"id": -3, "count": 0.25}])  # The table was defined before this fraction arrived.
+    for topic in ("plain", "avro", "typed"):
+        async with native.producer(topic) as producer:
+            await producer.send(b"", key="deleted")
+    windows = "SELECT COUNT(*) AS n FROM TUMBLE(TABLE typed, DESCRIPTOR(seen), INTERVAL '1' DAY)"
+    (tmp_path / "counted").write_text(f"CREATE VIEW counted AS {windows} GROUP BY window_start, window_end")
     jars = (
         f"{fetching.jars(*FLINK_SQL)}/*:{fetching.jars('org.apache.flink:flink-sql-avro-confluent-registry:2.2.0')}/*"
     )
     opened = [f"--add-opens=java.base/java.{package}=ALL-UNNAMED" for package in ("lang", "util")]
-    files = [tmp_path / topic for topic in (*topics, "declared")]
+    files = [tmp_path / topic for topic in (*topics, "counted", "declared")]
     command = ("java", "-Xmx900m", *opened, "-cp", jars, PROGRAMS / "FlinkRows.java", *files)
     (tmp_path / "output").write_text(printed := await run(*command, timeout_s=RUN_S, **QUICK_START))
-    *found, failure = map(json.loads, printed.splitlines())
+    *found, counted, failure = map(json.loads, printed.splitlines())
     for topic, rows in zip(topics, found, strict=True):
         check_rows(rows, await local_rows(broker.address, topic, by_key=topic == MIRRORED))
+    assert counted == [{"n": "4"}]
     assert "value does not fit its column: 19.99" in failure

@@ -66,6 +66,11 @@ def test_flinks_json_format_gets_no_column_that_it_would_truncate_or_fail_on():
     assert "`at` AS TO_TIMESTAMP_LTZ(" in table_for(ROW.replace(b"Z", b"+00:00"), "at")
 
 
+def test_only_a_table_of_raw_payloads_needs_a_view_without_the_deletions():
+    assert "VIEW" not in table_for(ROW)
+    assert ";\nCREATE VIEW `it's` AS SELECT * FROM `it's$messages` WHERE" in table_for(ROW, id="BIGINT")
+
+
 @pytest.mark.parametrize(
     "type", [["long", "string"], ["null", "Row"], {"type": "array", "items": logical("long", "timestamp-micros")}]
 )

@@ -35,7 +35,6 @@ class EngineTopic(NamedTuple):
     columns: TopicColumns
     rows: Sequence[InputRow] = ()
     schemas: Mapping[int, tuple[Schema, Mapping[str, Schema]]] = {}
-    has_deletions: bool = False
 
 
 async def describe_topic(client: Client, topic: str, declared: Mapping[str, str] | None = None) -> EngineTopic:
@@ -48,9 +47,7 @@ async def describe_topic(client: Client, topic: str, declared: Mapping[str, str]
     found = await client.admin.schemas._by_id(ids)
     schemas = {id: found[id] for id in ids if id in found}
     newest = columns_in(*[*schemas.values()][-1]) if schemas else NO_SCHEMA
-    return EngineTopic(
-        topic.rpartition("/")[2], columns_of(topic, rows, newest, declared), rows, schemas, len(rows) < len(first)
-    )
+    return EngineTopic(topic.rpartition("/")[2], columns_of(topic, rows, newest, declared), rows, schemas)
 
 
 async def _schema_ids(client: Client, topic: str) -> list[int]:

@@ -101,6 +101,7 @@ def _document(topic: EngineTopic, column: str) -> str:
     """Returns the expression for the JSON text of a message, with the default of a column."""
     # The four bytes of a schema id may be fewer characters. DECODE with Latin-1 does not compile in a watermark.
     text = rf"""REGEXP_REPLACE(CAST({quoted(PAYLOAD)} AS STRING), '(?s)^\x00.{{1,4}}(?=\s*\{{\s*["}}])', '')"""
+    text = f"REGEXP_REPLACE({text}, '^(null)?$', '{{}}')"  # Flink computes the event time of a deletion too.
     shape = topic.columns.shape.fields.get(column)
     if shape is None or shape.default in ((), (None,)):
         return text

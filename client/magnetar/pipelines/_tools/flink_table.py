@@ -9,14 +9,14 @@ import json
 
 from magnetar.client.errors import InvalidArgument
 from magnetar.pipelines._model.evolution.mirrored import TABLE
-from magnetar.pipelines._tools.engine_columns import KEY, TIME, literal, quoted
+from magnetar.pipelines._tools.engine_columns import KEY, PAYLOAD, TIME, literal, quoted
 from magnetar.pipelines._tools.engine_topic import EngineTopic
 from magnetar.pipelines._tools.flink_avro import AvroColumns
 from magnetar.pipelines._tools.flink_json import json_columns
 
 
 def flink_table(topic: EngineTopic, time: str | None, kafka: str, registry: str = "", *, by_key: bool = False) -> str:
-    """Returns the statement for a topic.
+    """Returns the statement for a topic, followed by that of a view if the table has rows for deletions.
 
     Args:
         time: The column that holds the event time, or None to use the time of the message.
@@ -42,14 +42,18 @@ def flink_table(topic: EngineTopic, time: str | None, kafka: str, registry: str 
         columns += [f"{quoted(KEY)} STRING", f"PRIMARY KEY ({quoted(KEY)}) NOT ENFORCED"]
         options |= {"connector": "upsert-kafka", "key.format": "raw", "value.fields-include": "EXCEPT_KEY"}
         options |= {f"value.{name}": value for name, value in format.items()}
-    elif topic.has_deletions and format["format"] == "raw":
-        raise InvalidArgument(f"Flink would read each deletion as a row of NULLs: add --table (topic=`{topic.name}`)")
     else:
         options |= {"scan.startup.mode": "earliest-offset", **format}
     columns.append(f"WATERMARK FOR {quoted(time)} AS {quoted(time)} - INTERVAL '10' SECOND")
     options["properties.isolation.level"] = "read_committed"
     listed = ",\n".join(f"  {literal(name)} = {literal(value)}" for name, value in options.items())
-    return f"CREATE TABLE {quoted(topic.name)} (\n  " + ",\n  ".join(columns) + f"\n) WITH (\n{listed}\n);"
+    definition = "(\n  " + ",\n  ".join(columns) + f"\n) WITH (\n{listed}\n);"
+    if options.get("format") != "raw":
+        return f"CREATE TABLE {quoted(topic.name)} {definition}"
+    # Unlike the other formats, this one reads a deletion as a row of NULLs.
+    messages = quoted(f"{topic.name}$messages")
+    rows = f"SELECT * FROM {messages} WHERE CAST({quoted(PAYLOAD)} AS STRING) NOT IN ('', 'null')"
+    return f"CREATE TABLE {messages} {definition}\nCREATE VIEW {quoted(topic.name)} AS {rows};"
 
 
 def _columns_and_format(topic: EngineTopic, time: str | None, registry: str) -> tuple[list[str], dict[str, str]]:

@@ -19,7 +19,9 @@ public class FlinkRows {
             Object outcome = rows;
             try {
                 Path path = Path.of(file);
-                tables.executeSql(Files.readString(path).replace("WITH (", "WITH ('scan.bounded.mode' = 'latest-offset',"));
+                for (String statement : Files.readString(path).split(";\n")) {
+                    tables.executeSql(statement.replace("WITH (", "WITH ('scan.bounded.mode' = 'latest-offset',"));
+                }
                 tables.executeSql("SELECT * FROM `" + path.getFileName() + "`").collect().forEachRemaining(row -> {
                     if (row.getKind().shortString().startsWith("+")) rows.add(plain(row));
                     else rows.remove(plain(row));
