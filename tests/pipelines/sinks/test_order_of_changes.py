@@ -76,6 +76,13 @@ def test_a_write_equals_the_same_statements_run_one_by_one(postgres, database, r
             assert copied == source, changes
 
 
+def test_a_write_to_a_plain_table_needs_no_savepoint(postgres, database):
+    database.execute("CREATE TABLE t (id int PRIMARY KEY, n int); CREATE INDEX ON t (n)")
+    write(Postgres(postgres.dsn, "t", key="id"), {"id": 1})
+    same = "SELECT t.xmin = r.xmin FROM t, _magnetar_results r WHERE writer = 'w'"  # A savepoint has its own id.
+    assert database.execute(same).fetchall() == [(True,)]
+
+
 def test_the_rows_of_one_source_statement_are_accepted_together(postgres, database):
     database.execute("CREATE TABLE t (id int PRIMARY KEY, up int REFERENCES t ON DELETE CASCADE UNIQUE DEFERRABLE)")
     sink = Postgres(postgres.dsn, "t", key="id")

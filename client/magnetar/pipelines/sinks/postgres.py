@@ -58,10 +58,15 @@ _SETTINGS = """
 SELECT
     CASE current_setting('synchronous_commit') WHEN 'off' THEN set_config('synchronous_commit', 'local', true) END,
     set_config('statement_timeout', '0', true),
-    CASE WHEN current_setting('transaction_timeout', true) <> '0' THEN set_config('transaction_timeout', '0', true) END
+    CASE WHEN current_setting('transaction_timeout', true) <> '0' THEN set_config('transaction_timeout', '0', true) END,
+    (SELECT NOT (relhastriggers OR relhasrules OR relhassubclass) FROM pg_class WHERE oid = to_regclass($1)),
+    ARRAY(SELECT indisunique OR indisexclusion FROM pg_index WHERE indrelid = to_regclass($1))
 """
 """Prepares a write. The pipeline discards the results once they are committed, so the commit must be on disk. A write
 that exceeds a timeout would be retried forever.
+
+The last two values tell whether the rows can depend on each other. Foreign keys and deferrable constraints are
+implemented as triggers.
 """
 
 _UNLOGGED = """
@@ -192,7 +197,8 @@ class Postgres:
     def write(self, writer: str, after: int, last: int, rows: pa.Table, deleted: Sequence[bool] | None = None) -> None:
         """Stores the rows, the deletions and the result number in one transaction. See `Sink.write`."""
         with self._connected() as database, database.transaction():
-            database.execute(_SETTINGS)
+            [(*_, lacks_triggers, constraining)] = database.execute(_SETTINGS, (self._table,))
+            is_plain = bool(lacks_triggers) and sum(constraining) <= 1  # The key has one index.
             numbers, has_numbers = self._numbers(database)
             columns = self._columns(database)
             is_ready = has_numbers and not self._alterations(database, columns, rows, numbers)
@@ -213,7 +219,8 @@ class Postgres:
                 columns = self._columns(database)
             if self._may_be_unlogged:
                 self._check_unlogged(database, numbers, writer, is_writing=True)
-            self._apply(database, columns, rows, deleted, numbers, writer)
+            table = TableChanges(database, self._table, columns, self.name, is_plain=is_plain)
+            self._apply(table, columns, rows, deleted, numbers, writer)
 
     def _check_unlogged(
         self, database: psycopg.Connection[Any], numbers: ResultNumbers | None, writer: str, *, is_writing: bool = False
@@ -300,7 +307,7 @@ class Postgres:
 
     def _apply(
         self,
-        database: psycopg.Connection[Any],
+        table: TableChanges,
         columns: Sequence[Column],
         rows: pa.Table,
         deleted: Sequence[bool] | None,
@@ -311,7 +318,6 @@ class Postgres:
         import psycopg
 
         try:
-            table = TableChanges(database, self._table, columns, self.name)
             replaced = replaced_columns(self.name, self._replace, columns)
             changes = changes_of(self.name, self.key, rows, deleted, columns, replaced=replaced, rank_keys=table.ranks)
             if changes.key and len(changes.rows):

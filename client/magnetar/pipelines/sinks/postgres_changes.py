@@ -41,9 +41,6 @@ _READABLE = """
 SELECT attname FROM pg_attribute WHERE attrelid = to_regclass($1) AND has_column_privilege(attrelid, attnum, 'SELECT')
 """
 
-_IS_PLAIN = "SELECT NOT (relhastriggers OR relhasrules OR relhassubclass) FROM pg_class WHERE oid = to_regclass($1)"
-"""Rules out side effects for most tables, faster than the next query. Foreign keys are implemented as triggers."""
-
 _HAS_SIDE_EFFECTS = """
 WITH tables AS (SELECT to_regclass($1) AS id UNION SELECT relid FROM pg_partition_tree(to_regclass($1)))
 SELECT
@@ -62,27 +59,31 @@ class TableChanges:
 
     Args:
         target: The name of the sink, for errors.
+        is_plain: Whether the table has no trigger and no constraint between rows other than its key.
     """
 
-    def __init__(self, database: psycopg.Connection[Any], table: str, columns: Sequence[Column], target: str) -> None:
+    def __init__(
+        self, database: psycopg.Connection[Any], table: str, columns: Sequence[Column], target: str, *, is_plain: bool
+    ) -> None:
         self._database, self._table, self._columns, self._target = database, table, columns, target
+        self._is_plain = is_plain
 
     def apply(self, changes: Changes) -> None:
         """Applies the changes in an order that is right for the table. See `ordering.py`."""
         import psycopg
 
+        if self._is_plain:
+            self._apply_net_effect(changes)
+            return
         if not changes.key:
             self._apply(changes, Order.NET_EFFECT)
             return
-        has_side_effects = not self._holds(_IS_PLAIN) and self._holds(_HAS_SIDE_EFFECTS)
+        [(has_side_effects,)] = self._database.execute(_HAS_SIDE_EFFECTS, (self._table,))
         try:
             with self._database.transaction():
                 self._apply(changes, Order.ONE_BY_ONE if has_side_effects else Order.NET_EFFECT)
         except psycopg.IntegrityError:
             self._apply(changes, Order.RUNS)
-
-    def _holds(self, query: str) -> bool:
-        return self._database.execute(query, (self._table,)).fetchone() == (True,)
 
     def _apply(self, changes: Changes, order: Order) -> None:
         # One statement of a source, such as a swap of two unique values, arrives as several changes.
@@ -90,12 +91,15 @@ class TableChanges:
         if order is not Order.NET_EFFECT:
             self._apply_in_steps(changes, order)
         else:
-            if len(changes.deleted):
-                keys = self._staged("_magnetar_keys", changes.deleted)
-                self._database.execute(delete_keys(self._table, keys, changes.key))
-            if len(changes.rows):
-                self._insert(changes)
+            self._apply_net_effect(changes)
         self._database.execute("SET CONSTRAINTS ALL IMMEDIATE")  # Otherwise deferred constraints fail at the commit.
+
+    def _apply_net_effect(self, changes: Changes) -> None:
+        if len(changes.deleted):
+            keys = self._staged("_magnetar_keys", changes.deleted)
+            self._database.execute(delete_keys(self._table, keys, changes.key))
+        if len(changes.rows):
+            self._insert(changes)
 
     def _apply_in_steps(self, changes: Changes, order: Order) -> None:
         """Runs a statement for each step. The loop runs in the server, which saves a round trip for each."""
