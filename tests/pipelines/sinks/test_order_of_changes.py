@@ -187,7 +187,11 @@ def test_delta_computes_the_generated_column_of_a_replaced_row(tmp_path):
 
 def test_a_feature_of_delta_that_the_library_lacks_is_no_outage(tmp_path):
     table = DeltaTable.create(tmp_path, COLUMNS)
+    table.alter.add_feature(TableFeatures.TimestampWithoutTimezone, allow_protocol_versions_increase=True)
+    assert len(Delta(str(tmp_path)).columns("w")) == len(COLUMNS)
     table.alter.add_feature(TableFeatures.IcebergCompatV1, allow_protocol_versions_increase=True)
+    with pytest.raises(SinkRejected, match="IcebergCompatV1"):
+        Delta(str(tmp_path)).columns("w")
     with pytest.raises(SinkRejected, match="IcebergCompatV1"):
         write(Delta(str(tmp_path)), {"id": 1})
 

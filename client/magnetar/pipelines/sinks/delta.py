@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import json
 import re
+import tempfile
 from collections.abc import Mapping, Sequence
 from datetime import UTC, datetime
 from pathlib import Path
@@ -99,7 +100,10 @@ class Delta:
         """Returns the columns of the table, or an empty list if it does not exist. See `Sink`."""
         try:
             table = self._table()
-            return [] if table is None else _columns(table)
+            if table is None:
+                return []
+            _check_features(table)
+            return _columns(table)
         except Exception as error:
             raise self._failure(error) from error
 
@@ -210,6 +214,33 @@ def _columns(table: DeltaTable) -> list[Column]:
         column._replace(convert=converters.get(column.type)) if column.name in partitions else column
         for column in columns_of(pa.schema(table.schema().to_arrow()))
     ]
+
+
+def _check_features(table: DeltaTable) -> None:
+    """Raises the library's error if it cannot write to a table with these features.
+
+    The library does not list the features that it supports, so this writes to a temporary table that has them.
+    """
+    from deltalake import DeltaTable, write_deltalake
+    from deltalake.exceptions import DeltaError
+
+    if not (found := table.protocol()).writer_features:
+        return
+    protocol = {
+        "minReaderVersion": found.min_reader_version,
+        "minWriterVersion": found.min_writer_version,
+        "readerFeatures": found.reader_features,
+        "writerFeatures": found.writer_features,
+    }
+    rows = pa.table({"id": [1]})
+    try:
+        with tempfile.TemporaryDirectory() as folder:
+            DeltaTable.create(folder, rows.schema)
+            Path(folder, "_delta_log", f"{1:020}.json").write_text(json.dumps({"protocol": protocol}))
+            write_deltalake(folder, rows, mode="append")
+    except (DeltaError, OSError) as error:
+        if "Unsupported table features" in str(error):  # Other failures say nothing about the real table.
+            raise
 
 
 def _generated(table: DeltaTable) -> list[str]:
