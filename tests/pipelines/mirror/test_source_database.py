@@ -120,6 +120,35 @@ async def test_a_restored_database_is_refused_if_it_has_lost_what_the_topic_has(
     assert await shop.is_equal()
 
 
+async def test_a_slot_that_was_created_again_after_a_restore_is_refused(shop, postgres):
+    create(shop)
+    await shop.run()
+    replace_folder(postgres, "data", "backup")
+    shop.sql("INSERT INTO t VALUES (3)", "CREATE TABLE other AS SELECT generate_series(1, 30000)")
+    await shop.run()
+    replace_folder(postgres, "backup", "data")
+    shop.sql(
+        "CREATE TABLE other AS SELECT generate_series(1, 5000)",
+        f"SELECT pg_drop_replication_slot('{shop.slot}')",
+        f"SELECT pg_create_logical_replication_slot('{shop.slot}', 'pgoutput')",
+        "INSERT INTO other SELECT generate_series(1, 50000)",
+    )
+    with pytest.raises(MagnetarError, match=r"does not continue.*--resnapshot"):
+        await shop.run()
+    await shop.run(resnapshot=True)
+    assert await shop.is_equal()
+
+
+async def test_the_state_stays_small_while_only_other_tables_change(shop, monkeypatch):
+    monkeypatch.setattr("magnetar.pipelines._mirror.session.SLOT_LSNS_MAX", 3)
+    create(shop)
+    for number in range(5):
+        shop.sql(f"CREATE TABLE other{number} ()")
+        await shop.run()
+        state = await topics.StateTopic(shop.client, f"{shop.name}.mirror").load()
+        assert 1 <= len(state.slot_lsns) <= 3
+
+
 @ON_NEWEST
 @pytest.mark.parametrize("kind", ["STORED", "VIRTUAL"])
 async def test_a_generated_column_in_the_replica_identity_never_blocks_updates(shop, kind):

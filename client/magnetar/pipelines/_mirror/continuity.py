@@ -6,6 +6,9 @@ positions of the transactions that it has lost. Only the content of the log show
 The mirror therefore knows a landmark: a transaction that is not older than anything in the topics. If the slot has
 passed the landmark, the mirror has confirmed it to this very database. Otherwise the slot still has that part of the
 log, and the mirror reads it again. If the landmark is there, so is everything before it.
+
+A slot that was dropped and created again can also have passed the landmark. Its position gives it away, because the
+mirror stores each position that it confirms after the landmark.
 """
 
 from __future__ import annotations
@@ -13,6 +16,9 @@ from __future__ import annotations
 from magnetar.pipelines._mirror.pgoutput import Begin, Commit, Token, parse
 from magnetar.pipelines._mirror.replication import STATUS_S, ChangeStream
 from magnetar.pipelines._mirror.state import Landmark
+
+SLOT_LSNS_MAX = 64
+"""When the state has this many positions of the slot, the mirror logs a new landmark, which makes them unnecessary."""
 
 
 async def finds(stream: ChangeStream, landmark: Landmark) -> bool:

@@ -21,7 +21,7 @@ from datetime import timedelta
 
 import psycopg
 
-from magnetar.pipelines._mirror.continuity import finds
+from magnetar.pipelines._mirror.continuity import SLOT_LSNS_MAX, finds
 from magnetar.pipelines._mirror.database import Database
 from magnetar.pipelines._mirror.pgoutput import Begin, Change, Commit, Event, Relation, Truncate, parse
 from magnetar.pipelines._mirror.replication import ChangeStream, change_stream, exported_snapshot
@@ -99,6 +99,7 @@ class MirrorSession:
         if not run.waits and run.stop_lsn is None:
             run.stop_lsn = (await self._database.mark()).lsn
         self._sent_lsn = max(self._state.confirmed_lsn, min(one.snapshot_lsn for one in self._state.tables.values()))
+        self._state.note_slot(self._state.confirmed_lsn)
         watched = await run.database(self._stack)
         async with change_stream(run.dsn, run.slot, self._sent_lsn) as stream:
             watching = asyncio.create_task(_watch(watched, stream))
@@ -149,10 +150,11 @@ class MirrorSession:
                 state.note(topic.last_transaction)
         if slot is None or (landmark := state.landmark) is None:
             return
-        if slot.confirmed_lsn <= landmark.lsn and not await self._log_has(landmark):
+        has_passed = slot.confirmed_lsn > landmark.lsn
+        if not (state.may_have_confirmed(slot.confirmed_lsn) if has_passed else await self._log_has(landmark)):
             raise MirrorFailed(
                 f"the replication slot {run.slot} does not continue where the mirror stopped, because PostgreSQL was "
-                f"restored to an earlier state: {_RESNAPSHOT}"
+                f"restored to an earlier state, or the slot was created again: {_RESNAPSHOT}"
             )
         # After the landmark, a restored database may have new changes at positions that the mirror has passed.
         state.confirmed_lsn = max(slot.confirmed_lsn, min(state.confirmed_lsn, landmark.lsn))
@@ -301,7 +303,10 @@ class MirrorSession:
             await writer.topic.flush()
             known, end = self._state.tables[writer.topic.name], writer.topic.end_offset
             self._state.tables[writer.topic.name] = known._replace(end_offset=end)
+        if len(self._state.slot_lsns) >= SLOT_LSNS_MAX:
+            self._state.note(await self._database.mark())
         self._state.confirmed_lsn = self._sent_lsn
+        self._state.note_slot(self._sent_lsn)
         await self._store.save(self._state)
         await self._database.check()  # The confirmation must not count as that of a synchronous standby.
         stream.confirm(self._sent_lsn)

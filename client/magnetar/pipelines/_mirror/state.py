@@ -6,6 +6,7 @@ Pure: this module does no I/O.
 from __future__ import annotations
 
 import json
+from bisect import bisect_right
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
@@ -85,12 +86,24 @@ class MirrorState:
             that is further ahead was advanced by something else.
         tables: The tables by topic.
         landmark: It follows all snapshots and confirmed changes. Versions that do not know this field ignore it.
+        slot_lsns: In order, the positions that the mirror may have left the slot at. The list is complete from its
+            first position on. Versions that do not know this field ignore it.
     """
 
     database: str = ""
     confirmed_lsn: int = 0
     tables: dict[str, TableState] = field(default_factory=dict)
     landmark: Landmark | None = None
+    slot_lsns: list[int] = field(default_factory=list)
+
+    def note_slot(self, lsn: int) -> None:
+        """Adds a position of the slot. Of the positions up to the landmark, only the last one is needed."""
+        known = sorted({*self.slot_lsns, lsn})
+        passed = bisect_right(known, self.landmark.lsn) if self.landmark else 0
+        self.slot_lsns = known[max(0, passed - 1) :]
+
+    def may_have_confirmed(self, lsn: int) -> bool:
+        return not self.slot_lsns or lsn < self.slot_lsns[0] or lsn in self.slot_lsns
 
     def note(self, landmark: Landmark | None) -> None:
         """Keeps the newer of two landmarks."""
@@ -100,6 +113,7 @@ class MirrorState:
         tables = {topic: (one.table.to_stored(), *one[1:]) for topic, one in self.tables.items()}
         stored = {"database": self.database, "confirmed_lsn": self.confirmed_lsn, "tables": tables}
         stored |= {"landmark": self.landmark} if self.landmark else {}
+        stored |= {"slot_lsns": self.slot_lsns} if self.slot_lsns else {}
         return json.dumps({"format": FORMAT, **stored}, separators=(",", ":")).encode()
 
     @classmethod
@@ -112,4 +126,4 @@ class MirrorState:
             raise MirrorFailed("a newer version of Magnetar has run this mirror: upgrade this installation")
         tables = {topic: TableState(Table.from_stored(one), *rest) for topic, (one, *rest) in found["tables"].items()}
         landmark = Landmark(*found["landmark"]) if "landmark" in found else None
-        return cls(found["database"], found["confirmed_lsn"], tables, landmark)
+        return cls(found["database"], found["confirmed_lsn"], tables, landmark, found.get("slot_lsns", []))
