@@ -176,6 +176,36 @@ async def test_a_copy_stops_if_it_would_lack_a_column(shop):
     sink = twins(shop, 'id int PRIMARY KEY, v int, "V" int', "(1, 2, 3)")
     with pytest.raises(MagnetarError, match="cannot see the column V"):
         await shop.copy(sink)
+    with pytest.raises(MagnetarError, match="cannot see the column V"):
+        await shop.copy(sink, 'SELECT id, "V" AS v FROM t')
+    await shop.copy(sink, "SELECT id, v FROM (FROM t)")
+    assert rows(shop, "c") == [("(1,2,)",)]
+
+
+@pytest.mark.parametrize(
+    ("migration", "query", "value"),
+    [
+        ("DROP v", "SELECT id, v FROM t", None),
+        ("DROP v", "SELECT * EXCLUDE (v) FROM t", None),
+        ("RENAME v TO x", "SELECT id, coalesce(w, v) AS v FROM t", 3),
+    ],
+)
+async def test_a_query_continues_if_it_does_not_need_the_values_of_a_dropped_column(shop, migration, query, value):
+    sink = twins(shop, "id int PRIMARY KEY, v int, w int", "(1, 2, 3)")
+    await shop.copy(sink, query)
+    shop.sql(f"ALTER TABLE t {migration}; UPDATE t SET id = 5")
+    await shop.copy(sink, query)
+    assert shop.sql("SELECT id, v FROM c") == [(5, value)]
+    with pytest.raises(MagnetarError, match="column v, which the mirrored table no longer has"):
+        await shop.copy(sink, f"{query} WHERE t.v > 0")
+
+
+async def test_a_new_pipeline_does_not_read_null_for_a_column_that_was_renamed_earlier(shop):
+    sink = twins(shop, "id int PRIMARY KEY, v int", "(1, 2)")
+    await shop.run()
+    shop.sql("ALTER TABLE t RENAME v TO w")
+    with pytest.raises(MagnetarError, match="column v, which the mirrored table no longer has"):
+        await shop.copy(sink, "SELECT id, v FROM t")
 
 
 async def test_the_changes_of_a_busy_row_are_divided_among_transactions(shop, monkeypatch):

@@ -35,10 +35,15 @@ def _selected(node: Any) -> Iterator[tuple[str, dict[str, Any]]]:
 
 def reads_whole_rows(query: str) -> bool:
     """Returns whether a query may read columns without naming them: with `*`, or with a table's name as a value."""
+    return reads_rows_as_values(query) or any(one.get("class") == "STAR" for one in _nodes(syntax_tree(query)))
+
+
+def reads_rows_as_values(query: str) -> bool:
+    """Returns whether a query may use a table's name as a value."""
     nodes = list(_nodes(syntax_tree(query)))
     tables = {(one["alias"] or one["table_name"]).lower() for one in nodes if one.get("type") == "BASE_TABLE"}
     names = {one["column_names"][-1].lower() for one in nodes if one.get("class") == "COLUMN_REF"}
-    return bool(tables & names) or any(one.get("class") == "STAR" for one in nodes)
+    return bool(tables & names)
 
 
 def _nodes(node: Any) -> Iterator[dict[str, Any]]:

@@ -8,9 +8,10 @@ from __future__ import annotations
 
 import json
 import re
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
+from itertools import product
 from typing import NamedTuple
 
 import duckdb
@@ -18,13 +19,14 @@ import pyarrow as pa
 import pyarrow.compute as pc
 
 from magnetar.pipelines._model.binary_unions import with_tags
-from magnetar.pipelines._model.columns import INDEX, ROWS_MIN, TIME, TopicColumns, to_rows
+from magnetar.pipelines._model.columns import INDEX, OWN, ROWS_MIN, TIME, TopicColumns, to_rows
 from magnetar.pipelines._model.converters import fits, to_array
+from magnetar.pipelines._model.evolution.column_uses import needs_values, spells
 from magnetar.pipelines._model.evolution.versions import document_fields, recast, replaces, types_for
 from magnetar.pipelines._model.functions import InputRow, StepFailed
 from magnetar.pipelines._model.inference import Inference
 from magnetar.pipelines._model.json_values import object_of
-from magnetar.pipelines._model.result_origins import reads_whole_rows
+from magnetar.pipelines._model.result_origins import reads_rows_as_values, reads_whole_rows
 from magnetar.pipelines._model.row_group import RowGroup
 from magnetar.pipelines._model.steps import SqlStep, StreamInput, TableInput
 from magnetar.pipelines._model.topic_schema import TopicSchema
@@ -124,8 +126,7 @@ class GrowingColumns:
         defined = replace(columns, types={**columns.types, name: type_name(columns.schema.types[name])})
         for step in self._steps:
             passed = [name] if self._is_named(name) or reads_whole_rows(step.query) else []
-            known = {topic: one for topic in step.topics if (one := self._columns_of(topic))}
-            if {*known, self._topic} == {*step.topics}:
+            if known := self._inputs(step, columns):
                 plans = (planned_columns(self._connection, step, known | {self._topic: c}) for c in (columns, defined))
                 before, after = (dict(one or ()) for one in plans)
                 passed = [one for one, type in before.items() if "JSON" in type and after.get(one, type) != type]
@@ -173,25 +174,57 @@ class GrowingColumns:
             has_rows: Whether the queries have been checked against `columns` in this run, and may have received rows.
         """
         new = columns.with_schema(schema)
+        has_additions = len(new.types) > len(columns.types)
         if new.is_mirrored:
-            lost = new.schema.types.keys() - new.types.keys()
-            if lost and any(is_sink(step.target) and reads_whole_rows(step.query) for step in self._steps):
-                raise StepFailed(
-                    f"queries cannot see the column {min(lost)}, whose name is reserved or differs from another only "
-                    f"in case: rename it, or select the other columns by name (topic=`{self._topic}`)"
-                )
+            self._check_hidden(new)
             for name, type in columns.types.items():
                 if replaces(arrow_type(type), arrow_type(new.types[name])):
                     columns = self._with_type(columns, name, new.types[name], has_rows=has_rows)
         new = self.accepted(columns, new) if has_rows else new
-        for name in filter(self._is_named, new.dropped):
-            others = {other: type for other, type in new.types.items() if other != name}
-            if self._is_valid(new) and not self._is_valid(replace(new, types=others)):
+        self._check_dropped(new, renamed={*new.dropped} - {*columns.dropped} if has_additions else ())
+        return new
+
+    def check_renamed(self, columns: TopicColumns, sample: Sequence[InputRow]) -> None:
+        """Raises StepFailed if a query reads a column that may have been renamed since the topic's first rows."""
+        rows = (object_of(row.payload) for row in sample if _is_valid_row(columns, row)) if columns.dropped else ()
+        self._check_dropped(columns, {name for row in rows if columns.schema.types.keys() - row for name in row})
+
+    def _check_dropped(self, columns: TopicColumns, renamed: Collection[str]) -> None:
+        """Raises StepFailed if a query needs a dropped column. The values of `renamed` columns may still exist."""
+        for name, step in product(filter(self._is_named, columns.dropped), self._steps):
+            may_copy = name not in renamed and is_sink(step.target) and not self._keeps_rows and len(step.topics) == 1
+            is_needed = needs_values(step.query, name, columns.schema.types, may_copy=may_copy)
+            if is_needed and self._refers_to(step, columns, name):
                 raise StepFailed(
                     f"a query reads the column {name}, which the mirrored table no longer has: change the query, or "
-                    f"declare columns={json.dumps({name: new.types[name]})} to read NULL (topic=`{self._topic}`)"
+                    f"declare columns={json.dumps({name: columns.types[name]})} to read NULL (topic=`{self._topic}`)"
                 )
-        return new
+
+    def _check_hidden(self, columns: TopicColumns) -> None:
+        """Raises StepFailed if a sink would lack a column that queries cannot see, or a query would read its twin."""
+        for name, step in product(sorted(columns.schema.types.keys() - columns.types.keys()), self._steps):
+            is_confused = spells(step.query, name) and self._refers_to(step, columns, name)
+            if is_confused or (is_sink(step.target) and self._returns_all(step, columns)):
+                raise StepFailed(
+                    f"queries cannot see the column {name}, whose name is reserved or differs from another only "
+                    f"in case: rename it, or select the other columns by name (topic=`{self._topic}`)"
+                )
+
+    def _refers_to(self, step: SqlStep, columns: TopicColumns, name: str) -> bool:
+        others = {other: type for other, type in columns.types.items() if other.lower() != name.lower()}
+        return self._can_plan(step, columns) and not self._can_plan(step, replace(columns, types=others))
+
+    def _returns_all(self, step: SqlStep, columns: TopicColumns) -> bool:
+        """Returns whether one more column may change the results of a query."""
+        if (known := self._inputs(step, columns)) is None or reads_rows_as_values(step.query):
+            return reads_whole_rows(step.query)
+        wider = known | {self._topic: replace(columns, types={**columns.types, f"{OWN}other": "BOOLEAN"})}
+        return planned_columns(self._connection, step, known) != planned_columns(self._connection, step, wider)
+
+    def _inputs(self, step: SqlStep, columns: TopicColumns) -> dict[str, TopicColumns] | None:
+        """Returns the columns of all topics of a step, with `columns` for this topic, or None if some are unknown."""
+        known = {topic: one for topic in step.topics if (one := self._columns_of(topic))} | {self._topic: columns}
+        return known if known.keys() >= {*step.topics} else None
 
     def _with_type(self, columns: TopicColumns, name: str, type: str, *, has_rows: bool) -> TopicColumns:
         new = replace(columns, types={**columns.types, name: type})
@@ -241,8 +274,7 @@ class GrowingColumns:
 
     def _can_plan(self, step: SqlStep, columns: TopicColumns) -> bool:
         """Returns whether DuckDB accepts a query with these columns."""
-        known = {topic: one for topic in step.topics if (one := self._columns_of(topic))} | {self._topic: columns}
-        if not known.keys() >= {*step.topics}:
+        if (known := self._inputs(step, columns)) is None:
             return True
         planned = planned_columns(self._connection, step, known)
         return planned is not None and len(dict(planned)) == len(planned)

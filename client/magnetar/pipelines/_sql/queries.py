@@ -221,6 +221,7 @@ class Queries:
                 why = reasons[0] if reasons else "the rows are empty"
                 raise InvalidArgument(f"queries need JSON objects with columns: {why} (topic=`{topic}`)")
             return False
+        self._growing[topic].check_renamed(found, full)
         found = self._growing[topic].with_decimals(found, full, self._results)
         found = replace(found, guarded=self._guarded_fields(topic, {**self._columns, topic: found}))
         parts = self._growing[topic].parts(found, RowGroup(full))
