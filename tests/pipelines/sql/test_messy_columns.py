@@ -236,6 +236,11 @@ def test_a_fraction_fits_unless_its_rounding_could_change_a_comparison(condition
     assert (found, list(dead)) == ({(1,): 1}, [2])
 
 
+def test_a_constant_that_is_rounded_itself_excuses_no_fraction():
+    found, dead = outcome("SELECT id FROM t WHERE a > 99.6::INT", rows_of([1, 250, 100.4]), declared="JSON")
+    assert (found, list(dead)) == ({(1,): 1}, [2])
+
+
 @pytest.mark.parametrize("is_text", [False, True])
 def test_a_document_equals_a_literal_in_its_own_spelling(is_text):
     rows = rows_of([json.dumps(one) if is_text else one for one in ({"x": [1]}, {"x": [1, 2]})])

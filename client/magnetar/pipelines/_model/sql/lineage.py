@@ -381,14 +381,17 @@ def _literal(node: Node) -> str | None:
 
 def _number(node: Node) -> Decimal | None:
     """Returns the value of a constant integer or decimal, or None for any other expression."""
-    while _name(node) == "__cast":  # An implicit cast only widens a number.
-        [node] = node["children"]
-    if node["type"] != "VALUE_CONSTANT" or type(digits := node["value"].get("value")) is not int:
+    is_cast = _name(node) == "__cast"
+    if not is_cast and node["type"] != "VALUE_CONSTANT":
         return None
-    kind = node["value"]["type"]
+    kind = node["return_type"] if is_cast else node["value"]["type"]
     if not re.fullmatch(r"\w*INT(EGER)?|DECIMAL", kind["id"]):
         return None
-    return Decimal(digits).scaleb(-(kind.get("type_info") or {}).get("scale", 0))
+    scale = (kind.get("type_info") or {}).get("scale", 0)
+    if is_cast:
+        number = _number(node["children"][0])
+        return number if number is not None and number.scaleb(scale) == int(number.scaleb(scale)) else None
+    return Decimal(digits).scaleb(-scale) if type(digits := node["value"].get("value")) is int else None
 
 
 def _has_text(type: Node | None) -> bool:
