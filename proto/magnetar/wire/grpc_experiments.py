@@ -1,8 +1,7 @@
 """Selects the I/O engine of gRPC's client connections, which gRPC chooses once per process, when it starts.
 
 With gRPC's older engine, the thread that waits on a connection also reads from it. The default engine reads in other
-threads, which makes a round trip 25% longer. It also restarts these threads in a forked child, where they crash about
-one child in eight if an asyncio call is open, even if the child never uses gRPC.
+threads, which makes a round trip 25% longer.
 """
 
 import os

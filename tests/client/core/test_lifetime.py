@@ -507,9 +507,29 @@ asyncio.run(main())
 assert dict(os.environ) == environment
 """
 
+# A child crashes only sometimes if it reuses the stack of gRPC's thread, so this checks the reuse itself. In glibc, a
+# thread's ident is an address in its stack.
+REUSED_STACK = """
+import os, sys, threading
+os.environ["GRPC_ENABLE_FORK_SUPPORT"] = "0"  # Otherwise gRPC's new threads would take the stack first.
+from magnetar.client.sync import connect
+
+with connect(sys.argv[1]) as client, client.producer("clicks"):
+    [poller] = [thread.ident for thread in threading.enumerate() if "_poll_wrapper" in thread.name]
+    assert threading.stack_size() == 0
+    if os.fork() == 0:
+        threads = [threading.Thread(target=threading.Event().wait) for _ in range(100)]
+        for thread in threads:
+            thread.start()
+        os._exit(poller in [thread.ident for thread in threads])
+    assert os.wait()[1] == 0
+"""
+
 
 @pytest.mark.process
-@pytest.mark.parametrize("program", [BESIDE_ANOTHER_LIBRARY, PROCESS_POOLS], ids=["another library", "process pools"])
+@pytest.mark.parametrize(
+    "program", [BESIDE_ANOTHER_LIBRARY, PROCESS_POOLS, REUSED_STACK], ids=["another library", "process pools", "stack"]
+)
 async def test_the_client_harms_neither_forked_workers_nor_the_environment(
     broker: ScriptedBroker, program: str
 ) -> None:

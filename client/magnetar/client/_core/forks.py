@@ -16,7 +16,8 @@ import sys
 import threading
 import time
 import weakref
-from contextlib import suppress
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
 from pathlib import Path
 
 from magnetar.client.errors import ClientClosed
@@ -25,6 +26,9 @@ POLLER = "_poll_wrapper"
 """Part of the name of gRPC's asyncio thread. That thread runs while any gRPC object exists, including objects of other
 libraries.
 """
+
+POLLER_STACK_BYTES = 1792 << 10
+"""Below glibc's default stack size, which is usually 8 MiB, and 2 MiB if the stack has no limit."""
 
 NATIVE_THREADS = ("event_engine", "grpc_global_tim", "grpc_shutdown", "lifeguard")
 """The Linux names of gRPC's native threads. A child that was forked while they were exiting waits forever for its first
@@ -39,6 +43,8 @@ CHECK_S = 0.001
 
 _connected: weakref.WeakSet[object] = weakref.WeakSet()
 """The clients' RPC objects that have open gRPC channels."""
+
+_stack_size_lock = threading.Lock()
 
 _has_connected = False
 """Whether a client may have left gRPC threads behind. A fork does not wait for the threads of other libraries."""
@@ -62,6 +68,24 @@ def connects(owner: object) -> None:
 def disconnected(owner: object) -> None:
     """Records that all of `owner`'s channels are closed."""
     _connected.discard(owner)
+
+
+@contextmanager
+def starting_poller() -> Iterator[None]:
+    """Gives gRPC's asyncio thread a small stack if it starts within the block, which keeps children from crashing.
+
+    gRPC keeps pointers into the stack of a waiting thread, and its default I/O engine follows them in a forked child.
+    There, glibc reuses the stacks of the parent's threads for gRPC's new threads, unless they are too small.
+    """
+    if _has_poller():
+        yield
+        return
+    with _stack_size_lock:
+        before = threading.stack_size(POLLER_STACK_BYTES)
+        try:
+            yield
+        finally:
+            threading.stack_size(before)
 
 
 def check() -> None:

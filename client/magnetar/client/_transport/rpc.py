@@ -176,7 +176,7 @@ class GrpcRpc:
         return channel
 
     def _open(self, address: str) -> Channel:
-        with nullcontext() if GrpcRpc._has_started_grpc else older_engine():
+        with forks.starting_poller(), nullcontext() if GrpcRpc._has_started_grpc else older_engine():
             channel: Channel = open_channel(address, tls=self._credentials.tls)
         GrpcRpc._has_started_grpc = True
         return channel
