@@ -132,6 +132,17 @@ async def test_a_request_that_fails_in_one_shard_names_its_stored_messages(clien
     assert error["outcomes"] == ["stored" if key in found else "unknown" for key in KEYS]
 
 
+async def test_a_message_that_its_topic_would_refuse_is_not_scheduled(client, compacted):
+    async with client.producer(compacted) as producer:
+        with pytest.raises(InvalidArgument, match="only messages with a key"):
+            await producer.send(b"plain", deliver_after=3600)
+        with pytest.raises(InvalidArgument, match="only messages with a key"):
+            async with client.transaction() as transaction:
+                transaction.send(producer, b"in a transaction", deliver_after=3600)
+        await producer.send(b"keyed", key="ann", deliver_after=3600)
+    assert [message.payload for message in await stored(client, f"{compacted}.later")] == [b"keyed"]
+
+
 async def test_the_first_event_for_an_event_source_has_data(gateway):
     """The npm package `eventsource` does not resume from an event without data."""
     await gateway.publish(b"{}")

@@ -399,6 +399,7 @@ class Producer(OnlyAsync, Generic[ValueT_contra]):
                 self._raise_failure()
                 if sequence is not None:
                     _check_sequence(sequence)
+                self._check_scheduled_key(key)
                 return await self._scheduled.send(
                     self._payload_of(payload),
                     due_us,
@@ -515,6 +516,11 @@ class Producer(OnlyAsync, Generic[ValueT_contra]):
             error.ids, error.errors = [None] * len(values), [error.again()] * len(values)
             raise
         return await self._send_valid(values, encoded, chunks, each, sequence)
+
+    def _check_scheduled_key(self, key: object) -> None:
+        """Raises InvalidArgument if the topic needs a key. The message would otherwise stay in the schedule forever."""
+        if key is None:
+            self._router.check_rules(b"", None, None)
 
     async def _send_valid(
         self,
@@ -965,6 +971,8 @@ class TransactionSends:
         producer = self._producer
         producer._lifetime.check()
         if self._is_scheduled:
+            for (_, key, *_), _ in cast("list[tuple[OutgoingMessage, int]]", self._calls):
+                producer._check_scheduled_key(key)
             producer = self._producer = cast("Producer[Any]", await producer._scheduled.producer())
             producer._lifetime.check()
         await producer._take_capacity(self.cost)
