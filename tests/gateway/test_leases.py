@@ -76,6 +76,20 @@ async def test_an_id_from_before_a_seek_does_not_acknowledge_the_replay(site, fo
         assert await site.backlog() == 0
 
 
+async def test_a_position_that_names_two_deliveries_is_acknowledged_with_one_warning(site, caplog):
+    await site.publish(0, 1)
+    async with site.client.stream_consumer(TOPIC, subscription=WORK, start=EARLIEST) as consumer:
+        await consumer.receive()
+        await consumer.receive()
+        await consumer.seek(EARLIEST)
+        await site.publish(2)
+        ids = [(await consumer.receive()).id for _ in range(3)]
+        for text, warnings in ((ids[0].receipt, 0), (str(ids[2]), 0), (str(ids[0]), 1), (str(ids[1]), 1)):
+            await consumer.ack(text)
+            assert caplog.text.count("message.id.receipt") == warnings
+    assert await site.backlog() == 0
+
+
 async def test_a_stream_reports_outdated_receipts_as_expired_and_continues(site):
     await site.publish(0, 1)
     call = await site.gateways[0].subscribe(type=pb.SUBSCRIPTION_TYPE_STREAM)
@@ -104,7 +118,7 @@ async def test_a_receipt_neither_creates_its_subscription_again_nor_applies_to_a
 
 
 async def test_a_receipt_does_not_acknowledge_a_message_that_was_never_delivered(site):
-    """After a restore from a backup, the offset of an earlier receipt belongs to such a message."""
+    """In an earlier copy of a data directory, the offset of an earlier receipt belongs to such a message."""
     await site.publish(0, 1)
     [message] = await site.gateways[0].pull()
     subscription = Subscription("", f"public/default/{TOPIC}", WORK)

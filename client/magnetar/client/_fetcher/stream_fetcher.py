@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import logging
 
 from magnetar.client._core.acks import AckGroup
 from magnetar.client._core.completion import Completion
@@ -20,6 +21,8 @@ from magnetar.client._transport.reconnect import LinkContext
 from magnetar.client.errors import InvalidArgument, TransactionAborted
 from magnetar.client.message import MessageBatch
 from magnetar.v1 import broker_pb2
+
+log = logging.getLogger("magnetar.client")
 
 
 class StreamFetcher(SubscriptionFetcher):
@@ -42,6 +45,24 @@ class StreamFetcher(SubscriptionFetcher):
         self._member = member
         self._release_ends: asyncio.TimerHandle | None = None
         """The deadline timer for releasing the shard, set while another consumer waits for it."""
+        self._ambiguous_end = 0
+        """The end of the offsets that the application received before the last seek, or 0 after the warning."""
+
+    def _set_positions(self, positions: int) -> None:
+        before = self.cursor_version
+        super()._set_positions(positions)
+        if self.cursor_version != before:
+            self._ambiguous_end = self._progress.given_max
+
+    def warn_if_ambiguous(self, offset: int) -> None:
+        """Warns once per seek about an acknowledgement by position that may be meant for a delivery before the seek."""
+        if offset < min(self._ambiguous_end, self._progress.given):
+            self._ambiguous_end = 0
+            log.warning(
+                "this id may be from before a seek, but it acknowledges the messages that were received again: store "
+                "message.id.receipt instead of str(message.id) (topic=`%s` subscription=`%s` id=`%s:%s`)",
+                self.topic, self._core.subscription, self.shard_id, offset,
+            )  # fmt: skip
 
     def ack_up_to(self, offset: int) -> Completion:
         position = self._progress

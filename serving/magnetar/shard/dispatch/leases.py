@@ -8,8 +8,8 @@ so it outlasts the gateway and the shard's owner. To the dispatcher, a leased me
 2. A lease begins *uncounted*, because the message may never reach a worker. Its delivery is counted at most once: when
    the gateway reports that a worker has the message, or when the worker extends the lease or nacks the message.
 3. Only a request with the id of a message's current, unexpired lease changes that lease.
-4. A receipt acknowledges only a message that has been delivered. After a restore from a backup, its offset can belong
-   to a new message.
+4. A receipt acknowledges only a message that has been delivered. If a data directory was replaced with an earlier
+   copy, the cursor has the same version, but the offset can belong to a new message.
 
 Pure: this module does no I/O.
 """
