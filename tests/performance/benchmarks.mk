@@ -21,6 +21,9 @@ bench-transactions: $(VENV)/.dev ## Check transactions with real processes; RUN=
 bench-takeover: $(VENV)/.dev ## Measure how long the topics of a killed broker are unavailable; TOPICS=n sets the number of topics
 	$(BIN)/python tests/performance/takeover.py --topics $(or $(TOPICS),2000)
 
+bench-false-alarms: $(VENV)/.dev ## Count needless takeovers on a fully loaded machine, beside an earlier release or the checkout OTHER=path; DURATION=900 sets the seconds
+	$(BIN)/python tests/performance/false_alarms.py --seconds $(or $(DURATION),900) $(if $(OTHER),--other $(OTHER)) --data-dir $(or $(DATA_DIR),.)
+
 bench-tls-cost: $(VENV)/.dev ## Measure the overhead of TLS on all connections, compared with a plaintext cluster
 	$(BIN)/python tests/performance/tls.py
 

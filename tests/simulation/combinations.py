@@ -8,10 +8,11 @@ from collections.abc import Collection, Iterable, Sequence
 from itertools import combinations
 
 from simulation.feature import Feature
-from simulation.features import cluster, core, geo_drills, tier_drills
+from simulation.features import cluster, core, detection_drills, geo_drills, tier_drills
 from simulation.features.balancing import Balancing
 from simulation.features.compaction import Compaction
 from simulation.features.compaction_drills import CompactionDrills
+from simulation.features.detection import Accusations, Detection
 from simulation.features.geo import Failover, Geo, Rejoin, Restore, Switch, Transition
 from simulation.features.geo_drills import GeoDrills
 from simulation.features.kafka import Kafka
@@ -38,6 +39,7 @@ FEATURES: dict[str, type[Feature]] = {
         TransactionDrills,
         GeoDrills,
         Balancing,
+        detection_drills.DetectionDrills,
         Shared,
         Geo,
         Switch,
@@ -55,6 +57,8 @@ FEATURES: dict[str, type[Feature]] = {
         Ttl,
         Quotas,
         Recreation,
+        Accusations,
+        Detection,
     )
 }
 """A run calls its features in this order, so each comes after those that it needs."""
@@ -76,6 +80,7 @@ PARTS = {
     **dict.fromkeys(core.PARTS, "core"),
     **dict.fromkeys(tier_drills.PARTS, "tier-drills"),
     **dict.fromkeys(geo_drills.PARTS, "geo-drills"),
+    **dict.fromkeys(detection_drills.PARTS, "detection-drills"),
     "resting": "shared",
     "drop-oldest": "quotas",
     "standby": "restore",
@@ -86,14 +91,14 @@ PARTS = {
 NAMES = (ANY, *FEATURES, *PARTS)
 DRAWN = [name for name, kind in FEATURES.items() if kind.share]
 
-WORKLOADS = ("shared", "core", "compaction-drills", "transaction-drills", "geo-drills", "balancing")
+WORKLOADS = ("shared", "core", "compaction-drills", "transaction-drills", "geo-drills", "balancing", "detection-drills")
 TRANSITIONS = [name for name, kind in FEATURES.items() if issubclass(kind, Transition)]
 EXCLUDED = {
     ("compaction", "tiers"): "a compacted topic is not offloaded",
     ("resharding", "kafka"): "a topic with partitions is not split or merged",
     **dict.fromkeys(combinations(WORKLOADS, 2), "a run has one workload"),
     **dict.fromkeys(
-        [("cluster", "shared"), ("cluster", "geo-drills"), ("cluster", "balancing")],
+        [("cluster", "shared"), ("cluster", "geo-drills"), ("cluster", "balancing"), ("cluster", "detection-drills")],
         "this workload has a cluster of its own",
     ),
     **dict.fromkeys(combinations(TRANSITIONS, 2), "a run has one transition"),

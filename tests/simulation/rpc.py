@@ -23,6 +23,7 @@ from magnetar.client._transport.rpc import refused_by
 from magnetar.node.rpc import Server, Service, generic_handler
 
 PRODUCE = "/Produce"
+HANDSHAKE_S = 0.1
 WINDOW_BYTES = 256 << 10
 """Written and not yet read by the other side: beyond it a writer waits."""
 
@@ -395,6 +396,14 @@ class SimulatedChannel:
             return await call.response(timeout)
 
         return call
+
+    async def channel_ready(self) -> None:
+        """Returns once the server's process runs and can be reached."""
+        while True:
+            await asyncio.sleep(HANDSHAKE_S)
+            server = self._listeners.at.get(self._address)
+            if server and server.process.alive and not self._network.impaired(self._process.name, server.process.name):
+                return
 
     async def close(self, grace: float | None = None) -> None:
         """Calls end by themselves."""

@@ -48,3 +48,10 @@ def test_an_unknown_bug_to_plant_is_answered_with_the_known_ones() -> None:
 def test_seeds_of_the_other_simulations_violate_nothing(workload: str) -> None:
     result = run("--with", workload, "--seeds", "2", "--first", "1")
     assert result.returncode == 0, result.stdout[-4000:] + result.stderr
+
+
+@pytest.mark.timeout(600)
+@pytest.mark.parametrize(("features", "seeds"), [("detection-drills", "7"), ("detection", "2")])
+def test_failure_detection_passes_each_drill_and_random_accusations(features: str, seeds: str) -> None:
+    result = run("--with", features, "--seeds", seeds, "--first", "1")
+    assert result.returncode == 0, result.stdout[-4000:] + result.stderr

@@ -430,6 +430,7 @@ class World:
             rest_after_s=shape.rest_after_s,
             trim_interval_s=shape.trim_interval_s,
             clock_tolerance_s=0,  # The checks of TTL and retention allow for wrong clocks, but not for a pause.
+            failure_detection=False,  # Heartbeats slow a run down, so only the feature `detection` has them.
             # An operator's moves are checked one by one: no others may come between.
             share_after_s=SHARE_AFTER_S if self.with_workers is None else 3600.0,
         )

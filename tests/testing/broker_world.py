@@ -68,6 +68,7 @@ class Cluster(BookieCluster):
         self._directories.append(directory)
         merged = {"id": name, "cluster": "test", "listen": "127.0.0.1:0", "pending_bytes": 64 << 20, **settings}
         merged.setdefault("clock_tolerance_s", 0)  # Tests let time pass by moving the clock.
+        merged.setdefault("failure_detection", False)  # Tests choose when the session of a killed broker ends.
         broker = await Broker.start(
             BrokerSettings(**merged),
             self.store,

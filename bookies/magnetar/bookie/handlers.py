@@ -11,12 +11,14 @@ import structlog
 
 from magnetar.bookie.admission import Add, Fence, MalformedAdd, unknown_lac, unknown_read
 from magnetar.bookie.group_commit import GroupCommit
+from magnetar.bookie.heartbeats import BrokerHeartbeats
 from magnetar.bookie.reads import Reads
 from magnetar.bookie.storage.entry_store import ITEM_OVERHEAD_BYTES, EntryStore
 from magnetar.ledger.transport.bookie_rpc import (
     AddGroup,
     AddResult,
     AddStatus,
+    EntryOutcome,
     LacQuery,
     LacResult,
     PendingResult,
@@ -68,6 +70,7 @@ class BookieHandlers:
         self._is_incomplete = is_incomplete
         self._now_us = now_us
         self._calls = TaskSet()
+        self._heartbeats = BrokerHeartbeats()
 
     def add_all(self, groups: Sequence[AddGroup]) -> PendingResult[list[AddResult]]:
         """Queues the groups. Completes after the fsync that covers them, with one result (maybe an error) per group."""
@@ -99,6 +102,11 @@ class BookieHandlers:
     def read_lac(self, query: LacQuery) -> asyncio.Future[LacResult]:
         if not 0 < query.ledger_id <= ID_MAX:
             return _completed_future(unknown_lac("invalid ledger id"))
+        if query.session and query.ledger_id == NO_LEDGER:
+            now_s = asyncio.get_running_loop().time()
+            self._heartbeats.heard(query.session, now_s)
+            silence_ms = self._heartbeats.silence_ms(query.suspect, now_s)
+            return _completed_future(LacResult(EntryOutcome.PROVABLY_NOT, silence_ms=silence_ms))
         return self._call(self._read_lac(query), unknown_lac)
 
     @property

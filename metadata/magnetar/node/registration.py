@@ -107,6 +107,14 @@ class Registration:
                 with suppress(LeaseExpired):
                     await self._write(self.session, self._lease)
 
+    def register_again(self, value: bytes) -> None:
+        """Treats the session as lost, because its key was deleted although the lease is alive."""
+        assert self._keeper is not None
+        self._value = value
+        self._keeper.cancel()
+        self._lose()
+        self._keeper = Supervisor(log).keep_running(self._keep, "stay registered", key=self.key)
+
     async def close(self) -> None:
         """Ends the session. The key is deleted immediately if the store responds, otherwise when its lease expires."""
         if self._keeper is not None:
@@ -172,14 +180,17 @@ class Registration:
         log.info("registered", key=self.key, session=session)
         self._on_session(session)
 
+    def _lose(self) -> None:
+        log.warning("session lost", key=self.key, session=self.session)
+        self._lost_session, self.session = self.session, None
+        self._on_lost()
+
     async def _keep(self) -> None:
         while True:
-            if self.session is not None:  # Otherwise this task failed after the loss, and was restarted.
+            if self.session is not None:  # Otherwise this task was restarted after the loss.
                 assert self._lease is not None
                 await self._lease.wait_lost()
-                log.warning("session lost", key=self.key, session=self.session)
-                self._lost_session, self.session = self.session, None
-                self._on_lost()
+                self._lose()
             session = await self._register_again()
             # Use the same log level as for the lost session, so that a log that shows the loss also shows the recovery.
             log.warning("registered again", key=self.key, session=session)

@@ -405,6 +405,10 @@ class BrokerSettings(Joining):
     balance_interval_s: float = Field(
         default=60.0, ge=1, description=("The interval between checks of the brokers' loads.")
     )
+    failure_detection: bool = Field(
+        default=True,
+        description="Whether brokers check each other and their links to bookies, to fail over before a lease expires.",
+    )
     share_after_s: float = Field(
         default=60.0,
         ge=1,

@@ -42,6 +42,9 @@ class RenewedChannel:
     def stream_stream(self, method: str) -> Any:
         return partial(self._begin, "stream_stream", method)
 
+    async def channel_ready(self) -> None:
+        await self._channel.channel_ready()
+
     async def close(self, grace: float | None = None) -> None:
         """Closes all channels, cancelling the calls that are still running after `grace` seconds."""
         await asyncio.gather(*self._closing, *(channel.close(grace) for channel in {self._channel, *self._calls}))

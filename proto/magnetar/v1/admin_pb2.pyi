@@ -1019,7 +1019,7 @@ class ReportUnattendedRequest(_message.Message):
     def __init__(self) -> None: ...
 
 class ReportUnattendedResponse(_message.Message):
-    __slots__ = ("subscriptions", "refused", "notices", "behind", "failing_tasks")
+    __slots__ = ("subscriptions", "refused", "notices", "behind", "failing_tasks", "link_problems")
     class FailingTasksEntry(_message.Message):
         __slots__ = ("key", "value")
         KEY_FIELD_NUMBER: _ClassVar[int]
@@ -1032,12 +1032,14 @@ class ReportUnattendedResponse(_message.Message):
     NOTICES_FIELD_NUMBER: _ClassVar[int]
     BEHIND_FIELD_NUMBER: _ClassVar[int]
     FAILING_TASKS_FIELD_NUMBER: _ClassVar[int]
+    LINK_PROBLEMS_FIELD_NUMBER: _ClassVar[int]
     subscriptions: _containers.RepeatedCompositeFieldContainer[UnattendedSubscription]
     refused: _containers.RepeatedCompositeFieldContainer[RefusedMessages]
     notices: _containers.RepeatedScalarFieldContainer[str]
     behind: _containers.RepeatedCompositeFieldContainer[SubscriptionBehind]
     failing_tasks: _containers.ScalarMap[str, str]
-    def __init__(self, subscriptions: _Optional[_Iterable[_Union[UnattendedSubscription, _Mapping]]] = ..., refused: _Optional[_Iterable[_Union[RefusedMessages, _Mapping]]] = ..., notices: _Optional[_Iterable[str]] = ..., behind: _Optional[_Iterable[_Union[SubscriptionBehind, _Mapping]]] = ..., failing_tasks: _Optional[_Mapping[str, str]] = ...) -> None: ...
+    link_problems: _containers.RepeatedScalarFieldContainer[str]
+    def __init__(self, subscriptions: _Optional[_Iterable[_Union[UnattendedSubscription, _Mapping]]] = ..., refused: _Optional[_Iterable[_Union[RefusedMessages, _Mapping]]] = ..., notices: _Optional[_Iterable[str]] = ..., behind: _Optional[_Iterable[_Union[SubscriptionBehind, _Mapping]]] = ..., failing_tasks: _Optional[_Mapping[str, str]] = ..., link_problems: _Optional[_Iterable[str]] = ...) -> None: ...
 
 class RefusedMessages(_message.Message):
     __slots__ = ("topic", "messages", "problem")

@@ -150,18 +150,22 @@ class ReadLacRequest(_message.Message):
     def __init__(self, hello: _Optional[_Union[_common_pb2.Hello, _Mapping]] = ..., queries: _Optional[_Iterable[_Union[LacQuery, _Mapping]]] = ...) -> None: ...
 
 class LacQuery(_message.Message):
-    __slots__ = ("request_id", "ledger_id", "epoch", "token", "fence")
+    __slots__ = ("request_id", "ledger_id", "epoch", "token", "fence", "session", "suspect")
     REQUEST_ID_FIELD_NUMBER: _ClassVar[int]
     LEDGER_ID_FIELD_NUMBER: _ClassVar[int]
     EPOCH_FIELD_NUMBER: _ClassVar[int]
     TOKEN_FIELD_NUMBER: _ClassVar[int]
     FENCE_FIELD_NUMBER: _ClassVar[int]
+    SESSION_FIELD_NUMBER: _ClassVar[int]
+    SUSPECT_FIELD_NUMBER: _ClassVar[int]
     request_id: int
     ledger_id: int
     epoch: int
     token: bytes
     fence: bool
-    def __init__(self, request_id: _Optional[int] = ..., ledger_id: _Optional[int] = ..., epoch: _Optional[int] = ..., token: _Optional[bytes] = ..., fence: bool = ...) -> None: ...
+    session: int
+    suspect: int
+    def __init__(self, request_id: _Optional[int] = ..., ledger_id: _Optional[int] = ..., epoch: _Optional[int] = ..., token: _Optional[bytes] = ..., fence: bool = ..., session: _Optional[int] = ..., suspect: _Optional[int] = ...) -> None: ...
 
 class ReadLacResponse(_message.Message):
     __slots__ = ("hello", "results", "error")
@@ -174,7 +178,7 @@ class ReadLacResponse(_message.Message):
     def __init__(self, hello: _Optional[_Union[_common_pb2.HelloReply, _Mapping]] = ..., results: _Optional[_Iterable[_Union[LacResult, _Mapping]]] = ..., error: _Optional[_Union[_common_pb2.Error, _Mapping]] = ...) -> None: ...
 
 class LacResult(_message.Message):
-    __slots__ = ("request_id", "outcome", "lac", "last_entry", "fenced", "epoch", "message", "time_us")
+    __slots__ = ("request_id", "outcome", "lac", "last_entry", "fenced", "epoch", "message", "time_us", "silence_ms")
     REQUEST_ID_FIELD_NUMBER: _ClassVar[int]
     OUTCOME_FIELD_NUMBER: _ClassVar[int]
     LAC_FIELD_NUMBER: _ClassVar[int]
@@ -183,6 +187,7 @@ class LacResult(_message.Message):
     EPOCH_FIELD_NUMBER: _ClassVar[int]
     MESSAGE_FIELD_NUMBER: _ClassVar[int]
     TIME_US_FIELD_NUMBER: _ClassVar[int]
+    SILENCE_MS_FIELD_NUMBER: _ClassVar[int]
     request_id: int
     outcome: EntryOutcome
     lac: int
@@ -191,7 +196,8 @@ class LacResult(_message.Message):
     epoch: int
     message: str
     time_us: int
-    def __init__(self, request_id: _Optional[int] = ..., outcome: _Optional[_Union[EntryOutcome, str]] = ..., lac: _Optional[int] = ..., last_entry: _Optional[int] = ..., fenced: bool = ..., epoch: _Optional[int] = ..., message: _Optional[str] = ..., time_us: _Optional[int] = ...) -> None: ...
+    silence_ms: int
+    def __init__(self, request_id: _Optional[int] = ..., outcome: _Optional[_Union[EntryOutcome, str]] = ..., lac: _Optional[int] = ..., last_entry: _Optional[int] = ..., fenced: bool = ..., epoch: _Optional[int] = ..., message: _Optional[str] = ..., time_us: _Optional[int] = ..., silence_ms: _Optional[int] = ...) -> None: ...
 
 class ListLedgersRequest(_message.Message):
     __slots__ = ()

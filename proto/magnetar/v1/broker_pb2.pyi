@@ -91,12 +91,14 @@ class WatchLayoutRequest(_message.Message):
     def __init__(self, topic: _Optional[str] = ...) -> None: ...
 
 class WatchLayoutResponse(_message.Message):
-    __slots__ = ("layout", "brokers")
+    __slots__ = ("layout", "brokers", "second_watch")
     LAYOUT_FIELD_NUMBER: _ClassVar[int]
     BROKERS_FIELD_NUMBER: _ClassVar[int]
+    SECOND_WATCH_FIELD_NUMBER: _ClassVar[int]
     layout: Layout
     brokers: _containers.RepeatedScalarFieldContainer[str]
-    def __init__(self, layout: _Optional[_Union[Layout, _Mapping]] = ..., brokers: _Optional[_Iterable[str]] = ...) -> None: ...
+    second_watch: bool
+    def __init__(self, layout: _Optional[_Union[Layout, _Mapping]] = ..., brokers: _Optional[_Iterable[str]] = ..., second_watch: bool = ...) -> None: ...
 
 class WatchTopicsRequest(_message.Message):
     __slots__ = ("patterns", "subscription")

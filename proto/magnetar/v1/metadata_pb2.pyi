@@ -914,7 +914,7 @@ class Restored(_message.Message):
     def __init__(self, copied_us: _Optional[int] = ..., restored_us: _Optional[int] = ..., ledgers_below: _Optional[int] = ...) -> None: ...
 
 class BrokerRegistration(_message.Message):
-    __slots__ = ("broker_id", "address", "version", "http_address", "leaving", "features", "kafka_address", "kafka_node", "tls_address", "internal_address", "plain_metadata")
+    __slots__ = ("broker_id", "address", "version", "http_address", "leaving", "features", "kafka_address", "kafka_node", "tls_address", "internal_address", "plain_metadata", "heartbeats", "unfit", "end_reason")
     BROKER_ID_FIELD_NUMBER: _ClassVar[int]
     ADDRESS_FIELD_NUMBER: _ClassVar[int]
     VERSION_FIELD_NUMBER: _ClassVar[int]
@@ -926,6 +926,9 @@ class BrokerRegistration(_message.Message):
     TLS_ADDRESS_FIELD_NUMBER: _ClassVar[int]
     INTERNAL_ADDRESS_FIELD_NUMBER: _ClassVar[int]
     PLAIN_METADATA_FIELD_NUMBER: _ClassVar[int]
+    HEARTBEATS_FIELD_NUMBER: _ClassVar[int]
+    UNFIT_FIELD_NUMBER: _ClassVar[int]
+    END_REASON_FIELD_NUMBER: _ClassVar[int]
     broker_id: str
     address: str
     version: str
@@ -937,7 +940,10 @@ class BrokerRegistration(_message.Message):
     tls_address: str
     internal_address: str
     plain_metadata: bool
-    def __init__(self, broker_id: _Optional[str] = ..., address: _Optional[str] = ..., version: _Optional[str] = ..., http_address: _Optional[str] = ..., leaving: bool = ..., features: _Optional[_Iterable[str]] = ..., kafka_address: _Optional[str] = ..., kafka_node: _Optional[int] = ..., tls_address: _Optional[str] = ..., internal_address: _Optional[str] = ..., plain_metadata: bool = ...) -> None: ...
+    heartbeats: bool
+    unfit: str
+    end_reason: str
+    def __init__(self, broker_id: _Optional[str] = ..., address: _Optional[str] = ..., version: _Optional[str] = ..., http_address: _Optional[str] = ..., leaving: bool = ..., features: _Optional[_Iterable[str]] = ..., kafka_address: _Optional[str] = ..., kafka_node: _Optional[int] = ..., tls_address: _Optional[str] = ..., internal_address: _Optional[str] = ..., plain_metadata: bool = ..., heartbeats: bool = ..., unfit: _Optional[str] = ..., end_reason: _Optional[str] = ...) -> None: ...
 
 class Cookie(_message.Message):
     __slots__ = ("bookie_id", "instance_id", "cluster", "directory_id")

@@ -29,6 +29,7 @@ from magnetar.broker.admin.schemas import SchemaCalls
 from magnetar.broker.admin.service import admin_parts
 from magnetar.broker.changes import ChangeFanOut
 from magnetar.broker.compaction.service import CompactionService
+from magnetar.broker.geo.control import leader
 from magnetar.broker.geo.service import GeoParts, GeoReplication
 from magnetar.broker.health import clock_task, stall_watch
 from magnetar.broker.health.clock_task import ClockTask
@@ -78,9 +79,13 @@ from magnetar.node.declarations import Changes, rpc, services_of
 from magnetar.node.rpc import Serve, ServerStream, Service
 from magnetar.node.server import PortCertificate, serve
 from magnetar.node.settings import BrokerSettings
-from magnetar.placement.balancing.balance_task import SAMPLE_S
+from magnetar.placement.balancing.balance_task import ELECTION, SAMPLE_S
 from magnetar.placement.broker_links import BrokerLinks
 from magnetar.placement.cluster_view import ClusterView
+from magnetar.placement.detection.bookie_probes import BookieProbes
+from magnetar.placement.detection.detector_task import DetectorTask
+from magnetar.placement.detection.fitness_task import FitnessTask
+from magnetar.placement.detection.sessions import Sessions, report_takeovers
 from magnetar.placement.draining_bookies import LeavingBookies
 from magnetar.placement.idle_shards import IdleShards
 from magnetar.placement.ownership import Ownership
@@ -106,6 +111,7 @@ from magnetar.v1 import (
     admin_pb2,
     broker_pb2,
     common_pb2,
+    detection_pb2,
     geo_admin_pb2,
     geo_pb2,
     schemas_pb2,
@@ -264,6 +270,7 @@ class Broker:
         parts = self._log_parts(bookies, log_settings, registry, now_us, rng)
         self._make_shard_components(store, keyspace, parts, registry, now_us, rng)
         self._make_placement_and_admin(store, keyspace, bookies, now_us, rng)
+        self._make_failure_detection(store, keyspace, bookies, registry)
         geo = GeoParts(self, settings, store, keyspace, self.topics, self._owners, self.tasks, registry, now_us, rng)
         self.geo = GeoReplication(geo, peer_transport)
         self.changes: ChangeFanOut = self._change_fan_out()
@@ -421,6 +428,40 @@ class Broker:
             rng=rng,
         )
 
+    def _make_failure_detection(
+        self, store: MetadataStore, keyspace: Keyspace, bookies: Bookies, registry: CollectorRegistry
+    ) -> None:
+        sessions, probes = Sessions(store, keyspace, (ELECTION, leader.ELECTION)), BookieProbes(bookies, self.ownership)
+        self.detector = DetectorTask(
+            lease_s=self.settings.lease_s,
+            view=self.view,
+            ownership=self.ownership,
+            peers=self.peers,
+            bookies=probes,
+            sessions=sessions,
+            tasks=self.tasks,
+        )
+        self.fitness = FitnessTask(
+            settings=self.settings,
+            view=self.view,
+            ownership=self.ownership,
+            served=self.served,
+            peers=self.peers,
+            bookies=probes,
+            sessions=sessions,
+            detector=self.detector,
+            tasks=self.tasks,
+            registry=registry,
+        )
+        report_takeovers(self.settings.id, self.view, registry)
+        self.lag_task.link_problems = lambda: [*self.fitness.problems(), *self.detector.problems()]
+        self._resolver.invites_second_watch = self.settings.failure_detection
+
+    @property
+    def _detects_failures(self) -> bool:
+        """Whether failure detection runs. A broker without an address is the only one in its cluster."""
+        return self.settings.failure_detection and bool(self.address)
+
     def _change_fan_out(self) -> ChangeFanOut:
         return ChangeFanOut(
             lambda: self._serving,
@@ -471,6 +512,7 @@ class Broker:
             kafka_node=kafka_node,
             internal_address=self.ports.internal_address,
             plain_metadata=self.settings.plain_metadata,
+            heartbeats=self._detects_failures,
         )
         await self.ownership.register(registration)
         await self.view.start(self.tasks)
@@ -533,7 +575,7 @@ class Broker:
             return [f"broker {self.settings.id} is starting or stopping"]
         if self.ownership.session is None:
             return [f"broker {self.settings.id} has no session: the metadata store does not respond"]
-        return []
+        return self.fitness.problems()
 
     def _notices(self) -> list[str]:
         return [*self.ports.notices(self.access.mode), *self.transactions.notices()]
@@ -635,9 +677,9 @@ class Broker:
             *(self, self._resolver, self._topic_watches, self.transactions, SchemaCalls(self.schemas)),
             *(*self._admin, self._archive_admin, self.access_admin, *self.geo.rpc_components()),
             *(placement.balance_task, placement.hand_off_task, placement.expected_shards),
-            *(self._compaction.receiver, self.lag_task, self._rate_shares),
+            *(self._compaction.receiver, self.lag_task, self._rate_shares, self.detector, self.fitness),
         )
-        files = geo_pb2, geo_admin_pb2, transactions_pb2, schemas_pb2, broker_pb2, admin_pb2, access_pb2
+        files = geo_pb2, geo_admin_pb2, transactions_pb2, schemas_pb2, broker_pb2, admin_pb2, access_pb2, detection_pb2
         descriptors = [service for file in files for service in file.DESCRIPTOR.services_by_name.values()]
         return services_of(descriptors, components, guard.wrap)
 
@@ -674,6 +716,9 @@ class Broker:
         tasks.keep_running(balance.lead, "balance")
         tasks.keep_running(lambda: self.tier.start_when_used(tasks), "wait for an object store")
         tasks.keep_running(self.geo.senders.run, "open shards with unsent messages")
+        if self._detects_failures:
+            self.detector.start()
+            self.fitness.start()
 
     async def _trim_round(self) -> None:
         self.delay_limit.check()

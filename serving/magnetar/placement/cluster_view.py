@@ -52,8 +52,11 @@ class LiveBroker:
     """A broker that has a live session.
 
     Attributes:
-        leaving: Whether the broker is stopping and accepts no more shards.
+        leaving: Whether the broker accepts no shards, because it is stopping or unfit.
         kafka_address: The address for Kafka clients, which identify the broker by `kafka_node`. Empty if there is none.
+        heartbeats: Whether the broker takes part in failure detection.
+        unfit: Why the broker is unfit to own shards, or "".
+        end_reason: Why the session is being ended before its lease expires, or "".
     """
 
     owner: Owner
@@ -64,6 +67,13 @@ class LiveBroker:
     kafka_address: str = ""
     kafka_node: int = 0
     internal_address: str = ""
+    heartbeats: bool = False
+    unfit: str = ""
+    end_reason: str = ""
+
+    @property
+    def is_stopping(self) -> bool:
+        return self.leaving and not self.unfit
 
 
 class ClusterView:
@@ -82,6 +92,7 @@ class ClusterView:
         self._drained: set[str] = set()
         self._callbacks: list[Callable[[Iterable[int]], None]] = []
         self._broker_callbacks: list[Callable[[], None]] = []
+        self._end_callbacks: list[Callable[[LiveBroker], None]] = []
         self._followers = (
             Follower(store, keyspace.brokers_prefix(), self._brokers_listed, self._brokers_changed),
             Follower(store, keyspace.broker_drains_prefix(), self._drains_listed, self._drains_changed),
@@ -103,6 +114,10 @@ class ClusterView:
         """Registers a callback for when a broker starts, exits, changes its registration, or is drained or
         undrained."""
         self._broker_callbacks.append(callback)
+
+    def on_session_end(self, callback: Callable[[LiveBroker], None]) -> None:
+        """Registers a callback that receives the last known registration of each session that has ended."""
+        self._end_callbacks.append(callback)
 
     def brokers(self) -> list[LiveBroker]:
         return list(self._brokers.values())
@@ -155,7 +170,7 @@ class ClusterView:
     def preferred_for(self, shards: Iterable[int], me: LiveBroker) -> list[LiveBroker]:
         """Batch version of `preferred`. A failed broker may have owned tens of thousands of shards."""
         brokers = self._staying()
-        if not brokers or not self.drained(me.owner.broker_id):
+        if not brokers or not (me.unfit or self.drained(me.owner.broker_id)):
             brokers[me.owner.broker_id] = me
         names = sorted(brokers)
         return [brokers[preferred_broker(shard_id, names) or ""] for shard_id in shards]
@@ -181,18 +196,22 @@ class ClusterView:
     def _brokers_listed(self, keys: Sequence[KeyValue]) -> None:
         before = set(self._brokers.values())
         self._brokers = {self._keyspace.parse_broker(key.key): self._broker(key) for key in keys}
+        self._notify_ended(sorted(before, key=lambda broker: broker.owner.session))
         self._sessions_changed(before ^ set(self._brokers.values()))
 
     def _brokers_changed(self, changes: Sequence[Change]) -> None:
         touched: set[LiveBroker] = set()
+        replaced: dict[Owner, LiveBroker] = {}
         for change in changes:
             broker_id = self._keyspace.parse_broker(change.key)
             before = self._brokers.pop(broker_id, None)
             if before is not None:
                 touched.add(before)
+                replaced[before.owner] = before
             if change.current is not None:
                 after = self._brokers[broker_id] = self._broker(change.current)
                 touched.add(after)
+        self._notify_ended(replaced.values())
         self._sessions_changed(touched)
 
     def _drains_listed(self, keys: Sequence[KeyValue]) -> None:
@@ -256,6 +275,9 @@ class ClusterView:
             registration.kafka_address,
             registration.kafka_node,
             registration.internal_address,
+            registration.heartbeats,
+            registration.unfit,
+            registration.end_reason,
         )
 
     def _sessions_changed(self, brokers: Iterable[LiveBroker]) -> None:
@@ -263,6 +285,12 @@ class ClusterView:
         if owners:
             self._notify_brokers()
             self._notify_owners({shard for owner in owners for shard in self.owned_by(owner)})
+
+    def _notify_ended(self, former: Iterable[LiveBroker]) -> None:
+        for broker in former:
+            if self.living(broker.owner) is None:
+                for callback in self._end_callbacks:
+                    callback(broker)
 
     def _notify_brokers(self) -> None:
         for callback in self._broker_callbacks:

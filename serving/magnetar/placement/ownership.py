@@ -11,6 +11,7 @@
    a claim, this does not increment a shard's epoch, so the broker's open ledgers stay usable.
 4. A stopping broker announces this in its registration and claims no more shards. It hands off each shard in the
    transaction that closes the shard's log, so no other broker has to wait for a lease or recover anything.
+5. An unfit broker (see `detection/fitness.py`) is preferred for no shard while another broker accepts shards.
 """
 
 from __future__ import annotations
@@ -74,6 +75,11 @@ class Ownership:
         self._registration: Registration | None = None
         self._session: Owner | None = None
         self._leaving = False
+        self.latest_session = 0
+        """The number of the current session, or of the last one if it was lost."""
+        self.fit = asyncio.Event()
+        """Set unless the broker is unfit."""
+        self.fit.set()
 
     async def register(self, record: BrokerRegistration) -> None:
         """Registers the broker, which starts its session. Raises IdInUse or MetadataUnavailable."""
@@ -92,11 +98,40 @@ class Ownership:
     async def leave(self) -> None:
         """Stops claiming shards, and announces to the other brokers that this broker is stopping."""
         self._leaving = True
-        self._record = replace(self._record, leaving=True)
+        self._record = replace(self._record, leaving=True, unfit="")
         if self._registration is not None:
             with suppress(MetadataError, TimeoutError):
                 async with asyncio.timeout(LEAVE_S):
-                    await self._registration.update(encode_broker(self._record))
+                    await self.announce()
+
+    async def announce(self) -> None:
+        """Writes this broker's registration again. Raises MetadataUnavailable."""
+        assert self._registration is not None
+        await self._registration.update(encode_broker(self._record))
+
+    @property
+    def is_stopping(self) -> bool:
+        return self._leaving
+
+    @property
+    def unfit(self) -> str:
+        """Why this broker is unfit to own shards, or "" if it is fit."""
+        return self._record.unfit
+
+    def register_again(self, ended: Owner, unfit: str) -> None:
+        """Replaces a session that a broker has ended. Does nothing if that is not the current session."""
+        if ended == self._session and self._registration is not None:
+            self._set_unfit(unfit)
+            self._registration.register_again(encode_broker(self._record))
+
+    async def become_fit(self) -> None:
+        """Accepts shards again. If this raises MetadataUnavailable, call `announce` later."""
+        self._set_unfit("")
+        await self.announce()
+
+    def _set_unfit(self, why: str) -> None:
+        self._record = replace(self._record, leaving=self._leaving or bool(why), unfit=why)
+        (self.fit.clear if why else self.fit.set)()
 
     def successor(self, shard_id: int) -> LiveBroker | None:
         """Returns the broker to hand the shard off to, or None if there is no other broker or no session."""
@@ -298,7 +333,7 @@ class Ownership:
     def _to_claim(self, owned: Iterable[tuple[int, Owner]]) -> dict[int, Owner]:
         """Returns the given shards whose owner is gone and for which this broker is preferred."""
         session = self._session
-        if session is None:
+        if session is None or self.unfit:
             return {}
         gone = {shard: owner for shard, owner in owned if owner != session and self._view.living(owner) is None}
         preferred = self._view.preferred_for(gone, self._as_seen(session))
@@ -306,7 +341,8 @@ class Ownership:
 
     async def _check_claimable(self, record: ShardRecord, preferred_or_not: bool, *, ask_store: bool = True) -> None:
         session = self.require_session()
-        if record.owner is not None and record.owner.broker_id == self.broker_id:
+        is_own = record.owner is not None and record.owner.broker_id == self.broker_id
+        if record.owner == session or (is_own and not self.unfit):
             return
         if record.owner is not None and (ask_store or self._view.living(record.owner) is not None):
             found = await self._store.get(self._keyspace.broker(record.owner.broker_id))
@@ -317,10 +353,11 @@ class Ownership:
             raise not_owner(record.shard_id, preferred.address, "another broker should serve this shard")
 
     def _as_seen(self, session: Owner) -> LiveBroker:
-        return LiveBroker(session, self._record.address, self._record.version)
+        return LiveBroker(session, self._record.address, self._record.version, unfit=self.unfit)
 
     def _session_began(self, session: int) -> None:
         self._session = Owner(self.broker_id, session)
+        self.latest_session = session
         if self._registration is not None:
             self._on_session(self._session)
 

@@ -32,6 +32,20 @@ CLOSE_S = 1.0
 ResponseT = TypeVar("ResponseT", bound=Message)
 
 
+class NoResponse(RpcError):
+    """A call to another broker failed without a response from that broker."""
+
+    def __init__(self, address: str, cause: str) -> None:
+        message = f"another broker does not respond: try again (cause=`{cause}` broker=`{address}`)"
+        super().__init__(common_pb2.ERROR_REASON_UNAVAILABLE, message, retry_after_ms=RETRY_AFTER_MS)
+        self.cause = cause
+
+    @property
+    def is_refused(self) -> bool:
+        """Whether nothing listens at the broker's address. gRPC reports this only as text."""
+        return "connection refused" in self.cause.lower()
+
+
 class Peers:
     """Connections to other brokers, opened at first use. Callers pass addresses of registered brokers only."""
 
@@ -66,6 +80,18 @@ class Peers:
                 raise
             raise unavailable(f"another broker cancelled the call: try again (broker=`{address}`)") from None
 
+    async def accepts_connection(self, address: str, timeout_s: float) -> bool:
+        """Returns whether the broker completes the HTTP/2 handshake of a new connection within this time."""
+        channel = self._connect(self._route(address))
+        try:
+            async with asyncio.timeout(timeout_s):
+                await channel.channel_ready()
+        except TimeoutError:
+            return False
+        finally:
+            await channel.close()
+        return True
+
     async def close(self) -> None:
         channels, self._channels = self._channels, OrderedDict()
         for channel in channels.values():
@@ -91,7 +117,4 @@ def _refused(address: str, error: grpc.aio.AioRpcError) -> RpcError:
             common_pb2.ERROR_REASON_UNSUPPORTED_VERSION,
             f"another broker runs an older version, which does not know this call: upgrade it (broker=`{address}`)",
         )
-    return unavailable(
-        f"another broker does not respond: try again (cause=`{error.details() or 'no details'}` broker=`{address}`)",
-        retry_after_ms=RETRY_AFTER_MS,
-    )
+    return NoResponse(address, error.details() or "no details")

@@ -80,7 +80,9 @@ class Placement:
         )  # fmt: skip
         self.retirement = Retirement(served, topics, store, keyspace, hand_offs.is_handing_off, take_over)
         self.drainer = Drainer(broker_id, ownership, view, served, hand_offs, rng)
-        election = Election(store, keyspace, ELECTION, broker_id, lease_s=settings.lease_s, rng=rng)
+        election = Election(
+            store, keyspace, ELECTION, broker_id, lease_s=settings.lease_s, rng=rng, eligible=ownership.fit
+        )
         moves = ShardMovesTask(store, keyspace, view, hand_offs, metrics, now_us)
         tasks.adopt(moves.supervisor)
         interval_s = settings.balance_interval_s if settings.balance else None

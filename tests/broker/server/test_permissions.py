@@ -76,7 +76,7 @@ WHO_MAY: dict[frozenset[str], str] = {
         ReportGeo MoveGroupCursor DrainGroups
         ReportOpenLedgers ReportStorage ReportGroups ReportSettings ReportDemand AddEntries ReadLac
         OffloadShard ReportTier CompactShard DropKeys JoinTransaction SettleTransaction ReportAborted ActOnShard
-        DrainShard
+        DrainShard Heartbeat ProbeBroker ProbeBookies
         """,
     frozenset({BROKER, BOOKIE}): "ReadEntries",
     frozenset({BROKER, BOOKIE, OPERATOR}): """

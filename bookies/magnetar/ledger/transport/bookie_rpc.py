@@ -122,6 +122,10 @@ class LacQuery:
     epoch: int
     token: bytes
     fence: bool = False
+    session: int = 0
+    """If not 0, the query is a heartbeat of the broker with this session, and reads no ledger."""
+    suspect: int = 0
+    """In a heartbeat, another broker's session about which the bookie is asked as a witness."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -134,6 +138,7 @@ class LacResult:
         lac: The highest LAC in any stored envelope, or -1 if there is none.
         last_entry: The highest stored entry id, or -1 if there is none.
         time_us: The bookie's wall clock if the query was a probe (see `probe.NO_LEDGER`), and otherwise 0.
+        silence_ms: The time since the last heartbeat of the query's suspect, or 0 if the bookie knows of none.
     """
 
     outcome: EntryOutcome
@@ -143,6 +148,7 @@ class LacResult:
     epoch: int = 0
     message: str = ""
     time_us: int = 0
+    silence_ms: int = 0
 
 
 class PendingResult(Protocol[T_co]):

@@ -222,13 +222,19 @@ def frame_of_lac_queries(first_request: int, queries: Sequence[LacQuery]) -> byt
     frame = pb.ReadLacRequest()
     for request_id, query in enumerate(queries, first_request):
         frame.queries.add(
-            request_id=request_id, ledger_id=query.ledger_id, epoch=query.epoch, token=query.token, fence=query.fence
+            request_id=request_id,
+            ledger_id=query.ledger_id,
+            epoch=query.epoch,
+            token=query.token,
+            fence=query.fence,
+            session=query.session,
+            suspect=query.suspect,
         )
     return frame.SerializeToString()
 
 
 def lac_from_message(message: pb.LacQuery) -> LacQuery:
-    return LacQuery(message.ledger_id, message.epoch, message.token, message.fence)
+    return LacQuery(message.ledger_id, message.epoch, message.token, message.fence, message.session, message.suspect)
 
 
 def encode_lac_result(request_id: int, result: LacResult) -> Pieces:
@@ -241,6 +247,7 @@ def encode_lac_result(request_id: int, result: LacResult) -> Pieces:
         epoch=result.epoch,
         message=result.message,
         time_us=result.time_us,
+        silence_ms=result.silence_ms,
     )
     return [message.SerializeToString()]
 
@@ -253,5 +260,12 @@ def lac_results_from_frame(frame: pb.ReadLacResponse) -> Iterator[tuple[int, Lac
 def lac_result_from_message(message: pb.LacResult) -> LacResult:
     outcome = _OUTCOMES.get(message.outcome, EntryOutcome.UNKNOWN)
     return LacResult(
-        outcome, message.lac, message.last_entry, message.fenced, message.epoch, message.message, message.time_us
+        outcome,
+        message.lac,
+        message.last_entry,
+        message.fenced,
+        message.epoch,
+        message.message,
+        message.time_us,
+        message.silence_ms,
     )

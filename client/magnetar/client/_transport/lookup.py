@@ -5,6 +5,9 @@ topic, a broker pushes the layout on every change. The client prefers a broker t
 "bystander"), because if a shard's owner crashes, a bystander is still there to report the new owner. A producer or
 consumer that gets a response that contradicts its layout requests a new layout, and concurrent requests share one call.
 Both pushed and requested layouts go to all listeners of the topic.
+
+If there is no bystander, a second watch at another broker reports when the pushing broker has left the cluster. A
+consumer that only waits for messages could not tell a frozen broker from a quiet topic otherwise.
 """
 
 from __future__ import annotations
@@ -15,6 +18,7 @@ import math
 import random
 import re
 from collections.abc import AsyncIterator, Callable
+from contextlib import suppress
 from dataclasses import dataclass
 from functools import cached_property
 from typing import NamedTuple
@@ -37,6 +41,9 @@ topics, the client requests the layout when something fails.
 WATCH_RETRY_S_MAX = 1.0
 WATCH_STEADY_S = 1.0
 """If a watch lasted at least this long before it ended, it is reopened without a backoff delay."""
+
+SECOND_WATCH_S = 0.5
+"""The delay before a second watch is opened. By then the first watch has moved to a bystander, if there is one."""
 
 CONFIRM_S = 0.5
 """How long a broker has to confirm that it owns a shard. After that the client assumes that the broker hangs."""
@@ -293,6 +300,8 @@ class _Watch:
         self._request = broker_pb2.WatchLayoutRequest(topic=topic).SerializeToString()
         self._probe = broker_pb2.ResolveRequest(topic=topic).SerializeToString()
         self._owners: frozenset[str] = frozenset()
+        self._listed: list[str] = []
+        """The brokers that the latest push listed."""
         self._tried: set[str] = set()
         self._silent: set[str] = set()
         self._better: str | None = None
@@ -317,6 +326,7 @@ class _Watch:
         self._tried.add(address)
         self._address = address
         stream = self._stream = self._brokers.watch(address, BROKER_SERVICE + "WatchLayout", self._request)
+        second: asyncio.Task[None] | None = None
         try:
             async with asyncio.timeout(ATTEMPT_S_MAX):
                 frame = await stream.read()
@@ -325,12 +335,48 @@ class _Watch:
                 yield response
                 self._owners = frozenset(shard.owner for shard in response.layout.shards)
                 self._tried = {address}
+                if second is not None and self._listed != list(response.brokers):
+                    second.cancel()  # The broker of the second watch may be the one that has frozen.
+                    await asyncio.wait({second})
+                    second = None
+                self._listed = list(response.brokers)
+                if second is None and response.second_watch and address in self._owners and len(response.brokers) > 1:
+                    second = asyncio.create_task(self._leave_when_replaced(address, stream))
                 frame = await self._following(stream, address)
         except TimeoutError:
             raise unavailable(f"the broker does not respond (broker=`{address}`)") from None
         finally:
             self._stream = None
+            if second is not None:
+                second.cancel()
             await stream.close()
+            if second is not None:
+                await asyncio.wait({second})
+
+    async def _leave_when_replaced(self, address: str, stream: RpcStream) -> None:
+        """Keeps the second watch, and moves to its broker when that broker no longer lists the one at `address`."""
+        delays = ExponentialBackoff(random.random, first_s=SECOND_WATCH_S, max_s=ATTEMPT_S_MAX)
+        while True:
+            await asyncio.sleep(delays.next_s())
+            others = [other for other in self._listed if other != address]
+            if others and await self._reports_gone(other := random.choice(others), address):
+                self._better = other
+                self._silent.add(address)
+                await stream.close()
+                return
+
+    async def _reports_gone(self, witness: str, address: str) -> bool:
+        """Waits until the witness no longer lists the broker. Returns False if the watch ends first."""
+        second = self._brokers.watch(witness, BROKER_SERVICE + "WatchLayout", self._request)
+        try:
+            with suppress(BrokerError):
+                while (frame := await second.read()) is not None:
+                    response = broker_pb2.WatchLayoutResponse.FromString(frame)
+                    if address not in (*response.brokers, *(shard.owner for shard in response.layout.shards)):
+                        return True
+            return False
+        finally:
+            await second.close()
 
     def suspect(self) -> None:
         """Checks that the watched broker responds, and switches to another broker if not.

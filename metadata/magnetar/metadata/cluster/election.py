@@ -43,7 +43,10 @@ class Election:
         lease_s: float = LEASE_S,
         rng: random.Random | None = None,
         sleep: Callable[[float], Awaitable[None]] = asyncio.sleep,
+        eligible: asyncio.Event | None = None,
     ) -> None:
+        """If `eligible` is given, the candidate campaigns only while that event is set."""
+        self._eligible = eligible
         self._store = store
         self._key = keyspace.election(name)
         self._candidate = candidate
@@ -70,6 +73,8 @@ class Election:
         """
         backoff = ExponentialBackoff(self._rng.random)
         while True:
+            if self._eligible is not None:
+                await self._eligible.wait()
             try:
                 lease = await self._living_lease()
                 result = await self._store.txn(

@@ -978,6 +978,9 @@ def encode_broker(registration: BrokerRegistration) -> bytes:
         plain_metadata=registration.plain_metadata,
         kafka_address=registration.kafka_address,
         kafka_node=registration.kafka_node,
+        heartbeats=registration.heartbeats,
+        unfit=registration.unfit,
+        end_reason=registration.end_reason,
     ).SerializeToString(deterministic=True)
 
 
@@ -996,6 +999,9 @@ def decode_broker(data: bytes) -> BrokerRegistration:
         plain_metadata=message.plain_metadata,
         kafka_address=message.kafka_address,
         kafka_node=message.kafka_node,
+        heartbeats=message.heartbeats,
+        unfit=message.unfit,
+        end_reason=message.end_reason,
     )
 
 

@@ -896,6 +896,9 @@ class BrokerRegistration:
     plain_metadata: bool = False
     kafka_address: str = ""
     kafka_node: int = 0
+    heartbeats: bool = False
+    unfit: str = ""
+    end_reason: str = ""
 
 
 @dataclass(frozen=True, slots=True)

@@ -165,6 +165,7 @@ class HealthAdmin:
                     findings.held_bytes[held.topic, held.subscription] += held.bytes
                 findings.of_brokers += [f"broker {broker}: {notice}" for notice in report.notices]
                 findings.failing_tasks += [(broker, *failing) for failing in report.failing_tasks.items()]
+                findings.link_problems += [Finding(text, "broker", broker) for text in report.link_problems]
                 findings.refused_messages += [_refused(refused) for refused in report.refused]
 
 

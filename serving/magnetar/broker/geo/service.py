@@ -144,6 +144,7 @@ class GeoReplication:
             brokers=parts.broker.peers,
             senders=self.senders,
             subscriptions=self.subscriptions,
+            fit=parts.broker.ownership.fit,
             keeps_identity=self.keeps_identity,
             finish_deletion=parts.broker.deletions.finish,
             now_us=parts.now_us,

@@ -151,6 +151,8 @@ class Findings:
     """Notices that brokers report about themselves."""
     failing_tasks: list[tuple[str, str, str]] = field(default_factory=list)
     """The broker, the name and the latest error of each background task that keeps failing."""
+    link_problems: list[Finding] = field(default_factory=list)
+    """Unfit brokers, and missing heartbeats between brokers."""
     of_tier: list[Finding] = field(default_factory=list)
     """Problems of tiered storage."""
     geo_problems: list[Finding] = field(default_factory=list)
@@ -243,6 +245,7 @@ class Findings:
             *([_metadata_unwritable(self.metadata_error)] if self.metadata_error else []),
             *self._bookie_problems(ensemble_size),
             *_limited(_about("cluster", self._rack_findings.problems()), "scope"),
+            *_limited(sorted(self.link_problems), "broker"),
             *_limited(sorted(self.wrong_clocks), "broker"),
             *_limited([_failing_task(*one) for one in sorted(self.failing_tasks)], "task"),
             *_limited(self.of_tier, "object"),

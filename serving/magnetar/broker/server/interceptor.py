@@ -47,6 +47,8 @@ class CallGuard:
         """Returns the handler with the checks that apply to its method."""
         if method.name == "AskHandOff":  # A broker hands off its shards while it is stopping.
             return handler
+        if method.name == "Heartbeat":  # The response of a starting broker shows that its previous process is gone.
+            return handler
         if method.server_streaming:
             kind = re.sub(r"\B(?=[A-Z])", "_", method.name).lower()
             return self.stream(kind, handler) if method.client_streaming else self.server_stream(kind, handler)

@@ -58,6 +58,7 @@ class LagTask(ShardFeature):
         self.kafka_notices: Callable[[], list[str]] = list
         """Returns the notices about the Kafka port. The Kafka server sets it."""
         self.failing_tasks: Callable[[], dict[str, str]] = dict
+        self.link_problems: Callable[[], list[str]] = list
         self._served = served
         self.stored = stored
         self._metrics = metrics
@@ -133,6 +134,7 @@ class LagTask(ShardFeature):
                 for (topic, name), lag in self._latest.behind_most.items()
             ],
             failing_tasks=self.failing_tasks(),
+            link_problems=self.link_problems(),
             refused=refused_messages(self._served),
             notices=[*self._notices(), *self.kafka_notices()],
         )

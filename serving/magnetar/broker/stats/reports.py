@@ -49,7 +49,7 @@ class BrokerReports:
             except RpcError as refused:
                 return refused
 
-        brokers = [broker for broker in self._view.brokers() if not broker.leaving]
+        brokers = [broker for broker in self._view.brokers() if not broker.is_stopping]
         reports = await asyncio.gather(*map(one, brokers))
         return {broker.owner.broker_id: report for broker, report in zip(brokers, reports, strict=True)}
 

@@ -78,6 +78,8 @@ class Resolver:
         self._topic_of: dict[int, str] = {}
         """The topic of each shard that is listed in `_watched`."""
         self._watches = 0
+        self.invites_second_watch = False
+        """Whether clients are told to keep a second watch, as long as there is room for it."""
         self._shared: dict[tuple[str, AddressFor], tuple[int, float, bytes]] = {}
         """Maps a topic and the caller's port to the layout epoch, the expiry time and the encoded layout."""
 
@@ -208,6 +210,8 @@ class Resolver:
         `sent` is the hash of the last response. Keeping a full copy for each client would take too much memory.
         """
         response = self._encode_response(record, stream)
+        if self.invites_second_watch and self._watches < WATCHES_MAX // 2:
+            response += broker_pb2.WatchLayoutResponse(second_watch=True).SerializeToString()
         if hash(response) != sent:
             await stream.write(response)
         return hash(response)

@@ -177,6 +177,8 @@ class HandOffTask:
         found = next((broker for broker in self._view.brokers() if broker.owner.broker_id == broker_id), None)
         if found is None:
             raise invalid_argument(f"there is no such broker: see `magnetar brokers list` (broker=`{broker_id}`)")
+        if found.unfit:
+            raise invalid_argument(f"the broker is unfit: see `magnetar cluster health` (broker=`{broker_id}`)")
         if found.leaving:
             raise invalid_argument(f"the broker is stopping: choose another target broker (broker=`{broker_id}`)")
         if self._view.drained(broker_id):

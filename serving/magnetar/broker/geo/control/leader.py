@@ -186,7 +186,13 @@ class Leader:
         await self._is_needed.wait()
         parts = self._parts
         election = Election(
-            parts.store, parts.keyspace, ELECTION, parts.settings.id, lease_s=parts.settings.lease_s, rng=parts.rng
+            parts.store,
+            parts.keyspace,
+            ELECTION,
+            parts.settings.id,
+            lease_s=parts.settings.lease_s,
+            rng=parts.rng,
+            eligible=parts.fit,
         )
         backoff = ExponentialBackoff(parts.rng.random)
         try:

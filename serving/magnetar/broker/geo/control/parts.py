@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import random
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
@@ -40,3 +41,5 @@ class ControlParts:
     finish_deletion: Callable[[str], Awaitable[None]]
     now_us: Callable[[], int]
     rng: random.Random
+    fit: asyncio.Event
+    """Set while this broker may be elected."""

@@ -1,0 +1,1 @@
+"""Detects failed brokers before their leases expire. Start with `detector.py` and `fitness.py`."""
