@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
 import pytest
+from cluster.hand_offs import moved, owners
 from cluster.harness import METADATA, Cluster, until
 from cluster.load import Judge, Load
 
@@ -55,7 +57,7 @@ def test_detection_starts_during_a_rolling_upgrade(cluster: Cluster, client: Cli
 
     upgrade(METADATA, *cluster.bookies, "broker0", "broker1")
     with load.fault("an upgraded broker freezes, with bookies as witnesses", redelivers=True):
-        client.admin.topics.move(load.topic, to="broker1")
+        asyncio.run(moved(cluster.address("broker0"), sorted(owners(client, load.topic))[:2], "broker1"))
         cluster.pause("broker1")
         wait_for("unresponsive")
         cluster.resume("broker1")
