@@ -270,7 +270,7 @@ class Broker:
         parts = self._log_parts(bookies, log_settings, registry, now_us, rng)
         self._make_shard_components(store, keyspace, parts, registry, now_us, rng)
         self._make_placement_and_admin(store, keyspace, bookies, now_us, rng)
-        self._make_failure_detection(store, keyspace, bookies, registry)
+        self._make_failure_detection(store, keyspace, bookies)
         geo = GeoParts(self, settings, store, keyspace, self.topics, self._owners, self.tasks, registry, now_us, rng)
         self.geo = GeoReplication(geo, peer_transport)
         self.changes: ChangeFanOut = self._change_fan_out()
@@ -428,9 +428,7 @@ class Broker:
             rng=rng,
         )
 
-    def _make_failure_detection(
-        self, store: MetadataStore, keyspace: Keyspace, bookies: Bookies, registry: CollectorRegistry
-    ) -> None:
+    def _make_failure_detection(self, store: MetadataStore, keyspace: Keyspace, bookies: Bookies) -> None:
         sessions, probes = Sessions(store, keyspace, (ELECTION, leader.ELECTION)), BookieProbes(bookies, self.ownership)
         self.detector = DetectorTask(
             lease_s=self.settings.lease_s,
@@ -451,9 +449,9 @@ class Broker:
             sessions=sessions,
             detector=self.detector,
             tasks=self.tasks,
-            registry=registry,
         )
-        report_takeovers(self.settings.id, self.view, registry)
+        report_takeovers(self.settings.id, self.view, self.metrics.detection.takeovers)
+        self.metrics.detection.unfit.set_function(lambda: bool(self.ownership.unfit))
         self.lag_task.link_problems = lambda: [*self.fitness.problems(), *self.detector.problems()]
         self._resolver.invites_second_watch = self.settings.failure_detection
 

@@ -51,6 +51,16 @@ class LagMetrics:
         self._shown = set(lags)
 
 
+class DetectionMetrics:
+    """Metrics of failure detection."""
+
+    def __init__(self, registry: CollectorRegistry) -> None:
+        takeovers = "Takeovers from other brokers, by reason; aggregate across brokers with max"
+        self.takeovers = Counter("magnetar_broker_takeovers", takeovers, ("reason",), registry=registry)
+        unfit = "1 while the broker accepts no shards because it was cut off from bookies or from other brokers"
+        self.unfit = Gauge("magnetar_broker_unfit", unfit, registry=registry)
+
+
 class ReshardMetrics:
     """Metrics for splits and merges of this broker's shards, and for the sealed shards that they leave behind."""
 
@@ -311,6 +321,7 @@ class BrokerMetrics:
         self._add_groups(registry)
 
     def _add_groups(self, registry: CollectorRegistry) -> None:
+        self.detection = DetectionMetrics(registry)
         self.cuts = ReshardMetrics(registry)
         self.limits = LimitMetrics(registry)
         self.lag = LagMetrics(registry)

@@ -11,7 +11,6 @@ from contextlib import suppress
 from functools import partial
 
 import structlog
-from prometheus_client import CollectorRegistry, Gauge
 
 from magnetar.metadata.model.records import Owner
 from magnetar.metadata.store import MetadataError
@@ -57,7 +56,6 @@ class FitnessTask:
         sessions: Sessions,
         detector: DetectorTask,
         tasks: Supervisor,
-        registry: CollectorRegistry,
     ) -> None:
         self._lease_s = settings.lease_s
         self._view = view
@@ -71,8 +69,6 @@ class FitnessTask:
         self._now = asyncio.get_running_loop().time
         self._core = Fitness(settings.ack_quorum)
         self._samples = 0
-        text = "1 while the broker accepts no shards because it was cut off from bookies or from other brokers"
-        Gauge("magnetar_broker_unfit", text, registry=registry).set_function(lambda: bool(ownership.unfit))
 
     def start(self) -> None:
         self._view.on_session_end(self._session_ended)

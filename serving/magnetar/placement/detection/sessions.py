@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from dataclasses import replace
 
 import structlog
-from prometheus_client import CollectorRegistry, Counter
+from prometheus_client import Counter
 
 from magnetar.metadata.cluster.linearizable import compare_with_present
 from magnetar.metadata.model.codec import decode_broker, encode_broker, encode_text
@@ -86,10 +86,8 @@ def reason_of(ended: LiveBroker) -> str:
     return ended.end_reason or (Reason.STOPPED if ended.is_stopping else Reason.LEASE_EXPIRED).value
 
 
-def report_takeovers(broker_id: str, view: ClusterView, registry: CollectorRegistry) -> None:
+def report_takeovers(broker_id: str, view: ClusterView, takeovers: Counter) -> None:
     """Logs and counts the takeovers from now on."""
-    text = "Ended sessions of other brokers whose shards are taken over, by reason; aggregate across brokers with max"
-    takeovers = Counter("magnetar_broker_takeovers", text, ("reason",), registry=registry)
     for known in Reason:
         takeovers.labels(known.value)
 
