@@ -21,7 +21,13 @@ class SimulatedPort:
     number = PORT
 
     def __init__(
-        self, ports: dict[str, SimulatedPort], _listen: str, new_connection: Callable[..., Any], *_: Any, **__: Any
+        self,
+        ports: dict[str, SimulatedPort],
+        _listen: str,
+        _tasks: object,
+        new_connection: Callable[..., Any],
+        *_: Any,
+        **__: Any,
     ) -> None:
         self._ports = ports
         self.process = PROCESS.get()
