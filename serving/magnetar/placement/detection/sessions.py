@@ -94,7 +94,7 @@ def report_takeovers(broker_id: str, view: ClusterView, takeovers: Counter) -> N
     def report(ended: LiveBroker) -> None:
         reason, shards = reason_of(ended), len(view.owned_by(ended.owner))
         # A failure counts even without shards, because the watch of the owners may already show the new owners.
-        if ended.owner.broker_id != broker_id and (shards or reason != Reason.STOPPED):
+        if ended.owner.broker_id != broker_id and (shards or not ended.leaving):
             takeovers.labels(reason).inc()
             log.info("taking over from a broker", broker=ended.owner.broker_id, reason=reason, shards=shards)
 
