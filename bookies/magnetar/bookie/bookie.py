@@ -337,7 +337,9 @@ class Bookie:
         metrics.read_only.set(self._disk.state is BookieState.READ_ONLY)
         metrics.incomplete.set(self.identity.incomplete_below > 0)
         if self._registered_state not in (None, self.state):
-            log.warning("the bookie's state changed", bookie=self.id, state=self.state.name)
+            # An operator starts and ends a drain, so only a full disk deserves a warning.
+            report = log.warning if BookieState.READ_ONLY in (self._registered_state, self.state) else log.info
+            report("the bookie's state changed", bookie=self.id, state=self.state.name)
             await self._report()
 
     async def collect(self) -> None:
