@@ -8,7 +8,7 @@ from datetime import UTC, datetime
 
 import pytest
 from compat.shop_pipelines import publish_orders, run
-from compat.test_data_of_9061e203 import ServerAt
+from compat.stored_data import ServerAt
 
 from magnetar.client import EARLIEST, LATEST
 from magnetar.client.sync import connect
@@ -26,7 +26,7 @@ def address(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     with tarfile.open(COMPAT_DATA / "pipelines-9061e203.tar.gz") as archive:
         unpack(archive, tmp_path)
-    with ServerAt(DAY_AFTER, tmp_path) as server:
+    with ServerAt(DAY_AFTER, tmp_path / "data") as server:
         with connect(server.address) as client:
             publish_orders(client, {3: 1, 2: 2})
         yield server.address

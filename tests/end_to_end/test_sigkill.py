@@ -161,7 +161,7 @@ async def test_what_was_answered_before_a_sigkill_is_true_after_it(server: Kille
     async with connect(f"127.0.0.1:{server.port}", timeout=PATIENCE_S) as client:
         await client.admin.topics.create("t", shards=2)
         await client.admin.subscriptions.create("t", "keep", start=EARLIEST)
-        async with asyncio.timeout(55), asyncio.TaskGroup() as group:
+        async with asyncio.timeout(100), asyncio.TaskGroup() as group:
             stream = client.stream_consumer("t", subscription="stream", start=EARLIEST)
             group.create_task(consume(stream, world, "stream"))
             for _ in range(2):

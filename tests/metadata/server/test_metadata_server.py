@@ -256,7 +256,8 @@ async def test_after_a_failure_of_the_database_every_request_is_refused_with_the
 
 
 @pytest.mark.slow
-async def test_history_is_compacted_automatically_and_its_space_is_freed(tmp_path: Path) -> None:
+async def test_history_is_compacted_automatically_and_its_space_is_freed(tmp_path: Path, monkeypatch) -> None:
+    monkeypatch.setattr("magnetar.metadata.server.server.HOUSEKEEPING_EVERY_S", 3600)  # The test runs the round.
     server = await open_at(tmp_path, retention=Retention(revisions_max=10))
     async with grpc.aio.insecure_channel(server.address) as channel:
         call = channel.unary_unary("/etcdserverpb.KV/Put")
