@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from dataclasses import replace
 from datetime import timedelta
 
 import pytest
@@ -12,13 +13,15 @@ from magnetar.catalog.updates import RecordUpdater
 from magnetar.client import connect
 from magnetar.metadata.cluster.instance import cluster_instance
 from magnetar.metadata.deletion import deleting
+from magnetar.metadata.model.records import Anchor, SubscriptionType
 from magnetar.metadata.store import Delete, MetadataUnavailable, Put, exists
 from magnetar.node.rpc import RpcError
-from testing.broker_world import KEYSPACE, PATIENCE_S, Cluster
+from testing.broker_world import KEYSPACE, PATIENCE_S, Cluster, eventually
 from testing.faulty_store import deliver, lose_request
 from testing.stale_reads import unseen
 
 KEY = KEYSPACE.root + "counter"
+QUEUE = SubscriptionType.QUEUE
 TOPIC = "public/default/orders"
 
 
@@ -152,3 +155,34 @@ async def test_a_subscription_is_deleted_after_a_lost_request_and_a_stale_read(c
     store.fault_of = lambda operations: fault if Delete(key) in operations else deliver
     await admin.subscriptions.delete(TOPIC, "billing")
     assert await store.inner.get(key) is None
+
+
+@pytest.fixture
+async def shard(cluster):
+    for number in range(3):
+        await cluster.start_bookie(f"bookie{number}")
+    broker = await cluster.start_broker()
+    return await broker.shard(TOPIC, (await broker.topics.get_or_create(TOPIC)).shards[0].shard_id)
+
+
+async def test_a_consumer_does_not_revive_a_deleted_subscription_after_a_stale_read(cluster, shard, monkeypatch):
+    records = cluster.brokers[0].topics.subscriptions
+    record = await records.create(TOPIC, "billing", QUEUE, Anchor.EARLIEST)
+    await eventually(lambda: "billing" in shard.log.cursors)
+    await records.delete(TOPIC, "billing")
+    await eventually(lambda: "billing" not in shard.log.cursors)
+    monkeypatch.setattr(records, "open", lambda *_, **__: asyncio.sleep(0, replace(record, created_us=1)))
+    with pytest.raises(RpcError, match="stale data"):
+        await shard.subscription("billing", QUEUE, Anchor.EARLIEST, create=False)
+    assert "billing" not in shard.log.cursors
+
+
+async def test_a_subscription_does_not_seem_missing_after_a_stale_read(cluster):
+    topics, key = (await cluster.start_broker()).topics, KEYSPACE.subscription(TOPIC, "billing")
+    await topics.get_or_create(TOPIC)
+    records = topics.subscriptions
+    await records.create(TOPIC, "billing", QUEUE, Anchor.EARLIEST)
+    for call, *arguments in ((records.open, QUEUE, None), (records.seek, Anchor.LATEST, b"mark"), (records.delete,)):
+        cluster.store.stale[key] = [None]
+        await call(TOPIC, "billing", *arguments)
+    assert await cluster.store.get(key) is None

@@ -13,7 +13,7 @@ from magnetar.catalog.topic_cache import CAS_ATTEMPTS, TopicCache
 from magnetar.catalog.updates import RecordUpdater
 from magnetar.metadata import listing
 from magnetar.metadata.cluster.ids import IdBlocks
-from magnetar.metadata.cluster.linearizable import compare_with_present
+from magnetar.metadata.cluster.linearizable import compare_with_present, read_present
 from magnetar.metadata.model.codec import decode_subscription, encode_subscription
 from magnetar.metadata.model.keyspace import COUNTER_SUBSCRIPTION, Keyspace
 from magnetar.metadata.model.records import StartPosition, SubscriptionRecord, SubscriptionType, TopicPurpose
@@ -186,6 +186,8 @@ class SubscriptionRecords:
         key = self._keyspace.subscription(topic, name)
         for _ in range(CAS_ATTEMPTS):
             found = await self._store.get(key)
+            if found is None and start is None:
+                found = await read_present(self._store, self._keyspace, key)
             if found is None:
                 if start is None:
                     raise subscription_not_found(topic, name)
@@ -246,7 +248,7 @@ class SubscriptionRecords:
         key = self._keyspace.subscription(topic, name)
         for _ in range(CAS_ATTEMPTS):
             stored = await self._topics.read_usable(topic)
-            found = await self._store.get(key)
+            found = await self._store.get(key) or await read_present(self._store, self._keyspace, key)
             if found is None:
                 raise subscription_not_found(topic, name)
             record = decode_subscription(found.value)
@@ -293,7 +295,7 @@ class SubscriptionRecords:
         await self.check_free(topic)
         key = self._keyspace.subscription(topic, name)
         for _ in range(CAS_ATTEMPTS):
-            found = await self._store.get(key)
+            found = await self._store.get(key) or await read_present(self._store, self._keyspace, key)
             if found is None:
                 raise subscription_not_found(topic, name)
             record = decode_subscription(found.value)

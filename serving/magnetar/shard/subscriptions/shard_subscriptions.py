@@ -214,6 +214,14 @@ class SubscribedShard:
                 )
 
     async def _open_subscription(self, record: SubscriptionRecord, began_us: int) -> Subscription:
+        if record.name not in self.log.cursors and record.created_us < began_us:
+            # A stale record would revive a deleted subscription, whose cursor would then block trimming.
+            current = await self._topics.subscriptions.current(self.topic, record.name)
+            if current is None or current.subscription_id != record.subscription_id:
+                raise unavailable(
+                    f"the metadata store returned stale data: try again (subscription=`{record.name}`)",
+                    retry_after_ms=RETRY_AFTER_MS,
+                )
         await self._ensure_cursor(record)
         self._unused.used.add(record.name)
         opened = self._subscription(record)
