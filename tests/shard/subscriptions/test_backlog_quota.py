@@ -10,6 +10,7 @@ import pytest
 from magnetar.client import EARLIEST, Batching, connect
 from magnetar.shard.subscriptions import backlog_quota, backlog_size
 from testing.broker_world import PATIENCE_S, eventually
+from testing.open_transaction import OpenTransaction, publish_aborted
 
 
 @pytest.mark.parametrize("action", ["wait", "drop-oldest"])
@@ -158,3 +159,50 @@ async def test_health_reports_a_full_quota_after_a_restart_and_while_the_shard_i
         await client.admin.subscriptions.skip("jobs", "s", count=1)
         await broker.served.trim()
         assert not await is_reported()
+
+
+# --- transactions ---
+
+LARGE = [random.Random(number).randbytes(QUOTA * 3) for number in range(8)]
+
+
+async def test_a_transaction_above_the_quota_counts_once_it_has_committed(broker) -> None:
+    async with connect(broker.address, timeout=PATIENCE_S) as client:
+        await create(client, quota_bytes=QUOTA)
+        async with client.producer("jobs") as producer, client.producer("jobs") as other:
+            stored = await OpenTransaction.begin(client, lambda tx: tx.send_many(producer, LARGE))
+            await other.send(b"behind the transaction")
+            [shard] = broker.served.of_topic(TOPIC)
+            await shard.expire()
+            assert shard.quota.held_bytes == 0
+            await stored.commit()
+        await eventually(lambda: shard.quota.admit() is not None)
+        assert shard.quota.held_bytes == pytest.approx(sum(map(len, LARGE)), rel=0.01)
+
+
+async def test_a_transaction_does_not_wait_for_the_messages_that_it_acknowledges(broker) -> None:
+    async with connect(broker.address, timeout=PATIENCE_S) as client:
+        await create(client, quota_bytes=QUOTA)
+        async with client.producer("jobs") as producer, client.queue_consumer("jobs", subscription="s") as queue:
+            await producer.send(LARGE[0])
+            job = await queue.receive(PATIENCE_S)
+            async with client.transaction(timeout=PATIENCE_S) as tx:
+                tx.send(producer, b"next step")
+                tx.ack(job)
+            assert (await queue.receive(PATIENCE_S)).payload == b"next step"
+
+
+@pytest.mark.parametrize("restarts", [False, True])
+@pytest.mark.parametrize("action", ["wait", "drop-oldest"])
+async def test_an_aborted_transaction_uses_none_of_the_quota(cluster, broker, action, restarts) -> None:
+    async with connect(broker.address, timeout=PATIENCE_S) as client:
+        await create(client, quota_bytes=QUOTA, quota_action=action)
+        async with client.producer("jobs") as producer:
+            await producer.send_many([b"a", b"b", b"c"])
+            await publish_aborted(client, producer, *LARGE)
+            last = await producer.send(b"d")
+    shard = await (await restart(cluster, broker) if restarts else broker).shard(TOPIC, last.shard)
+    await eventually(lambda: shard.log.stable_offset == shard.log.end_offset)
+    await shard.expire()
+    assert (shard.expiry.lost, shard.quota.admit()) == ({}, None)
+    assert 0 < shard.quota.held_bytes < 4 * FRAMING_MAX

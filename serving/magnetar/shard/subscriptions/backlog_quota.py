@@ -5,6 +5,9 @@ When the quota is reached, the topic's policy selects one of two actions:
 - Producers are rejected until a tenth of the quota is free. This is decided for each batch, without reading the log.
 - Subscriptions lose their oldest messages. This happens in a check that runs every few seconds.
 
+A backlog consists of the messages that a consumer can receive, which are the committed ones below the log's stable
+offset. An aborted transaction therefore never displaces a message, and consumers can always make room for an open one.
+
 The size of a backlog is partly an estimate (`backlog_size.py`). If a backlog may be near the quota, the periodic check
 reads the estimated parts from the log to learn their exact size.
 """
@@ -15,8 +18,6 @@ import asyncio
 from collections.abc import Callable
 from contextlib import suppress
 
-from pyroaring import BitMap64
-
 from magnetar.managed_log.cursors.cursor import Cursor
 from magnetar.managed_log.errors import OffsetTrimmed, ReadFailed
 from magnetar.managed_log.log import ManagedLog
@@ -26,9 +27,12 @@ from magnetar.metadata.model.records import SubscriptionType
 from magnetar.node.rpc import RpcError
 from magnetar.shard.metrics import RetentionMetrics
 from magnetar.shard.subscriptions.backlog_size import (
+    UNKNOWN_BYTES,
     BacklogSize,
     Span,
     append_span,
+    batch_spans,
+    divided,
     entry_span,
     exact_span,
     message_spans,
@@ -72,8 +76,10 @@ class Quota:
         self.pending_bytes: Callable[[], int] = lambda: 0
         self._rules = DEFAULT_RULES
         self._backlogs: dict[str, BacklogSize] = {}
+        self._counted_to = 0
+        """The stable offset at the last `_update`."""
         self._appended: list[Span] = []
-        """The entries that were stored since the last `_update`."""
+        """The messages from `_counted_to` on."""
         self._appended_bytes = 0
         self._span_bytes = 0
         self._checks = 0
@@ -106,22 +112,33 @@ class Quota:
         """Applies the current policy, cursors and acknowledgements, without reading the log."""
         shard_log, rules = self._log, self._log.keeping
         known = self._backlogs if rules.quota_bytes == self._rules.quota_bytes else {}
+        stable = self._take_stable()
         self._rules, self._span_bytes, self._backlogs = rules, rules.quota_bytes // SPANS_PER_QUOTA, {}
         shard_log.on_entry = self._entry_stored if rules.quota_bytes else None
         for name, cursor in self._limited().items() if rules.quota_bytes else ():
             backlog = known.get(name)
             if backlog is not None and backlog.describes(cursor):
-                backlog.update(self._appended)
+                backlog.update(stable)
             else:
-                estimate = shard_log.backlog_bytes(cursor.floor)
-                backlog = BacklogSize(cursor, self._span_bytes, shard_log.end_offset, estimate)
+                estimate = self._estimate(cursor.floor, self._counted_to)
+                backlog = BacklogSize(cursor, shard_log.transactions, self._span_bytes, self._counted_to, estimate)
             self._backlogs[name] = backlog
-        self._appended, self._appended_bytes = [], 0
         # A shadow is as large as its subscription while the peer is up to date, and the subscription is then the cause.
         sizes = ((backlog.size_bytes, not is_hidden(name), name) for name, backlog in self._backlogs.items())
         self.held_bytes, _, self.slowest = max(sizes, default=(0, False, ""))
         may_wait = bool(self._backlogs) and not rules.drops_oldest
-        self.is_reached = may_wait and is_full(self.held_bytes + self.pending_bytes(), rules, was_full=self.is_reached)
+        pending_bytes = 0 if self._appended else self.pending_bytes()  # They would follow an open transaction.
+        self.is_reached = may_wait and is_full(self.held_bytes + pending_bytes, rules, was_full=self.is_reached)
+
+    def _take_stable(self) -> list[Span]:
+        """Returns the spans that the stable offset has passed since the last call."""
+        stable, end = self._log.stable_offset, self._log.end_offset
+        if not self._rules.quota_bytes:  # No entries were recorded.
+            size_bytes = self._estimate(stable, end) if stable < end else 0
+            self._appended = [Span(stable, end, end - stable, size_bytes, UNKNOWN_BYTES)]
+        passed, self._appended = divided(self._appended, stable)
+        self._counted_to, self._appended_bytes = stable, sum(span.size_bytes for span in self._appended)
+        return passed
 
     def _limited(self) -> dict[str, Cursor]:
         """Returns the cursors whose backlogs count, by name.
@@ -144,9 +161,9 @@ class Quota:
         return found
 
     def _entry_stored(self, entry: StoredEntry) -> None:
-        span = entry_span(entry)
-        self._appended_bytes += span.size_bytes
-        append_span(self._appended, span, self._span_bytes)
+        for span in batch_spans(entry) if self._log.transactions.parts else [entry_span(entry)]:
+            self._appended_bytes += span.size_bytes
+            append_span(self._appended, span, self._span_bytes)
 
     def _is_current(self, backlog: BacklogSize) -> bool:
         return backlog.cursor is self._retained or backlog.describes(self._log.cursors.get(backlog.cursor.name))
@@ -164,7 +181,7 @@ class Quota:
             span = backlog.to_measure(rules.quota_bytes, drops_oldest=rules.drops_oldest)
             if span is None or sum(one.size_bytes_max for one in backlog.spans) < NEAR_QUOTA * rules.quota_bytes:
                 break
-            begin = backlog.cursor.next_unacked(span.begin)
+            begin = backlog.first_in(span)
             first = await self._first_segment(span, begin)
             if not first and reads < reads_max:
                 reads += 1
@@ -198,8 +215,7 @@ class Quota:
             if unacked == whole.messages and (unacked == 1 or unacked < span.messages):
                 append_span(spans, whole, self._span_bytes)
             elif unacked:
-                offsets = BitMap64(range(first, end)) - backlog.cursor.acked
-                spans += await asyncio.to_thread(message_spans, entry, offsets, self._span_bytes)
+                spans += await asyncio.to_thread(message_spans, entry, backlog.offsets(first, end), self._span_bytes)
         return spans
 
     def _estimate(self, begin: int, end: int) -> int:
@@ -244,5 +260,7 @@ class Quota:
 
     def _may_be_full(self) -> bool:
         """Returns whether the quota is reached, assuming that nothing was acknowledged since the last `_update`."""
+        if self._counted_to == self._log.stable_offset < self._log.end_offset:
+            return self.is_reached
         size_bytes = self.held_bytes + self._appended_bytes + self.pending_bytes()
         return self.is_reached or size_bytes > self._rules.quota_bytes

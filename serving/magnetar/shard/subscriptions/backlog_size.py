@@ -3,7 +3,7 @@
 The size of a message is its share of the log entry that stores it. A backlog is a list of spans of offsets. The size of
 a span is exact if the span was appended or read while the backlog was tracked. When some of its messages are
 acknowledged, the size becomes an estimate, because those messages may have been the largest or the smallest. The
-backlog quota drops messages only on the basis of exact sizes.
+backlog quota drops messages only on the basis of exact sizes. Aborted messages count as acknowledged.
 
 Pure: this module does no I/O.
 """
@@ -11,10 +11,13 @@ Pure: this module does no I/O.
 from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
-from itertools import accumulate, pairwise
+from itertools import accumulate, chain, pairwise
 from typing import NamedTuple
 
+from pyroaring import BitMap64
+
 from magnetar.managed_log.cursors.cursor import Cursor
+from magnetar.managed_log.cursors.transactions import TransactionTable
 from magnetar.managed_log.segments.cache import StoredEntry
 from magnetar.wire.batch import BatchBody, MalformedBatch, parse_header
 from magnetar.wire.entry import BATCH_OVERHEAD, HEADER_SIZE, EntryBatch
@@ -53,6 +56,30 @@ def entry_span(entry: StoredEntry) -> Span:
     return exact_span(entry.first_offset, entry.end_offset, size_bytes)
 
 
+def batch_spans(entry: StoredEntry) -> list[Span]:
+    """Divides the span of a newly appended entry among its batches."""
+    spans = [exact_span(one.first_offset, one.end_offset, _stored_bytes(one)) for one in entry.batches]
+    return [exact_span(one.begin, one.end, one.size_bytes + HEADER_SIZE) for one in spans[:1]] + spans[1:]
+
+
+def _stored_bytes(batch: EntryBatch) -> int:
+    return len(batch.batch) + len(batch.selection) + BATCH_OVERHEAD
+
+
+def divided(spans: Sequence[Span], offset: int) -> tuple[list[Span], list[Span]]:
+    """Returns the parts of the spans below the offset, and the other parts."""
+
+    def part(span: Span, begin: int, end: int) -> Span:
+        if (begin, end) == span[:2]:
+            return span
+        return Span(begin, end, end - begin, span.size_bytes * (end - begin) // span.messages, span.size_bytes_max)
+
+    return (
+        [part(span, span.begin, min(span.end, offset)) for span in spans if span.begin < offset],
+        [part(span, max(span.begin, offset), span.end) for span in spans if span.end > offset],
+    )
+
+
 def append_span(spans: list[Span], span: Span, span_bytes: int) -> None:
     """Appends a span, or merges it into the last one if both are exact and together have at most `span_bytes`."""
     if spans and span.is_exact and spans[-1].is_exact and spans[-1].size_bytes + span.size_bytes <= span_bytes:
@@ -80,15 +107,18 @@ class BacklogSize:
 
     Args:
         span_bytes: The size up to which neighbouring spans are merged.
-        end: The end offset of the log.
-        estimated_bytes: The estimated size of the log above the cursor's floor.
+        end: The stable offset of the log.
+        estimated_bytes: The estimated size of the log between the cursor's floor and `end`.
 
     Attributes:
         spans: The spans that have unacknowledged messages, oldest first, as of the last `update`.
     """
 
-    def __init__(self, cursor: Cursor, span_bytes: int, end: int, estimated_bytes: int) -> None:
+    def __init__(
+        self, cursor: Cursor, transactions: TransactionTable, span_bytes: int, end: int, estimated_bytes: int
+    ) -> None:
         self.cursor = cursor
+        self._transactions = transactions
         self._positions = cursor.positions
         self._span_bytes = span_bytes
         self.spans: list[Span] = []
@@ -100,13 +130,35 @@ class BacklogSize:
 
     @property
     def size_bytes(self) -> int:
-        """The best estimate of the backlog's size."""
-        return sum(span.size_bytes for span in self.spans)
+        """The best estimate of the backlog's size, without the messages that open transactions acknowledge."""
+        if not self.cursor.holds:
+            return sum(span.size_bytes for span in self.spans)
+        held = BitMap64()
+        for begin, end in chain.from_iterable(self.cursor.holds.values()):
+            held.add_range(max(begin, self.cursor.floor), end)
+        held = held - self.cursor.acked - self._transactions.aborted
+        return sum(
+            span.size_bytes * (span.messages - held.range_cardinality(span.begin, span.end)) // span.messages
+            for span in self.spans
+        )
 
     def unacked(self, begin: int, end: int) -> int:
         """Returns the current number of unacknowledged messages with begin <= offset < end."""
         begin = max(begin, self.cursor.floor)
-        return end - begin - self.cursor.acked.range_cardinality(begin, end) if begin < end else 0
+        if begin >= end:
+            return 0
+        if self._transactions.aborted.range_cardinality(begin, end):
+            return len(self.offsets(begin, end))
+        return end - begin - self.cursor.acked.range_cardinality(begin, end)
+
+    def offsets(self, begin: int, end: int) -> BitMap64:
+        """Returns the offsets of the messages that `unacked` counts."""
+        return BitMap64(range(max(begin, self.cursor.floor), end)) - self.cursor.acked - self._transactions.aborted
+
+    def first_in(self, span: Span) -> int:
+        """Returns the offset of the first unacknowledged message of a span. Call `update` first."""
+        offset = self.cursor.next_unacked(span.begin)
+        return self.offsets(offset, span.end).min() if self._transactions.is_aborted(offset) else offset
 
     def update(self, appended: Iterable[Span] = ()) -> None:
         """Applies new acknowledgements, and adds the spans that were appended to the log since the last call."""
@@ -150,7 +202,7 @@ class BacklogSize:
     def droppable_below(self, quota_bytes: int) -> int:
         """Returns an offset below which messages may be dropped, because keeping any of them would exceed the quota."""
         span = self.overflowing(quota_bytes)
-        return 0 if span is None else self.cursor.next_unacked(span.begin) + 1
+        return 0 if span is None else self.first_in(span) + 1
 
     def to_measure(self, quota_bytes: int, *, drops_oldest: bool) -> Span | None:
         """Returns the span to read next, or None if the backlog is known precisely enough to enforce the quota."""
@@ -183,6 +235,6 @@ def _message_sizes(batch: EntryBatch) -> list[int]:
         weights = [1 + sum(len(value or b"") for value in message) for message in zip(*columns, strict=True)]
     except MalformedBatch:
         weights = [1] * batch.count
-    size_bytes, total = len(batch.batch) + len(batch.selection) + BATCH_OVERHEAD, sum(weights)
+    size_bytes, total = _stored_bytes(batch), sum(weights)
     ends = (size_bytes * weight // total for weight in accumulate(weights, initial=0))
     return [end - begin for begin, end in pairwise(ends)]
