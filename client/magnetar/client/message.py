@@ -34,7 +34,7 @@ from magnetar.wire.batch import (
 )
 from magnetar.wire.kafka_compression import CodecMissing
 from magnetar.wire.original_id import ORIGINAL_ID, original_id_in
-from magnetar.wire.replicated import original_ids
+from magnetar.wire.replicated import is_replicated, original_ids
 from magnetar.wire.slots import slot_of
 
 if TYPE_CHECKING:
@@ -501,6 +501,11 @@ class MessageBatch(Generic[ValueT_co]):
             return self.body.properties or [None] * self._length
         except MalformedBatch as error:
             raise self._undecodable(error) from error
+
+    @property
+    def _first_published_us(self) -> int:
+        """When a broker first accepted the batch, in this cluster or in the one from which it was copied."""
+        return self._header.previous if is_replicated(self._data) else self.publish_time_us
 
     @cached_property
     def _originals(self) -> tuple[int, Sequence[int]] | None:

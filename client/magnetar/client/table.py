@@ -22,6 +22,7 @@ from weakref import WeakSet
 
 from magnetar.client._core.lifetime import Lifetime
 from magnetar.client._core.names import full_topic
+from magnetar.client._fetcher.partition_order import PartitionOrder
 from magnetar.client._fetcher.table_fetcher import OVERTAKEN, TableFetcher
 from magnetar.client._transport.lookup import Layouts
 from magnetar.client.consumer import Reader, topic_consumer_of
@@ -48,10 +49,11 @@ log = logging.getLogger("magnetar.client")
 
 
 class _Rows:
-    """The value and the size of each key."""
+    """The value and the size of each key. `order` is set if the topic has partitions."""
 
     def __init__(self, bytes_max: int, *, decodes: bool) -> None:
         self.rows: dict[Key, tuple[Any, int]] = {}
+        self.order: PartitionOrder | None = None
         self._size_bytes = 0
         self._bytes_max = bytes_max
         self._decodes = decodes
@@ -59,7 +61,7 @@ class _Rows:
     def apply(self, messages: Iterable[Message]) -> list[Key]:
         """Applies the messages and returns the changed keys. Raises OrderRefused or SchemaMismatch."""
         changed, rows = [], self.rows
-        for message in messages:
+        for message in messages if self.order is None else list(self.order.newest(messages)):
             if (key := message.key) is None:
                 continue
             before = rows.get(key)
@@ -216,6 +218,8 @@ class TableView(Mapping[Key, RowT_co], Generic[RowT_co]):
             table, reader = self._new_rows(), self._new_reader()
             try:
                 self._reader = await reader.__aenter__()
+                if (await self._layouts.get(self.topic, create=False)).has_partitions:
+                    table.order = PartitionOrder()
                 await self._catch_up(reader, table)
             except InvalidArgument as error:
                 if not _is_overtaken(error):
@@ -282,6 +286,8 @@ class TableView(Mapping[Key, RowT_co], Generic[RowT_co]):
         try:
             while self._reader is not None:
                 self._notify(self._table.apply(await self._reader.receive_batch(RECEIVE_MESSAGES)))
+                if self._table.order is not None:
+                    self._table.order.forget_deletions()
         except InvalidArgument as error:
             if not _is_overtaken(error):
                 raise

@@ -31,7 +31,7 @@ LEASE_ACTION_ACK: LeaseAction
 LEASE_ACTION_CHECK: LeaseAction
 
 class Layout(_message.Message):
-    __slots__ = ("topic", "epoch", "shards", "created_us", "requires_keys", "batch_bytes_max", "message_bytes_max")
+    __slots__ = ("topic", "epoch", "shards", "created_us", "requires_keys", "batch_bytes_max", "message_bytes_max", "has_partitions")
     TOPIC_FIELD_NUMBER: _ClassVar[int]
     EPOCH_FIELD_NUMBER: _ClassVar[int]
     SHARDS_FIELD_NUMBER: _ClassVar[int]
@@ -39,6 +39,7 @@ class Layout(_message.Message):
     REQUIRES_KEYS_FIELD_NUMBER: _ClassVar[int]
     BATCH_BYTES_MAX_FIELD_NUMBER: _ClassVar[int]
     MESSAGE_BYTES_MAX_FIELD_NUMBER: _ClassVar[int]
+    HAS_PARTITIONS_FIELD_NUMBER: _ClassVar[int]
     topic: str
     epoch: int
     shards: _containers.RepeatedCompositeFieldContainer[ShardLocation]
@@ -46,7 +47,8 @@ class Layout(_message.Message):
     requires_keys: bool
     batch_bytes_max: int
     message_bytes_max: int
-    def __init__(self, topic: _Optional[str] = ..., epoch: _Optional[int] = ..., shards: _Optional[_Iterable[_Union[ShardLocation, _Mapping]]] = ..., created_us: _Optional[int] = ..., requires_keys: bool = ..., batch_bytes_max: _Optional[int] = ..., message_bytes_max: _Optional[int] = ...) -> None: ...
+    has_partitions: bool
+    def __init__(self, topic: _Optional[str] = ..., epoch: _Optional[int] = ..., shards: _Optional[_Iterable[_Union[ShardLocation, _Mapping]]] = ..., created_us: _Optional[int] = ..., requires_keys: bool = ..., batch_bytes_max: _Optional[int] = ..., message_bytes_max: _Optional[int] = ..., has_partitions: bool = ...) -> None: ...
 
 class ShardLocation(_message.Message):
     __slots__ = ("shard_id", "first_slot", "last_slot", "state", "parents", "owner")

@@ -1,10 +1,22 @@
 from google.protobuf.internal import containers as _containers
+from google.protobuf.internal import enum_type_wrapper as _enum_type_wrapper
 from google.protobuf import descriptor as _descriptor
 from google.protobuf import message as _message
 from collections.abc import Iterable as _Iterable, Mapping as _Mapping
-from typing import ClassVar as _ClassVar, Optional as _Optional
+from typing import ClassVar as _ClassVar, Optional as _Optional, Union as _Union
 
 DESCRIPTOR: _descriptor.FileDescriptor
+
+class KeyKind(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
+    __slots__ = ()
+    KEY_KIND_UNSPECIFIED: _ClassVar[KeyKind]
+    KEY_KIND_KAFKA_VALUES: _ClassVar[KeyKind]
+    KEY_KIND_NATIVE_VALUES: _ClassVar[KeyKind]
+    KEY_KIND_UNSENT: _ClassVar[KeyKind]
+KEY_KIND_UNSPECIFIED: KeyKind
+KEY_KIND_KAFKA_VALUES: KeyKind
+KEY_KIND_NATIVE_VALUES: KeyKind
+KEY_KIND_UNSENT: KeyKind
 
 class CompactTopicRequest(_message.Message):
     __slots__ = ("topic", "end_offsets", "dry_run", "requested", "force")
@@ -105,3 +117,55 @@ class DropKeysResponse(_message.Message):
     size_bytes: int
     waits: bool
     def __init__(self, admitted: bool = ..., received: _Optional[int] = ..., done: bool = ..., problem: _Optional[str] = ..., size_bytes: _Optional[int] = ..., waits: bool = ...) -> None: ...
+
+class TrimAncestorRequest(_message.Message):
+    __slots__ = ("topic", "shard_id", "passed_on", "following_bytes")
+    TOPIC_FIELD_NUMBER: _ClassVar[int]
+    SHARD_ID_FIELD_NUMBER: _ClassVar[int]
+    PASSED_ON_FIELD_NUMBER: _ClassVar[int]
+    FOLLOWING_BYTES_FIELD_NUMBER: _ClassVar[int]
+    topic: str
+    shard_id: int
+    passed_on: bool
+    following_bytes: int
+    def __init__(self, topic: _Optional[str] = ..., shard_id: _Optional[int] = ..., passed_on: bool = ..., following_bytes: _Optional[int] = ...) -> None: ...
+
+class TrimAncestorResponse(_message.Message):
+    __slots__ = ("is_empty",)
+    IS_EMPTY_FIELD_NUMBER: _ClassVar[int]
+    is_empty: bool
+    def __init__(self, is_empty: bool = ...) -> None: ...
+
+class ListKeysRequest(_message.Message):
+    __slots__ = ("topic", "shard_id", "passed_on", "salt", "kind", "peer_origin", "offset", "end_offset", "has_found")
+    TOPIC_FIELD_NUMBER: _ClassVar[int]
+    SHARD_ID_FIELD_NUMBER: _ClassVar[int]
+    PASSED_ON_FIELD_NUMBER: _ClassVar[int]
+    SALT_FIELD_NUMBER: _ClassVar[int]
+    KIND_FIELD_NUMBER: _ClassVar[int]
+    PEER_ORIGIN_FIELD_NUMBER: _ClassVar[int]
+    OFFSET_FIELD_NUMBER: _ClassVar[int]
+    END_OFFSET_FIELD_NUMBER: _ClassVar[int]
+    HAS_FOUND_FIELD_NUMBER: _ClassVar[int]
+    topic: str
+    shard_id: int
+    passed_on: bool
+    salt: bytes
+    kind: KeyKind
+    peer_origin: bytes
+    offset: int
+    end_offset: int
+    has_found: bool
+    def __init__(self, topic: _Optional[str] = ..., shard_id: _Optional[int] = ..., passed_on: bool = ..., salt: _Optional[bytes] = ..., kind: _Optional[_Union[KeyKind, str]] = ..., peer_origin: _Optional[bytes] = ..., offset: _Optional[int] = ..., end_offset: _Optional[int] = ..., has_found: bool = ...) -> None: ...
+
+class ListKeysResponse(_message.Message):
+    __slots__ = ("keys", "next_offset", "end_offset", "has_found")
+    KEYS_FIELD_NUMBER: _ClassVar[int]
+    NEXT_OFFSET_FIELD_NUMBER: _ClassVar[int]
+    END_OFFSET_FIELD_NUMBER: _ClassVar[int]
+    HAS_FOUND_FIELD_NUMBER: _ClassVar[int]
+    keys: _containers.RepeatedScalarFieldContainer[bytes]
+    next_offset: int
+    end_offset: int
+    has_found: bool
+    def __init__(self, keys: _Optional[_Iterable[bytes]] = ..., next_offset: _Optional[int] = ..., end_offset: _Optional[int] = ..., has_found: bool = ...) -> None: ...

@@ -301,7 +301,7 @@ class ArchiveRange(_message.Message):
     def __init__(self, first: _Optional[int] = ..., next: _Optional[int] = ..., start_offset: _Optional[int] = ..., end_offset: _Optional[int] = ..., start_time_us: _Optional[int] = ..., end_time_us: _Optional[int] = ..., start_bytes: _Optional[int] = ..., end_bytes: _Optional[int] = ..., topic_created_us: _Optional[int] = ...) -> None: ...
 
 class CompactionState(_message.Message):
-    __slots__ = ("next_ledger", "compacted_to", "rewritten_to", "rewrites", "purged_to", "marks", "is_emptied")
+    __slots__ = ("next_ledger", "compacted_to", "rewritten_to", "rewrites", "purged_to", "marks", "is_emptied", "sent_to", "sent_origin", "only_native_to", "only_kafka_to")
     NEXT_LEDGER_FIELD_NUMBER: _ClassVar[int]
     COMPACTED_TO_FIELD_NUMBER: _ClassVar[int]
     REWRITTEN_TO_FIELD_NUMBER: _ClassVar[int]
@@ -309,6 +309,10 @@ class CompactionState(_message.Message):
     PURGED_TO_FIELD_NUMBER: _ClassVar[int]
     MARKS_FIELD_NUMBER: _ClassVar[int]
     IS_EMPTIED_FIELD_NUMBER: _ClassVar[int]
+    SENT_TO_FIELD_NUMBER: _ClassVar[int]
+    SENT_ORIGIN_FIELD_NUMBER: _ClassVar[int]
+    ONLY_NATIVE_TO_FIELD_NUMBER: _ClassVar[int]
+    ONLY_KAFKA_TO_FIELD_NUMBER: _ClassVar[int]
     next_ledger: int
     compacted_to: int
     rewritten_to: int
@@ -316,7 +320,11 @@ class CompactionState(_message.Message):
     purged_to: int
     marks: _containers.RepeatedCompositeFieldContainer[TombstoneMark]
     is_emptied: bool
-    def __init__(self, next_ledger: _Optional[int] = ..., compacted_to: _Optional[int] = ..., rewritten_to: _Optional[int] = ..., rewrites: _Optional[int] = ..., purged_to: _Optional[int] = ..., marks: _Optional[_Iterable[_Union[TombstoneMark, _Mapping]]] = ..., is_emptied: bool = ...) -> None: ...
+    sent_to: int
+    sent_origin: bytes
+    only_native_to: int
+    only_kafka_to: int
+    def __init__(self, next_ledger: _Optional[int] = ..., compacted_to: _Optional[int] = ..., rewritten_to: _Optional[int] = ..., rewrites: _Optional[int] = ..., purged_to: _Optional[int] = ..., marks: _Optional[_Iterable[_Union[TombstoneMark, _Mapping]]] = ..., is_emptied: bool = ..., sent_to: _Optional[int] = ..., sent_origin: _Optional[bytes] = ..., only_native_to: _Optional[int] = ..., only_kafka_to: _Optional[int] = ...) -> None: ...
 
 class TombstoneMark(_message.Message):
     __slots__ = ("offset", "time_us")

@@ -70,7 +70,7 @@ from magnetar.metadata.cluster.ids import IdBlocks
 from magnetar.metadata.cluster.shards import ShardNotFound
 from magnetar.metadata.model.access_records import AccessMode
 from magnetar.metadata.model.keyspace import Keyspace
-from magnetar.metadata.model.levels import CLOCK_CHECKPOINT, DELIVERY, ELASTIC, FEATURES, TIMESTAMP_BOUNDS
+from magnetar.metadata.model.levels import CLOCK_CHECKPOINT, DELIVERY, ELASTIC, FEATURES, OLDER_VALUES, TIMESTAMP_BOUNDS
 from magnetar.metadata.model.records import BrokerRegistration, Owner
 from magnetar.metadata.store import MetadataStore
 from magnetar.node.audit import AuditLog
@@ -305,7 +305,9 @@ class Broker:
         settings = self.settings
         ledgers = LedgerClient(bookies, now_us=now_us, rng=rng, settings=_ledger_settings(settings), registry=registry)
         cache = ReadCache(settings.cache_bytes)
-        self._compaction = CompactionService(self.topics, self._owners, self._served_shards, registry)
+        self._compaction = CompactionService(
+            self.topics, self._owners, self._served_shards, registry, lambda: OLDER_VALUES in self.features
+        )
         self.metrics.watch(read_cache_hits=lambda: cache.hits, read_cache_misses=lambda: cache.misses)
         return LogParts(
             ledgers,
@@ -675,7 +677,7 @@ class Broker:
             *(self, self._resolver, self._topic_watches, self.transactions, SchemaCalls(self.schemas)),
             *(*self._admin, self._archive_admin, self.access_admin, *self.geo.rpc_components()),
             *(placement.balance_task, placement.hand_off_task, placement.expected_shards),
-            *(self._compaction.receiver, self.lag_task, self._rate_shares, self.detector, self.fitness),
+            *(*self._compaction.handlers, self.lag_task, self._rate_shares, self.detector, self.fitness),
         )
         files = geo_pb2, geo_admin_pb2, transactions_pb2, schemas_pb2, broker_pb2, admin_pb2, access_pb2, detection_pb2
         descriptors = [service for file in files for service in file.DESCRIPTOR.services_by_name.values()]

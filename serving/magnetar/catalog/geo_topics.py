@@ -41,10 +41,16 @@ def why_stopped(record: TopicRecord) -> str:
     """Returns the conflict because of which a replicated topic must neither send nor accept anything, or ""."""
     if record.geo.is_diverged:
         return (
-            "one cluster has lost messages of the topic or was restored, so the two copies may differ: make the "
+            f"one cluster {divergence_causes(record)}, so the two copies may differ: make the "
             f"cluster whose copy you keep the primary, and run `magnetar geo reseed {record.topic}` at the other"
         )
     return record.geo.conflict
+
+
+def divergence_causes(record: TopicRecord) -> str:
+    """Returns what a cluster may have done if its topic is marked as diverged."""
+    apart = "has changed or deleted keys while replication was off, " if record.policy.keeping.compacts else ""
+    return f"{apart}has lost messages of the topic or was restored"
 
 
 def with_gap(record: TopicRecord, shard_id: int, end_offset: int) -> TopicRecord:

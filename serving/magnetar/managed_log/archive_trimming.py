@@ -10,6 +10,7 @@ changes. A trim changes only the shard's record. The sweeper deletes the objects
 from __future__ import annotations
 
 from magnetar.managed_log.archive_reads import ArchiveReads
+from magnetar.managed_log.offloading import Header
 from magnetar.managed_log.owned_shard import OwnedShard
 from magnetar.managed_log.segment_reads import SegmentReads
 from magnetar.managed_log.segments.retention import OldestSegments, droppable_below
@@ -62,7 +63,8 @@ class ArchiveTrimmer:
         unsubscribed_us, only_hidden = self._shard.settings.retention_unsubscribed_us, self._trimmer.only_hidden
         if record.log_start == record.start_offset or not self._trimmer.may_trim:
             return
-        spare_bytes = await self._spare_bytes(archive, floor) if rules.retention_bytes else 0
+        own_bytes = await self._spare_bytes(archive, floor) if rules.retention_bytes else 0
+        spare_bytes = own_bytes + self._trimmer.following_bytes
 
         def may_drop(offset: int, end_bytes: int, last_time_us: int) -> bool:
             """Returns whether the retention rules allow dropping all messages below the offset, treated as one
@@ -74,8 +76,12 @@ class ArchiveTrimmer:
             boundary = droppable_below(oldest, floor, rules, unsubscribed_us, now_us, only_hidden=only_hidden)
             return offset <= min(boundary, record.start_offset)
 
+        async def drop_before(kept: Header | None) -> None:
+            if await self._trimmer.has_empty_ancestors(own_bytes):
+                await self._trimmer.trim_archive(archive, kept, rules)
+
         if may_drop(archive.end_offset, archive.end_bytes, archive.end_time_us):
-            await self._trimmer.trim_archive(archive, None, rules)
+            await drop_before(None)
         elif may_drop(archive.start_offset + 1, archive.start_bytes + 1, archive.start_time_us):
             kept = await self._reads.first_where(
                 lambda one: not may_drop(one.end_offset, one.bytes_before + one.payload_bytes, one.last_time_us),
@@ -83,7 +89,7 @@ class ArchiveTrimmer:
                 archive.first,
             )
             if kept is not None and kept.header.number > archive.first:
-                await self._trimmer.trim_archive(archive, kept.header, rules)
+                await drop_before(kept.header)
 
     async def _spare_bytes(self, archive: Archive, floor: int | None) -> int:
         """Returns the bytes on bookies and in the archive that no subscription needs.

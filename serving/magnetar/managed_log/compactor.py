@@ -326,7 +326,12 @@ class Compactor:
     async def _compact(self, rules: CompactionRules, horizon: int) -> None:
         shard, is_sealed = self._shard, self._is_sealed
         keys = KeyMap(shard.record.compaction.compacted_to, os.urandom(DIGEST_BYTES))
-        one = Round(shard, self._reads, self._trimmer, rules, keys, self._removable_tombstones(rules))
+        purged_to = self._removable_tombstones(rules)
+        one = Round(shard, self._reads, self._trimmer, rules, keys, purged_to)
+        if purged_to:
+            await self._trimmer.before_tombstone_removal(purged_to)
+            if rules.active is not None and self._parts.older.is_enabled():
+                keys.spared = await self._parts.older.in_other_partitions(shard.record, await one.expired_tombstones())
         try:
             async with self._rewriting:
                 await one.map_keys(horizon)

@@ -42,12 +42,13 @@ from magnetar.managed_log.segment_reads import SegmentReads
 from magnetar.managed_log.segments.cache import ReadCache, StoredEntry
 from magnetar.managed_log.segments.chain import Chain
 from magnetar.managed_log.segments.gaps import TaggedEntry, committed
-from magnetar.managed_log.segments.retention import ClosedLog, RetentionRules, look_again_us
+from magnetar.managed_log.segments.retention import LOOK_AGAIN_LEAST_US, ClosedLog, RetentionRules, look_again_us
 from magnetar.managed_log.tiered_reads import LogArchive, TieredReads
 from magnetar.managed_log.trimming import Trimmer
 from magnetar.metadata.cluster.shards import ShardMetadata
 from magnetar.metadata.model.records import (
     VACANT,
+    CompactionState,
     Exclusivity,
     LedgerRecord,
     LedgerState,
@@ -576,7 +577,7 @@ class ManagedLog:
         for callback in self.on_cursors_stored:
             callback()
         if self.trimmer.due():
-            self._shard.spawn(self._trim_quietly)
+            self.start_trim()
 
     # --- transactions ---
 
@@ -710,6 +711,8 @@ class ManagedLog:
         closed = ClosedLog(segments, floor, last_time_us, unacked_time_us, evicted, only_hidden)
         unsubscribed_us = self._shard.settings.retention_unsubscribed_us
         due_us = look_again_us(closed, self.keeping, unsubscribed_us, self._shard.now_us())
+        if self.trimmer.awaits_ancestors:
+            due_us = self._shard.now_us() + LOOK_AGAIN_LEAST_US
         if (compactor := self.compactor) is not None and self.keeping.compaction is not None:
             return min(due_us, compactor.look_again_us(self.keeping.compaction) or due_us)
         return due_us
@@ -777,6 +780,10 @@ class ManagedLog:
         if named(record.cursor_ledger, record.next_cursor):
             self._cursors.roll()
 
+    def start_trim(self) -> asyncio.Task[None]:
+        """Deletes old segments in a task of the log."""
+        return self._shard.spawn(self._trim_quietly)
+
     async def _trim_quietly(self) -> None:
         try:
             await self.trimmer.trim()
@@ -784,6 +791,17 @@ class ManagedLog:
             return  # The next call of trim() raises this error.
 
     # --- compaction ---
+
+    async def change_compaction(self, change: Callable[[CompactionState], CompactionState]) -> None:
+        """Changes what the record says about the log's keys. Durable on return. Raises LogReleased."""
+        await self._shard.change(lambda record: ShardChange(replace(record, compaction=change(record.compaction))))
+
+    async def link_deleted(self, sent_to: int) -> None:
+        """Records how far a deleted link has sent the log. Raises LogReleased or MetadataError."""
+        parts = self._shard.compaction
+        origin = b"" if parts is None else await parts.older.former_peer(self.record)
+        if origin and sent_to > self.record.compaction.sent_below(origin):
+            await self.change_compaction(lambda state: replace(state, sent_to=sent_to, sent_origin=origin))
 
     @property
     def compactor(self) -> Compactor | None:

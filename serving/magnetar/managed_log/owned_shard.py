@@ -12,7 +12,7 @@ from collections.abc import Awaitable, Callable, Coroutine, Iterator, Mapping, S
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field, replace
 from functools import partial
-from typing import Any, NoReturn, TypeVar
+from typing import Any, NoReturn, Protocol, TypeVar
 from weakref import WeakValueDictionary
 
 import structlog
@@ -27,7 +27,7 @@ from magnetar.managed_log.compaction_metrics import CompactionMetrics
 from magnetar.managed_log.errors import LogReleased, Released
 from magnetar.managed_log.segments.cache import ReadCache
 from magnetar.managed_log.segments.compaction import CompactionRules
-from magnetar.managed_log.segments.key_map import KeyMap
+from magnetar.managed_log.segments.key_map import KeyMap, Tombstones
 from magnetar.managed_log.settings import LogSettings
 from magnetar.managed_log.tier_access import TierAccess
 from magnetar.metadata.cluster.ids import IdBlocks
@@ -66,6 +66,16 @@ class TierParts:
     prepare: Callable[[ShardRecord], Awaitable[TopicFolder]]
 
 
+class OlderValueSearch(Protocol):
+    """Finds the older values of a log's keys outside that log. See `broker/compaction/older_values.py`."""
+
+    def is_enabled(self) -> bool: ...
+    async def trim_ancestors(self, record: ShardRecord, spare_bytes: int) -> bool: ...
+    async def in_other_partitions(self, record: ShardRecord, expired: Tombstones) -> set[bytes]: ...
+    async def before_unlinked_removal(self, record: ShardRecord, offset: int) -> None: ...
+    async def former_peer(self, record: ShardRecord) -> bytes: ...
+
+
 @dataclass(frozen=True, slots=True)
 class CompactionParts:
     """What logs need for compaction.
@@ -79,6 +89,7 @@ class CompactionParts:
 
     read_rules: Callable[[str], Awaitable[CompactionRules | None]]
     drop_in_ancestors: Callable[[ShardRecord, KeyMap], Awaitable[int]]
+    older: OlderValueSearch
     metrics: CompactionMetrics
     turn: asyncio.Lock = field(default_factory=asyncio.Lock)
 

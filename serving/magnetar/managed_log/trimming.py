@@ -20,6 +20,7 @@
 7. In a compacted topic, a shard that was created by a split or merge deletes only compacted messages. An older value in
    an ancestor would otherwise become the last value of its key again. A sealed shard in which compaction has left no
    message deletes all of its segments. A partition has no ancestors left, so it does not wait for compaction.
+8. For the same reason, a shard of any other topic deletes nothing until its ancestors are empty.
 """
 
 from __future__ import annotations
@@ -31,7 +32,7 @@ from magnetar.managed_log.appender import Appender
 from magnetar.managed_log.cursor_ledger import CursorLedger
 from magnetar.managed_log.cursors.transactions import TransactionTable
 from magnetar.managed_log.deletion import fitting
-from magnetar.managed_log.errors import ReadFailed
+from magnetar.managed_log.errors import CompactionBlocked, ReadFailed
 from magnetar.managed_log.offloading import Header, after_trim, beginning_with, emptied, evictable_below
 from magnetar.managed_log.owned_shard import OwnedShard
 from magnetar.managed_log.segment_reads import SegmentReads
@@ -39,8 +40,9 @@ from magnetar.managed_log.segments.chain import Chain, PageNeeded, Trimmed, drop
 from magnetar.managed_log.segments.retention import DEFAULT_RULES, OldestSegments, RetentionRules, droppable_below
 from magnetar.metadata.cluster.shards import ShardChange
 from magnetar.metadata.model.records import Archive, LedgerRecord, Segment, ShardRecord, ShardState
-from magnetar.metadata.store import MetadataUnavailable
+from magnetar.metadata.store import MetadataError, MetadataUnavailable
 from magnetar.runtime.shielding import shield
+from magnetar.wire.names import LINK
 
 
 class Trimmer:
@@ -53,6 +55,8 @@ class Trimmer:
         rules: The retention rules from the topic's policy.
         knows_rules: Whether `rules` has been set. Nothing is deleted until then.
         awaits_compaction: Whether the last trim kept a segment only because it is not compacted yet.
+        awaits_ancestors: Whether a trim has kept messages only because an ancestor was not empty.
+        following_bytes: The bytes that no subscription needs in a descendant. They count toward the size limit.
     """
 
     def __init__(
@@ -75,6 +79,9 @@ class Trimmer:
         self.rules = DEFAULT_RULES
         self.knows_rules = False
         self.awaits_compaction = False
+        self.awaits_ancestors = False
+        self.following_bytes = 0
+        self._may_have_ancestors = bool(shard.record.parents)
         self.start_offset = shard.record.log_start
         self.awaited_cursors: set[str] = set()
 
@@ -115,7 +122,7 @@ class Trimmer:
         """Cheaply checks whether the cursors have advanced far enough for `trim` to delete something."""
         floor = self._cursors.table.safe_floor()
         oldest = self._chain.oldest()
-        if self._may_not_begin or floor is None or self._keeps_acknowledged:
+        if self._may_not_begin or floor is None or self._keeps_acknowledged or self.awaits_ancestors:
             return False
         return isinstance(oldest, PageNeeded) or trimmable_below(oldest, min(floor, self.stable_offset)) > 0
 
@@ -164,7 +171,36 @@ class Trimmer:
         rules = self.rules
         oldest = await self._oldest()
         boundary = self._with_compaction(oldest, await self._boundary(oldest), rules)
+        count = trimmable_below(oldest, boundary)
+        if count and not await self._outlives_older_values(oldest[count - 1].end_offset, rules):
+            return 0
         return await self._unlink(oldest, boundary, rules, evicts=False)
+
+    async def _outlives_older_values(self, offset: int, rules: RetentionRules) -> bool:
+        """Returns whether the messages below the offset may be deleted, although they may supersede older values."""
+        record = self._shard.record
+        if rules.compaction is None or record.archive:
+            return await self.has_empty_ancestors(self.spare_bytes(self._chain.start_offset, self.floor))
+        # A limit on the age deletes the peer's older values too, but a limit on the size need not.
+        if rules.retention_bytes and not record.compaction.is_emptied:
+            try:
+                await self.before_tombstone_removal(offset)
+            except (CompactionBlocked, MetadataError):
+                return False  # The next trim asks again.
+        return True
+
+    async def has_empty_ancestors(self, spare_bytes: int) -> bool:
+        """Trims the ancestors of a log in which no subscription needs this many bytes, and applies rule 8."""
+        parts = self._shard.compaction
+        if self._may_have_ancestors and parts is not None and parts.older.is_enabled():
+            are_empty = await parts.older.trim_ancestors(self._shard.record, spare_bytes + self.following_bytes)
+            self._may_have_ancestors = self.awaits_ancestors = not are_empty
+        return not self.awaits_ancestors
+
+    async def before_tombstone_removal(self, offset: int) -> None:
+        """Records it if a former peer misses tombstones below the offset. Raises CompactionBlocked or MetadataError."""
+        if self._shard.compaction is not None and LINK not in self._cursors.table.cursors:
+            await self._shard.compaction.older.before_unlinked_removal(self._shard.record, offset)
 
     def _with_compaction(self, oldest: tuple[Segment, ...], boundary: int, rules: RetentionRules) -> int:
         """Returns the offset below which messages may be dropped, given the one that retention allows (rule 7)."""
@@ -259,9 +295,8 @@ class Trimmer:
         next_time_us = await self._next_time_us(oldest)
         if self.rules.retention_bytes:
             await self._reads.learn_sizes(self._chain.start_offset if floor is None else floor)
-        found = OldestSegments(
-            oldest, next_time_us, self.spare_bytes(self._chain.start_offset, floor), self._shard.record.kept_from
-        )
+        spare_bytes = self.spare_bytes(self._chain.start_offset, floor) + self.following_bytes
+        found = OldestSegments(oldest, next_time_us, spare_bytes, self._shard.record.kept_from)
         unsubscribed_us = self._shard.settings.retention_unsubscribed_us
         return droppable_below(found, floor, self.rules, unsubscribed_us, self.time_us(), only_hidden=self.only_hidden)
 

@@ -139,6 +139,7 @@ class ShardReader:
             compacted_to: The offset below which the reader needs no tombstones. None means the current `compacted_to`.
         """
         state = self._shard.log.record.compaction
+        self._task.builds_table = True
         self._tombstones_from = state.compacted_to if compacted_to is None else compacted_to
         # A reader that starts at the earliest message does not pass the gaps in segments that were deleted.
         if start is Anchor.EARLIEST and compacted_to is not None and state.purged_to > compacted_to:

@@ -75,6 +75,7 @@ WHO_MAY: dict[frozenset[str], str] = {
         DescribeShard SettleSubscription ReceiveShard TakeShard AskHandOff ReportLoads ReportUnattended
         ReportGeo MoveGroupCursor DrainGroups
         ReportOpenLedgers ReportStorage ReportGroups ReportSettings ReportDemand AddEntries ReadLac
+        TrimAncestor ListKeys
         OffloadShard ReportTier CompactShard DropKeys JoinTransaction SettleTransaction ReportAborted ActOnShard
         DrainShard Heartbeat ProbeBroker ProbeBookies
         """,

@@ -77,7 +77,7 @@ class ShardLocation(NamedTuple):
 class Layout:
     """The shards of a topic at one epoch. `created_us` is the topic's creation time, or 0 if unknown.
 
-    The last three fields are the rules for producers, as in `broker.proto`.
+    The fields after that are described in `broker.proto`.
     """
 
     topic: str
@@ -87,6 +87,7 @@ class Layout:
     requires_keys: bool = False
     batch_bytes_max: int = 0
     message_bytes_max: int = 0
+    has_partitions: bool = False
 
     @classmethod
     def of(cls, layout: broker_pb2.Layout) -> Layout:
@@ -103,7 +104,7 @@ class Layout:
         )
         by_slot = tuple(sorted(shards, key=lambda shard: shard.first_slot))
         rules = layout.requires_keys, layout.batch_bytes_max, layout.message_bytes_max
-        return cls(layout.topic, layout.epoch, by_slot, layout.created_us, *rules)
+        return cls(layout.topic, layout.epoch, by_slot, layout.created_us, *rules, layout.has_partitions)
 
     def shard(self, shard_id: int) -> ShardLocation | None:
         return self._by_id.get(shard_id)

@@ -47,7 +47,8 @@ class TopicScan:
         self.rows, self._topic, self._progress = rows, rows.of.topic, progress
         self._client, self._portal = client._inner, client._portal()
         self._schemas = TopicSchemas(self._client)
-        shards = client.admin.topics.describe(self._topic).shards
+        described = client.admin.topics.describe(self._topic)
+        shards, self.has_partitions = described.shards, bool(described.partitions)
         self._stored = {one.shard: (one.start_offset, one.end_offset) for one in shards}
         self._start = EARLIEST if rows.of.by_key else parsed_position(start)
         if self._start is LATEST:  # A second reading must start at the same place.
@@ -151,7 +152,9 @@ class TopicScan:
     def _converted(self, messages: Sequence[Message[Any]]) -> pa.Table:
         if self._schemas.changed(messages):
             self.rows.use_schema(self._run(self._schemas.newest(self._topic)))
-        return self.rows.convert(_group_of(messages))
+        is_ordered = self.has_partitions and self.rows.of.by_key
+        times_us = [one.batch._first_published_us for one in messages] if is_ordered else ()
+        return self.rows.convert(_group_of(messages), times_us)
 
 
 def _group_of(messages: Sequence[Message[Any]]) -> ReceivedRows:

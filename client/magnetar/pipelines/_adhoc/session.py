@@ -27,7 +27,7 @@ from magnetar.client._core.names import full_topic
 from magnetar.client.positions import Start, parsed_position
 from magnetar.pipelines._adhoc.scan import Progress, TopicScan
 from magnetar.pipelines._adhoc.statement import Statement
-from magnetar.pipelines._adhoc.topic_rows import DELETED, KEY, OFFSET, TopicInput, TopicRows
+from magnetar.pipelines._adhoc.topic_rows import DELETED, FIRST_PUBLISHED, KEY, OFFSET, SHARD, TopicInput, TopicRows
 from magnetar.pipelines._model.columns import OWN, check_type
 from magnetar.pipelines._model.value_types import quoted
 from magnetar.pipelines._sql.opaque_fields import checked_guards, opaque_names
@@ -135,10 +135,7 @@ class QuerySession:
         of, version, stored = scan.rows.of, scan.rows.version, _stored_name(scan)
         self.connection.register(f"{OWN}rows", scan.rows.schema.empty_table())
         self.connection.execute(f"CREATE OR REPLACE TEMP TABLE {stored} AS FROM {OWN}rows")
-        newest = (
-            f"SEMI JOIN (SELECT {KEY}, max({OFFSET}) AS {OFFSET} FROM {stored} GROUP BY {KEY}) "
-            f"USING ({KEY}, {OFFSET}) WHERE NOT {DELETED}"
-        )
+        newest = f"SEMI JOIN {_last_messages(stored, has_partitions=scan.has_partitions)} WHERE NOT {DELETED}"
         columns = ", ".join(quoted(name) for name in scan.rows.schema.names if name not in scan.rows.internal)
         rows = f"SELECT {columns} FROM {stored} {newest if of.by_key else ''}"
         self.connection.execute(f"CREATE OR REPLACE TEMP VIEW {quoted(of.name)} AS {rows}")
@@ -260,6 +257,18 @@ def open_session(client: sync.Client, query: str, options: QueryOptions) -> Iter
     with ExitStack() as stack:
         scans = [_scan(client, TopicRows(one, statement.names), options) for one in inputs]
         yield QuerySession(statement, scans, options, stack)
+
+
+def _last_messages(stored: str, *, has_partitions: bool) -> str:
+    """Returns the right side of a join that selects the same message of each key as a table view does."""
+    if not has_partitions:
+        return f"(SELECT {KEY}, max({OFFSET}) AS {OFFSET} FROM {stored} GROUP BY {KEY}) USING ({KEY}, {OFFSET})"
+    by_partition = (
+        f"SELECT {KEY}, {SHARD}, max({OFFSET}) AS {OFFSET}, arg_max({FIRST_PUBLISHED}, {OFFSET}) AS published "
+        f"FROM {stored} GROUP BY {KEY}, {SHARD}"
+    )
+    is_last = f"row_number() OVER (PARTITION BY {KEY} ORDER BY published DESC, {SHARD} DESC) = 1"
+    return f"(FROM ({by_partition}) QUALIFY {is_last}) USING ({KEY}, {SHARD}, {OFFSET})"
 
 
 def _inputs(names: Sequence[str], options: QueryOptions) -> list[TopicInput]:

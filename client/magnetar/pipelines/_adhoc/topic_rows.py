@@ -47,6 +47,8 @@ prefix OWN.
 """
 
 KEY, OFFSET, DELETED = f"{OWN}key", f"{OWN}offset", f"{OWN}deleted"
+SHARD, FIRST_PUBLISHED = f"{OWN}shard", f"{OWN}first_published"
+"""The columns that order the rows which a key has in different partitions."""
 USUAL = ("_key", "_publish_time", "_event_time", "_shard", "_offset")
 
 
@@ -85,7 +87,9 @@ class TopicRows:
     """
 
     def __init__(self, of: TopicInput, names: Collection[str]) -> None:
-        self.internal = [one for one in (KEY, OFFSET, DELETED) if of.by_key and one not in names]
+        self.internal = [
+            one for one in (KEY, OFFSET, DELETED, SHARD, FIRST_PUBLISHED) if of.by_key and one not in names
+        ]
         """The message columns that are needed only to find the newest rows. The query does not see them."""
         self.of, self._names = of, {*names, *self.internal}
         self.columns = TopicColumns({})
@@ -141,7 +145,7 @@ class TopicRows:
     def schema(self) -> pa.Schema:
         return self.convert(RowGroup()).schema
 
-    def convert(self, rows: RowGroup) -> pa.Table:
+    def convert(self, rows: RowGroup, first_published_us: Sequence[int] = ()) -> pa.Table:
         """Returns the rows as a table, after widening the columns as needed. Raises InvalidRow."""
         table, unfit = to_rows(self.columns, with_tags(self.columns, rows))
         # An integer column that becomes DOUBLE may no longer hold a large integer, and then becomes JSON.
@@ -155,6 +159,8 @@ class TopicRows:
             table = pa.concat_tables([table, places], promote_options="default").sort_by(INDEX)
         columns = {name: table[name] for name in self.columns.types}
         columns |= {name: self._message_column(kind, rows).take(table[INDEX]) for name, kind in kinds.items()}
+        if self.of.by_key:
+            columns[FIRST_PUBLISHED] = pa.array(first_published_us or rows.publish_times_us, BIGINT).take(table[INDEX])
         return pa.table(columns)
 
     def _widened(self, rows: Sequence[InputRow]) -> TopicColumns:

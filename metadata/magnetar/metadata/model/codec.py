@@ -181,6 +181,10 @@ def _compaction_from_message(message: pb.CompactionState) -> CompactionState:
         message.purged_to,
         marks,
         message.is_emptied,
+        message.sent_to,
+        message.sent_origin,
+        message.only_native_to,
+        message.only_kafka_to,
     )
 
 

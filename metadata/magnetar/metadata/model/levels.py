@@ -82,6 +82,9 @@ GEO = "geo"
 IDENTITY = "identity"
 """Copies of messages keep the ids of their originals, and the record of a topic says where its copies came from."""
 
+OLDER_VALUES = "older-values"
+"""A shard looks for older values in other shards before it deletes messages, and records what its peer has received."""
+
 PASSWORDS = "passwords"
 """The record of a token can hold the password of a SCRAM user."""
 
@@ -112,6 +115,7 @@ FEATURE_LEVELS = {
     GEO: 7,
     LEASES: 8,
     IDENTITY: 8,
+    OLDER_VALUES: 8,
     BALANCING: 8,
 }
 """The minimum feature level of each feature."""

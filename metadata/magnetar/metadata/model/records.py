@@ -226,6 +226,9 @@ class CompactionState:
         purged_to: Tombstones may have been removed below this offset.
         marks: The marks of the tombstones that are still retained, oldest first.
         is_emptied: Whether the shard is sealed and compaction has removed all of its messages.
+        sent_to: How far the last deleted link had sent the shard to the peer's topic with `sent_origin`.
+        only_native_to: No batch below this offset came from a Kafka producer.
+        only_kafka_to: No batch below this offset came from a native producer.
     """
 
     next_ledger: int = 0
@@ -235,6 +238,14 @@ class CompactionState:
     purged_to: int = 0
     marks: tuple[TombstoneMark, ...] = ()
     is_emptied: bool = False
+    sent_to: int = 0
+    sent_origin: bytes = b""
+    only_native_to: int = 0
+    only_kafka_to: int = 0
+
+    def sent_below(self, peer_origin: bytes) -> int:
+        """Returns the offset below which the peer's topic with this origin is known to have received everything."""
+        return self.sent_to if peer_origin == self.sent_origin else 0
 
 
 NOT_COMPACTED = CompactionState()
@@ -611,7 +622,8 @@ class TopicLink:
         link_id: The id of the hidden subscription from which messages are sent; 0 unless the topic is linked. A new
             origin at the peer gets a new subscription, which starts at the earliest message.
         peer_origins: The origins with which the topic was paired, the most recent last.
-        is_diverged: Whether the topic may have lost messages that the peer has, or may have reused their offsets.
+        is_diverged: Whether the topic may have lost messages that the peer has, may have reused their offsets, or
+            may have other last values of its keys.
         conflict: Why the two topics cannot be replicated to each other, or "".
         held_before_us: The time at which this schedule topic left replication at the standby, or 0. The peer publishes
             the messages that were stored until then.

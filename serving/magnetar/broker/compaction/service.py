@@ -7,6 +7,7 @@ from collections.abc import Callable, Iterable
 from prometheus_client import CollectorRegistry
 
 from magnetar.broker.compaction.key_drops import DropReceiver, DropSender
+from magnetar.broker.compaction.older_values import OlderValues
 from magnetar.broker.stats.shard_owners import ShardOwners
 from magnetar.catalog.policy import rules_of
 from magnetar.catalog.topics import TopicCatalog
@@ -26,6 +27,7 @@ class CompactionService:
         owners: ShardOwners,
         served: Callable[[], Iterable[ServedShard]],
         registry: CollectorRegistry,
+        finds_older_values: Callable[[], bool],
     ) -> None:
         self._topics = topics
         self._served = served
@@ -34,7 +36,9 @@ class CompactionService:
         metrics.dirty_bytes.set_function(lambda: sum(one.dirty_bytes for one in self._compactors()))
         metrics.overdue.set_function(lambda: max((one.overdue_s for one in self._compactors()), default=0))
         sender = DropSender(topics, owners, self.receiver)
-        self.parts = CompactionParts(self._read_rules, sender.drop_in_ancestors, metrics)
+        older = OlderValues(topics, owners, finds_older_values)
+        self.handlers = self.receiver, older, older.keys
+        self.parts = CompactionParts(self._read_rules, sender.drop_in_ancestors, older, metrics)
 
     async def _read_rules(self, topic: str) -> CompactionRules | None:
         stored = await self._topics.find(topic)

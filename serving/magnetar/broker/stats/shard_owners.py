@@ -57,6 +57,8 @@ OwnerRequest = (
     | tier_pb2.OffloadShardRequest
     | compaction_pb2.CompactShardRequest
     | compaction_pb2.DropKeysRequest
+    | compaction_pb2.TrimAncestorRequest
+    | compaction_pb2.ListKeysRequest
     | geo_groups_pb2.MoveGroupCursorRequest
     | geo_groups_pb2.DrainGroupsRequest
 )

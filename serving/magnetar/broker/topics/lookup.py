@@ -254,6 +254,7 @@ class Resolver:
             epoch=record.layout_epoch,
             created_us=record.created_us,
             requires_keys=rules_of(record, self._topics.policies.known).compaction is not None,
+            has_partitions=bool(record.partitions),
             batch_bytes_max=self._max_message_bytes,
             message_bytes_max=self._max_message_bytes + COLUMN_BYTES_MAX,
             shards=[

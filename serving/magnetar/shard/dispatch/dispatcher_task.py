@@ -41,6 +41,7 @@ class DispatchTask:
     Attributes:
         problem: Why the last read failed. Cleared when a read succeeds.
         suspended: While this is True, nothing is delivered.
+        builds_table: Whether the consumer is a reader that keeps the last value of each key.
     """
 
     def __init__(
@@ -56,6 +57,7 @@ class DispatchTask:
         self.core = core
         self.problem = ""
         self.suspended = False
+        self.builds_table = False
         self._log = shard_log
         self._carry_out = carry_out
         self._trimmed = trimmed
@@ -162,7 +164,7 @@ class DispatchTask:
                 if gaps := gaps_in(entries):
                     self._passed(gaps)
                     core.skipped()
-                if self._subscription or self._log.keeping.compaction is not None:
+                if self._subscription or self.builds_table or self._log.keeping.compaction is not None:
                     self._pass_others(batches)
                 core.loaded(read, batches)
             else:
@@ -171,7 +173,8 @@ class DispatchTask:
     def _pass_others(self, batches: list[LoadedBatch]) -> None:
         """Skips the dead letters that were republished to this topic for a different subscription only.
 
-        Readers skip them only in a compacted topic, where they would take such a copy for the newest value of its key.
+        Table views and the readers of a compacted topic skip them too, because they would take such a copy for the
+        newest value of its key.
         """
         for batch in batches:
             only = only_subscription(batch.data, batch.count)

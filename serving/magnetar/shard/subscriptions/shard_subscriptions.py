@@ -52,7 +52,7 @@ from magnetar.shard.subscriptions.stream_subscription import StreamSubscription
 from magnetar.shard.subscriptions.subscription import Attached, ConsumerPort, Subscription
 from magnetar.shard.subscriptions.ttl import Expiry
 from magnetar.v1 import common_pb2
-from magnetar.wire.names import is_hidden
+from magnetar.wire.names import LINK, is_hidden
 
 RECONNECT_GRACE_S = 1.0
 """How long a shard's queues wait for the former owner's consumers after this broker opens the shard."""
@@ -686,6 +686,8 @@ class SubscribedShard:
             self.topic, name, cursor.subscription_id
         ):
             return False
+        if cursor is not None and name == LINK:
+            await self.log.link_deleted(cursor.floor)
         self._unused.forget(name)
         self.expiry.lost.pop(name, None)
         self.outputs.pop(name, None)

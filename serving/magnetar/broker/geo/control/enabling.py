@@ -65,7 +65,8 @@ class Enabling:
             warnings = await self._definitions.policies.warnings(namespace, peer)
             warnings += await self._definitions.topics.id_warnings(namespace, peer)
         response = pb.EnableGeoResponse(topics=len(topics), warnings=warnings)
-        record = replace(record, merges=record.merges or request.merge)
+        if request.merge and (record.is_failover or not self._parts.keeps_identity()):
+            record = replace(record, merges=True)  # Otherwise the links compare the keys (`links/merged_keys.py`).
         if not request.dry_run:
             await self._store(stored, record, found)
             names = await self._definitions.topics.names(namespace)

@@ -19,7 +19,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass, fields, replace
 
 from magnetar.broker.geo.control import stale_copies
-from magnetar.catalog.geo_topics import wants_link
+from magnetar.catalog.geo_topics import divergence_causes, wants_link
 from magnetar.catalog.layout import SHARDS_MAX, even_ranges, open_shards
 from magnetar.catalog.policy import policy_of
 from magnetar.metadata.model.geo_records import GeoMode, GeoNamespace
@@ -247,7 +247,7 @@ def conflict_between(record: TopicRecord, peer: Definition, mode: GeoMode) -> st
         )
     if theirs.geo.is_diverged:
         return (
-            "the peer has lost messages of the topic or was restored, so the two copies may differ: make the cluster "
+            f"the peer {divergence_causes(theirs)}, so the two copies may differ: make the cluster "
             f"whose copy you keep the primary, and run `magnetar geo reseed {topic}` at the other"
         )
     return _why_different(record, theirs) or why_not_in_mode(record, mode) or why_not_in_mode(theirs, mode)

@@ -5,7 +5,9 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator, Sequence
 from functools import partial
 
+from magnetar.broker.compaction.key_listing import KeyListing
 from magnetar.broker.geo.callers import PeerCallers
+from magnetar.broker.geo.links.merged_keys import MergedKeys
 from magnetar.broker.stats.shard_owners import ShardOwners
 from magnetar.catalog.errors import RETRY_AFTER_MS, geo_conflict, topic_name
 from magnetar.catalog.geo_records import namespace_of
@@ -13,7 +15,7 @@ from magnetar.catalog.geo_topics import topic_origin, why_stopped
 from magnetar.catalog.layout import open_shards, shard_of
 from magnetar.catalog.partitions import partition_shards
 from magnetar.catalog.topics import TopicCatalog
-from magnetar.metadata.model.geo_records import GeoMode
+from magnetar.metadata.model.geo_records import GeoMode, GeoNamespace
 from magnetar.metadata.model.records import TopicRecord
 from magnetar.node.authorization import Rule
 from magnetar.node.declarations import Changes, rpc
@@ -45,6 +47,7 @@ class Receiver:
         self._topics = topics
         self._owners = owners
         self._callers = callers
+        self._merged_keys = MergedKeys(topics, KeyListing(owners))
 
     @rpc("ResolveCopy", needs=Rule.REPLICATE, changes=Changes.ROUTINE)
     async def _resolve(self, request: pb.ResolveCopyRequest, _context: Context) -> pb.ResolveCopyResponse:
@@ -76,7 +79,7 @@ class Receiver:
             pieces = list(identity.identified(pieces, record, request.origin, request.source_shard_id, periodic))
         known_end = _known_end(pieces, request.origin, shard.producers.frontiers)
         try:
-            is_complete = await shard.store_pieces(pieces, partial(self._check_compaction, shard))
+            is_complete = await self._store(namespace, record, shard, pieces)
         except ProducerExcluded:
             raise geo_conflict(
                 "the topic has an exclusive producer there, so the unsent messages are held back: to append them after "
@@ -93,6 +96,19 @@ class Receiver:
         if (refused := _refusal(record, instance, request)) is not None:
             raise refused
         return record
+
+    async def _store(
+        self, namespace: GeoNamespace, record: TopicRecord, shard: ServedShard, pieces: Sequence[Piece]
+    ) -> bool:
+        """Stores the pieces, and returns whether the shard has all of them."""
+        is_merge = namespace.is_primary and not (namespace.is_failover or namespace.merges)
+        if is_merge and record.policy.keeping.compacts and self._keeps_identity():
+            new = shard.incoming.plan(pieces, shard.producers.frontiers).new
+            if new and await self._merged_keys.check(record, shard, new):
+                is_complete = await shard.store_pieces(pieces, lambda: None)
+                await self._merged_keys.check(record, shard, new)  # Producers may have published since the first check.
+                return is_complete
+        return await shard.store_pieces(pieces, partial(self._check_compaction, shard))
 
     def _check_compaction(self, shard: ServedShard) -> None:
         """Refuses new messages for a compacted topic of the primary, where they would supersede newer values."""

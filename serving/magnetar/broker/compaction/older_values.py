@@ -1,0 +1,138 @@
+"""Makes a tombstone outlive every older value of its key, wherever that value is stored.
+
+Within one shard, retention and compaction remove the older value first. An older value can also be in three other
+places, and a log asks this module before it removes what supersedes such a value:
+
+1. In an ancestor. Compaction removes the key there first (`key_drops.py`). Retention deletes nothing in a shard until
+   its ancestors are empty, and the shard's bytes count toward their size limit, as if the topic had not been split.
+2. In another partition, if Kafka and native producers send the key to different partitions. The tombstone then stays.
+   The Kafka records of different partitions are independent of each other, as in Kafka.
+3. In the peer, while the topic is not replicated. The tombstone cannot wait for a peer that may never return. If it was
+   not sent, the topic is therefore marked as diverged, so that it is not merged with the outdated copy.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from functools import partial
+
+from magnetar.broker.compaction.key_listing import KeyListing
+from magnetar.broker.stats.shard_owners import ShardOwners
+from magnetar.catalog.errors import topic_name
+from magnetar.catalog.layout import shard_of
+from magnetar.catalog.topics import TopicCatalog
+from magnetar.managed_log.errors import CompactionBlocked, CompactionWaits
+from magnetar.managed_log.segments.key_map import Tombstones
+from magnetar.metadata.model.records import ShardRecord, TopicPurpose, TopicRecord
+from magnetar.metadata.store import MetadataError
+from magnetar.node.authorization import Rule
+from magnetar.node.declarations import Changes, rpc
+from magnetar.node.rpc import Context, RpcError
+from magnetar.shard.shard import ServedShard
+from magnetar.shard.subscriptions.lineage import ancestors
+from magnetar.v1 import compaction_pb2 as pb
+
+ANCESTOR_S = 2.0
+"""How long a trim waits for an ancestor. The next round of trimming of the whole broker waits meanwhile."""
+
+
+class OlderValues:
+    """`is_enabled` returns whether the cluster's feature level allows places 1 and 2 to be asked."""
+
+    def __init__(self, topics: TopicCatalog, owners: ShardOwners, is_enabled: Callable[[], bool]) -> None:
+        self._topics = topics
+        self._owners = owners
+        self._is_enabled = is_enabled
+        self.keys = KeyListing(owners)
+
+    def is_enabled(self) -> bool:
+        return self._is_enabled()
+
+    async def _topic_of(self, record: ShardRecord) -> TopicRecord:
+        stored = await self._topics.find(record.topic)
+        if stored is None or shard_of(stored.record, record.shard_id) is None:
+            raise CompactionBlocked("the topic's layout does not have the shard")
+        return stored.record
+
+    # --- ancestors ---
+
+    async def trim_ancestors(self, record: ShardRecord, spare_bytes: int) -> bool:
+        """Applies retention to the shard's ancestors, oldest first. Returns whether all are known to be empty."""
+        request = pb.TrimAncestorRequest(topic=record.topic, following_bytes=spare_bytes)
+        try:
+            topic = await self._topic_of(record)
+            # A schedule is no table, and a message in it can wait for years.
+            for ancestor in () if topic.purpose is TopicPurpose.SCHEDULE else ancestors(topic, record.shard_id):
+                async with asyncio.timeout(ANCESTOR_S):
+                    response = await self._owners.ask_owner(
+                        ancestor.shard_id,
+                        "TrimAncestor",
+                        request,
+                        partial(_trim, request=request),
+                        pb.TrimAncestorResponse,
+                    )
+                if not response.is_empty:
+                    return False
+        except (RpcError, MetadataError, CompactionBlocked, TimeoutError):
+            return False  # The next trim asks again.
+        return True
+
+    @rpc("TrimAncestor", needs=Rule.BROKERS, changes=Changes.ROUTINE)
+    async def trim_ancestor(self, request: pb.TrimAncestorRequest, _context: Context) -> pb.TrimAncestorResponse:
+        return await _trim(await self._owners.find_here(topic_name(request.topic), request.shard_id), request)
+
+    # --- partitions ---
+
+    async def in_other_partitions(self, record: ShardRecord, expired: Tombstones) -> set[bytes]:
+        """Returns the tombstones' keys for which the other kind of producer has a value in another partition.
+
+        Raises CompactionBlocked or MetadataError.
+        """
+        others = [one.shard_id for one in (await self._topic_of(record)).shards if one.shard_id != record.shard_id]
+        found: set[bytes] = set()
+        for wanted, kind in ((expired.native, pb.KEY_KIND_KAFKA_VALUES), (expired.kafka, pb.KEY_KIND_NATIVE_VALUES)):
+            for shard_id in others if wanted else ():
+                request = pb.ListKeysRequest(topic=record.topic, salt=expired.salt, kind=kind)
+                try:
+                    async for keys in self.keys.pages(shard_id, request):
+                        found |= wanted.intersection(keys)
+                except RpcError as refused:
+                    raise CompactionBlocked(
+                        f"shard {shard_id} may have values of deleted keys, and cannot be read: {refused.message}"
+                    ) from None
+        return found
+
+    # --- the peer ---
+
+    async def before_unlinked_removal(self, record: ShardRecord, offset: int) -> None:
+        """Prepares for the removal of the tombstones below the offset from a shard that has no link.
+
+        Raises CompactionBlocked, CompactionWaits or MetadataError.
+        """
+        link = (await self._topic_of(record)).geo
+        if not link.peer_origins or link.is_diverged or offset <= record.compaction.sent_below(link.peer_origins[-1]):
+            return
+        if link.is_linked:
+            raise CompactionWaits("the remaining tombstones wait for geo-replication")
+        try:
+            await self._topics.mark_diverged(record.topic)
+        except RpcError as refused:
+            raise CompactionBlocked(refused.message) from None
+
+    async def former_peer(self, record: ShardRecord) -> bytes:
+        """Returns the origin to which a deleted link has sent, or b"" if it is not known. Raises MetadataError."""
+        stored = await self._topics.find(record.topic) if self.is_enabled() else None
+        if stored is None or not (origins := stored.record.geo.peer_origins):
+            return b""
+        # A new link may have replaced the deleted one because the peer has a new topic.
+        return b"" if stored.record.geo.is_linked and len(origins) > 1 else origins[-1]
+
+
+async def _trim(shard: ServedShard, request: pb.TrimAncestorRequest) -> pb.TrimAncestorResponse:
+    if shard.is_sealed and not shard.log.is_empty:
+        shard.log.trimmer.following_bytes = max(shard.log.trimmer.following_bytes, request.following_bytes)
+        await shard.follow_policy()
+        shard.check_served()
+        await asyncio.wait([shard.log.start_trim()])  # A caller that gives up must not interrupt the trim.
+    return pb.TrimAncestorResponse(is_empty=shard.is_sealed and shard.log.is_empty)

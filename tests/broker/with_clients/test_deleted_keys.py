@@ -1,0 +1,87 @@
+"""A deleted key stays deleted in a topic that is not compacted."""
+
+from __future__ import annotations
+
+import random
+from collections.abc import AsyncIterator
+
+import pytest
+
+from magnetar.client import EARLIEST, LATEST, Client, DeadLetter, connect
+from testing.broker_world import PATIENCE_S
+from testing.geo_admin import until
+
+TOPIC = "public/default/users"
+
+
+@pytest.fixture
+async def broker(cluster):
+    return await cluster.start_broker(segment_bytes=100_000)
+
+
+@pytest.fixture
+async def client(broker) -> AsyncIterator[Client]:
+    async with connect(broker.address, timeout=PATIENCE_S) as client:
+        await client.admin.topics.create(TOPIC, shards=1)
+        async with client.producer(TOPIC) as producer:
+            await producer.send(b"admin", key="ann")
+        yield client
+
+
+async def keys(client: Client) -> set[str | bytes]:
+    async with client.table(TOPIC) as view:
+        return set(view)
+
+
+async def delete_in_descendant(client: Client, broker):
+    """Deletes the key two generations later, and fills several segments. Returns the shard and the tombstone's id."""
+    topics = client.admin.topics
+    await topics.split(TOPIC)
+    await topics.merge(TOPIC, [one.shard for one in (await topics.describe(TOPIC)).shards if one.state == "OPEN"])
+    async with client.producer(TOPIC) as producer:
+        tombstone = await producer.delete("ann")
+        shard = await broker.shard(TOPIC, tombstone.shard)
+        for number in range(12):
+            await producer.send(random.Random(number).randbytes(60_000), key="other")
+    return shard, tombstone
+
+
+async def trim_past(broker, shard, offset: int) -> None:
+    async def is_trimmed() -> bool:
+        await broker.served.trim()
+        return shard.log.start_offset > offset
+
+    await until(is_trimmed)
+
+
+async def test_a_size_limit_deletes_the_ancestors_before_a_tombstone(client, broker) -> None:
+    await client.admin.topics.policy(TOPIC, retention_bytes=100_000)
+    shard, tombstone = await delete_in_descendant(client, broker)
+    await trim_past(broker, shard, tombstone.offset)
+    assert await keys(client) == {"other"}
+
+
+async def test_a_tombstone_stays_while_a_subscription_keeps_the_value_in_an_ancestor(client, broker) -> None:
+    async with client.queue_consumer(TOPIC, subscription="s", start=EARLIEST) as queue:
+        value = await queue.receive(PATIENCE_S)
+        shard, tombstone = await delete_in_descendant(client, broker)
+        for _ in range(13):
+            await queue.ack(await queue.receive(PATIENCE_S))
+        await broker.served.trim()
+        assert await keys(client) == {"other"}
+        await queue.ack(value)
+        await trim_past(broker, shard, tombstone.offset)
+
+
+async def test_a_view_skips_a_redriven_dead_letter_that_a_reader_gets(client) -> None:
+    await client.admin.topics.policy(TOPIC, retention=3600)
+    async with client.queue_consumer(
+        TOPIC, subscription="s", start=EARLIEST, dead_letter=DeadLetter(after=3, topic="dead")
+    ) as queue:
+        await queue.dead_letter(await queue.receive(PATIENCE_S), "failed")
+    async with client.producer(TOPIC) as producer:
+        await producer.delete("ann")
+    await client.admin.topics.redrive("dead")
+    assert await keys(client) == set()
+    async with client.reader(TOPIC, stop=LATEST) as reader:
+        assert [one.deleted async for one in reader] == [False, True, False]
