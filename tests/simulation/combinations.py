@@ -93,9 +93,13 @@ DRAWN = [name for name, kind in FEATURES.items() if kind.share]
 
 WORKLOADS = ("shared", "core", "compaction-drills", "transaction-drills", "geo-drills", "balancing", "detection-drills")
 TRANSITIONS = [name for name, kind in FEATURES.items() if issubclass(kind, Transition)]
-EXCLUDED = {
+REFUSED = {
     ("compaction", "tiers"): "a compacted topic is not offloaded",
     ("resharding", "kafka"): "a topic with partitions is not split or merged",
+}
+"""The pairs that the product refuses with an error."""
+EXCLUDED = {
+    **REFUSED,
     **dict.fromkeys(combinations(WORKLOADS, 2), "a run has one workload"),
     **dict.fromkeys(
         [("cluster", "shared"), ("cluster", "geo-drills"), ("cluster", "balancing"), ("cluster", "detection-drills")],
@@ -104,11 +108,6 @@ EXCLUDED = {
     **dict.fromkeys(combinations(TRANSITIONS, 2), "a run has one transition"),
 }
 """The pairs that cannot run."""
-KNOWN_FAULTS = {
-    ("rejoin", "compaction"): "the standby keeps a key whose tombstone has expired",
-    ("transactions", "quotas"): "the quota counts aborted messages",
-}
-"""The pairs that expose a fault of the product. No seed draws them, but they run if they are named."""
 
 
 def with_needed(names: Iterable[str]) -> set[str]:
@@ -140,9 +139,8 @@ def draw(seed: int, named: Sequence[str]) -> list[str]:
     if ANY in named:
         # Each feature has its own random numbers, so that a new feature does not change what the others draw.
         rolls = {name: random.Random(f"draw {name} {seed}").random() / FEATURES[name].share for name in DRAWN}
-        avoided = {*EXCLUDED, *KNOWN_FAULTS} - {*conflicts(names, KNOWN_FAULTS)}
         for name in sorted(DRAWN, key=rolls.__getitem__):
-            if rolls[name] < 1 and not conflicts([*names, name], avoided):
+            if rolls[name] < 1 and not conflicts([*names, name], EXCLUDED):
                 names.append(name)
     return [name for name in NAMES if name in names] or [Shared.name]
 
@@ -154,7 +152,7 @@ def resolve(names: Collection[str]) -> tuple[list[type[Feature]], list[str]]:
 
 
 def supported_pairs() -> list[tuple[str, str]]:
-    return [pair for pair in combinations(DRAWN, 2) if not conflicts(pair, {*EXCLUDED, *KNOWN_FAULTS})]
+    return [pair for pair in combinations(DRAWN, 2) if not conflicts(pair, EXCLUDED)]
 
 
 def coverage(runs: Sequence[Sequence[str]]) -> str:
@@ -167,11 +165,11 @@ def coverage(runs: Sequence[Sequence[str]]) -> str:
     counts = Counter(pair for names in had for pair in combinations(DRAWN, 2) if names.issuperset(pair))
 
     def cell(*pair: str) -> str:
-        return "-" if conflicts(pair, EXCLUDED) else "off" if conflicts(pair, KNOWN_FAULTS) else str(counts[pair])
+        return "-" if conflicts(pair, EXCLUDED) else str(counts[pair])
 
     lines.append(" " * 13 + "".join(f"{name:>6.5}" for name in DRAWN[:-1]))
     for row, second in enumerate(DRAWN[1:], 1):
         lines.append(f"{second:13}" + "".join(f"{cell(first, second):>6}" for first in DRAWN[:row]))
     supported = supported_pairs()
     lines.append(f"{sum(pair in counts for pair in supported)} of {len(supported)} supported pairs were covered")
-    return "\n".join(lines + [f"off: {' with '.join(pair)}, because {fault}" for pair, fault in KNOWN_FAULTS.items()])
+    return "\n".join(lines)

@@ -8,8 +8,11 @@ from __future__ import annotations
 from collections.abc import Callable
 from dataclasses import replace
 
+from magnetar.broker.compaction.older_values import OlderValues
 from magnetar.broker.geo import terms
+from magnetar.managed_log.cursors.transactions import TransactionTable
 from magnetar.shard.geo import cancellations, identity
+from magnetar.shard.subscriptions.backlog_size import BacklogSize
 from magnetar.shard.subscriptions.ttl import Expiry
 from magnetar.wire.names import retains_messages
 
@@ -38,10 +41,24 @@ def cancellation_is_an_acknowledgement() -> None:
     cancellations.are_final = lambda _: False
 
 
+def unsent_tombstone_expires_unnoticed() -> None:
+    async def planted(*_: object) -> None:
+        pass
+
+    OlderValues.before_unlinked_removal = planted
+
+
+def quota_counts_aborted_messages() -> None:
+    create = BacklogSize.__init__
+    BacklogSize.__init__ = lambda self, cursor, _, *others: create(self, cursor, TransactionTable(), *others)
+
+
 PLANTS: dict[str, Callable[[], None]] = {
     "restored cluster stays the primary": restored_cluster_stays_primary,
     "each cluster drops by itself": each_cluster_drops,
     "TTL restarts on arrival": ttl_restarts_on_arrival,
     "copy has a local id": copy_has_a_local_id,
     "cancellation is an ordinary acknowledgement": cancellation_is_an_acknowledgement,
+    "unsent tombstone expires unnoticed": unsent_tombstone_expires_unnoticed,
+    "quota counts aborted messages": quota_counts_aborted_messages,
 }

@@ -16,6 +16,8 @@ RUNS = (
     "failover,schedules,compaction,resharding,ttl",
     "rejoin,schedules,kafka,seeks",
     "rejoin,resting",
+    "rejoin,compaction",
+    "transactions,drop-oldest",
     "restore,schedules,compaction,drop-oldest",
 )
 
@@ -68,7 +70,7 @@ def test_each_planted_bug_has_features_that_can_run() -> None:
 
 def test_seeds_draw_every_supported_pair_and_no_other() -> None:
     runs = [combinations.draw(seed, []) for seed in range(2_000)]
-    assert not any(combinations.conflicts(names, combinations.EXCLUDED | combinations.KNOWN_FAULTS) for names in runs)
+    assert not any(combinations.conflicts(names, combinations.EXCLUDED) for names in runs)
     pairs = len(combinations.supported_pairs())
     assert f"\n{pairs} of {pairs} supported pairs" in combinations.coverage(runs)
     assert [combinations.draw(seed, names) for seed, names in enumerate(runs)] == runs
