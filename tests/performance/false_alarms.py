@@ -65,10 +65,10 @@ def lost_sessions(cluster: Cluster) -> int:
     lost = 0
     for name in cluster.brokers:
         process = cluster.processes[name]
-        sessions = set(re.findall(r"\bregistered\b.*\bsession\W+(\d+)", process.log.read_text()))
-        if not process.alive or not sessions:
-            sys.exit(f"{name} has ended, or has logged no session:\n{process.tail()}")
-        lost += len(sessions) - 1
+        sessions = set(re.findall(r"\"session\": (\d+).*(?:session lost|registered again)", process.log.read_text()))
+        if not process.alive:
+            sys.exit(f"{name} has ended:\n{process.tail()}")
+        lost += max(0, len(sessions) - 1)
     return lost
 
 

@@ -96,6 +96,7 @@ def report_takeovers(broker_id: str, view: ClusterView, takeovers: Counter) -> N
         # A failure counts even without shards, because the watch of the owners may already show the new owners.
         if ended.owner.broker_id != broker_id and (shards or not ended.leaving):
             takeovers.labels(reason).inc()
-            log.info("taking over from a broker", broker=ended.owner.broker_id, reason=reason, shards=shards)
+            write = log.info if reason == Reason.STOPPED else log.warning
+            write("taking over from a broker", broker=ended.owner.broker_id, reason=reason, shards=shards)
 
     view.on_session_end(report)
