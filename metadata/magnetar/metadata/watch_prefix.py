@@ -6,6 +6,7 @@ The result is only a hint, because it is no more recent than the store's last re
 from __future__ import annotations
 
 import asyncio
+import math
 from collections.abc import Callable, Sequence
 from typing import Any
 
@@ -42,6 +43,8 @@ class Follower:
 
     Attributes:
         revision: The revision up to which `listed` has reported all changes.
+        listed_at_s: The event loop time at which the last complete listing began.
+        interval_s_max: Shortens the interval between listings.
     """
 
     def __init__(
@@ -61,12 +64,19 @@ class Follower:
         self._list_keys = list_keys
         self._parse = parse
         self.revision = 0
+        self.listed_at_s = -math.inf
+        self.interval_s_max = math.inf
         self._task: asyncio.Task[None] | None = None
 
     async def start(self, tasks: Supervisor | None = None) -> None:
         """Returns after the first listing. Later failures are reported to `tasks`. Raises MetadataUnavailable."""
         revision = await self._list()
         self._task = asyncio.create_task(self._run(revision, tasks or Supervisor(log)), name=f"follow {self._prefix}")
+
+    def cancel(self) -> None:
+        """Stops following without waiting. Unlike `close`, this may be called from a callback."""
+        if self._task is not None:
+            self._task.cancel()
 
     async def close(self) -> None:
         if self._task is not None:
@@ -84,11 +94,13 @@ class Follower:
             self._listed(())
             return revision
         revision, found = 0, list[Any]()
+        began_s = asyncio.get_running_loop().time()
         async for page in pages(self._store, self._prefix):
             revision = revision or page.revision
             found += page.items if self._parse is None else map(self._parse, page.items)
         self.revision = revision
         self._listed(found)
+        self.listed_at_s = began_s
         return revision
 
     async def _run(self, listed_at: int | None, tasks: Supervisor) -> None:
@@ -113,7 +125,7 @@ class Follower:
         """Delivers the changes after this revision until the watch ends, or it is time to list again."""
         watch = self._store.watch(self._prefix, from_revision=revision + 1)
         try:
-            async with asyncio.timeout(LISTED_AGAIN_S if self._list_keys else None):
+            async with asyncio.timeout(min(LISTED_AGAIN_S, self.interval_s_max) if self._list_keys else None):
                 async for event in watch:
                     if isinstance(event, Reset):
                         break

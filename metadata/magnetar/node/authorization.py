@@ -170,6 +170,9 @@ class OpenStream(Protocol):
     def end(self, why: str) -> None:
         """Ends the stream with the reason UNAUTHENTICATED. The handler stops as if the connection were lost."""
 
+    def start_over(self, why: str) -> None:
+        """Ends the stream in a way that makes the client reconnect."""
+
     def check_permissions(self) -> None:
         """Rechecks the caller's permissions, which may have changed, and ends whatever is no longer allowed."""
 
@@ -181,6 +184,7 @@ class Authorizer:
     Attributes:
         cluster: The cluster name that the certificates of other servers must have.
         streams: The open streams, tracked so that they can be ended when their token expires or is revoked.
+        check_current: Raises RpcError(UNAVAILABLE) if the known tokens and grants are too old to admit any client.
     """
 
     cluster: str
@@ -189,6 +193,7 @@ class Authorizer:
     decided: Decided = lambda *_: None
     administered: Administered = lambda *_: None
     streams: set[OpenStream] = field(default_factory=set)
+    check_current: Callable[[], None] = lambda: None
 
     def check_streams(self) -> None:
         """Rechecks the permissions of all open streams, after a change that affects all callers."""

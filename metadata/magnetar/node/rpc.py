@@ -476,6 +476,7 @@ async def _identified(caller: Caller, authorizer: Authorizer, context: GrpcConte
                 f"the certificate names no server or operator of this cluster: cluster=`{authorizer.cluster}`",
             )
         return replace(caller, principal=principal)
+    authorizer.check_current()
     token = bearer_token(context.invocation_metadata() or ())
     return await authorizer.authenticate(token, caller) if token else caller
 

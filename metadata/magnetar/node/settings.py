@@ -340,6 +340,14 @@ class BrokerSettings(Joining):
     kafka_connections_per_host: int = Field(
         default=0, ge=0, description=("The maximum number of Kafka connections from one host, or 0 for no limit.")
     )
+    access_max_age_s: float = Field(
+        default=3600.0,
+        ge=10,
+        description=(
+            "How long tokens and grants stay in use after the broker last read them from the metadata store. After "
+            "that, a broker that enforces access serves no clients until the store responds."
+        ),
+    )
     audit_file: Annotated[
         str, Field(description=("The log file for rejected calls and admin changes. If empty, they go to stderr."))
     ] = ""

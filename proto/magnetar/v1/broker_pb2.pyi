@@ -67,24 +67,28 @@ class ShardLocation(_message.Message):
     def __init__(self, shard_id: _Optional[int] = ..., first_slot: _Optional[int] = ..., last_slot: _Optional[int] = ..., state: _Optional[_Union[_metadata_pb2.ShardState, str]] = ..., parents: _Optional[_Iterable[int]] = ..., owner: _Optional[str] = ...) -> None: ...
 
 class ResolveRequest(_message.Message):
-    __slots__ = ("topic", "create", "purpose", "source")
+    __slots__ = ("topic", "create", "purpose", "source", "accepts_stale")
     TOPIC_FIELD_NUMBER: _ClassVar[int]
     CREATE_FIELD_NUMBER: _ClassVar[int]
     PURPOSE_FIELD_NUMBER: _ClassVar[int]
     SOURCE_FIELD_NUMBER: _ClassVar[int]
+    ACCEPTS_STALE_FIELD_NUMBER: _ClassVar[int]
     topic: str
     create: bool
     purpose: _metadata_pb2.TopicPurpose
     source: str
-    def __init__(self, topic: _Optional[str] = ..., create: bool = ..., purpose: _Optional[_Union[_metadata_pb2.TopicPurpose, str]] = ..., source: _Optional[str] = ...) -> None: ...
+    accepts_stale: bool
+    def __init__(self, topic: _Optional[str] = ..., create: bool = ..., purpose: _Optional[_Union[_metadata_pb2.TopicPurpose, str]] = ..., source: _Optional[str] = ..., accepts_stale: bool = ...) -> None: ...
 
 class ResolveResponse(_message.Message):
-    __slots__ = ("layout", "brokers")
+    __slots__ = ("layout", "brokers", "stale")
     LAYOUT_FIELD_NUMBER: _ClassVar[int]
     BROKERS_FIELD_NUMBER: _ClassVar[int]
+    STALE_FIELD_NUMBER: _ClassVar[int]
     layout: Layout
     brokers: _containers.RepeatedScalarFieldContainer[str]
-    def __init__(self, layout: _Optional[_Union[Layout, _Mapping]] = ..., brokers: _Optional[_Iterable[str]] = ...) -> None: ...
+    stale: bool
+    def __init__(self, layout: _Optional[_Union[Layout, _Mapping]] = ..., brokers: _Optional[_Iterable[str]] = ..., stale: bool = ...) -> None: ...
 
 class WatchLayoutRequest(_message.Message):
     __slots__ = ("topic",)

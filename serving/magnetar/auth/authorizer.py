@@ -1,12 +1,14 @@
 """A broker's view of grants, tokens and the access mode. It watches the metadata store and decides from memory.
 
-While the store is unavailable, the broker continues with the records that it has already read. A record that cannot be
-decoded grants no access.
+While the store is unavailable, the broker continues with the records that it has already read. A broker that is cut
+off alone misses revocations, so it stops serving clients once its last complete listing is older than `max_age_s`. A
+silent watch proves nothing and does not count. A record that cannot be decoded grants no access.
 """
 
 from __future__ import annotations
 
 import asyncio
+import math
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import replace
@@ -54,6 +56,11 @@ Record = GrantRecord | TokenRecord | AccessMode | None
 
 STREAMS_CHECKED_S = 1.0
 EXPIRED = "the token has expired: use a new one"
+OUTDATED = (
+    "the metadata store does not respond, and this broker's tokens and grants are older than access_max_age_s: use "
+    "another broker, or check that the store is running"
+)
+LISTINGS_PER_MAX_AGE = 4
 
 log = structlog.get_logger("magnetar.access")
 
@@ -64,7 +71,16 @@ class AccessView:
     The broker's servers consult `authorizer`. `mode`, the grants and the tokens reflect the store's latest response.
     """
 
-    def __init__(self, store: MetadataStore, keyspace: Keyspace, now_us: Callable[[], int], audit: AuditLog) -> None:
+    def __init__(
+        self,
+        store: MetadataStore,
+        keyspace: Keyspace,
+        now_us: Callable[[], int],
+        audit: AuditLog,
+        max_age_s: float = math.inf,
+    ) -> None:
+        self._max_age_s = max_age_s
+        self._loop = asyncio.get_running_loop()
         self.anonymous_streams = 0
         self.mode = AccessMode.OFF
         self._records: dict[str, Record] = {}
@@ -83,10 +99,16 @@ class AccessView:
             self._changed,
             parse=lambda item: (item.key, self._decoded(item)),
         )
+        self._follower.interval_s_max = max_age_s / LISTINGS_PER_MAX_AGE
         self._audit = audit
         self._enforced = enforce(self._granted)
         self.authorizer = Authorizer(
-            keyspace.cluster, self.authenticate, self.authorize, self._decided, self._administered
+            keyspace.cluster,
+            self.authenticate,
+            self.authorize,
+            self._decided,
+            self._administered,
+            check_current=self._check_current,
         )
         self.identity_provider: Authenticate | None = None
         """Authenticates tokens that this cluster did not issue. Raises TokenProblem for an invalid token."""
@@ -101,12 +123,29 @@ class AccessView:
         await self._follower.close()
 
     async def check_streams(self) -> None:
-        """Closes streams whose token has expired or been revoked."""
+        """Closes streams whose token has expired or been revoked, and all clients' streams if the view is too old."""
         streams = list(self.authorizer.streams)
         self.anonymous_streams = sum(stream.caller.principal == ANONYMOUS for stream in streams)
         if self.mode is AccessMode.ENFORCE:
             self._end_unproven(streams)
+        if self._is_outdated():
+            for stream in streams:
+                if stream.caller.port is not PortKind.SERVERS:
+                    stream.start_over(OUTDATED)
         self._audit.write_repeated()
+
+    @property
+    def age_s(self) -> float:
+        """The time since the broker last read all access records."""
+        return self._loop.time() - self._follower.listed_at_s
+
+    def _is_outdated(self) -> bool:
+        # The view expires one interval early, so that `check_streams` has ended all streams by the maximum age.
+        return self.is_enforced and self.age_s > self._max_age_s - STREAMS_CHECKED_S
+
+    def _check_current(self) -> None:
+        if self._is_outdated():
+            raise unavailable(OUTDATED, retry_after_ms=RETRY_AFTER_MS)
 
     async def applied(self, revision: int) -> None:
         """Waits until this broker has applied the change with the given revision, for at most APPLIED_S."""

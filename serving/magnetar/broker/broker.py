@@ -96,6 +96,7 @@ from magnetar.placement.transfer.hand_off import stop_s_for
 from magnetar.rpc.version import VERSION
 from magnetar.runtime.clock import wall_clock_us
 from magnetar.runtime.supervisor import Supervisor
+from magnetar.schema_registry.outage import Registries
 from magnetar.schema_registry.registry import SchemaRegistry
 from magnetar.shard.consume import consume
 from magnetar.shard.geo.peer import OpenTransport
@@ -240,7 +241,14 @@ class Broker:
         self.tasks = Supervisor(log, rng.random, is_operational, self.metrics.tasks.count_failure)
         self._owners = ShardOwners(self, ClusterRecords(store, keyspace), bookies, now_us, rng)
         self.ids = IdBlocks(store, keyspace, rng=rng)
-        self.topics = TopicCatalog(store, keyspace, self.ids, now_us, ask_owner=self._owners.ask_ancestor)
+        self.topics = TopicCatalog(
+            store,
+            keyspace,
+            self.ids,
+            now_us,
+            ask_owner=self._owners.ask_ancestor,
+            has_session=lambda: not self.is_cut_off,
+        )
         self.partitions = PartitionRecords(self.topics, store, keyspace, self.ids, now_us)
         self.ownership = Ownership(
             store,
@@ -340,11 +348,16 @@ class Broker:
         """Consumer streams whose handshake told the client that brokers do not store delays."""
         self._leaving = LeavingBookies(store, keyspace)
         audit = AuditLog(registry, Path(self.settings.audit_file) if self.settings.audit_file else None)
-        self.access = AccessView(store, keyspace, now_us, audit)
+        self.access = AccessView(store, keyspace, now_us, audit, self.settings.access_max_age_s)
         self.access.identity_provider = identity_provider
         self.access_admin = AccessAdmin(store, keyspace, self.access, now_us, self.clock.is_trusted)
         self.schemas = SchemaRegistry(store, keyspace, self.settings.kafka_namespace)
+        last_known = SchemaRegistry(
+            self.topics.last_known, keyspace, self.settings.kafka_namespace, enabled=self.features
+        )
+        self.registries = Registries(self.schemas, last_known, lambda: self.is_cut_off)
         if self.settings.isolate_tenants:
+            last_known.isolate_tenants(self.access)
             self.schemas.isolate_tenants(self.access)
 
     def _make_shard_components(
@@ -565,6 +578,11 @@ class Broker:
     def tls_address(self) -> str:
         return self.ports.tls_address
 
+    @property
+    def is_cut_off(self) -> bool:
+        """Whether the broker is serving without a session, presumably because the metadata store is unavailable."""
+        return self._serving and self.ownership.session is None
+
     def stop_s(self) -> float:
         """How long `stop` may take."""
         return self.settings.stop_s or stop_s_for(len(self.served))
@@ -586,6 +604,7 @@ class Broker:
             served_shards=lambda: len(self.served),
             shards_at_rest=lambda: self.served.idle_count,
             owned_shards=lambda: len(self.ownership.mine()),
+            access_age=lambda: self.access.age_s,
             anonymous_streams=lambda: self.access.anonymous_streams,
         )
         self.metrics.returned.watch(
@@ -674,7 +693,7 @@ class Broker:
         guard = CallGuard(lambda: self._serving, self.ownership, self.metrics, self._similar_names)
         placement = self.placement
         components = (
-            *(self, self._resolver, self._topic_watches, self.transactions, SchemaCalls(self.schemas)),
+            *(self, self._resolver, self._topic_watches, self.transactions, SchemaCalls(self.registries)),
             *(*self._admin, self._archive_admin, self.access_admin, *self.geo.rpc_components()),
             *(placement.balance_task, placement.hand_off_task, placement.expected_shards),
             *(*self._compaction.handlers, self.lag_task, self._rate_shares, self.detector, self.fitness),

@@ -3,13 +3,16 @@
 from __future__ import annotations
 
 from collections import OrderedDict
+from collections.abc import Callable
 from dataclasses import dataclass
+from functools import partial
 
 from magnetar.catalog.errors import topic_being_deleted, topic_being_restored, topic_not_found
 from magnetar.metadata.cluster.linearizable import compare_with_present
 from magnetar.metadata.model.codec import decode_topic
 from magnetar.metadata.model.keyspace import Keyspace
 from magnetar.metadata.model.records import TopicRecord
+from magnetar.metadata.outage import LastKnownRecords, read_or_recall
 from magnetar.metadata.store import Compare, MetadataStore, absent, unchanged
 
 CACHED_TOPICS_MAX = 100_000
@@ -36,7 +39,11 @@ class _Read:
 class TopicCache:
     """Caches topic records. The watch reports its events by calling `changed` and `missed_changes`."""
 
-    def __init__(self, store: MetadataStore, keyspace: Keyspace) -> None:
+    def __init__(
+        self, store: MetadataStore, keyspace: Keyspace, last_known: LastKnownRecords, has_session: Callable[[], bool]
+    ) -> None:
+        self._last_known = last_known
+        self._has_session = has_session
         self._store = store
         self._keyspace = keyspace
         self._topics: OrderedDict[str, StoredTopic] = OrderedDict()
@@ -44,14 +51,24 @@ class TopicCache:
 
     async def get(self, topic: str) -> StoredTopic | None:
         """Returns the record, which lags the store by no more than the watch does, or None if there is no such
-        topic."""
+        topic.
+
+        While the store is unavailable, returns the last known record of a usable topic or raises MetadataUnavailable.
+        """
         stored = self._topics.get(topic)
         # Do not trust a cached record that says "restoring". The watch may lag, and a topic must be usable as soon as
         # `magnetar tier restore` has returned.
-        if stored is None or stored.record.restoring:
-            return await self.read(topic)
+        if stored is None or stored.record.restoring or (stored.record.deleting and not self._has_session()):
+            read, recall = partial(self.read, topic), partial(self._recall, topic)
+            return await read_or_recall(read, recall, has_session=self._has_session())
         self._topics.move_to_end(topic)
         return stored
+
+    def _recall(self, topic: str) -> StoredTopic | None:
+        if (found := self._last_known.recall(self._keyspace.topic(topic))) is None:
+            return None
+        record = decode_topic(found.value)
+        return None if record.deleting or record.restoring else StoredTopic(record, found.mod_revision)
 
     def known(self, topic: str) -> StoredTopic | None:
         """Returns the cached record, or None if the topic is not cached."""

@@ -55,6 +55,7 @@ from magnetar.metadata.model.records import (
     TopicPurpose,
     TopicRecord,
 )
+from magnetar.metadata.outage import LastKnownRecords
 from magnetar.metadata.store import (
     COMPARES_MAX,
     Change,
@@ -93,6 +94,7 @@ class TopicCatalog:
         on_shared_policy: Called when the policy of a namespace or of the cluster changes.
         on_gap: Called when changes may have been missed.
         ask_owner: Asks the owner of a sealed shard for a subscription's progress in that shard.
+        last_known: The records of topics and schemas, for use while the store is unavailable.
     """
 
     def __init__(
@@ -103,12 +105,15 @@ class TopicCatalog:
         now_us: Callable[[], int],
         *,
         ask_owner: AskOwner | None = None,
+        has_session: Callable[[], bool] = lambda: True,
     ) -> None:
         self._store = store
         self._keyspace = keyspace
         self._ids = ids
         self._now_us = now_us
-        self._cache = TopicCache(store, keyspace)
+        copied = keyspace.topics_prefix(), keyspace.root + "schemas/", keyspace.subject_versions_prefix()
+        self.last_known = LastKnownRecords(store, copied)
+        self._cache = TopicCache(store, keyspace, self.last_known, has_session)
         self.producers = ProducerNames(store, keyspace, self._cache)
         self.exclusivity = ExclusivityRecords(store, keyspace, self._cache, now_us)
         self.drained = DrainedRecords(store, keyspace)
@@ -144,10 +149,12 @@ class TopicCatalog:
     async def start(self, tasks: Supervisor | None = None) -> None:
         for follower in self._followers:
             await follower.start(tasks)
+        await self.last_known.start(tasks)
 
     async def close(self) -> None:
         for follower in self._followers:
             await follower.close()
+        await self.last_known.close()
 
     # --- reading and creating ---
 
@@ -527,14 +534,16 @@ class TopicCatalog:
         async for item in listing.items(self._store, self._keyspace.topics_prefix()):
             yield decode_topic(item.value)
 
-    async def beginning_with(self, start: str) -> AsyncIterator[tuple[TopicRecord, int]]:
+    async def beginning_with(self, start: str, *, last_known: bool = False) -> AsyncIterator[tuple[TopicRecord, int]]:
         """Yields the record and creation revision of each topic whose full name begins with `start`.
 
         `start` must include the tenant and namespace. The listing is at least as recent as the last reported change.
+        With `last_known`, it comes from memory instead and may be stale.
         """
         tenant, namespace, name = start.split("/", 2)
         prefix = self._keyspace.topics_prefix(tenant, namespace) + name
-        async for item in listing.items(self._store, prefix, at_least=self._seen_revision):
+        store, at_least = (self.last_known, 0) if last_known else (self._store, self._seen_revision)
+        async for item in listing.items(store, prefix, at_least=at_least):
             yield decode_topic(item.value), item.create_revision
 
     # --- deleting: mark the topic, delete its shards, then delete the rest ---

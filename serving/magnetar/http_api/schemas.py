@@ -8,6 +8,7 @@ from __future__ import annotations
 import base64
 import binascii
 import json
+import re
 import socket
 from collections.abc import Awaitable, Callable
 from typing import TYPE_CHECKING
@@ -34,6 +35,9 @@ _CODES = {
 }
 """The HTTP status and error code for each RPC error. All other errors become 503, which clients retry."""
 
+_OF_SERIALIZERS = re.compile(r"POST subjects/.+|GET subjects/.+/versions/\w+|GET schemas/(ids|guids)/[^/]+(/schema)?")
+"""The requests that serializers make. They are served from the last known records during an outage of the store."""
+
 log = structlog.get_logger("magnetar.schemas")
 
 
@@ -49,7 +53,7 @@ class SchemaRest:
         """Returns the broker. Raises SchemaProblem if the broker is not ready."""
         broker = self._started()
         problems = ["the broker is starting"] if broker is None else broker.problems()
-        if broker is None or problems:
+        if broker is None or (problems and not broker.is_cut_off):
             raise SchemaProblem(RegistryCode.NOT_READY, f"{problems[0]}: try again")
         return broker
 
@@ -70,7 +74,10 @@ class SchemaRest:
     async def _outcome(self, handler: Handler, request: HttpRequest) -> tuple[int, bytes]:
         try:
             broker, context = self._broker, await self._context(request)
-            result = await handler(Call(broker.schemas, context, request))
+            if broker.is_cut_off and not _OF_SERIALIZERS.fullmatch(f"{request.method} {request.path}"):
+                raise SchemaProblem(RegistryCode.NOT_READY, f"{broker.problems()[0]}: try again")
+            with broker.registries.available() as registry:
+                result = await handler(Call(registry, context, request))
             return 200, result if isinstance(result, bytes) else json.dumps(result).encode()
         except SchemaProblem as problem:
             return problem.code.status, error_body(problem.code, problem.message)
@@ -92,6 +99,7 @@ class SchemaRest:
                 common_pb2.ERROR_REASON_NOT_AUTHORIZED,
                 "access control is enforced, so schemas are not sent in plain text: use https",
             )
+        authorizer.check_current()
         if token := _token(request.authorization):
             caller = await authorizer.authenticate(token, caller)
         return Context(caller, authorizer.authorize, decided=authorizer.decided, administered=authorizer.administered)

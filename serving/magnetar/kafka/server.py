@@ -59,6 +59,10 @@ from magnetar.node.authorization import PortKind
 if TYPE_CHECKING:
     from magnetar.broker.broker import Broker
 
+RESERVED_PRODUCER_IDS = 10_000
+"""The number of idempotent producers that can start at one broker while the metadata store is unavailable."""
+RESERVE_INTERVAL_S = 10.0
+
 log = structlog.get_logger("magnetar.kafka")
 
 
@@ -98,7 +102,13 @@ class KafkaServer:
         if blocker := await feature_blocker(self._store, self._keyspace, KAFKA):
             # Clients receive an error without a reason, so the reason is logged here.
             log.warning("Kafka clients cannot use topics yet", reason=blocker)
-        self._handlers |= self._parts(broker, node)
+        topic_ids = TopicIds(broker.topics, self._store, self._keyspace, settings.kafka_namespace)
+        self._handlers |= self._parts(broker, node, topic_ids)
+        # The first client may connect during an outage of the metadata store, so get the ids that it needs now.
+        await topic_ids.cluster_id()
+        reserve = partial(broker.ids.reserve, COUNTER_KAFKA_PRODUCER, RESERVED_PRODUCER_IDS)
+        await reserve()
+        broker.tasks.every(RESERVE_INTERVAL_S, reserve, "reserve producer ids")
 
         def new_connection(kind: PortKind) -> ConnectionProtocol:
             return ConnectionProtocol(
@@ -122,10 +132,9 @@ class KafkaServer:
         """The port that the server listens on, or 0 before `listen` is called."""
         return 0 if self._port is None else self._port.number
 
-    def _parts(self, broker: Broker, node: int) -> Handlers:
+    def _parts(self, broker: Broker, node: int, topic_ids: TopicIds) -> Handlers:
         """Collects the handlers of all components. The server advertises exactly these APIs to clients."""
         handlers: Handlers = {}
-        topic_ids = TopicIds(broker.topics, self._store, self._keyspace, broker.settings.kafka_namespace)
         cluster = MetadataHandler(broker, topic_ids, node, handlers)
         produce = ProduceRequests(broker)
         readable = ReadablePartitions(broker)

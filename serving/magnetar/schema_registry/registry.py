@@ -11,7 +11,7 @@
 from __future__ import annotations
 
 import uuid
-from collections.abc import AsyncIterator, Collection, Mapping, Sequence
+from collections.abc import AsyncIterator, Collection, Container, Mapping, Sequence
 from dataclasses import dataclass, replace
 from functools import partial
 
@@ -66,13 +66,19 @@ class Registered:
 class SchemaRegistry:
     """The schema registry. Methods raise SchemaProblem, RpcError or MetadataUnavailable.
 
-    A `version` of 0 selects the latest version. `namespace` is the namespace that Kafka clients use.
+    A `version` of 0 selects the latest version. `namespace` is the namespace that Kafka clients use. `enabled` holds
+    the features that may be used without reading the feature level.
     """
 
     def __init__(
-        self, store: MetadataStore, keyspace: Keyspace, namespace: str, tenants_of: TenantsOf = lambda _: None
+        self,
+        store: MetadataStore,
+        keyspace: Keyspace,
+        namespace: str,
+        tenants_of: TenantsOf = lambda _: None,
+        enabled: Container[str] = (),
     ) -> None:
-        self._store = SchemaStore(store, keyspace)
+        self._store = SchemaStore(store, keyspace, enabled)
         self._namespace = namespace
         self._checker = SchemaChecker(self._store)
         self._permissions = SubjectPermissions(self._store, namespace, tenants_of)

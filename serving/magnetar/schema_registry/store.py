@@ -7,7 +7,7 @@ to reference a version while another broker deletes it.
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Iterable, Mapping
+from collections.abc import AsyncIterator, Container, Iterable, Mapping
 from dataclasses import dataclass, field, replace
 
 from magnetar.catalog.errors import operation_refused
@@ -79,7 +79,8 @@ class EffectiveSettings:
 class SchemaStore:
     """The stored state of the registry. It checks no permissions. Methods raise MetadataUnavailable."""
 
-    def __init__(self, store: MetadataStore, keyspace: Keyspace) -> None:
+    def __init__(self, store: MetadataStore, keyspace: Keyspace, enabled: Container[str] = ()) -> None:
+        self._enabled = enabled
         self._store = store
         self._keyspace = keyspace
         self._records = SizedCache[int, SchemaRecord](CACHE_BYTES_MAX)
@@ -94,7 +95,7 @@ class SchemaStore:
 
     async def require(self, feature: str, what: str) -> None:
         """Raises RpcError unless the cluster's feature level, which never decreases, allows the feature."""
-        if feature not in self._features:
+        if feature not in self._features and feature not in self._enabled:
             if blocker := await feature_blocker(self._store, self._keyspace, feature):
                 raise operation_refused(f"{what} yet: {blocker}")
             self._features.add(feature)

@@ -307,6 +307,7 @@ class BrokerMetrics:
             "shards_at_rest", "Idle shards that this broker owns and keeps closed until they are used"
         )
         self.owned_shards = gauge("owned_shards", "Shards whose metadata records name this broker as owner")
+        self.access_age = gauge("access_age_seconds", "Time since the broker last read all tokens and grants")
         self.anonymous_streams = gauge("anonymous_streams", "Open streams of clients without a token")
         self.streams = gauge("streams", "Open client streams by kind", ("kind",))
         self.refusals = Counter(

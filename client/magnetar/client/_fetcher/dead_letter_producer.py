@@ -15,6 +15,7 @@ import asyncio
 import logging
 import time
 from collections.abc import Callable, Mapping
+from contextlib import suppress
 from datetime import UTC, datetime
 from typing import NamedTuple, Protocol
 
@@ -117,32 +118,43 @@ class DeadLetters:
         self._unlisten: Callable[[], None] | None = None
         self._copies: dict[Attempt, Completion] = {}
         self._tasks = TaskSet()
+        self._is_prepared = False
         self._at_once = asyncio.Semaphore(COPIES_AT_ONCE)
 
     async def open(self) -> None:
         """Ensures that the topic exists, with a subscription that retains all its messages. Raises MagnetarError.
 
         Broker support is checked first, because an older broker would create an ordinary topic and redeliver the
-        messages immediately.
+        messages immediately. During an outage of the metadata store, the subscription is left until the first copy.
         """
         await check_delivery(self._cluster.brokers, "dead letters are not supported")
+        try:
+            await self._prepare()
+        except ClusterUnavailable:
+            if self._layout is None:
+                raise
+
+    async def _prepare(self) -> None:
         self._layout = await self._cluster.layouts.get(
             self.topic, create=True, purpose=metadata_pb2.TOPIC_PURPOSE_DEAD_LETTERS, source=self._source
         )
         if self._unlisten is None:
             self._unlisten = self._cluster.layouts.listen(self.topic, self._adopt)
+        if self._layout.is_stale:
+            raise ClusterUnavailable(
+                f"the metadata store does not respond: check that it is running (topic=`{self.topic}`)"
+            )
         request = admin_pb2.CreateSubscriptionRequest(
             topic=self.topic,
             subscription=REDRIVE,
             type=metadata_pb2.SUBSCRIPTION_TYPE_STREAM,
             start=start_position(EARLIEST),
         )
-        try:
+        # A client with only the produce permission may not create the subscription. It does not need to, because the
+        # broker created the subscription together with the topic.
+        with suppress(AlreadyExists, NotAuthorized):
             await self._cluster.brokers.call(ADMIN_SERVICE + "CreateSubscription", request.SerializeToString())
-        except (AlreadyExists, NotAuthorized):
-            # A client with only the produce permission may not create the subscription. It does not need to, because
-            # the broker created the subscription together with the topic.
-            return
+        self._is_prepared = True
 
     def _adopt(self, layout: Layout) -> None:
         self._layout = layout

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import math
 import random
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 
 from magnetar.client._transport.broker_error import BrokerError, unavailable
 from magnetar.client._transport.rpc import BrokerRpc, RpcStream
@@ -85,7 +85,13 @@ class Brokers:
         raise failure or unavailable("no broker is known: name one in connect()")
 
     async def ask_several(
-        self, method: str, request: bytes, deadline: float, attempt_s: float = math.inf, check: str = ""
+        self,
+        method: str,
+        request: bytes,
+        deadline: float,
+        attempt_s: float = math.inf,
+        check: str = "",
+        is_stale: Callable[[bytes], bool] | None = None,
     ) -> bytes:
         """Like `ask`, but tries the next broker in parallel if a broker is silent. For requests without side effects.
 
@@ -93,11 +99,15 @@ class Brokers:
             attempt_s: The timeout for each broker.
             check: A method that takes an empty request. While a broker responds to it, the broker counts as busy with
                 the request and not as silent.
+            is_stale: Returns whether a response comes from a broker that cannot reach the metadata store. Such a
+                response is returned only after all other brokers were tried, because that broker may be cut off alone.
         """
         loop = asyncio.get_running_loop()
         addresses = iter(self.known())
         asked: dict[asyncio.Task[bytes], str] = {}
         failure: BrokerError | None = None
+        stale: bytes | None = None
+        silent_at = 0.0
         try:
             while True:
                 remaining_s = deadline - loop.time()
@@ -105,15 +115,21 @@ class Brokers:
                 if address is not None:
                     time_s = max(ATTEMPT_S_MIN, min(attempt_s, remaining_s))
                     asked[asyncio.create_task(self._rpc.call(address, method, request, time_s))] = address
+                    silent_at = loop.time() + SILENCE_S_MAX
+                elif stale is not None and (not asked or loop.time() >= silent_at):
+                    return stale
                 elif not asked:
                     raise failure or unavailable("no broker is known: name one in connect()")
-                wait_s = None if address is None else SILENCE_S_MAX
+                wait_s = None if address is None and stale is None else SILENCE_S_MAX
                 done, _ = await asyncio.wait(asked, timeout=wait_s, return_when=asyncio.FIRST_COMPLETED)
                 while check and address and not done and await self.is_responding(address, check, b""):
                     done, _ = await asyncio.wait(asked, timeout=wait_s, return_when=asyncio.FIRST_COMPLETED)
                 for task in done:
                     address = asked.pop(task)
                     error = task.exception()
+                    if error is None and is_stale is not None and is_stale(task.result()):
+                        stale = stale or task.result()
+                        continue
                     if error is None:
                         self._preferred = address
                         return task.result()
@@ -147,6 +163,7 @@ class Brokers:
         attempt_s: float = math.inf,
         several: bool = False,
         check: str = "",
+        is_stale: Callable[[bytes], bool] | None = None,
         timeout_s: float | None = None,
     ) -> bytes:
         """Retries `ask`, or `ask_several` if `several` is true, until there is a response. Raises only public errors.
@@ -163,7 +180,7 @@ class Brokers:
             while True:
                 try:
                     if several:
-                        return await self.ask_several(method, request, deadline, attempt_s, check)
+                        return await self.ask_several(method, request, deadline, attempt_s, check, is_stale)
                     return await self.ask(method, request, deadline)
                 except BrokerError as refused:
                     if refused.no_broker and (failure is None or failure.no_broker):

@@ -19,7 +19,7 @@ import random
 import re
 from collections.abc import AsyncIterator, Callable
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import cached_property
 from typing import NamedTuple
 
@@ -77,7 +77,8 @@ class ShardLocation(NamedTuple):
 class Layout:
     """The shards of a topic at one epoch. `created_us` is the topic's creation time, or 0 if unknown.
 
-    The fields after that are described in `broker.proto`.
+    The fields after that are described in `broker.proto`. `is_stale` is set by `Layouts.get` if
+    no broker could reach the metadata store.
     """
 
     topic: str
@@ -88,6 +89,7 @@ class Layout:
     batch_bytes_max: int = 0
     message_bytes_max: int = 0
     has_partitions: bool = False
+    is_stale: bool = False
 
     @classmethod
     def of(cls, layout: broker_pb2.Layout) -> Layout:
@@ -163,6 +165,7 @@ class Layouts:
         """
         request = broker_pb2.ResolveRequest(topic=topic, purpose=purpose, source=source)  # type: ignore[arg-type]  # same numbers
         request.create = create and bool(purpose)
+        request.accepts_stale = True
         try:
             return await self._get(request, timeout_s)
         except TopicNotFound as missing:
@@ -182,9 +185,11 @@ class Layouts:
             request.SerializeToString(),
             attempt_s=ATTEMPT_S_MAX,
             several=True,
+            is_stale=_is_stale,
             timeout_s=timeout_s,
         )
-        return self._learn(broker_pb2.ResolveResponse.FromString(response))
+        resolved = broker_pb2.ResolveResponse.FromString(response)
+        return replace(self._learn(resolved), is_stale=resolved.stale)
 
     async def refresh(self, topic: str) -> Layout:
         """Fetches the layout in a single attempt, and also passes it to the listeners. May raise BrokerError."""
@@ -245,8 +250,10 @@ class Layouts:
         await asyncio.gather(*tasks, return_exceptions=True)
 
     async def _refresh(self, topic: str) -> Layout:
-        request = broker_pb2.ResolveRequest(topic=topic).SerializeToString()
-        response = await self._brokers.ask_several(BROKER_SERVICE + "Resolve", request, math.inf, ATTEMPT_S_MAX)
+        request = broker_pb2.ResolveRequest(topic=topic, accepts_stale=True).SerializeToString()
+        response = await self._brokers.ask_several(
+            BROKER_SERVICE + "Resolve", request, math.inf, ATTEMPT_S_MAX, is_stale=_is_stale
+        )
         layout = self._learn(broker_pb2.ResolveResponse.FromString(response))
         self._notify(topic, layout)
         return layout
@@ -436,6 +443,10 @@ class _Watch:
         known = [address for address in self._brokers.known() if address not in unfit]
         random.shuffle(known)
         return known
+
+
+def _is_stale(response: bytes) -> bool:
+    return broker_pb2.ResolveResponse.FromString(response).stale
 
 
 def _may_be_typo(topic: str, similar: str) -> bool:

@@ -39,6 +39,7 @@ class IdBlocks:
         self._sleep = sleep
         self.lowest: dict[str, Callable[[], Awaitable[int]]] = {}
         self._blocks: dict[str, range] = {}
+        self._reserves: dict[str, range] = {}
         self._locks: dict[str, asyncio.Lock] = {}
 
     async def next_id(self, counter: str, *, at_least: int = FIRST_ID) -> int:
@@ -49,11 +50,19 @@ class IdBlocks:
             block = self._blocks.get(counter, range(0))
             block = range(max(block.start, at_least), block.stop)
             if not block:
-                block = await self._take_block(counter, at_least)
+                block = self._reserves.pop(counter, range(0))
+                block = range(max(block.start, at_least), block.stop)
+            if not block:
+                block = await self._take_block(counter, at_least, BLOCK_SIZE)
             self._blocks[counter] = block[1:]
             return block[0]
 
-    async def _take_block(self, counter: str, at_least: int) -> range:
+    async def reserve(self, counter: str, count: int) -> None:
+        """Makes sure that `next_id` can return `count` more ids without the store. Waits while it is unavailable."""
+        if counter not in self._reserves and len(self._blocks.get(counter, ())) < count:
+            self._reserves[counter] = await self._take_block(counter, FIRST_ID, 2 * count)
+
+    async def _take_block(self, counter: str, at_least: int, size: int) -> range:
         key = self._keyspace.counter(counter)
         backoff = ExponentialBackoff(self._rng.random)
         while True:
@@ -62,10 +71,10 @@ class IdBlocks:
                 start = max(FIRST_ID if found is None else decode_counter(found.value), at_least)
                 result = await self._store.txn(
                     [unchanged(key, 0 if found is None else found.mod_revision)],
-                    [Put(key, encode_counter(start + BLOCK_SIZE))],
+                    [Put(key, encode_counter(start + size))],
                 )
                 if result.succeeded:
-                    return range(start, start + BLOCK_SIZE)
+                    return range(start, start + size)
             except MetadataUnavailable:
                 pass
             await self._sleep(backoff.next_s())

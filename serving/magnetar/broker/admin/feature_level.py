@@ -2,12 +2,16 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from dataclasses import replace
+from functools import partial
 
+from magnetar.broker.server.features import EnabledFeatures
 from magnetar.catalog.errors import operation_refused
 from magnetar.metadata.cluster.feature_level import raise_level, read_versions
 from magnetar.metadata.model.keyspace import Keyspace
-from magnetar.metadata.model.levels import NEWEST_LEVEL
+from magnetar.metadata.model.levels import NEWEST_LEVEL, Versions
+from magnetar.metadata.outage import read_or_recall
 from magnetar.metadata.store import MetadataStore
 from magnetar.node.authorization import Rule
 from magnetar.node.declarations import rpc
@@ -16,7 +20,11 @@ from magnetar.v1 import admin_pb2 as pb
 
 
 class LevelAdmin:
-    def __init__(self, store: MetadataStore, keyspace: Keyspace) -> None:
+    def __init__(
+        self, store: MetadataStore, keyspace: Keyspace, features: EnabledFeatures, has_session: Callable[[], bool]
+    ) -> None:
+        self._features = features
+        self._has_session = has_session
         self._store = store
         self._keyspace = keyspace
 
@@ -26,7 +34,10 @@ class LevelAdmin:
 
         Any client may read the level, because a client has to check it before scheduling messages.
         """
-        versions = await read_versions(self._store, self._keyspace)
+        # A lower level may have been raised meanwhile, and clients do not retry if a feature is missing.
+        known = Versions(NEWEST_LEVEL, {}) if self._features.level == NEWEST_LEVEL and not request.raise_it else None
+        read = partial(read_versions, self._store, self._keyspace)
+        versions = await read_or_recall(read, lambda: known, has_session=self._has_session())
         possible, outdated = versions.possible_level, versions.too_old(NEWEST_LEVEL)
         old_bookies = versions.old_bookies(NEWEST_LEVEL)
         if request.raise_it:

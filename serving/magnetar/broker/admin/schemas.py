@@ -17,8 +17,9 @@ from magnetar.metadata.model.schema_records import Compatibility, SchemaRecord, 
 from magnetar.node.authorization import Rule
 from magnetar.node.declarations import Changes, rpc
 from magnetar.node.rpc import Context, invalid_argument
-from magnetar.schema_registry.errors import RegistryCode, SchemaProblem
+from magnetar.schema_registry.errors import RegistryCode, SchemaProblem, no_schema
 from magnetar.schema_registry.identity import checked_guid, checked_metadata
+from magnetar.schema_registry.outage import Registries
 from magnetar.schema_registry.registry import Registered, SchemaRegistry
 from magnetar.v1 import schemas_pb2 as pb
 from magnetar.wire.protobuf.builtin_files import builtin_imports
@@ -28,14 +29,14 @@ READ_MAX = 100
 
 
 class SchemaCalls:
-    def __init__(self, registry: SchemaRegistry) -> None:
-        self._registry = registry
+    def __init__(self, registries: Registries) -> None:
+        self._registries = registries
+        self._registry = registries.current
 
     @rpc("RegisterSchema", needs=Rule.PRODUCE, changes=Changes.REPORTED)
     async def register(self, request: pb.RegisterSchemaRequest, context: Context) -> pb.RegisterSchemaResponse:
-        found = await self._registry.register(
-            context, request.subject, _schema(request.schema), dry_run=request.dry_run
-        )
+        with self._registries.available() as registry:
+            found = await registry.register(context, request.subject, _schema(request.schema), dry_run=request.dry_run)
         return pb.RegisterSchemaResponse(schema_id=found.schema_id, version=found.version)
 
     @rpc("CheckSchema", needs=Rule.PRODUCE, changes=Changes.NOTHING)
@@ -47,20 +48,25 @@ class SchemaCalls:
     async def read(self, request: pb.ReadSchemasRequest, context: Context) -> pb.ReadSchemasResponse:
         """Returns schemas by id, omitting any that do not exist or that the caller may not read."""
         response = pb.ReadSchemasResponse()
-        for schema_id, schema in (await self._registry.schemas(context, request.schema_ids[:READ_MAX])).items():
-            descriptor = await self._descriptor(schema_id, schema) if request.descriptors else b""
+        asked = request.schema_ids[:READ_MAX]
+        with self._registries.available() as registry:
+            found = await registry.schemas(context, asked)
+            if registry is self._registries.last_known and (unknown := set(asked) - found.keys()):
+                raise no_schema(min(unknown))  # The client would conclude that an omitted schema does not exist.
+        for schema_id, schema in found.items():
+            descriptor = await self._descriptor(registry, schema_id, schema) if request.descriptors else b""
             sent = replace(schema, text="" if descriptor else schema.text, descriptor=descriptor)
             response.schemas[schema_id].CopyFrom(schema_to_message(sent))
             if descriptor:
                 response.builtin_files.update(builtin_imports(descriptor))
         return response
 
-    async def _descriptor(self, schema_id: int, schema: SchemaRecord) -> bytes:
+    async def _descriptor(self, registry: SchemaRegistry, schema_id: int, schema: SchemaRecord) -> bytes:
         """Returns a Protobuf schema's descriptor, or b"" if it does not compile, so that other schemas can still be
         read.
         """
         try:
-            return await self._registry.descriptor(schema_id) if schema.type is SchemaType.PROTOBUF else b""
+            return await registry.descriptor(schema_id) if schema.type is SchemaType.PROTOBUF else b""
         except SchemaProblem as problem:
             if problem.code is RegistryCode.INVALID_SCHEMA:
                 return b""

@@ -131,7 +131,7 @@ def admin_parts(
         BrokerAdmin(store, keyspace),
         bookie_admin,
         RepairAdmin(store, keyspace, broker.tier.access),
-        LevelAdmin(store, keyspace),
+        LevelAdmin(store, keyspace, broker.features, lambda: not broker.is_cut_off),
         TrafficAdmin(reports, own_loads, broker.lag_task.unattended),
         OverviewAdmin(settings, records, keyspace, reports, open_ledgers, groups, own_loads),
         RebalanceAdmin(topics, rebalances, shard_operations, bookie_admin, store, keyspace),

@@ -30,6 +30,10 @@ class EnabledFeatures:
     def __contains__(self, feature: object) -> bool:
         return isinstance(feature, str) and FEATURE_LEVELS[feature] <= self._level
 
+    @property
+    def level(self) -> int:
+        return self._level
+
     async def read(self) -> None:
         """Reads the feature level, and calls `on_raised` if it has increased. Raises MetadataUnavailable."""
         level = await read_level(self._store, self._keyspace)

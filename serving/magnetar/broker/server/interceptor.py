@@ -30,6 +30,8 @@ ResponseHandler = Callable[[bytes, ServerStream], Awaitable[None]]
 
 
 _NEED_A_SESSION = frozenset({"AdminService", "AccessService", "SchemaService", "GeoAdminService"})
+_HANDLE_OUTAGES = frozenset({"ClusterLevel", "RegisterSchema", "ReadSchemas"})
+"""The methods of those services that producers and consumers call. Their handlers also work without a session."""
 
 
 class CallGuard:
@@ -52,7 +54,7 @@ class CallGuard:
         if method.server_streaming:
             kind = re.sub(r"\B(?=[A-Z])", "_", method.name).lower()
             return self.stream(kind, handler) if method.client_streaming else self.server_stream(kind, handler)
-        is_admin = method.containing_service.name in _NEED_A_SESSION
+        is_admin = method.containing_service.name in _NEED_A_SESSION and method.name not in _HANDLE_OUTAGES
         return self.administration(handler) if is_admin else self.unary(handler)
 
     def unary(self, handler: UnaryHandler) -> UnaryHandler:

@@ -47,6 +47,8 @@ broker's time.
 SHARED_MAX = 100
 """Maximum number of cached layouts. When it is exceeded, the cache is cleared."""
 
+_STALE = broker_pb2.ResolveResponse(stale=True).SerializeToString()
+
 
 class Resolver:
     """Serves layout lookups, layout watches and producer registrations.
@@ -91,7 +93,8 @@ class Resolver:
         topic that they read, and a read permission must not create topics.
         """
         topic = topic_name(request.topic)
-        self._ownership.require_session()
+        if not request.accepts_stale or self._ownership.session is not None:
+            self._ownership.require_session()
         role = _role(request)
         creates = request.create and context.allows(Rule.PRODUCE, Resource(topic))
         if creates:
@@ -99,9 +102,10 @@ class Resolver:
             record = await self._topics.get_or_create(topic, role, may_change=may_change, caller=context.caller)
         else:
             record = await self._topics.get(topic)
-        if creates and role is not None and role.purpose is TopicPurpose.DEAD_LETTERS:
+        is_stale = self._ownership.session is None and request.accepts_stale
+        if creates and not is_stale and role is not None and role.purpose is TopicPurpose.DEAD_LETTERS:
             await self._keep_dead_letters(topic, context)
-        return self._encode_response(record, context)
+        return self._encode_response(record, context) + (_STALE if is_stale else b"")
 
     async def _keep_dead_letters(self, topic: str, context: Context) -> None:
         """Creates the subscription that retains dead letters, on behalf of a caller that may only publish.

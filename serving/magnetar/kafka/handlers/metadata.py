@@ -178,7 +178,7 @@ class MetadataHandler:
 
         The fallback lets consumers that subscribe by pattern keep the topics that they know.
         """
-        listing = self._broker.topics.beginning_with(f"{self._namespace}/")
+        listing = self._broker.topics.beginning_with(f"{self._namespace}/", last_known=self._broker.is_cut_off)
         first: list[TopicRecord] = []
         try:
             async for record, _revision in listing:

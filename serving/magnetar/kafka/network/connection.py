@@ -36,6 +36,7 @@ from magnetar.kafka.protocol.requests import (
 )
 from magnetar.metadata.store import MetadataUnavailable
 from magnetar.node.authorization import Authorizer, Caller, PortKind
+from magnetar.node.rpc import RpcError
 from magnetar.wire.kafka.codec import MalformedMessage
 
 RESPONSES_WAITING_MAX = 100
@@ -204,6 +205,9 @@ class ConnectionProtocol(asyncio.Protocol):
     def end(self, why: str) -> None:
         self.disconnect(why)
 
+    def start_over(self, why: str) -> None:
+        self.disconnect(why)
+
     def check_permissions(self) -> None:
         """Rechecks the permissions of open producers. Other requests are authorized individually."""
         self._connection.on_permissions_changed()
@@ -277,6 +281,11 @@ class ConnectionProtocol(asyncio.Protocol):
         return bool(self._request_queue.waiting)
 
     async def _handle(self, frame: Frame) -> None:
+        try:
+            self._authorizer.check_current()
+        except RpcError as outdated:
+            self.disconnect(outdated.message)  # Clients would give up after an authorization error.
+            return
         if self._connection.sends_raw_sasl:
             await self._handle_raw_sasl(frame)
             return

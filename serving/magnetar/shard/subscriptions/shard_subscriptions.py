@@ -37,6 +37,7 @@ from magnetar.metadata.model.records import (
     SubscriptionType,
     TopicRecord,
 )
+from magnetar.metadata.outage import read_or_recall
 from magnetar.metadata.store import MetadataError
 from magnetar.metadata.txns.subscriptions import MARKS_KEPT, is_from_before_restore
 from magnetar.node.rpc import RpcError, invalid_argument, unavailable
@@ -106,6 +107,7 @@ class SubscribedShard:
         self.subscriptions: dict[str, Subscription] = {}
         self.on_cursor: list[Callable[[str], None]] = []
         self._hidden_records: dict[str, SubscriptionRecord] = {}
+        self._applied_records: dict[str, SubscriptionRecord] = {}
         self._open_hidden: list[HiddenCursor] = []
         self.outputs: dict[str, tuple[str, ...]] = {}
         self._replicated: set[str] = set()
@@ -237,8 +239,15 @@ class SubscribedShard:
     ) -> SubscriptionRecord:
         """Like `SubscriptionRecords.open`. `former` has the same meaning as in `subscription`."""
         subscriptions = self._topics.subscriptions
+
+        def recall() -> SubscriptionRecord | None:
+            """Returns the record that the cursor follows, unless this consumer would have to change it."""
+            record = self._applied_records.get(name)
+            return record if record and record.type is kind and (record.is_local or not is_local) else None
+
+        read = partial(subscriptions.open, self.topic, name, kind, None if former else start, is_local=is_local)
         try:
-            return await subscriptions.open(self.topic, name, kind, None if former else start, is_local=is_local)
+            return await read_or_recall(read, recall, has_session=self._has_session())
         except RpcError as refused:
             if start is None or refused.reason != common_pb2.ERROR_REASON_SUBSCRIPTION_NOT_FOUND:
                 raise
@@ -586,6 +595,7 @@ class SubscribedShard:
                 moved = await self._move_cursor(record.name, await self._beginning(record), record.seeks, by)
         if self.is_sealed:
             self._drained.note(record.name)
+        self._applied_records[record.name] = record
         is_new = cursor is None
         if is_hidden(record.name):
             is_new = is_new or record.name not in self._hidden_records
@@ -689,6 +699,7 @@ class SubscribedShard:
         if cursor is not None and name == LINK:
             await self.log.link_deleted(cursor.floor)
         self._unused.forget(name)
+        self._applied_records.pop(name, None)
         self.expiry.lost.pop(name, None)
         self.outputs.pop(name, None)
         self._replicated.discard(name)
