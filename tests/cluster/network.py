@@ -77,6 +77,19 @@ class Network:
             yield
 
     @contextmanager
+    def lossy(self, one: str, other: str, *, percent: int) -> Iterator[None]:
+        """Drops a random share of the packets between two hosts, in both directions. Needs `nft`."""
+        for sender, receiver in ((one, other), (other, one)):
+            rule = f"ip saddr {self.address(sender)} numgen random mod 100 < {percent} drop"
+            table = f"table ip loss {{ chain input {{ type filter hook input priority 0; {rule}; }}; }}"
+            subprocess.run([*self.inside(receiver), "nft", table], check=True)
+        try:
+            yield
+        finally:
+            for host in (one, other):
+                subprocess.run([*self.inside(host), "nft", "delete table ip loss"], check=True)
+
+    @contextmanager
     def _lost(self, pairs: Sequence[tuple[str, str]]) -> Iterator[None]:
         for sender, receiver in pairs:
             self._lose(sender, receiver)
