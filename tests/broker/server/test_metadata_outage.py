@@ -12,6 +12,7 @@ from magnetar.broker.broker import Broker
 from magnetar.client import DeadLetter, connect
 from magnetar.client.errors import ClusterUnavailable
 from magnetar.v1 import broker_pb2, common_pb2, schemas_pb2
+from magnetar.wire.names import REDRIVE
 from testing.bookie_cluster import KEYSPACE
 from testing.broker_world import PATIENCE_S, TOPIC, Calls, Cluster, eventually, refusal
 from testing.gateway_world import gateway_for, ok
@@ -53,6 +54,21 @@ async def test_a_restarted_application_continues_through_a_broker_that_never_ser
     other = await cluster.start_broker("broker1")
     await begin_outage(cluster)
     await application(other, 2)
+
+
+async def test_a_worker_from_an_outage_retains_its_dead_letters(cluster: Cluster, broker: Broker) -> None:
+    options = {"subscription": "queue", "dead_letter": DeadLetter(after=3)}
+    async with connect(broker.address) as client:
+        async with client.queue_consumer(TOPIC, **options), client.producer(TOPIC) as producer:
+            await producer.send(b"x")
+        await client.admin.subscriptions.delete(f"{TOPIC}.queue.dead", REDRIVE)
+        session = broker.ownership.session
+        await begin_outage(cluster)
+        async with client.queue_consumer(TOPIC, **options) as queue:
+            cluster.store.heal()
+            broker.ownership._session_began(session.session)
+            await queue.dead_letter(await queue.receive())
+        assert (await client.admin.subscriptions.describe(f"{TOPIC}.queue.dead", REDRIVE)).backlog_messages == 1
 
 
 async def test_a_subscription_gets_its_first_consumer(cluster: Cluster, broker: Broker) -> None:

@@ -56,6 +56,9 @@ from magnetar.wire.names import REDRIVE
 from magnetar.wire.original_id import with_original_id
 from magnetar.wire.slots import slot_of
 
+PREPARE_S = 10.0
+"""How long a new consumer waits for the subscription of the dead-letter topic to be created."""
+
 COPIES_AT_ONCE = 32
 """Maximum number of concurrent copies per consumer. Each copy has its own producer."""
 
@@ -129,12 +132,12 @@ class DeadLetters:
         """
         await check_delivery(self._cluster.brokers, "dead letters are not supported")
         try:
-            await self._prepare()
+            await self._prepare(min(PREPARE_S, self._cluster.timeout_s))
         except ClusterUnavailable:
             if self._layout is None:
                 raise
 
-    async def _prepare(self) -> None:
+    async def _prepare(self, timeout_s: float | None = None) -> None:
         self._layout = await self._cluster.layouts.get(
             self.topic, create=True, purpose=metadata_pb2.TOPIC_PURPOSE_DEAD_LETTERS, source=self._source
         )
@@ -153,7 +156,9 @@ class DeadLetters:
         # A client with only the produce permission may not create the subscription. It does not need to, because the
         # broker created the subscription together with the topic.
         with suppress(AlreadyExists, NotAuthorized):
-            await self._cluster.brokers.call(ADMIN_SERVICE + "CreateSubscription", request.SerializeToString())
+            await self._cluster.brokers.call(
+                ADMIN_SERVICE + "CreateSubscription", request.SerializeToString(), timeout_s=timeout_s
+            )
         self._is_prepared = True
 
     def _adopt(self, layout: Layout) -> None:
@@ -279,11 +284,14 @@ class DeadLetters:
             await self._store(_undecoded(batch, index, with_records=True), attempt, reason, deliveries)
 
     async def _store(self, letter: Letter, attempt: Attempt, reason: str, deliveries: int) -> None:
+        if not self._is_prepared:
+            await self._prepare()
         try:
             await self._publish(letter, attempt, reason, deliveries)
         except TopicNotFound:
             # The dead-letter topic was deleted after this consumer was opened.
-            await self.open()
+            self._is_prepared = False
+            await self._prepare()
             await self._publish(letter, attempt, reason, deliveries)
 
     async def _publish(self, letter: Letter, attempt: Attempt, reason: str, deliveries: int) -> None:
