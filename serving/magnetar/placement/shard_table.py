@@ -145,6 +145,10 @@ class ShardTable:
     def idle_count(self) -> int:
         return self._counts[ServingState.IDLE]
 
+    @property
+    def opening_count(self) -> int:
+        return self._counts[ServingState.OPENING]
+
     def due(self, now_us: int) -> list[int]:
         """Returns the idle shards whose `revisit_us` has passed."""
         if now_us < self._first_revisit_us:

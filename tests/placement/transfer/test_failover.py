@@ -709,3 +709,31 @@ async def test_sweeps_go_on_after_a_damaged_topic_and_a_failed_sweep(
     await cluster.start_broker("a")
     async with asyncio.timeout(PATIENCE_S):
         await swept.wait()
+
+
+async def test_requested_shards_are_taken_over_in_batches_and_before_the_others(
+    cluster: Cluster, connect: Connect, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("magnetar.placement.transfer.failover.YIELD_S_MAX", 3600)
+    a = await cluster.start_broker("a", share_after_s=3600)
+    shards = [shard.shard_id for shard in (await connect(a).create_topic(shards=32)).shards]
+    await asyncio.gather(*(a.shard(TOPIC, shard) for shard in shards))
+    b = await cluster.start_broker("b", share_after_s=3600)
+    reading, opening = Authorizer(b.ownership.read), Authorizer(ManagedLog.open)
+    monkeypatch.setattr(b.ownership, "read", reading)
+    monkeypatch.setattr(ManagedLog, "open", opening)
+    await cluster.kill(a)
+    await cluster.end_session(a)
+    await reading.reached.wait()
+
+    requested = asyncio.gather(*(b.served.open(shard) for shard in shards[:24]))
+    await opening.reached.wait()
+    reading.let_through.set()
+    await eventually(lambda: len(b.ownership.mine()) >= 24)
+    await asyncio.sleep(0.1)  # A takeover that did not give way would claim the other shards meanwhile.
+    assert sorted(b.ownership.mine()) == shards[:24]
+    claims = {(await cluster.store.get(KEYSPACE.shard(shard))).mod_revision for shard in shards[:24]}
+    assert len(claims) < 16
+    opening.let_through.set()
+    await requested
+    await eventually(lambda: sorted(b.served.idle) == shards[24:])

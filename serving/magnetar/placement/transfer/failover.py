@@ -13,6 +13,9 @@ handed off to this broker, and shards that this broker claimed but did not finis
 Client requests do not wait for any of this: a requested shard is claimed and opened at once, and is skipped here. If a
 request and a takeover claim the same shard concurrently, only one of the two claims succeeds. A failed takeover is
 retried a few times, and then left to the next periodic sweep (`broker/changes.py`) or request.
+
+Requested shards go first: steps 2 and 3 pause while many shards are being opened. The metadata requests of those shards
+are batched too (`metadata/cluster/batching.py`).
 """
 
 from __future__ import annotations
@@ -45,6 +48,11 @@ TOGETHER_MAX = 32
 
 RECOVERIES_MAX = 32
 """Maximum number of concurrent recoveries. Each makes a few sequential calls to bookies and the metadata store."""
+
+YIELD_OPENINGS_MIN = 8
+YIELD_S_MAX = 5.0
+"""A round gives way to requested shards only for this long, because their openings may be stuck."""
+YIELD_POLL_S = 0.05
 
 ATTEMPTS = 5
 """Number of attempts for one shard before it is left to the next sweep."""
@@ -79,6 +87,7 @@ class Takeovers:
         self._idle = asyncio.Event()
         self._idle.set()
         self._stopped = False
+        self._yields_until_s = 0.0
 
     def __len__(self) -> int:
         """Returns the number of takeovers that are waiting or in progress."""
@@ -149,9 +158,11 @@ class Takeovers:
             self._round = {}
 
     async def _claim_all(self, shards: Sequence[int]) -> None:
+        self._yields_until_s = asyncio.get_running_loop().time() + YIELD_S_MAX
         found = self._still_due(await self._ownership.read(shards))
         found.sort(key=lambda snapshot: (-snapshot.newest_ledger, snapshot.record.shard_id))
         while found:
+            await self._yield_to_requests()
             some = self._still_due(found[:TOGETHER_MAX])
             del found[:TOGETHER_MAX]
             while some:
@@ -161,6 +172,13 @@ class Takeovers:
                     break
                 self._keep(claimed)
                 del some[: len(claimed)]
+
+    async def _yield_to_requests(self) -> None:
+        until_s = self._yields_until_s
+        while self._served.opening_count >= YIELD_OPENINGS_MIN:
+            if asyncio.get_running_loop().time() >= until_s:
+                return
+            await asyncio.sleep(YIELD_POLL_S)
 
     async def _claim_each(self, shards: Sequence[int]) -> None:
         """Rereads the shards and claims them individually, skipping any that another broker has claimed meanwhile."""
@@ -197,6 +215,7 @@ class Takeovers:
     # --- recovering ---
 
     async def _recover(self, shard: ShardMetadata) -> None:
+        await self._yield_to_requests()
         if not self._served.is_closed(shard.shard_id):
             return  # A client has requested the shard meanwhile, and opening it recovers it.
         try:
