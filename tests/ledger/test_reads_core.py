@@ -133,3 +133,11 @@ def test_a_bookie_that_is_slow_in_one_ledger_is_asked_last_in_others_for_a_while
     other = ReplicaOrder(3, outrun)
     assert other.order(("a", "b", "c"), 1.0 + SLOW_S - 0.1) == ["b", "c", "a"]
     assert other.order(("a", "b", "c"), 1.0 + SLOW_S) == ["a", "b", "c"]
+
+
+def test_a_replica_that_responds_just_before_the_hedge_is_avoided_for_a_while(read: Reading) -> None:
+    core = read(2, 2)
+    core.begin(0.0)
+    core.on_response(1, have(b"2"), "", 0.9)
+    assert read(3, 3).begin(1.0)[0] == asks(1, "b", 3, 3)
+    assert read(3, 3).begin(1.0 + SLOW_S)[0] == asks(1, "a", 3, 3)

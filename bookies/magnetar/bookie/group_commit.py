@@ -46,6 +46,7 @@ from magnetar.ledger.transport.bookie_rpc import AddResult, AddStatus, PendingRe
 from magnetar.ledger.transport.eager_future import EagerFuture
 from magnetar.node.logs import STDERR
 from magnetar.rpc.wakeup import Wakeup
+from magnetar.runtime.delays import RecentDelays
 from magnetar.runtime.shielding import shield
 
 GROUP_BYTES_MAX = 2 << 20
@@ -56,6 +57,10 @@ CONTROL_RESERVE_BYTES = 1 << 20
 """Queue capacity reserved for fences and deletions, because fences must reach even an overloaded bookie."""
 STALL_PAUSE_S = 0.002
 STALL_PAUSE_MAX_S = 0.05
+SLOW_COMMIT_S = 0.25
+SLOW_COMMITS_MIN = 8
+STUCK_S = 2.0
+"""The disk is reported as slow after SLOW_COMMITS_MIN recent slow commits, or while a commit takes STUCK_S."""
 
 log = structlog.get_logger("magnetar.bookie")
 
@@ -115,6 +120,8 @@ class GroupCommit:
         self._committed: asyncio.Future[None] | None = None
         """Completes when the current group has been committed. It only exists while a reader is waiting for it."""
         self._loop = asyncio.get_running_loop()
+        self._delays = RecentDelays(SLOW_COMMIT_S)
+        self._began_s = 0.0
         self._work = Wakeup()
         self.has_capacity = True
         """Whether the queue is less than half full."""
@@ -156,6 +163,14 @@ class GroupCommit:
     async def capacity(self) -> None:
         """Waits until the queue is less than half full. Call this before reading more from the network."""
         await self._capacity.wait()
+
+    def slow_commit_ms(self) -> int:
+        """Returns how long commits take if the disk is slow or hangs, and otherwise 0."""
+        now_s = self._loop.time()
+        if self._committing is not None and now_s - self._began_s >= STUCK_S:
+            return int(1000 * (now_s - self._began_s))
+        delays = self._delays.recent(now_s)
+        return int(1000 * delays.slow_s / delays.slow) if delays.slow >= SLOW_COMMITS_MIN else 0
 
     def remembered(self, ledger_id: int) -> LedgerStatus | None:
         """Returns the ledger's state as of the last durable group, or None if it is not cached."""
@@ -240,6 +255,7 @@ class GroupCommit:
 
     async def _make_durable(self, writes: GroupWrites) -> None:
         self._committing = writes
+        self._began_s = self._loop.time()
         started = time.perf_counter()
         pause_s = STALL_PAUSE_S
         while True:
@@ -252,6 +268,7 @@ class GroupCommit:
                 await asyncio.sleep(pause_s)
                 pause_s = min(pause_s * 2, STALL_PAUSE_MAX_S)
         self._metrics.commits.seconds.observe(time.perf_counter() - started)
+        self._delays.add(self._began_s, self._loop.time())
         self._committing = None
         committed, self._committed = self._committed, None
         if committed is not None:

@@ -144,7 +144,9 @@ class BookieHandlers:
             if rejection:
                 return unknown_lac(rejection)
         result = await self._reads.read_lac(query)
-        return replace(result, time_us=self._now_us()) if query.ledger_id == NO_LEDGER else result
+        if query.ledger_id != NO_LEDGER:
+            return result
+        return replace(result, time_us=self._now_us(), slow_commit_ms=self._commits.slow_commit_ms())
 
     def _call(self, work: Coroutine[Any, Any, T], unknown: Callable[[str], T]) -> asyncio.Future[T]:
         if len(self._calls) >= CALLS_MAX:

@@ -31,6 +31,12 @@ SLOW_S = 5.0
 If the bookie has died, its session expires within this time and it is unregistered.
 """
 
+LATE_SHARE = 0.5
+"""A bookie also counts as slow if its response takes this share of the hedge delay.
+
+A bookie with a slow disk could otherwise respond just in time to every read, and would never be avoided.
+"""
+
 
 @dataclass(frozen=True, slots=True)
 class ReadLimits:
@@ -94,6 +100,10 @@ class ReplicaOrder:
         self.demote(bookie)
         self._slow.add(bookie, now)
 
+    def avoid(self, bookie: str, now: float) -> None:
+        """Makes the bookie the last choice for all ledgers for SLOW_S seconds, without demoting it."""
+        self._slow.add(bookie, now)
+
     def describe(self) -> str:
         return " ".join(f"{bookie}:-{demerit}" for bookie, demerit in sorted(self._demerits.items())) or "no demerits"
 
@@ -138,6 +148,7 @@ class ReaderCore:
         self._responses = dict.fromkeys(self._waiting, "not asked")
         self._denied: set[str] = set()
         self._hedge_at = inf
+        self._late_at = inf
         self._hedge_s = self.limits.hedge_s
 
     def begin(self, now: float) -> list[ReadEffect]:
@@ -180,6 +191,7 @@ class ReaderCore:
         bookie = self._waiting.pop(0)
         sequence = len(self._responses) - len(self._waiting)
         self._asked[sequence] = bookie
+        self._late_at = now + LATE_SHARE * self.limits.hedge_s
         self._responses[bookie] = "no response"
         effects: list[ReadEffect] = [AskEntries(sequence, bookie, self._group(bookie))]
         if self._waiting:
@@ -206,6 +218,8 @@ class ReaderCore:
         self.done = True
         for silent in sorted(self._silent - {bookie}):
             self._order.mark_slow(silent, now)
+        if now >= self._late_at and not self._silent:
+            self._order.avoid(bookie, now)
         return [Found(bookie, entries)]
 
     def _not_found(self) -> list[ReadEffect]:

@@ -1262,8 +1262,22 @@ class ReportStorageRequest(_message.Message):
     def __init__(self) -> None: ...
 
 class ReportStorageResponse(_message.Message):
-    __slots__ = ("stalled", "silent_bookies", "overloads", "clock_problems", "clock_notices")
+    __slots__ = ("stalled", "silent_bookies", "overloads", "clock_problems", "clock_notices", "slow_commit_ms", "late_bookies")
     class SilentBookiesEntry(_message.Message):
+        __slots__ = ("key", "value")
+        KEY_FIELD_NUMBER: _ClassVar[int]
+        VALUE_FIELD_NUMBER: _ClassVar[int]
+        key: str
+        value: str
+        def __init__(self, key: _Optional[str] = ..., value: _Optional[str] = ...) -> None: ...
+    class SlowCommitMsEntry(_message.Message):
+        __slots__ = ("key", "value")
+        KEY_FIELD_NUMBER: _ClassVar[int]
+        VALUE_FIELD_NUMBER: _ClassVar[int]
+        key: str
+        value: int
+        def __init__(self, key: _Optional[str] = ..., value: _Optional[int] = ...) -> None: ...
+    class LateBookiesEntry(_message.Message):
         __slots__ = ("key", "value")
         KEY_FIELD_NUMBER: _ClassVar[int]
         VALUE_FIELD_NUMBER: _ClassVar[int]
@@ -1275,12 +1289,16 @@ class ReportStorageResponse(_message.Message):
     OVERLOADS_FIELD_NUMBER: _ClassVar[int]
     CLOCK_PROBLEMS_FIELD_NUMBER: _ClassVar[int]
     CLOCK_NOTICES_FIELD_NUMBER: _ClassVar[int]
+    SLOW_COMMIT_MS_FIELD_NUMBER: _ClassVar[int]
+    LATE_BOOKIES_FIELD_NUMBER: _ClassVar[int]
     stalled: _containers.RepeatedCompositeFieldContainer[StalledShard]
     silent_bookies: _containers.ScalarMap[str, str]
     overloads: _containers.RepeatedScalarFieldContainer[str]
     clock_problems: _containers.RepeatedScalarFieldContainer[str]
     clock_notices: _containers.RepeatedScalarFieldContainer[str]
-    def __init__(self, stalled: _Optional[_Iterable[_Union[StalledShard, _Mapping]]] = ..., silent_bookies: _Optional[_Mapping[str, str]] = ..., overloads: _Optional[_Iterable[str]] = ..., clock_problems: _Optional[_Iterable[str]] = ..., clock_notices: _Optional[_Iterable[str]] = ...) -> None: ...
+    slow_commit_ms: _containers.ScalarMap[str, int]
+    late_bookies: _containers.ScalarMap[str, str]
+    def __init__(self, stalled: _Optional[_Iterable[_Union[StalledShard, _Mapping]]] = ..., silent_bookies: _Optional[_Mapping[str, str]] = ..., overloads: _Optional[_Iterable[str]] = ..., clock_problems: _Optional[_Iterable[str]] = ..., clock_notices: _Optional[_Iterable[str]] = ..., slow_commit_ms: _Optional[_Mapping[str, int]] = ..., late_bookies: _Optional[_Mapping[str, str]] = ...) -> None: ...
 
 class StalledShard(_message.Message):
     __slots__ = ("topic", "shard_id", "reason")

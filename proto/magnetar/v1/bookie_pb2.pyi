@@ -178,7 +178,7 @@ class ReadLacResponse(_message.Message):
     def __init__(self, hello: _Optional[_Union[_common_pb2.HelloReply, _Mapping]] = ..., results: _Optional[_Iterable[_Union[LacResult, _Mapping]]] = ..., error: _Optional[_Union[_common_pb2.Error, _Mapping]] = ...) -> None: ...
 
 class LacResult(_message.Message):
-    __slots__ = ("request_id", "outcome", "lac", "last_entry", "fenced", "epoch", "message", "time_us", "silence_ms")
+    __slots__ = ("request_id", "outcome", "lac", "last_entry", "fenced", "epoch", "message", "time_us", "silence_ms", "slow_commit_ms")
     REQUEST_ID_FIELD_NUMBER: _ClassVar[int]
     OUTCOME_FIELD_NUMBER: _ClassVar[int]
     LAC_FIELD_NUMBER: _ClassVar[int]
@@ -188,6 +188,7 @@ class LacResult(_message.Message):
     MESSAGE_FIELD_NUMBER: _ClassVar[int]
     TIME_US_FIELD_NUMBER: _ClassVar[int]
     SILENCE_MS_FIELD_NUMBER: _ClassVar[int]
+    SLOW_COMMIT_MS_FIELD_NUMBER: _ClassVar[int]
     request_id: int
     outcome: EntryOutcome
     lac: int
@@ -197,7 +198,8 @@ class LacResult(_message.Message):
     message: str
     time_us: int
     silence_ms: int
-    def __init__(self, request_id: _Optional[int] = ..., outcome: _Optional[_Union[EntryOutcome, str]] = ..., lac: _Optional[int] = ..., last_entry: _Optional[int] = ..., fenced: bool = ..., epoch: _Optional[int] = ..., message: _Optional[str] = ..., time_us: _Optional[int] = ..., silence_ms: _Optional[int] = ...) -> None: ...
+    slow_commit_ms: int
+    def __init__(self, request_id: _Optional[int] = ..., outcome: _Optional[_Union[EntryOutcome, str]] = ..., lac: _Optional[int] = ..., last_entry: _Optional[int] = ..., fenced: bool = ..., epoch: _Optional[int] = ..., message: _Optional[str] = ..., time_us: _Optional[int] = ..., silence_ms: _Optional[int] = ..., slow_commit_ms: _Optional[int] = ...) -> None: ...
 
 class ListLedgersRequest(_message.Message):
     __slots__ = ()

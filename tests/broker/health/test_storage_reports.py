@@ -76,3 +76,18 @@ async def test_a_shard_whose_recovery_waits_for_bookies_is_named_with_them(clust
     assert (await calls.describe_topic()).shards[0].stalled_because == reason
     request = pb.ExplainSubscriptionRequest(topic=topic.topic)
     assert reason in str(await calls.admin("ExplainSubscription", request, pb.ExplainSubscriptionResponse))
+
+
+async def test_a_disk_that_hangs_is_a_problem_although_its_bookie_responds(cluster: Cluster, calls: Calls) -> None:
+    shard = (await calls.create_topic()).shards[0].shard_id
+    async with ProduceClient(calls) as producer:
+        await producer.open(shard)
+        cluster.disk.clear()
+        await producer.publish(batch(0))
+        commits = cluster.bookies["bookie1"]._commits
+        await eventually(lambda: commits._committing is not None)
+        commits._began_s -= 60
+        assert "the disk of bookie bookie1 has not completed a write" in await problems(calls)
+        cluster.disk.set()
+        await eventually(lambda: commits._committing is None)
+        assert "the disk of bookie bookie1" not in await problems(calls)

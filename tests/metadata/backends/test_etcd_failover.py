@@ -209,6 +209,12 @@ async def test_an_unreachable_store_is_named_with_its_endpoints_and_what_to_chec
         await EtcdMetadata.open(f"etcd://127.0.0.1:{one},127.0.0.1:{two}", open_s=1.0)
 
 
+async def test_a_member_that_is_down_is_named_while_another_one_serves(etcd: Any, unused_ports: Any) -> None:
+    down = f"127.0.0.1:{unused_ports(1)[0]}"
+    async with await EtcdMetadata.open(f"{url_of(etcd)},{down}", times=Times(attempt_s=10)) as store:
+        assert await store.failing_endpoints() == {down: "connection refused: nothing listens there"}
+
+
 async def test_endpoints_of_two_clusters_are_never_mixed(etcd: Any, etcd_cluster: Cluster) -> None:
     (other,) = etcd_cluster(1)
     async with await EtcdMetadata.open(url_of(other, etcd), times=Times(attempt_s=10, call_s=0.5)) as store:

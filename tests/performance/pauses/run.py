@@ -92,10 +92,10 @@ async def prepare(cluster: Cluster) -> tuple[str, str]:
     return owner, next(group for n in range(100) if cluster.coordinator(group := f"group-{n}") == owner)
 
 
-async def health(server: str) -> list[str]:
+async def health(server: str, timeout_s: float) -> list[str]:
     await asyncio.sleep(HEALTH_AFTER_S)
     try:
-        async with connect(server, timeout=7) as client:
+        async with connect(server, timeout=timeout_s) as client:
             found = await client.admin.cluster.health()
     except MagnetarError as error:
         return [str(error)]
@@ -117,7 +117,8 @@ async def measure(fault: str, folder: Path) -> bool:
             assert "never" not in await load.pauses(), "the clients did not start"
             if isinstance(begun := FAULTS[fault](cluster, owner), AbstractContextManager):
                 stack.enter_context(begun)
-            findings, _ = await asyncio.gather(health(bystander), asyncio.sleep(WATCH_S))
+            checking = health(bystander, 2 if fault == "metadata-down" else LIMIT_S)
+            findings, _ = await asyncio.gather(checking, asyncio.sleep(WATCH_S))
             has_resumed = print_row(fault, *await load.pauses())
         if fault == "metadata-down":
             async with running_load(cluster, group) as load:

@@ -139,6 +139,7 @@ class LacResult:
         last_entry: The highest stored entry id, or -1 if there is none.
         time_us: The bookie's wall clock if the query was a probe (see `probe.NO_LEDGER`), and otherwise 0.
         silence_ms: The time since the last heartbeat of the query's suspect, or 0 if the bookie knows of none.
+        slow_commit_ms: For a probe, how long the bookie's commits take if its disk is slow or hangs, and otherwise 0.
     """
 
     outcome: EntryOutcome
@@ -149,6 +150,7 @@ class LacResult:
     message: str = ""
     time_us: int = 0
     silence_ms: int = 0
+    slow_commit_ms: int = 0
 
 
 class PendingResult(Protocol[T_co]):

@@ -248,6 +248,7 @@ def encode_lac_result(request_id: int, result: LacResult) -> Pieces:
         message=result.message,
         time_us=result.time_us,
         silence_ms=result.silence_ms,
+        slow_commit_ms=result.slow_commit_ms,
     )
     return [message.SerializeToString()]
 
@@ -268,4 +269,5 @@ def lac_result_from_message(message: pb.LacResult) -> LacResult:
         message.message,
         message.time_us,
         message.silence_ms,
+        message.slow_commit_ms,
     )

@@ -51,10 +51,12 @@ from magnetar.ledger.transport.bookie_wire import (
 from magnetar.ledger.transport.eager_future import EagerFuture
 from magnetar.rpc.channel import Channel, open_channel
 from magnetar.rpc.wakeup import Wakeup
+from magnetar.runtime.delays import Delays, RecentDelays
 from magnetar.v1 import bookie_pb2 as pb
 from magnetar.v1 import common_pb2
 
 CALL_TIMEOUT_S = 5.0
+SLOW_RESPONSE_S = 0.05
 PAUSE_FIRST_S = 0.05
 PAUSE_MAX_S = 2.0
 SMALL_FRAMES_MAX = 2
@@ -207,6 +209,10 @@ class GrpcBookie(BatchingBookieRpc):
     def bookie_id(self) -> str:
         return self._bookie_id
 
+    def write_delays(self) -> Delays:
+        """Returns how many of the recent responses to adds were slow."""
+        return self._adds.delays.recent(self._loop.time())
+
     def add(self, group: AddGroup) -> asyncio.Future[AddResult]:
         frame_bytes = frame_bytes_of(group)
         call: _AwaitedCall[AddGroup, AddResult] = _AwaitedCall(self._loop, group, frame_bytes, frame_bytes)
@@ -251,6 +257,7 @@ class _Pipe(Generic[ItemT, ResultT]):
     ) -> None:
         self._loop = asyncio.get_running_loop()
         self._kind = kind
+        self.delays = RecentDelays(SLOW_RESPONSE_S)
         self._check_handshake = check_handshake
         self._channel = channel
         self._timeout_s = timeout_s
@@ -415,7 +422,10 @@ class _Pipe(Generic[ItemT, ResultT]):
         sent, omitted = self._sent, self._omitted
         while True:
             results = dict(self._kind.results(self._parse(await stream.read())))
-            for first in sorted(sent.keys() & results.keys()):
+            completed = sorted(sent.keys() & results.keys())
+            if completed:
+                self.delays.add(sent[completed[0]].since, self._loop.time())
+            for first in completed:
                 one = sent.pop(first)
                 self._held_bytes -= one.held_bytes
                 one.set_result([results.get(request, omitted) for request in range(first, first + len(one.items))])

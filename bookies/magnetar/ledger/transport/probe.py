@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import asyncio
+from typing import Protocol, runtime_checkable
 
 from magnetar.ledger.transport.bookie_rpc import Bookies, EntryOutcome, LacQuery
+from magnetar.runtime.delays import Delays
 
 NO_LEDGER = (1 << 63) - 1
 """A ledger id that is never allocated, for probing a bookie.
@@ -15,12 +17,28 @@ Even a bookie that has lost data denies having this ledger, so a response of UNK
 
 async def why_silent(bookies: Bookies, bookie_id: str, timeout_s: float) -> str:
     """Returns the reason why the bookie did not respond, or an empty string if it responded."""
+    return (await probe(bookies, bookie_id, timeout_s))[0]
+
+
+async def probe(bookies: Bookies, bookie_id: str, timeout_s: float) -> tuple[str, int]:
+    """Returns the result of `why_silent`, and the bookie's `LacResult.slow_commit_ms`."""
     try:
         async with asyncio.timeout(timeout_s):
             result = await bookies.rpc(bookie_id).read_lac(LacQuery(NO_LEDGER, 0, b"-"))
     except TimeoutError:
-        return f"no response in {timeout_s:g} s"
-    return "" if result.outcome is EntryOutcome.PROVABLY_NOT else result.message or "no response"
+        return f"no response in {timeout_s:g} s", 0
+    return "" if result.outcome is EntryOutcome.PROVABLY_NOT else result.message or "no response", result.slow_commit_ms
+
+
+@runtime_checkable
+class _TimedConnection(Protocol):
+    def write_delays(self) -> Delays: ...
+
+
+def write_delays(bookies: Bookies, bookie_id: str) -> Delays:
+    """Returns how many recent writes to the bookie were slow. Only writes over a network are counted."""
+    connection = bookies.rpc(bookie_id)
+    return connection.write_delays() if isinstance(connection, _TimedConnection) else Delays()
 
 
 async def read_clock(bookies: Bookies, bookie_id: str, timeout_s: float) -> int | None:

@@ -234,6 +234,10 @@ class EtcdMetadata:
         response = await self._channel.ask(MEMBER_LIST, pb.MemberListRequest(), repeatable=True)
         return [url for member in response.members for url in (*member.client_urls, member.plain_metrics_url) if url]
 
+    async def failing_endpoints(self) -> dict[str, str]:
+        """Returns the configured endpoints that cannot be used now, each with the reason."""
+        return await self._channel.failing_endpoints()
+
     async def close(self) -> None:
         """Ends watches, and stops renewing leases, which then expire at the server."""
         for lease in self._leases:

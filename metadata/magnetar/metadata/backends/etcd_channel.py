@@ -417,6 +417,25 @@ class EtcdChannel:
             f"this machine can reach them: {tried}"
         )
 
+    async def failing_endpoints(self) -> dict[str, str]:
+        """Checks all endpoints except the connected one, and returns the reason for each that cannot be used."""
+
+        async def reason(index: int, endpoint: str) -> str:
+            if self._connection is not None and self._connection.index == index:
+                return ""
+            connection = Connection(index, endpoint, self._identity, None if self._tls is None else self._tls())
+            try:
+                await self._check(connection)
+            except NoResponse as error:
+                return str(error)
+            finally:
+                self._close_connection(connection, 0.0)
+            return ""
+
+        endpoints = self._choice.endpoints
+        reasons = await asyncio.gather(*(reason(*one) for one in enumerate(endpoints)))
+        return {endpoint: why for endpoint, why in zip(endpoints, reasons, strict=True) if why}
+
     def is_unusable(self) -> bool:
         """Returns whether every endpoint has been tried and none will become usable."""
         tried = [self._reasons.get(i) for i in range(len(self._choice.endpoints))]

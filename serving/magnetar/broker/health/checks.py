@@ -169,6 +169,10 @@ class Findings:
     """Shards whose published messages are waiting to be stored, with the topic and reason that their broker reports."""
     cut_off: dict[tuple[str, str], str] = field(default_factory=dict)
     """The reason for each (bookie, broker) pair where the bookie has a session but does not respond to the broker."""
+    hung_disks: list[Finding] = field(default_factory=list)
+    slow_bookies: list[Finding] = field(default_factory=list)
+    failing_members: list[str] = field(default_factory=list)
+    """Descriptions of the metadata store's members that cannot be used."""
     restored: Restored | None = None
     """Set if the metadata was restored from a backup, in which case bookies keep ledgers that it does not list."""
     metadata_error: str = ""
@@ -251,6 +255,7 @@ class Findings:
             *_limited(self.of_tier, "object"),
             *_limited(self.geo_problems, "topic"),
             *_limited([_cut_off(*names, why) for names, why in sorted(self.cut_off.items())], "bookie"),
+            *_limited(self.hung_disks, "bookie"),
             *([Finding(REPAIR_IS_OFF)] if self.under_replicated and not self.repairs else []),
             *self._of_shards(_unreadable(shard, ledgers) for shard, ledgers in sorted(self.unreadable.items())),
             *self._of_shards(_unrecoverable(shard, bookies) for shard, bookies in sorted(self.unrecoverable.items())),
@@ -275,6 +280,7 @@ class Findings:
     def notices(self) -> list[Finding]:
         """Returns the findings that are not problems but possible improvements, each with its remedy."""
         notices = _about("cluster", self.plain_metadata)
+        notices += _about("cluster", self.failing_members) + _limited(self.slow_bookies, "bookie")
         if self.versions.possible_level > self.versions.level:
             notices.append(
                 Finding(

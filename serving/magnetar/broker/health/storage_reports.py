@@ -8,12 +8,14 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Iterable
+from typing import Protocol, runtime_checkable
 
 from magnetar.broker.health.checks import Finding, Findings
 from magnetar.broker.health.clock_task import ClockTask
+from magnetar.broker.health.slow_parts import late_bookies, slow_parts
 from magnetar.broker.stats.reports import BrokerReports
 from magnetar.ledger.transport.bookie_rpc import Bookies
-from magnetar.ledger.transport.probe import why_silent
+from magnetar.ledger.transport.probe import probe, write_delays
 from magnetar.metadata.backends.leases import TTL_S_MIN
 from magnetar.metadata.store import MetadataStore, MetadataUnavailable
 from magnetar.node.authorization import Rule
@@ -29,6 +31,11 @@ REPORT_S = 5.0
 METADATA_S = 4.0
 STALLED_MAX = 100
 """Maximum number of stalled shards that a broker reports."""
+
+
+@runtime_checkable
+class _ReplicatedStore(Protocol):
+    async def failing_endpoints(self) -> dict[str, str]: ...
 
 
 class StorageReports:
@@ -67,19 +74,27 @@ class StorageReports:
             if reason and len(response.stalled) < STALLED_MAX:
                 response.stalled.add(topic=shard.topic, shard_id=shard.shard_id, reason=reason)
         names = [bookie.bookie_id for bookie in self._bookies.registered()]
-        probes = asyncio.gather(*(why_silent(self._bookies, name, BOOKIE_S) for name in names))
-        reasons, _ = await asyncio.gather(probes, self._clock.check())
+        probes = asyncio.gather(*(probe(self._bookies, name, BOOKIE_S) for name in names))
+        probed, _ = await asyncio.gather(probes, self._clock.check())
         response.clock_problems.extend(self._clock.problems())
         response.clock_notices.extend(self._clock.notices())
-        response.silent_bookies.update({name: reason for name, reason in zip(names, reasons, strict=True) if reason})
+        for name, (reason, commit_ms) in zip(names, probed, strict=True):
+            if reason:
+                response.silent_bookies[name] = reason
+            elif commit_ms:
+                response.slow_commit_ms[name] = commit_ms
+        response.late_bookies.update(late_bookies({name: write_delays(self._bookies, name) for name in names}))
         return response
 
     async def add_to(self, findings: Findings) -> None:
         """Adds the reports of all brokers to the findings, and checks that the metadata store accepts writes."""
-        findings.metadata_error, reports = await asyncio.gather(
+        findings.metadata_error, findings.failing_members, reports = await asyncio.gather(
             self._metadata_error(),
+            self._failing_members(),
             self._reports.collect("ReportStorage", pb.ReportStorageRequest(), self._report, REPORT_S),
         )
+        received = {broker: report for broker, report in reports.items() if not isinstance(report, RpcError)}
+        findings.hung_disks, findings.slow_bookies = slow_parts(received)
         for broker, report in reports.items():
             if isinstance(report, RpcError):
                 findings.silent_brokers[broker] = report.message
@@ -91,6 +106,14 @@ class StorageReports:
                 findings.stalled[stalled.shard_id] = (stalled.topic, stalled.reason)
             for bookie, reason in report.silent_bookies.items():
                 findings.cut_off[bookie, broker] = reason
+
+    async def _failing_members(self) -> list[str]:
+        failing = await self._store.failing_endpoints() if isinstance(self._store, _ReplicatedStore) else {}
+        return [
+            f"the metadata store's member at {endpoint} is unavailable: start or replace it before another member "
+            f"fails (reason=`{reason}`)"
+            for endpoint, reason in failing.items()
+        ]
 
     async def _metadata_error(self) -> str:
         """Tests whether the metadata store accepts writes by creating a lease, which leaves nothing behind. Returns the
