@@ -20,7 +20,7 @@ from magnetar.rpc import http_listener
 from magnetar.rpc.http_listener import HttpLimits
 from testing.bookie_cluster import KEYSPACE
 from testing.broker_fixtures import cluster  # noqa: F401
-from testing.broker_world import PATIENCE_S
+from testing.broker_world import PATIENCE_S, eventually
 from testing.stale_reads import unseen
 
 STRING = '"string"'
@@ -209,3 +209,18 @@ async def test_a_stale_read_hides_no_version_and_no_deletion(cluster, ask):  # n
     await ask("POST /subjects/b/versions", schema=STRING)
     async with unseen(cluster, prefix, ask("DELETE /subjects/b")):
         assert await ask("POST /subjects/b/versions", schema=STRING) == 50301
+
+
+async def test_serializers_find_known_schemas_while_the_metadata_store_is_down(cluster, ask):  # noqa: F811
+    [broker] = cluster.brokers
+    await ask("POST /subjects/a/versions", schema=STRING)
+    await eventually(lambda: all(copy.records for copy in broker.topics.last_known._copies[1:]))
+    cluster.store.silent = True
+    broker.ownership._session_lost()
+    for known in ("POST /subjects/a/versions", "POST /subjects/a"):
+        assert (await ask(known, schema=STRING))["id"] == 1
+    for known in ("GET /schemas/ids/1", "GET /subjects/a/versions/latest"):
+        assert (await ask(known))["schema"] == STRING
+    for unknown in ("GET /schemas/ids/2", "GET /subjects/b/versions/1", "GET /subjects", "DELETE /subjects/a"):
+        assert await ask(unknown) // 100 == 503
+    assert await ask("POST /subjects/b/versions", schema=STRING) == 50301
