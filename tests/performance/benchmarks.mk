@@ -24,7 +24,7 @@ bench-takeover: $(VENV)/.dev ## Measure how long the topics of a killed broker a
 bench-false-alarms: $(VENV)/.dev ## Count needless takeovers on a fully loaded machine, beside an earlier release or the checkout OTHER=path; DURATION=900 sets the seconds
 	$(BIN)/python tests/performance/false_alarms.py --seconds $(or $(DURATION),900) $(if $(OTHER),--other $(OTHER)) --data-dir $(or $(DATA_DIR),.)
 
-bench-pauses: $(VENV)/.dev ## Measure how long clients wait when a server, disk or link fails; ONLY='broker-killed slow-disk' selects faults; needs root, and Debian's etcd-server, iproute2 and nftables
+bench-pauses: $(VENV)/.dev etcd ## Measure how long clients wait when a server, disk or link fails; ONLY='broker-killed slow-disk' selects faults; needs root, and Debian's iproute2 and nftables
 	$(BIN)/python tests/performance/pauses/run.py $(ONLY)
 
 bench-tls-cost: $(VENV)/.dev ## Measure the overhead of TLS on all connections, compared with a plaintext cluster

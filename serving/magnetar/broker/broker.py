@@ -604,7 +604,7 @@ class Broker:
             served_shards=lambda: len(self.served),
             shards_at_rest=lambda: self.served.idle_count,
             owned_shards=lambda: len(self.ownership.mine()),
-            access_age=lambda: self.access.age_s,
+            access_age=lambda: int(self.access.age_s),
             anonymous_streams=lambda: self.access.anonymous_streams,
         )
         self.metrics.returned.watch(

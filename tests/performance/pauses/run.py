@@ -1,4 +1,4 @@
-"""Measures how long clients wait when a server, a disk or a link fails. Needs root, `ip`, `nft` and Debian's etcd.
+"""Measures how long clients wait when a server, a disk or a link fails. Needs root, `ip` and `nft`.
 
 Each fault gets a new cluster of three brokers and three bookies in network namespaces, and is never repaired. The
 affected broker owns the topic and coordinates the Kafka group. Each figure is a client's longest step, in seconds:

@@ -81,6 +81,9 @@ class AdministeredBroker(OwningBroker, Protocol):
     group_reports: GroupReports
     geo: GeoReplication
 
+    @property
+    def is_cut_off(self) -> bool: ...
+
     async def delete_topic(self, topic: str) -> None: ...
 
 
