@@ -87,7 +87,8 @@ async def prepare(cluster: Cluster) -> tuple[str, str]:
     async with connect(cluster.servers) as client, client.producer(TOPIC) as producer:
         for payload in BACKLOG:
             await producer.send(payload)
-        await client.admin.subscriptions.create(TOPIC, "work", type="queue", start=LATEST)
+        for name, kind in (("work", "queue"), ("queue_consumer", "queue"), ("stream_consumer", "stream")):
+            await client.admin.subscriptions.create(TOPIC, name, type=kind, start=LATEST)
         owner = (await client.admin.topics.describe(TOPIC)).shards[0].owner
     return owner, next(group for n in range(100) if cluster.coordinator(group := f"group-{n}") == owner)
 
