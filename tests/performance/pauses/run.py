@@ -85,6 +85,7 @@ async def running_load(cluster: Cluster, group: str) -> AsyncIterator[Load]:
 async def prepare(cluster: Cluster) -> tuple[str, str]:
     """Creates the topic. Returns its owner, and a Kafka group that this broker coordinates."""
     async with connect(cluster.servers) as client, client.producer(TOPIC) as producer:
+        await client.admin.subscriptions.create(TOPIC, "retains-the-backlog", type="stream")
         for payload in BACKLOG:
             await producer.send(payload)
         for name, kind in (("work", "queue"), ("queue_consumer", "queue"), ("stream_consumer", "stream")):
