@@ -13,6 +13,7 @@ import pytest
 
 from magnetar.cli.verbs import run_command_line
 from magnetar.node.rpc import unavailable
+from testing.geo_links import publish
 from testing.geo_world import NAMESPACE, TOPIC, Regions, Site
 
 
@@ -112,3 +113,15 @@ async def test_a_peer_is_removed_only_when_no_namespace_uses_it(regions: Regions
     assert "not replicated" in await geo.run(regions.east, f"status {NAMESPACE}", 1)
     await geo.run(regions.east, "peer remove west")
     assert await geo.json(regions.east, "peer list") == []
+
+
+async def test_the_exit_code_of_verify_tells_lag_from_divergence(regions: Regions, geo: Commands) -> None:
+    await publish(regions.east, range(3))
+    found = await geo.json(regions.west, f"verify {NAMESPACE} --max-lag 20s --rate 0")
+    assert (found["result"], found["compared"]["messages"], found["differences"]) == ("ok", 3, [])
+    await geo.run(regions.east, f"pause {NAMESPACE}")
+    await publish(regions.east, range(2))
+    assert "not reached west: 2" in await geo.run(regions.east, f"verify {NAMESPACE} --topic orders --max-lag 0", 3)
+    await regions.west.broker.topics.mark_diverged(TOPIC)
+    assert f"geo reseed {TOPIC}" in await geo.run(regions.east, f"verify {NAMESPACE}", 10)
+    await geo.run(regions.east, f"verify {NAMESPACE} --rate fast", 2)

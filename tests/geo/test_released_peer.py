@@ -13,7 +13,7 @@ from pathlib import Path
 import pytest
 from pydantic import BaseModel
 
-from magnetar.client.sync import EARLIEST, LATEST, MessageId, connect
+from magnetar.client.sync import EARLIEST, LATEST, MessageId, OrderRefused, connect
 from testing.ports import free_ports
 from testing.released_version import released_environment
 
@@ -98,6 +98,8 @@ def test_replication_works_in_both_directions_at_each_step_of_an_upgrade(
         east.switch_to(west, 1)
         west.work(2)
         west.switch_to(east, 2)
+        with pytest.raises(OrderRefused, match="west runs a version that cannot verify its copy"):
+            east.admin.geo.verify(NAMESPACE)
 
         assert east.admin.cluster.level().level > west.admin.cluster.level().level == 7
         east.admin.topics.split("jobs")
@@ -115,3 +117,4 @@ def test_replication_works_in_both_directions_at_each_step_of_an_upgrade(
         west.admin.geo.reseed("jobs", accept_loss=True)
         east.switch_to(west, 5)
         assert {(1, first), (5, last)} <= set(east.original_ids()) & set(west.original_ids())
+        assert west.admin.geo.verify(NAMESPACE, max_lag=PATIENCE_S).differences == ()

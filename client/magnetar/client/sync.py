@@ -203,6 +203,7 @@ class Geo(_Facade[aio_geo.Geo]):
     disable = _blocking(aio_geo.Geo.disable)
     status = _blocking(aio_geo.Geo.status)
     wait = _blocking(aio_geo.Geo.wait)
+    verify = _blocking(aio_geo.Geo.verify)
     pause = _blocking(aio_geo.Geo.pause)
     resume = _blocking(aio_geo.Geo.resume)
     throttle = _blocking(aio_geo.Geo.throttle)

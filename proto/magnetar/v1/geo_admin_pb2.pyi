@@ -1,5 +1,6 @@
 from magnetar.v1 import geo_pb2 as _geo_pb2
 from magnetar.v1 import geo_groups_pb2 as _geo_groups_pb2
+from magnetar.v1 import geo_inspection_pb2 as _geo_inspection_pb2
 from magnetar.v1 import geo_status_pb2 as _geo_status_pb2
 from google.protobuf.internal import containers as _containers
 from google.protobuf.internal import enum_type_wrapper as _enum_type_wrapper
@@ -17,11 +18,13 @@ class DrainStep(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
     DRAIN_STEP_CHECK_SENT: _ClassVar[DrainStep]
     DRAIN_STEP_STOP: _ClassVar[DrainStep]
     DRAIN_STEP_CATCH_UP: _ClassVar[DrainStep]
+    DRAIN_STEP_REPORT: _ClassVar[DrainStep]
 DRAIN_STEP_UNSPECIFIED: DrainStep
 DRAIN_STEP_CHECK_LAG: DrainStep
 DRAIN_STEP_CHECK_SENT: DrainStep
 DRAIN_STEP_STOP: DrainStep
 DRAIN_STEP_CATCH_UP: DrainStep
+DRAIN_STEP_REPORT: DrainStep
 
 class AddPeerRequest(_message.Message):
     __slots__ = ("name", "context", "without_schemas", "dry_run")
@@ -276,3 +279,37 @@ class DescribeGeoResponse(_message.Message):
     incoming: _geo_status_pb2.GeoDirection
     peer_problem: str
     def __init__(self, record: _Optional[_Union[_geo_pb2.GeoNamespaceRecord, _Mapping]] = ..., outgoing: _Optional[_Union[_geo_status_pb2.GeoDirection, _Mapping]] = ..., incoming: _Optional[_Union[_geo_status_pb2.GeoDirection, _Mapping]] = ..., peer_problem: _Optional[str] = ...) -> None: ...
+
+class InspectGeoRequest(_message.Message):
+    __slots__ = ("namespace", "at_peer", "query")
+    NAMESPACE_FIELD_NUMBER: _ClassVar[int]
+    AT_PEER_FIELD_NUMBER: _ClassVar[int]
+    QUERY_FIELD_NUMBER: _ClassVar[int]
+    namespace: str
+    at_peer: bool
+    query: _geo_inspection_pb2.CopyQuery
+    def __init__(self, namespace: _Optional[str] = ..., at_peer: bool = ..., query: _Optional[_Union[_geo_inspection_pb2.CopyQuery, _Mapping]] = ...) -> None: ...
+
+class InspectGeoResponse(_message.Message):
+    __slots__ = ("facts",)
+    FACTS_FIELD_NUMBER: _ClassVar[int]
+    facts: _geo_inspection_pb2.CopyFacts
+    def __init__(self, facts: _Optional[_Union[_geo_inspection_pb2.CopyFacts, _Mapping]] = ...) -> None: ...
+
+class InspectShardRequest(_message.Message):
+    __slots__ = ("topic", "shard_id", "query", "passed_on")
+    TOPIC_FIELD_NUMBER: _ClassVar[int]
+    SHARD_ID_FIELD_NUMBER: _ClassVar[int]
+    QUERY_FIELD_NUMBER: _ClassVar[int]
+    PASSED_ON_FIELD_NUMBER: _ClassVar[int]
+    topic: str
+    shard_id: int
+    query: _geo_inspection_pb2.CopyQuery
+    passed_on: bool
+    def __init__(self, topic: _Optional[str] = ..., shard_id: _Optional[int] = ..., query: _Optional[_Union[_geo_inspection_pb2.CopyQuery, _Mapping]] = ..., passed_on: bool = ...) -> None: ...
+
+class InspectShardResponse(_message.Message):
+    __slots__ = ("facts",)
+    FACTS_FIELD_NUMBER: _ClassVar[int]
+    facts: _geo_inspection_pb2.CopyFacts
+    def __init__(self, facts: _Optional[_Union[_geo_inspection_pb2.CopyFacts, _Mapping]] = ...) -> None: ...

@@ -1,4 +1,5 @@
 from magnetar.v1 import cursor_pb2 as _cursor_pb2
+from magnetar.v1 import geo_inspection_pb2 as _geo_inspection_pb2
 from magnetar.v1 import geo_status_pb2 as _geo_status_pb2
 from magnetar.v1 import metadata_pb2 as _metadata_pb2
 from magnetar.v1 import schemas_pb2 as _schemas_pb2
@@ -516,3 +517,19 @@ class DescribeLinkResponse(_message.Message):
     OUTGOING_FIELD_NUMBER: _ClassVar[int]
     outgoing: _geo_status_pb2.GeoDirection
     def __init__(self, outgoing: _Optional[_Union[_geo_status_pb2.GeoDirection, _Mapping]] = ...) -> None: ...
+
+class InspectCopyRequest(_message.Message):
+    __slots__ = ("namespace", "sender", "query")
+    NAMESPACE_FIELD_NUMBER: _ClassVar[int]
+    SENDER_FIELD_NUMBER: _ClassVar[int]
+    QUERY_FIELD_NUMBER: _ClassVar[int]
+    namespace: str
+    sender: GeoSender
+    query: _geo_inspection_pb2.CopyQuery
+    def __init__(self, namespace: _Optional[str] = ..., sender: _Optional[_Union[GeoSender, _Mapping]] = ..., query: _Optional[_Union[_geo_inspection_pb2.CopyQuery, _Mapping]] = ...) -> None: ...
+
+class InspectCopyResponse(_message.Message):
+    __slots__ = ("facts",)
+    FACTS_FIELD_NUMBER: _ClassVar[int]
+    facts: _geo_inspection_pb2.CopyFacts
+    def __init__(self, facts: _Optional[_Union[_geo_inspection_pb2.CopyFacts, _Mapping]] = ...) -> None: ...

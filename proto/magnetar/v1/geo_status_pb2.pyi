@@ -37,16 +37,18 @@ class GeoTopicStatus(_message.Message):
     def __init__(self, topic: _Optional[str] = ..., backlog: _Optional[_Union[GeoBacklog, _Mapping]] = ..., problem: _Optional[str] = ..., is_stopped: bool = ..., unprotected: _Optional[_Iterable[str]] = ...) -> None: ...
 
 class GeoDirection(_message.Message):
-    __slots__ = ("backlog", "topic_count", "topics", "is_paused")
+    __slots__ = ("backlog", "topic_count", "topics", "is_paused", "pairs")
     BACKLOG_FIELD_NUMBER: _ClassVar[int]
     TOPIC_COUNT_FIELD_NUMBER: _ClassVar[int]
     TOPICS_FIELD_NUMBER: _ClassVar[int]
     IS_PAUSED_FIELD_NUMBER: _ClassVar[int]
+    PAIRS_FIELD_NUMBER: _ClassVar[int]
     backlog: GeoBacklog
     topic_count: int
     topics: _containers.RepeatedCompositeFieldContainer[GeoTopicStatus]
     is_paused: bool
-    def __init__(self, backlog: _Optional[_Union[GeoBacklog, _Mapping]] = ..., topic_count: _Optional[int] = ..., topics: _Optional[_Iterable[_Union[GeoTopicStatus, _Mapping]]] = ..., is_paused: bool = ...) -> None: ...
+    pairs: bytes
+    def __init__(self, backlog: _Optional[_Union[GeoBacklog, _Mapping]] = ..., topic_count: _Optional[int] = ..., topics: _Optional[_Iterable[_Union[GeoTopicStatus, _Mapping]]] = ..., is_paused: bool = ..., pairs: _Optional[bytes] = ...) -> None: ...
 
 class ReportGeoRequest(_message.Message):
     __slots__ = ("namespace",)

@@ -47,12 +47,12 @@ WHO_MAY: dict[frozenset[str], str] = {
     frozenset({ADMIN, OPERATOR}): """
         CreateTopic DeleteTopic SplitShard MergeShards ConfigurePolicy AdminService.ListLedgers DeleteSubject
         AddPartitions ShareTopic CompactTopic
-        EnableGeo DisableGeo ConfigureGeo SwitchPrimary FailOver ReseedTopic
+        EnableGeo DisableGeo ConfigureGeo SwitchPrimary FailOver ReseedTopic InspectGeo
         """,
     frozenset({REPLICATE, OPERATOR}): """
         ExchangeMarker ExchangeState CompareSchemas CopySchemas ListSubjectCopies ListDefinitions
         RefreshDefinitions DescribeStandby
-        GreetPeer DescribeLink
+        GreetPeer DescribeLink InspectCopy
         ResolveCopy Replicate
         SyncSubscriptions ReportAcks
         """,
@@ -73,7 +73,7 @@ WHO_MAY: dict[frozenset[str], str] = {
     frozenset({OPERATE, OPERATOR, BROKER}): "MoveShard",
     frozenset({BROKER}): """
         DescribeShard SettleSubscription ReceiveShard TakeShard AskHandOff ReportLoads ReportUnattended
-        ReportGeo MoveGroupCursor DrainGroups
+        InspectShard ReportGeo MoveGroupCursor DrainGroups
         ReportOpenLedgers ReportStorage ReportGroups ReportSettings ReportDemand AddEntries ReadLac
         TrimAncestor ListKeys
         OffloadShard ReportTier CompactShard DropKeys JoinTransaction SettleTransaction ReportAborted ActOnShard

@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
+from magnetar.cli.admin.geo_verify import verify
 from magnetar.cli.framework.command import (
     DEFAULT_SERVER,
     DEFAULT_TIMEOUT_S,
@@ -174,6 +175,9 @@ def status(
         emit_json(plain(found))
     else:
         _show_status(found)
+
+
+app.command()(verify)
 
 
 @app.command()

@@ -7,6 +7,7 @@ import builtins
 import math
 import os
 from collections.abc import Callable
+from functools import partial
 
 from magnetar.client._admin.geo_results import (
     MODES,
@@ -15,6 +16,8 @@ from magnetar.client._admin.geo_results import (
     GeoPeer,
     GeoReseed,
     GeoStatus,
+    GeoVerification,
+    GeoVerifyProgress,
     namespace_fields,
     peer_of,
     status_of,
@@ -167,6 +170,43 @@ class Geo(AdminCalls):
                 await asyncio.sleep(pause_s)
                 pause_s = min(1.5 * pause_s, POLL_S_MAX)
 
+    async def verify(
+        self,
+        namespace: str,
+        *,
+        topic: str | None = None,
+        rate: int | str = "10MB/s",
+        max_lag: Duration = 5.0,
+        on_progress: Callable[[GeoVerifyProgress], object] | None = None,
+    ) -> GeoVerification:
+        """Compares both clusters' copies of a namespace while they are in use. This needs the `admin` permission.
+
+        The digests of one topic at a time are kept in a temporary file.
+
+        Args:
+            topic: Compares only this topic of the namespace.
+            rate: How many bytes per second are read in each cluster. 0 means no limit.
+            max_lag: How long to wait for a change to reach the other cluster before it is reported as lag.
+            on_progress: Called after each step. It must not block.
+
+        Raises:
+            OrderRefused: The namespace is not replicated, or the peer is unreachable or runs an older version.
+        """
+        # Some builds of Python lack sqlite3, which nothing else in the client needs.
+        from magnetar.client._admin.geo_verify.namespace import compare_namespace
+        from magnetar.client._admin.geo_verify.session import Session
+
+        namespace, limit, wait_s = checked_namespace(namespace), _rate(rate), seconds_of(max_lag)
+        if wait_s is None or not 0 <= wait_s < math.inf:
+            raise InvalidArgument(f"max_lag must be a period such as 5s (max_lag=`{max_lag}`)")
+        if topic is not None:
+            topic = full_topic(topic if "/" in str(topic) else f"{namespace}/{topic}")
+        status = await self.status(namespace, count=1)
+        if status.peer_problem:
+            raise OrderRefused(f"the copy at {status.peer} cannot be read: {status.peer_problem}")
+        call = partial(self._call, "InspectGeo", response=pb.InspectGeoResponse)
+        return await compare_namespace(Session(call, namespace, status.peer, limit, wait_s, on_progress), topic)
+
     async def pause(self, namespace: str, *, dry_run: bool = False) -> GeoChange:
         """Stops sending messages from this cluster. Producers continue, and the topics keep the unsent messages."""
         return await self._configure(namespace, pb.ConfigureGeoRequest(is_paused=True, dry_run=dry_run))
@@ -186,10 +226,7 @@ class Geo(AdminCalls):
         Args:
             rate: Bytes per second, or a text such as "10MB/s". 0 means no limit.
         """
-        limit = 0 if rate == "0" else quantity_of("rate", rate, parse_traffic)
-        if not isinstance(limit, int) or not 0 <= limit < RATE_MAX:
-            raise InvalidArgument(f"rate must be a whole number of at least 0 (rate=`{rate}`)")
-        return await self._configure(namespace, pb.ConfigureGeoRequest(bytes_per_s=limit, dry_run=dry_run))
+        return await self._configure(namespace, pb.ConfigureGeoRequest(bytes_per_s=_rate(rate), dry_run=dry_run))
 
     async def switch(
         self,
@@ -293,6 +330,13 @@ class Geo(AdminCalls):
 
 def _change(record: geo_pb2.GeoNamespaceRecord, *warnings: str) -> GeoChange:
     return GeoChange(*namespace_fields(record), warnings)
+
+
+def _rate(rate: int | str) -> int:
+    limit = 0 if rate == "0" else quantity_of("rate", rate, parse_traffic)
+    if not isinstance(limit, int) or not 0 <= limit < RATE_MAX:
+        raise InvalidArgument(f"rate must be a whole number of at least 0 (rate=`{rate}`)")
+    return limit
 
 
 def _seconds(timeout: Duration, most_s: float) -> float:

@@ -146,6 +146,53 @@ class GeoReseed:
     warnings: tuple[str, ...]
 
 
+@dataclass(frozen=True, slots=True)
+class GeoDifference:
+    """One way in which the two copies of a namespace differ.
+
+    Attributes:
+        severity: `divergence` if waiting will not help, `unknown` if a part could not be compared, `lag` if one copy
+            can still catch up, or `notice` if no guarantee is affected.
+        kind: `topics`, `messages`, `keys`, `subscriptions`, `acknowledgements`, `schedules`, `schemas` or `policies`.
+        subject: Where the difference is, such as a topic and a subscription.
+        detail: What differs. For messages, it has their number and the id of the first one.
+    """
+
+    severity: str
+    kind: str
+    subject: str
+    detail: str
+    remedy: str
+
+
+@dataclass(frozen=True, slots=True)
+class GeoVerification:
+    """The result of `verify`.
+
+    Attributes:
+        result: The most serious severity, or `ok` if there are at most notices.
+        compared: How many things were compared, by a singular noun such as `message`.
+        differences: The differences, the most serious first.
+    """
+
+    namespace: str
+    peer: str
+    result: str
+    compared: dict[str, int]
+    differences: tuple[GeoDifference, ...]
+
+
+@dataclass(frozen=True, slots=True)
+class GeoVerifyProgress:
+    """How far `verify` is. The offsets are those of the current topic, in both clusters together."""
+
+    topic: str
+    topics_done: int
+    topics_total: int
+    offsets_done: int
+    offsets_total: int
+
+
 def peer_of(record: geo_pb2.GeoPeerRecord) -> GeoPeer:
     return GeoPeer(record.name, record.instance, record.context)
 

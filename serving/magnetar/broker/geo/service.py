@@ -15,6 +15,7 @@ from magnetar.broker.geo.control.calls import SharedRuns
 from magnetar.broker.geo.control.parts import ControlParts
 from magnetar.broker.geo.control.service import GeoControl
 from magnetar.broker.geo.groups import GroupCursors
+from magnetar.broker.geo.inspection.service import Inspection
 from magnetar.broker.geo.links.receiver import Receiver
 from magnetar.broker.geo.links.senders import Senders
 from magnetar.broker.geo.status import GeoStatus, StatusParts
@@ -104,7 +105,8 @@ class GeoReplication:
             parts.background.group(),
         )
         self.senders.ack_lags = self.subscriptions.lags
-        self.control = GeoControl(self._control_parts())
+        self.control = GeoControl(control_parts := self._control_parts())
+        self._inspection = Inspection(control_parts, self.control.definitions)
         self.groups = GroupCursors(parts.topics, parts.owners, parts.settings.kafka_namespace)
         self.control.switching.stop_first.append(self.groups.drain)
         self.status = GeoStatus(self._status_parts())
@@ -165,7 +167,8 @@ class GeoReplication:
 
     def rpc_components(self) -> tuple[object, ...]:
         """Returns the components that declare RPC handlers."""
-        return *self.control.rpc_components(), self._receiver, self.status, self.subscriptions, self.groups
+        own = self._receiver, self._inspection, self.status, self.subscriptions, self.groups
+        return *self.control.rpc_components(), *own
 
     async def stop(self) -> None:
         self.senders.stop()

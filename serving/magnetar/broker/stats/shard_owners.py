@@ -36,7 +36,7 @@ from magnetar.runtime.backoff import ExponentialBackoff
 from magnetar.runtime.supervisor import Supervisor
 from magnetar.shard.shard import ServedShard
 from magnetar.v1 import admin_pb2 as pb
-from magnetar.v1 import common_pb2, compaction_pb2, geo_groups_pb2, tier_pb2
+from magnetar.v1 import common_pb2, compaction_pb2, geo_admin_pb2, geo_groups_pb2, tier_pb2
 from magnetar.wire.names import is_hidden
 
 DESCRIBE_ATTEMPTS = 3
@@ -59,6 +59,7 @@ OwnerRequest = (
     | compaction_pb2.DropKeysRequest
     | compaction_pb2.TrimAncestorRequest
     | compaction_pb2.ListKeysRequest
+    | geo_admin_pb2.InspectShardRequest
     | geo_groups_pb2.MoveGroupCursorRequest
     | geo_groups_pb2.DrainGroupsRequest
 )

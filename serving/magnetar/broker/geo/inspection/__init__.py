@@ -1,0 +1,1 @@
+"""Lets `magnetar geo verify` read both copies of a namespace. Start with `service.py`."""
