@@ -141,3 +141,23 @@ async def test_a_deleted_schedule_does_not_come_back_from_the_standby(linked: Re
     await schedule(east, 2)
     for site in (west, east):
         await waits_for(site, *new, 2)
+
+
+async def test_reseeding_a_former_primary_keeps_its_cancellations(
+    linked: Regions, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    east, west = linked.east, linked.west
+    ids = await schedule(east, 0, 1)
+    await waits_for(west, 0, 1)
+    linked.cut()
+    assert await cancel(east, ids[0])
+    await fail_over(west)
+    held = Held(east, "ReportAcks")
+    linked.cut(False)
+    with monkeypatch.context() as patch:
+        patch.setattr("magnetar.broker.geo.control.reseeding.CANCELLATIONS_S", 0)
+        assert "not confirmed all cancellations" in await refused(east, "ReseedTopic", topic=TOPIC, accept_loss=True)
+        assert "cancelled only in" in (await call(east, "ReseedTopic", topic=LATER, dry_run=True)).warnings[0]
+    await held.end()
+    await (await east.client()).admin.geo.reseed(TOPIC, accept_loss=True)
+    assert await backlog(west, "schedule", LATER) == [1]

@@ -7,6 +7,7 @@ import json
 import sys
 from collections.abc import Awaitable, Callable
 from io import StringIO
+from itertools import dropwhile
 from typing import Any
 
 import pytest
@@ -30,7 +31,9 @@ class Commands:
         return out + err
 
     async def json(self, site: Site, line: str) -> Any:
-        return json.JSONDecoder().raw_decode(await self.run(site, f"{line} --output json"))[0]
+        lines = (await self.run(site, f"{line} --output json")).splitlines()
+        # The clusters run in this process, so their log can precede the result.
+        return json.JSONDecoder().raw_decode("".join(dropwhile(lambda one: not one.startswith(("{", "[")), lines)))[0]
 
 
 @pytest.fixture

@@ -10,9 +10,10 @@ from pathlib import Path
 import pytest
 
 from magnetar.client import MessageId, OrderRefused
+from magnetar.metadata.model.geo_records import GeoMode
 from magnetar.metadata.model.levels import FEATURE_LEVELS, IDENTITY, NEWEST_LEVEL
 from testing.geo_admin import call, enable, paired, refused
-from testing.geo_links import copied, drained, messages, numbers, restart
+from testing.geo_links import copied, drained, link_topic, messages, numbers, restart
 from testing.geo_subscriptions import (
     LATER,
     acknowledge,
@@ -89,14 +90,16 @@ async def test_a_stored_id_cancels_its_own_message_after_a_failover(linked: Regi
     assert await original_ids(east) == {number: id for number, id in enumerate(ids) if number not in (1, 5, 9)}
 
 
-async def test_an_id_that_both_clusters_have_issued_cancels_nothing(regions: Regions) -> None:
+@pytest.mark.parametrize("has_old_copies", [False, True])
+async def test_an_id_that_both_clusters_have_issued_cancels_nothing(regions: Regions, has_old_copies: bool) -> None:
     east, west = regions.east, regions.west
+    east.broker.geo._receiver._keeps_identity = lambda: not has_old_copies
     assert await send(east, range(1)) == {0: (await send(west, range(1, 2)))[1]}
     [id], [same] = await schedule(east, 2), await schedule(west, 3)
     assert id == same
     assert "can name different messages" in (await enable(regions, merge=True)).warnings[0]
     await has_backlog(east, [2, 3], "schedule", LATER)
-    with pytest.raises(OrderRefused, match="both clusters have issued this id"):
+    with pytest.raises(OrderRefused, match="both clusters may have issued this id"):
         await cancel(east, id)
     await (await east.client()).admin.subscriptions.skip(LATER, "schedule", id=id)
     assert await backlog(east, "schedule", LATER) == [3]
@@ -161,3 +164,21 @@ async def test_copies_keep_the_released_format_below_the_feature_level(
     [copy] = await messages(regions.west)
     assert (copy.batch._header.epoch, copy.original_id) == (0, copy.id)
     assert not await cancel(regions.west, scheduled)
+
+
+async def test_a_periodic_message_that_is_open_in_both_clusters_is_stored_once(
+    regions: Regions, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def publish_for(site: Site, day: int) -> None:
+        periodic = (await site.client()).periodic(TOPIC, f"{site.name} {day} ".encode(), name="sales", cron="0 0 * * *")
+        assert await periodic._publish(datetime(2026, 1, day, tzinfo=UTC))
+
+    async def primary_publishes() -> None:
+        await publish_for(regions.east, 1)
+        await copied(regions.west, 1)
+
+    await link_topic(regions, GeoMode.ACTIVE_ACTIVE)
+    monkeypatch.setattr("magnetar.client._admin.periodic._wait_for_primary", primary_publishes)
+    for day in (1, 2):
+        await publish_for(regions.west, day)
+    assert [one.payload for one in await messages(regions.west)] == [b"east 1 ", b"west 2 "]

@@ -257,23 +257,24 @@ async def test_commits_wait_during_a_switch(
     assert await west.committed() == 6
 
 
+async def is_released(sides: tuple[Side, Side]) -> bool:
+    records = [await side.site.broker.topics.subscriptions.all(f"{NAMESPACE}/orders", hidden=True) for side in sides]
+    return not any(record.geo for some in records for record in some)
+
+
 @pytest.mark.parametrize("offset", [5, 9], ids=["reset", "advanced"])
 async def test_a_group_switches_after_replication_was_turned_off_and_on(sides: tuple[Side, Side], offset: int) -> None:
-    async def is_released() -> bool:
-        records = [
-            await side.site.broker.topics.subscriptions.all(f"{NAMESPACE}/orders", hidden=True) for side in sides
-        ]
-        return not any(record.geo for some in records for record in some)
-
     east, west = sides
     assert await east.commit(7) is ErrorCode.NONE
     await east.settle()
     await east.geo.disable(NAMESPACE)
-    await until(is_released)
+    await until(lambda: is_released(sides))
     assert await east.commit(offset) is ErrorCode.NONE
     await east.geo.enable(NAMESPACE, "west", merge=True)
     await east.settle()
     assert await east.committed() == offset
+    verified = await east.geo.verify(NAMESPACE, max_lag=PATIENCE_S)
+    assert (verified.differences, verified.compared["subscription"]) == ((), 1)
     await east.geo.switch(NAMESPACE, "west")
     assert await west.committed() == offset
 
@@ -440,3 +441,19 @@ async def test_in_active_active_mode_a_group_is_local_unless_the_policy_names_it
     await east.settle()
     await fail_over(regions, west)
     assert await west.committed() == 1  # East has not processed the message 101, whatever west had committed.
+
+
+async def test_a_group_that_was_deleted_while_replication_was_off_stays_deleted(sides: tuple[Side, Side]) -> None:
+    east, west = sides
+    assert await east.commit(7) is ErrorCode.NONE
+    await east.settle()
+    await east.geo.disable(NAMESPACE)
+    await until(lambda: is_released(sides))
+    async with east.member() as member:
+        deleted = await member.ask(ApiKey.DELETE_GROUPS, groups_names=[GROUP])
+        assert deleted["results"][0]["error_code"] == ErrorCode.NONE
+    await east.geo.enable(NAMESPACE, "west", merge=True)
+    await east.settle()
+    assert await east.committed() == NO_OFFSET
+    await east.geo.switch(NAMESPACE, "west")
+    assert await west.committed() == NO_OFFSET

@@ -77,7 +77,7 @@ def before_step(monkeypatch: pytest.MonkeyPatch, step: str, work: Callable[[], A
 
 
 async def compact(site: Site) -> None:
-    await (await site.client()).admin.topics.compact(TOPIC)
+    await (await site.client()).admin.topics.compact(TOPIC, wait=True)
 
 
 @pytest.fixture

@@ -30,6 +30,7 @@ from magnetar.broker.admin.service import admin_parts
 from magnetar.broker.changes import ChangeFanOut
 from magnetar.broker.compaction.service import CompactionService
 from magnetar.broker.geo.control import leader
+from magnetar.broker.geo.control.parts import Reshard
 from magnetar.broker.geo.service import GeoParts, GeoReplication
 from magnetar.broker.health import clock_task, stall_watch
 from magnetar.broker.health.clock_task import ClockTask
@@ -428,6 +429,7 @@ class Broker:
         reshards: ReshardAdmin = ReshardAdmin(
             self.topics, self._owners, self.placement.reshard_task, self.view, self.peers, rng
         )
+        self.reshard: Reshard = reshards.execute
         reports = BrokerReports(self.settings.id, self.view, self.peers)
         self._rate_shares = RateShares(self.accounts, reports)
         self.group_reports = GroupReports(self.topics, self._owners, reports)

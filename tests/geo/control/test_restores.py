@@ -8,7 +8,7 @@ from pydantic import BaseModel
 from magnetar.client import LATEST, NotPrimary
 from magnetar.managed_log.tier_access import TierSettings
 from magnetar.tier.store import StoreUnavailable
-from testing.geo_admin import add_peer, call, enable, paired, restore_backup, roll_back, topic_when
+from testing.geo_admin import add_peer, call, enable, paired, restore_backup, roll_back, topic_when, until
 from testing.geo_links import drained, publish, restart
 from testing.geo_subscriptions import (
     LATER,
@@ -164,3 +164,46 @@ async def test_a_replicated_topic_is_restored_together_with_its_archive(linked: 
     await restore_backup(east, past)
     async with (await east.client()).reader(TOPIC, schema=Order, stop=LATEST) as reader:
         assert [message.value.amount async for message in reader][-2:] == [1, 2]
+
+
+@pytest.mark.parametrize("has_topic", [False, True])
+async def test_a_restored_cluster_is_not_caught_up_before_its_topics_are_compared(
+    regions: Regions, monkeypatch: pytest.MonkeyPatch, has_topic: bool
+) -> None:
+    async def not_compared(*_arguments: object) -> bool:
+        return True
+
+    east, west, geo = regions.east, regions.west, (await regions.west.client()).admin.geo
+    await enable(regions)
+    empty = east.store.inner.snapshot()
+    await (await east.client()).admin.topics.create(TOPIC)
+    await paired(regions)
+    monkeypatch.setattr("magnetar.broker.geo.control.topics_task.TopicSync._apply", not_compared)
+    await restore_backup(east, east.store.inner.snapshot() if has_topic else empty)
+    await add_peer(east)
+    await call(west, "FailOver", accept_loss=True)
+
+    async def is_known() -> bool:
+        status = await geo.status(NAMESPACE)
+        assert not status.is_caught_up
+        return status.incoming is not None and status.incoming.backlog.messages == status.outgoing.backlog.messages == 0
+
+    await until(is_known)
+
+
+async def test_a_restored_primary_does_not_issue_the_ids_of_lost_messages(linked: Regions) -> None:
+    east = linked.east
+    await (await east.client()).admin.topics.create(OLD, partitions=1)
+    async with (await east.client()).producer(TOPIC) as producer:
+        await producer._scheduled.producer()
+    for topic in (OLD, LATER):
+        await paired(linked, topic)
+    await restart(east, crash=False)
+    past = east.store.inner.snapshot()
+    [lost] = await schedule(east, 0)
+    await restore_backup(east, past)
+    [warning] = (await call(east, "FailOver", accept_loss=True)).warnings
+    assert warning.endswith(f"have stored for {OLD}")
+    assert await schedule(east, 1) != [lost]
+    assert not await cancel(east, lost)
+    assert await backlog(east, "schedule", LATER) == [1]

@@ -28,6 +28,7 @@ from magnetar.client import (
 from magnetar.metadata.model.geo_records import GeoMode
 from magnetar.v1 import geo_admin_pb2 as pb
 
+STAGES = 2
 NOTICED_S = 0.5
 """The time in which all brokers of a cluster learn of its new role."""
 COPIED_S = 4.0
@@ -49,6 +50,7 @@ class Geo(TopicFeature):
         self.sites = Sites(self.run)
         self.operator = Operator(self.sites, [TOPIC], self.rng)
         self.commands = self.operator.watch
+        self._stages = 0
         self.shared.is_primary = lambda site: self.sites.history.records[site.name].is_primary
 
     @property
@@ -82,6 +84,14 @@ class Geo(TopicFeature):
             return f"the clusters have not caught up: {status}"
         self.history.reunite()
         return ""
+
+    async def check(self) -> None:
+        self._stages += 1
+        if self._stages == STAGES:
+            found = await self.shared.primary.call(lambda client: client.admin.geo.verify(NAMESPACE))
+            self.run.note("verified", found.result, found.compared)
+            if found.result != "ok":
+                self.fail(f"diverged: {found.differences}")
 
 
 class Transition(TopicFeature):
@@ -173,15 +183,8 @@ class Failover(Transition):
         if self.run.has("compaction"):
             for sent in unsent:
                 sent.outcome, sent.transaction = sent.outcome if sent.is_void else Outcome.UNKNOWN, []
-            await sites.until(self._unsent_schedule)
             await sites.until(self.repair)
         await self.catch_up()
-
-    async def _unsent_schedule(self) -> str:
-        """Reseeding the topic also discards its schedule, with the cancellations that have not been sent."""
-        incoming = (await self.geo.status()).incoming
-        is_sent = incoming is not None and all(one.backlog.is_empty for one in incoming.topics if one.topic != TOPIC)
-        return "" if is_sent else f"the former primary has not sent its schedule: {incoming}"
 
 
 class Rejoin(Transition):
@@ -258,13 +261,8 @@ class Restore(Transition):
         if not sites.history.records[intact].is_primary:
             await sites.until(lambda: sites.try_failover(intact, accept_loss=True))
         await sites.agreed()
-        await sites.until(self._undetected, "diverged")
         await sites.until(self.repair)
         await self.use_primary()
-
-    async def _undetected(self) -> str:
-        """The clusters compare their topics a moment after the failover."""
-        return "" if TOPIC in await self.stopped_topics() else "the restored cluster's topic is not stopped"
 
     async def _change_definitions(self, client: Client) -> None:
         await client.admin.topics.policy(TOPIC, retention=2 * DAY_S)

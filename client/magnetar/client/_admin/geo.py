@@ -316,7 +316,8 @@ class Geo(AdminCalls):
                 messages that the primary lacks.
 
         Raises:
-            OrderRefused: The standby's copy has messages or local subscriptions, and `accept_loss` is false.
+            OrderRefused: The standby's copy has messages or local subscriptions, and `accept_loss` is false. Or the
+                primary has not confirmed the standby's cancellations of scheduled messages.
         """
         request = pb.ReseedTopicRequest(topic=full_topic(topic), accept_loss=accept_loss, dry_run=dry_run)
         found = await self._call("ReseedTopic", request, pb.ReseedTopicResponse)

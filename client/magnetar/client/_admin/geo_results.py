@@ -121,7 +121,10 @@ class GeoStatus(GeoNamespace):
     @property
     def is_caught_up(self) -> bool:
         """Whether each cluster is known to have all messages and acknowledgements of the other."""
-        return self.incoming is not None and self.incoming.backlog.is_empty and self.outgoing.backlog.is_empty
+        return all(
+            one is not None and one.backlog.is_empty and not any(topic.stopped for topic in one.topics)
+            for one in (self.incoming, self.outgoing)
+        )
 
 
 @dataclass(frozen=True, slots=True)

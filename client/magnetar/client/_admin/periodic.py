@@ -4,6 +4,9 @@ No instance is a leader. At each matching time, every instance opens a producer 
 message with that time, in seconds since 1970, as its sequence number. The topic stores the first copy and discards the
 others as duplicates. Opening the producer fences the producers of the other instances. A fenced instance tries again,
 because the instance that fenced it may exit before any copy is stored.
+
+If two clusters accept producers, the instances at the standby go second. The primary's message has arrived by then,
+so the standby discards theirs as duplicates too.
 """
 
 from __future__ import annotations
@@ -31,6 +34,9 @@ LATE_MAX = timedelta(days=6)
 CLOCK_CHECKED_S = 1.0
 """The longest sleep. A single long timer would not notice that the clock was set or that the machine was suspended."""
 
+STANDBY_DELAY_S = 5.0
+"""How long an instance at the standby waits for the primary's message."""
+
 RETRY_FIRST_S = 0.1
 RETRY_S_MAX = 10.0
 
@@ -47,6 +53,10 @@ async def _sleep_until(time: datetime) -> datetime:
         if (now := _now()) >= time:
             return now
         await asyncio.sleep(min((time - now).total_seconds(), CLOCK_CHECKED_S))
+
+
+async def _wait_for_primary() -> None:
+    await asyncio.sleep(STANDBY_DELAY_S)
 
 
 class Periodic(OnlyAsync):
@@ -87,6 +97,7 @@ class Periodic(OnlyAsync):
         self._lifetime = lifetime
         self._payload = payload
         self._properties = properties
+        self._waited_for: datetime | None = None
         self._task: asyncio.Task[None] | None = None
 
     @property
@@ -146,6 +157,9 @@ class Periodic(OnlyAsync):
         """Returns whether the message for this time is known to be stored."""
         try:
             async with self._new_producer(self._producer_name) as producer:
+                if producer._router.is_at_standby and self._waited_for != due:
+                    self._waited_for = due
+                    await _wait_for_primary()
                 await producer.send(
                     self._payload,
                     key=self.name,

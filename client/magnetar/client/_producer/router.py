@@ -130,6 +130,7 @@ class Router:
         self._row: list[ShardProducer] = []
         self._row_of_slot: array[int] = array("H")
         self.keyless_slot = slot_of(identity) if identity else None
+        self.is_at_standby = False
         self._unlisten: Callable[[], None] | None = None
         self._fatal_error: MagnetarError | None = None
         self._has_ended = False
@@ -197,6 +198,7 @@ class Router:
         registered = await take_next_epoch(self._take_epoch_after, self._cluster.timeout_s, problem)
         self.producer_id, self.epoch = registered.producer_id, registered.epoch
         self.keyless_slot = slot_of(self.producer_id)
+        self.is_at_standby = registered.is_standby
 
     async def _take_epoch_after(self, newest_known: int) -> broker_pb2.RegisterProducerResponse:
         request = broker_pb2.RegisterProducerRequest(topic=self._topic, name=self.name, newest_known=newest_known)

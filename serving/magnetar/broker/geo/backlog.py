@@ -5,13 +5,15 @@ A shard whose state is not known is counted as unknown, and never as a shard wit
 
 from __future__ import annotations
 
+import hashlib
 from collections.abc import Iterable, Mapping, Sequence
 
 from magnetar.broker.health.checks import Finding
 from magnetar.broker.stats.idle_description import bytes_above
+from magnetar.catalog.geo_topics import topic_origin
 from magnetar.managed_log.cursors.cursor import Cursor
 from magnetar.metadata.model.geo_records import GeoNamespace
-from magnetar.metadata.model.records import Segment
+from magnetar.metadata.model.records import Segment, TopicRecord
 from magnetar.shard.geo.ack_report import unreported_count
 from magnetar.v1 import geo_status_pb2 as pb
 from magnetar.wire.names import LINK, SHADOW_PREFIX
@@ -97,6 +99,18 @@ def direction_of(record: GeoNamespace, topics: Sequence[pb.GeoTopicStatus], coun
         topics=sorted(topics, key=urgency, reverse=True)[:count],
         is_paused=record.is_paused,
     )
+
+
+def pairs_digest(instance: str, topics: Iterable[TopicRecord]) -> bytes:
+    pairs = (b"".join(sorted((topic_origin(instance, topic), topic.geo.peer_origin))) for topic in topics)
+    return hashlib.sha256(b"".join(sorted(pairs))).digest()
+
+
+def count_unpaired(outgoing: pb.GeoDirection, incoming: pb.GeoDirection) -> None:
+    """Counts a definition as unsent if a cluster has not noticed yet that the other has lost or replaced a topic."""
+    agree = outgoing.pairs == incoming.pairs if incoming.pairs else outgoing.topic_count == incoming.topic_count
+    if not (agree or outgoing.backlog.definitions or incoming.backlog.definitions):
+        outgoing.backlog.definitions = 1
 
 
 def findings_of(record: GeoNamespace, sent: pb.GeoDirection) -> tuple[list[Finding], list[Finding]]:

@@ -50,7 +50,7 @@ def chosen(topic: str, named: MessageId, copies: list[MessageId], *, is_local: b
     candidates = {*copies, *([named] if is_local or not copies else [])}
     if len(candidates) > 1:
         raise operation_refused(
-            "both clusters have issued this id, so nothing was cancelled: find the message with `magnetar "
+            "both clusters may have issued this id, so nothing was cancelled: find the message with `magnetar "
             f"subscriptions peek {topic} {SCHEDULE_SUBSCRIPTION}`, and cancel it with `magnetar subscriptions skip` "
             f"(id=`{named[0]}:{named[1]}`)"
         )

@@ -12,7 +12,7 @@ from prometheus_client import CollectorRegistry
 from magnetar.auth.authorizer import AccessView
 from magnetar.broker.geo.callers import PeerCallers
 from magnetar.broker.geo.control.calls import SharedRuns
-from magnetar.broker.geo.control.parts import ControlParts
+from magnetar.broker.geo.control.parts import ControlParts, Reshard
 from magnetar.broker.geo.control.service import GeoControl
 from magnetar.broker.geo.groups import GroupCursors
 from magnetar.broker.geo.inspection.service import Inspection
@@ -47,6 +47,7 @@ class GeoBroker(OwningBroker, Protocol):
     features: EnabledFeatures
     partitions: PartitionRecords
     deletions: TopicDeletions
+    reshard: Reshard
 
 
 @dataclass(frozen=True, slots=True)
@@ -149,6 +150,7 @@ class GeoReplication:
             fit=parts.broker.ownership.fit,
             keeps_identity=self.keeps_identity,
             finish_deletion=parts.broker.deletions.finish,
+            reshard=parts.broker.reshard,
             now_us=parts.now_us,
             rng=parts.rng,
         )

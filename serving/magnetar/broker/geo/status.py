@@ -98,6 +98,7 @@ class GeoStatus:
             response.peer_problem = incoming
         else:
             response.incoming.CopyFrom(incoming)
+            backlog.count_unpaired(response.outgoing, incoming)
         return response
 
     async def _record(self, namespace: str) -> GeoNamespace:
@@ -162,7 +163,9 @@ class GeoStatus:
             commits = sum(report.commits.get(one.topic, 0) for report in received)
             # The primary does not apply what the standby acknowledged before a failover: it delivers it again.
             one.backlog.acks = one.backlog.acks + commits if record.is_primary or cancellations.are_final(topic) else 0
-        return backlog.direction_of(record, found, min(count, TOPICS_MAX))
+        direction = backlog.direction_of(record, found, min(count, TOPICS_MAX))
+        direction.pairs = backlog.pairs_digest(await self._topics.geo.instance(), topics)
+        return direction
 
     async def _open(self, shards: Sequence[admin_pb2.DescribeShardRequest]) -> None:
         """Has the owners open shards that their records do not describe, so that the next status knows them."""

@@ -41,7 +41,7 @@ from magnetar.metadata.model.records import (
     TopicPurpose,
     TopicRecord,
 )
-from magnetar.wire.names import LINK, SHADOW_PREFIX, is_hidden
+from magnetar.wire.names import GROUP_PREFIX, LINK, SHADOW_PREFIX, is_hidden
 
 ADDING, COPIED = ReplicationState.ADDING, ReplicationState.COPIED
 REMOVING, CONFLICT = ReplicationState.REMOVING, ReplicationState.CONFLICT
@@ -249,6 +249,8 @@ def standby_changes(listing: Listing, topic: TopicRecord, sent: Definitions) -> 
     for orphan in listing.orphans:
         if orphan.name.removeprefix(SHADOW_PREFIX) not in replaced:
             yield {orphan.name: None}
+    # A group's subscription from an earlier replication would bring back a group that the primary has deleted since.
+    yield from ({name: None} for name in listing.local if name.startswith(GROUP_PREFIX) and name not in theirs)
     for name, own in listing.replicated.items():
         if name in replaced:
             continue

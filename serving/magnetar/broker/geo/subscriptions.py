@@ -259,10 +259,16 @@ class ReplicatedSubscriptions(ShardFeature):
         is_local = id[0] in identity.shard_ids(layout)
         if not layout.geo.peer_origins or (is_local and (not is_original or id[0] >= identity.PLAIN_IDS_END)):
             return id
-        _, found = await self._calls.each(layout, ActOnShardRequest(find_copy=OriginalId(shard_id=id[0], offset=id[1])))
-        copies = [(shard_id, one.copy_offset) for shard_id, one in found.items() if one.HasField("copy_offset")]
+        copies = await self._waiting_copies(layout, OriginalId(shard_id=id[0], offset=id[1]))
+        if is_local:
+            # An older copy does not name the shard of its original, so any one with this position may be meant.
+            copies += await self._waiting_copies(layout, OriginalId(offset=id[1]))
         is_local = is_local or id[0] in identity.shard_ids(await self._topics.get(layout.source))
         return scheduled_ids.chosen(layout.topic, id, copies, is_local=is_local)
+
+    async def _waiting_copies(self, layout: TopicRecord, id: OriginalId) -> list[tuple[int, int]]:
+        _, found = await self._calls.each(layout, ActOnShardRequest(find_copy=id))
+        return [(shard_id, one.copy_offset) for shard_id, one in found.items() if one.HasField("copy_offset")]
 
     async def share_cancellation(self, shard: ServedShard) -> None:
         """Waits briefly until the peer knows of a cancellation, unless the link is known to be down."""

@@ -128,8 +128,13 @@ class Resolver:
         topic, name = topic_name(request.topic), checked_name("producer", request.name)
         newest_known = request.newest_known if request.HasField("newest_known") else None
         registered = await self._topics.producers.register(topic, name, newest_known)
+        role, known = self._topics.geo.of_topic(topic), self._topics.known_layout(topic)
+        is_standby = role is not None and not role.is_primary and (known is None or known.geo.is_linked)
         return broker_pb2.RegisterProducerResponse(
-            producer_id=registered.producer_id, epoch=registered.epoch, outdated=not registered.taken
+            producer_id=registered.producer_id,
+            epoch=registered.epoch,
+            outdated=not registered.taken,
+            is_standby=is_standby,
         )
 
     @rpc("ClaimTopic", needs=Rule.PRODUCE, changes=Changes.REPORTED)

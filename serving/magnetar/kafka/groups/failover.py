@@ -15,7 +15,7 @@ from itertools import islice
 from typing import TYPE_CHECKING
 from weakref import WeakKeyDictionary
 
-from magnetar.broker.geo.groups import group_of
+from magnetar.broker.geo.groups import group_of, subscription_of
 from magnetar.catalog.errors import RETRY_AFTER_MS, rpc_error_of
 from magnetar.kafka.groups.authorization import CHECKED_MAX
 from magnetar.kafka.groups.coordinator import Coordinator, GroupElsewhere, GroupsLoading
@@ -198,9 +198,22 @@ class GroupFailover:
     async def deleting(self, groups: GroupShard, group: str, names: Iterable[str]) -> AsyncIterator[None]:
         """Admits a deletion of offsets, and mirrors it at once, so that no coordinator restores the offsets."""
         async with self.committing(groups, group, names):
+            before = _partitions(groups, group)
             yield
+            if self._record() is None and self._namespace in self._records.namespaces:
+                await self._forget(group, {topic for topic, _ in before - _partitions(groups, group)})
             if (mirror := self._mirrors.get(groups)) is not None:
                 await mirror.flush(group)
+
+    async def _forget(self, group: str, topics: Iterable[str]) -> None:
+        """Deletes the subscriptions that are left from an earlier replication, which the next one would adopt."""
+        gone = common_pb2.ERROR_REASON_SUBSCRIPTION_NOT_FOUND, common_pb2.ERROR_REASON_TOPIC_NOT_FOUND
+        for topic in sorted(topics):
+            try:
+                await self._broker.topics.subscriptions.delete(topic, subscription_of(group))
+            except RpcError as refused:
+                if refused.reason not in gone:
+                    raise
 
     def _unmirrored(self) -> list[str]:
         return [topic for mirror in self._mirrors.values() for _, topic in mirror.unmirrored()]
@@ -252,3 +265,9 @@ class GroupFailover:
         await mirror.review()
         await mirror.flush()
         await groups.check_newest()
+
+
+def _partitions(groups: GroupShard, group: str) -> set[tuple[str, int]]:
+    """Returns the topic and the shard of each offset of a group."""
+    known = groups.groups.get(group)
+    return set() if known is None else {(offset.topic, shard_id) for shard_id, offset in known.offsets.items()}

@@ -83,7 +83,8 @@ class Draining:
                     return why_incomplete(topic, shard.shard_id, shard.log.start_offset) or self._lag(shard)
                 if step == pb.DRAIN_STEP_CHECK_SENT:
                     return self._unsent(shard)
-                problem = await (self._stop(shard) if step == pb.DRAIN_STEP_STOP else self._catch_up(shard))
+                steps = {pb.DRAIN_STEP_STOP: self._stop, pb.DRAIN_STEP_REPORT: self._report}
+                problem = await steps.get(step, self._catch_up)(shard)
                 await shard.check_owned()
                 return problem
         except TimeoutError:
@@ -125,5 +126,8 @@ class Draining:
             return "a transaction is open"
         if is_one_way and (problem := self._unsent(shard)):
             return problem
+        return await self._report(shard)
+
+    async def _report(self, shard: ServedShard) -> str:
         unreported = await self._parts.subscriptions.flush(shard)
         return f"{unreported} acknowledgements are unsent" if unreported else ""

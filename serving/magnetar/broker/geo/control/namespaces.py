@@ -11,6 +11,7 @@ from magnetar.broker.geo import terms
 from magnetar.broker.geo.control.calls import shown
 from magnetar.broker.geo.control.definitions import Definitions
 from magnetar.broker.geo.control.draining import Draining, shards_of
+from magnetar.broker.geo.control.fresh_ids import replace_restored_shards
 from magnetar.broker.geo.control.parts import ControlParts
 from magnetar.broker.geo.control.states import required_namespace
 from magnetar.catalog.errors import operation_refused
@@ -114,6 +115,7 @@ class NamespaceAdmin:
                 f"them: pass --accept-loss to fail over anyway (subscriptions=`{shown(unprotected)}`)"
             )
         peer, instance = await self._parts.connections.peer_of(record), await self._records.instance()
+        warnings = await replace_restored_shards(self._parts, namespace, dry_run=request.dry_run)
         held_back, was_restored = await self._held_back(record), record.is_restored
         for topic in [] if request.dry_run else held_back:
             await self._parts.topics.mark_diverged(topic)
@@ -122,7 +124,7 @@ class NamespaceAdmin:
             return terms.failed_over(enabled(namespace, current), instance, peer)
 
         record = await self._change(namespace, change, dry_run=request.dry_run)
-        response = pb.FailOverResponse(record=namespace_to_message(record), unprotected=unprotected)
+        response = pb.FailOverResponse(record=namespace_to_message(record), unprotected=unprotected, warnings=warnings)
         if held_back:
             response.warnings.append(
                 f"these compacted topics have older messages that {peer.name} has not accepted, so their replication "

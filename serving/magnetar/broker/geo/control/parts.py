@@ -20,6 +20,9 @@ from magnetar.node.settings import BrokerSettings
 from magnetar.placement.peers import Peers
 from magnetar.runtime.supervisor import Supervisor
 from magnetar.shard.geo.peer import PeerConnections
+from magnetar.v1 import admin_pb2
+
+Reshard = Callable[[admin_pb2.SplitShardRequest | admin_pb2.MergeShardsRequest], Awaitable[admin_pb2.CutDescription]]
 
 
 @dataclass(frozen=True, slots=True)
@@ -39,6 +42,7 @@ class ControlParts:
     tasks: Supervisor
     keeps_identity: Callable[[], bool]
     finish_deletion: Callable[[str], Awaitable[None]]
+    reshard: Reshard
     now_us: Callable[[], int]
     rng: random.Random
     fit: asyncio.Event

@@ -1,15 +1,19 @@
 """The admin handler that replaces the standby's copy of a topic.
 
 The standby deletes its topic and creates it again. The new topic has a new origin, so the primary sends it all messages
-that the primary still retains, and copies the replicated subscriptions again.
+that the primary still retains, and copies the replicated subscriptions again. A former primary first sends its
+cancellations, because the primary would otherwise publish the cancelled messages.
 """
 
 from __future__ import annotations
+
+import asyncio
 
 from magnetar.broker.geo.callers import check_chosen
 from magnetar.broker.geo.control.calls import refusing_without_peer
 from magnetar.broker.geo.control.contents import contents_of
 from magnetar.broker.geo.control.definitions import Definitions
+from magnetar.broker.geo.control.draining import Draining, shards_of
 from magnetar.broker.geo.control.namespaces import enabled
 from magnetar.broker.geo.control.parts import ControlParts
 from magnetar.broker.geo.control.stale_copies import why_orphaned
@@ -17,9 +21,10 @@ from magnetar.broker.geo.terms import state_of
 from magnetar.catalog import layout
 from magnetar.catalog.errors import operation_refused, too_many_changes, topic_name, topic_not_found
 from magnetar.catalog.geo_records import StoredNamespace, namespace_of
+from magnetar.catalog.geo_topics import why_stopped
 from magnetar.catalog.topic_cache import StoredTopic
 from magnetar.metadata.model.codec import encode_topic
-from magnetar.metadata.model.records import TopicPurpose
+from magnetar.metadata.model.records import TopicPurpose, TopicRecord
 from magnetar.metadata.store import Put, unchanged
 from magnetar.node.authorization import Rule
 from magnetar.node.declarations import Changes, rpc
@@ -27,9 +32,15 @@ from magnetar.node.rpc import Context
 from magnetar.v1 import geo_admin_pb2 as pb
 from magnetar.wire.names import schedule_of
 
+CANCELLATIONS_S = 8.0
+"""How long a reseed waits for the primary to confirm cancellations. A link that was down retries within this time."""
+
+PAUSE_S = 0.2
+
 
 class Reseeding:
-    def __init__(self, parts: ControlParts, definitions: Definitions) -> None:
+    def __init__(self, parts: ControlParts, definitions: Definitions, draining: Draining) -> None:
+        self._draining = draining
         self._parts = parts
         self._topics = parts.topics
         self._definitions = definitions
@@ -50,6 +61,7 @@ class Reseeding:
                     f"(messages=`{response.discarded_messages}` bytes=`{response.discarded_bytes}` "
                     f"local_subscriptions=`{len(response.local_subscriptions)}`)"
                 )
+            response.warnings.extend(await self._send_cancellations(found.record))
         if not request.dry_run:
             names = await self._definitions.topics.with_schedules([topic])
             await self._mark_deleting(stored, found)
@@ -84,6 +96,31 @@ class Reseeding:
                 f"{namespace}` (topic=`{topic}`)"
             )
         return stored, found
+
+    async def _send_cancellations(self, topic: TopicRecord) -> list[str]:
+        """Waits until the primary has the cancellations that would be discarded with the topic. Returns warnings.
+
+        Raises RpcError if they are still unsent, unless the operator has chosen between two copies of the schedule.
+        """
+        found = await self._topics.find(
+            topic.topic if topic.purpose is TopicPurpose.SCHEDULE else schedule_of(topic.topic)
+        )
+        if found is None or found.record.purpose is not TopicPurpose.SCHEDULE or found.record.is_hidden:
+            return []
+        schedule, time = found.record, asyncio.get_running_loop().time
+        warning = f"the primary publishes any message that was cancelled only in this copy of {schedule.topic}"
+        if why_stopped(schedule) or not schedule.geo.is_linked:
+            return [warning]
+        deadline = time() + CANCELLATIONS_S
+        while (unsent := await self._draining.ask(shards_of([schedule]), pb.DRAIN_STEP_REPORT)) and time() < deadline:  # noqa: ASYNC110
+            await asyncio.sleep(PAUSE_S)
+        if unsent and schedule.topic != topic.topic:
+            raise operation_refused(
+                "the primary has not confirmed all cancellations of scheduled messages: try again when the link has "
+                f"sent them, or discard them with `magnetar geo reseed {schedule.topic}` "
+                f"(cause=`{min(unsent.values())}`)"
+            )
+        return [warning] if unsent else []
 
     async def _discarded(self, found: StoredTopic) -> pb.ReseedTopicResponse:
         """Counts the contents of the topic and of its schedule topic, which is deleted with it."""

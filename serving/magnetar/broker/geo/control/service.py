@@ -22,7 +22,7 @@ class GeoControl:
         self._enabling = Enabling(parts, self.definitions, self._peers)
         self._draining = Draining(parts)
         self._namespaces = NamespaceAdmin(parts, self.definitions, self._draining)
-        self._reseeding = Reseeding(parts, self.definitions)
+        self._reseeding = Reseeding(parts, self.definitions, self._draining)
         self.switching = Switching(parts, self.definitions, self._namespaces, self._draining)
         self.leader = Leader(parts, self.definitions, self.switching.run)
 
