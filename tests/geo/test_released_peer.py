@@ -13,7 +13,8 @@ from pathlib import Path
 import pytest
 from pydantic import BaseModel
 
-from magnetar.client.sync import EARLIEST, LATEST, MessageId, OrderRefused, connect
+from magnetar.client import OrderRefused
+from magnetar.client.sync import EARLIEST, LATEST, MessageId, connect
 from testing.ports import free_ports
 from testing.released_version import released_environment
 

@@ -191,7 +191,10 @@ async def test_a_restored_cluster_is_not_caught_up_before_its_topics_are_compare
     await until(is_known)
 
 
-async def test_a_restored_primary_does_not_issue_the_ids_of_lost_messages(linked: Regions) -> None:
+async def test_a_restored_primary_does_not_issue_the_ids_of_lost_messages(
+    linked: Regions, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("magnetar.broker.geo.control.fresh_ids.REPLACE_S", 60)
     east = linked.east
     await (await east.client()).admin.topics.create(OLD, partitions=1)
     async with (await east.client()).producer(TOPIC) as producer:

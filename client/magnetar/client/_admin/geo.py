@@ -40,6 +40,9 @@ SWITCH_S_MAX = 3600.0
 OVERDUE_S = 60.0
 """How long `switch` waits beyond its timeout for the cluster to finish or undo the switch."""
 
+PEER_ATTEMPTS = 4
+"""How often `verify` asks whether the peer responds. A status waits only a few seconds for a busy peer."""
+
 OnStatus = Callable[[GeoStatus], object]
 
 
@@ -201,8 +204,10 @@ class Geo(AdminCalls):
             raise InvalidArgument(f"max_lag must be a period such as 5s (max_lag=`{max_lag}`)")
         if topic is not None:
             topic = full_topic(topic if "/" in str(topic) else f"{namespace}/{topic}")
-        status = await self.status(namespace, count=1)
-        if status.peer_problem:
+        for _ in range(PEER_ATTEMPTS):
+            if not (status := await self.status(namespace, count=1)).peer_problem:
+                break
+        else:
             raise OrderRefused(f"the copy at {status.peer} cannot be read: {status.peer_problem}")
         call = partial(self._call, "InspectGeo", response=pb.InspectGeoResponse)
         return await compare_namespace(Session(call, namespace, status.peer, limit, wait_s, on_progress), topic)
