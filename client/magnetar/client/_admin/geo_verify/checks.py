@@ -1,8 +1,6 @@
 """Decides what is compared in a topic, and what each kind of difference means.
 
 In the text of a check, {here} is the cluster in which the query looks, and {there} is the other one.
-
-Pure: this module does no I/O.
 """
 
 from __future__ import annotations

@@ -2,8 +2,6 @@
 
 A shard deletes its oldest messages first, and stores the messages of an origin and a slot in the order of their
 positions. A message that follows one that the shard still has was therefore not deleted from that shard.
-
-Pure: this module does no I/O.
 """
 
 from __future__ import annotations

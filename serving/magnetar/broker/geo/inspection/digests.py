@@ -1,7 +1,4 @@
-"""Computes digests of stored messages that do not depend on how the messages are batched or compressed.
-
-Pure: this module does no I/O.
-"""
+"""Computes digests of stored messages that do not depend on how the messages are batched or compressed."""
 
 from __future__ import annotations
 
