@@ -179,6 +179,7 @@ class TopicComparison:
         raise OrderRefused(TOO_BUSY)
 
     async def _is_stored(self, side: int, id: MessageId) -> bool:
+        assert id.offset is not None
         end = self._read[side, id.shard]
         page = await self._ask(side, shard_id=id.shard, first_offset=id.offset, end_offset=end, messages=True)
         edges = [id.offset - 1, *(offset for batch in page.batches for offset in batch.offsets), page.next_offset]
