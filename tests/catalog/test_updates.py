@@ -13,6 +13,7 @@ from magnetar.catalog.updates import RecordUpdater
 from magnetar.client import connect
 from magnetar.metadata.cluster.instance import cluster_instance
 from magnetar.metadata.deletion import deleting
+from magnetar.metadata.model.codec import encode_subscription
 from magnetar.metadata.model.records import Anchor, SubscriptionType
 from magnetar.metadata.store import Delete, MetadataUnavailable, Put, exists
 from magnetar.node.rpc import RpcError
@@ -186,3 +187,13 @@ async def test_a_subscription_does_not_seem_missing_after_a_stale_read(cluster):
         cluster.store.stale[key] = [None]
         await call(TOPIC, "billing", *arguments)
     assert await cluster.store.get(key) is None
+
+
+async def test_a_queue_keeps_its_key_order_after_a_stale_read(cluster, shard, monkeypatch):
+    records = cluster.brokers[0].topics.subscriptions
+    unordered = await records.create(TOPIC, "billing", QUEUE, Anchor.EARLIEST)
+    key = KEYSPACE.subscription(TOPIC, "billing")
+    await cluster.store.txn([], [Put(key, encode_subscription(unordered.with_key_order(True)))])
+    await eventually(lambda: shard._applied_records.get("billing", unordered).is_key_ordered)
+    monkeypatch.setattr(records, "open", lambda *_, **__: asyncio.sleep(0, unordered))
+    assert (await shard.subscription("billing", QUEUE, Anchor.EARLIEST, create=False)).stored_order

@@ -224,9 +224,12 @@ class SubscribedShard:
                     f"the metadata store returned stale data: try again (subscription=`{record.name}`)",
                     retry_after_ms=RETRY_AFTER_MS,
                 )
+        applied = self._applied_records.get(record.name, record)
         await self._ensure_cursor(record)
         self._unused.used.add(record.name)
         opened = self._subscription(record)
+        if applied.subscription_id == record.subscription_id and applied.key_order_changes > record.key_order_changes:
+            opened.record_changed(applied)  # The read was stale, and the watch does not report a change twice.
         opened.is_new = record.created_us >= began_us
         if isinstance(opened, QueueSubscription):
             opened.after_grace = partial(self._drop_expired, record.name)
