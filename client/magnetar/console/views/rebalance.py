@@ -62,7 +62,9 @@ def operations_section(operations: Seen[list[RebalanceOperation]]) -> Section:
                     is_state=True,
                 ),
                 bar(Cell(f"{one.percent:.0f}", "%"), one.percent, 100),
-                number(one.moves),
+                Cell(f"{one.moves:,}", f"({one.moves_skipped:,} skipped)", is_number=True)
+                if one.moves_skipped
+                else number(one.moves),
                 measured(human_rate(one.throttle) if one.throttle else "-"),
                 Cell(_time_left(one)),
                 Cell(one.trigger or "started by an operator", tone="muted"),

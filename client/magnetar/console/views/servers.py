@@ -242,11 +242,19 @@ def _archive(tier: TierStatus | None) -> list[Section]:
     return [Section("Archive", columns, [row], remarks=[remark("bad", problem) for problem in tier.problems])]
 
 
+def fold_by_cause(problems: Sequence[str]) -> list[str]:
+    """Merges the problems of the form `replica: cause` that have the same cause."""
+    by_cause: dict[str, list[str]] = {}
+    for problem in problems:
+        by_cause.setdefault(problem.partition(": ")[2] or problem, []).append(problem)
+    return [same[0] if len(same) == 1 else f"{len(same)} replicas: {cause}" for cause, same in by_cause.items()]
+
+
 def _repair(repair: Seen[RepairStatus]) -> Section:
     found = repair.value
     if found is None:
         return Section("Repair", empty=empty(repair, ""))
-    remarks = [remark("warn", problem) for problem in found.problems]
+    remarks = [remark("warn", problem) for problem in fold_by_cause(found.problems)]
     if not found.enabled:
         remarks.insert(0, remark("warn", "Automatic repair is disabled. Enable it with `magnetar cluster repair --on`"))
     return Section(
