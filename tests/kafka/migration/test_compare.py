@@ -217,10 +217,12 @@ async def test_messages_that_mirror_maker_changes_or_cannot_keep_are_explained(o
     )
     await publish(old, "dense", record_batch([bytes(1_000)] * 300, codec=1))
     await asyncio.to_thread(old.alter, "dense", "retention.bytes", "200000")
-    assert {one for one in listed((await compare("--before"))[1]) if " messages " in one} == {
+    assert {one for one in listed((await compare("--before"))[1]) if one.endswith(":0")} == {
         "notice messages untimed:0", "notice messages changed:0", "divergence messages negative:0",
-        "unknown messages header:0", "divergence messages dense:0",
+        "unknown messages header:0", "divergence setting dense:0",
     }  # fmt: skip
+    await publish(new, "dense", record_batch([bytes(1_000)] * 300))
+    assert "divergence setting dense:0" in listed((await compare("--topics", "dense"))[1])
     for topic, value, exit_code in (("untimed", b"1", 0), ("changed", b"2", 10)):
         await publish(new, topic, record_batch([value]))
         assert (await compare("--topics", topic))[0] == exit_code

@@ -16,7 +16,7 @@ from magnetar.cli.framework.differences import Severity
 from magnetar.cli.kafka.cluster import without_timestamp
 from magnetar.cli.kafka.compacted import align_compacted
 from magnetar.cli.kafka.contents import NO_TIMESTAMP, Alignment, Bounds, Record, align
-from magnetar.cli.kafka.readiness import DELETE_REJECTED, RAISE_RETENTION, UNTIMED, check_size_limit
+from magnetar.cli.kafka.readiness import DELETE_REJECTED, UNTIMED, check_retention, check_size_limit
 from magnetar.cli.kafka.settings import AFTER_COPYING, Topic, differing
 from magnetar.cli.kafka.survey import Survey
 from magnetar.text.format import human_bytes, number_of
@@ -39,6 +39,7 @@ class _Originals:
     """
 
     first_offset: int | None = None
+    size_bytes: int = 0
     has_untimed: bool = False
     suspects: dict[str, Record] = field(default_factory=dict)
 
@@ -95,12 +96,12 @@ class Comparison:
         new, old = survey.new.bounds(topic.name, number), survey.old.bounds(topic.name, number)
         counted = survey.report.compared["message"]
         found = self._align(topic, number, old, new, seen, with_times=True)
+        check_retention(survey, topic, subject, seen.size_bytes)
         if seen.has_untimed and (found.lost or found.extra or found.uncopied):
             survey.add(Severity.NOTICE, "messages", subject, f"{UNTIMED}, so timestamps are not compared")
             survey.report.compared["message"] = counted
             found = self._align(topic, number, old, new, seen, with_times=False)
-        is_trimmed = new.start > 0 and topic.retention_bytes is not None
-        self._report_messages(subject, found, RAISE_RETENTION if is_trimmed else _COPY_AGAIN)
+        self._report_messages(subject, found)
         if found.uncopied:
             self._report_uncopied(subject, found, seen.suspects)
         for name, bounds in (("old", old), ("new", new)):
@@ -126,6 +127,7 @@ class Comparison:
                     seen.suspects[problem] = record
                 if seen.first_offset is None:
                     seen.first_offset = record.offset
+                seen.size_bytes += record.size_bytes
                 seen.has_untimed |= record.timestamp == NO_TIMESTAMP
                 yield record
 
@@ -145,11 +147,11 @@ class Comparison:
                 found.outlived.count -= 1
         return found
 
-    def _report_messages(self, subject: str, found: Alignment, if_lost: str) -> None:
+    def _report_messages(self, subject: str, found: Alignment) -> None:
         add = self._survey.add
         if found.lost:
             detail = f"the message at old offset {found.lost.first} is missing, changed or out of order in the copy"
-            add(Severity.DIVERGENCE, "messages", subject, detail, if_lost)
+            add(Severity.DIVERGENCE, "messages", subject, detail, _COPY_AGAIN)
         if found.extra:
             detail = (
                 f"{number_of(found.extra.count, 'extra message')} (aborted, repeated or from another producer), "

@@ -13,7 +13,6 @@ from magnetar.cli.kafka.survey import Survey
 from magnetar.text.format import human_bytes, number_of
 
 DELETE_REJECTED = "Delete these messages in the old cluster, or leave the topic out with --topics"
-RAISE_RETENTION = "Raise retention.bytes in the old cluster, then copy the topic from the start"
 UNTIMED = "some messages have no timestamp, and their copies get the time of copying"
 _Jobs = defaultdict[tuple[str, int], dict[str, int]]
 """The offset of each Quix Streams job with state, by partition."""
@@ -48,6 +47,13 @@ def check_size_limit(survey: Survey, topic: Topic) -> None:
         survey.add(Severity.NOTICE, "setting", topic.name, detail, "Check that no producer sends larger batches")
 
 
+def check_retention(survey: Survey, topic: Topic, subject: str, size_bytes: int) -> None:
+    """Reports a partition whose copy would lose its oldest messages, which may happen only after the switch."""
+    if topic.retention_bytes is not None and size_bytes > topic.retention_bytes:
+        detail = f"an uncompressed copy takes about {human_bytes(size_bytes)}, so retention.bytes would shorten it"
+        survey.add(Severity.DIVERGENCE, "setting", subject, detail, "Raise retention.bytes in both clusters")
+
+
 def _check_topic(survey: Survey, jobs: _Jobs, topic: Topic) -> None:
     check_size_limit(survey, topic)
     for name, value in carried_over(topic, survey.new.message_bytes_max).items():
@@ -78,9 +84,7 @@ def _check_messages(survey: Survey, jobs: _Jobs, topic: Topic, number: int, subj
         has_untimed |= record.timestamp == NO_TIMESTAMP
     if has_untimed:
         survey.add(Severity.NOTICE, "messages", subject, UNTIMED)
-    if topic.retention_bytes is not None and size_bytes > topic.retention_bytes:
-        detail = f"the copy is not compressed and takes about {human_bytes(size_bytes)}, which exceeds retention.bytes"
-        survey.add(Severity.DIVERGENCE, "messages", subject, detail, RAISE_RETENTION)
+    check_retention(survey, topic, subject, size_bytes)
     for group, offset in jobs[topic.name, number].items():
         if offset > unchanged_to:
             survey.add_lost_state(f"{group} on {subject}")
