@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import ssl
 from collections.abc import Callable
+from dataclasses import replace
 from functools import partial
 from typing import TYPE_CHECKING
 
@@ -40,6 +41,7 @@ from magnetar.kafka.handlers.topics import TopicRequests
 from magnetar.kafka.handlers.transaction_admin import TransactionList
 from magnetar.kafka.handlers.transactions import TransactionHandler
 from magnetar.kafka.network.connection import ConnectionProtocol
+from magnetar.kafka.network.isolation import CHECK_S, Isolation
 from magnetar.kafka.network.listener import KafkaPort
 from magnetar.kafka.network.metrics import KafkaMetrics
 from magnetar.kafka.network.node_ids import node_number
@@ -109,11 +111,12 @@ class KafkaServer:
         reserve = partial(broker.ids.reserve, COUNTER_KAFKA_PRODUCER, RESERVED_PRODUCER_IDS)
         await reserve()
         broker.tasks.every(RESERVE_INTERVAL_S, reserve, "reserve producer ids")
+        isolation = Isolation(broker)
+        broker.tasks.every(CHECK_S, isolation.ask_peers, "check whether other brokers have a session")
 
         def new_connection(kind: PortKind) -> ConnectionProtocol:
-            return ConnectionProtocol(
-                self._handlers, self._connections, self._memory, self._metrics, broker.authorizer, kind
-            )
+            authorizer = replace(broker.authorizer, check_current=isolation.check_current)
+            return ConnectionProtocol(self._handlers, self._connections, self._memory, self._metrics, authorizer, kind)
 
         self._port = KafkaPort(
             settings.kafka_listen,

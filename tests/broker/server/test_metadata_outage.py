@@ -11,6 +11,7 @@ from confluent_kafka import Consumer, Producer
 from magnetar.broker.broker import Broker
 from magnetar.client import DeadLetter, connect
 from magnetar.client.errors import ClusterUnavailable
+from magnetar.kafka.network.isolation import CONFIRMATIONS, Isolation
 from magnetar.v1 import broker_pb2, common_pb2, schemas_pb2
 from magnetar.wire.names import REDRIVE
 from testing.bookie_cluster import KEYSPACE
@@ -151,3 +152,34 @@ async def test_new_kafka_clients_publish_and_continue_from_their_offsets(cluster
     other = await cluster.start_broker("broker1", kafka_listen="127.0.0.1:0", share_after_s=3600)
     await begin_outage(cluster)
     await asyncio.to_thread(application, other, b"during", is_idempotent=True)
+
+
+@pytest.mark.slow
+async def test_a_kafka_producer_leaves_a_broker_that_is_cut_off_alone(cluster: Cluster) -> None:
+    def publish() -> None:
+        errors = []
+        producer.produce("orders", b"x", partition=0, on_delivery=lambda error, _: errors.append(error))
+        producer.flush(3 * PATIENCE_S)
+        assert errors == [None]
+
+    first = await cluster.start_broker(kafka_listen="127.0.0.1:0", share_after_s=3600)
+    async with connect(first.address) as client, client.producer(TOPIC) as native:
+        await native.send(b"x")
+    other = await cluster.start_broker("broker1", kafka_listen="127.0.0.1:0", share_after_s=3600)
+    await eventually(lambda: len(first.view.brokers()) == 2)
+    producer = Producer({"bootstrap.servers": first._kafka.address, "enable.idempotence": True})
+    await asyncio.to_thread(publish)
+    await first.view.close()
+    cluster.store.lost_keys.add(KEYSPACE.broker("broker0"))
+    await cluster.end_session(first)
+    await eventually(lambda: other.served.idle_count + len(other.served) > 0)
+    await asyncio.to_thread(publish)
+
+
+async def test_kafka_clients_stay_if_no_broker_has_a_session(cluster: Cluster, calls: Calls) -> None:
+    await calls.resolve()
+    isolation = Isolation(await cluster.start_broker("broker1"))
+    await begin_outage(cluster)
+    for _ in range(CONFIRMATIONS):
+        await isolation.ask_peers()
+    isolation.check_current()

@@ -1,0 +1,60 @@
+"""Sends Kafka clients away from a broker that has lost the metadata store while other brokers still reach it.
+
+Those brokers take over its shards, which this broker cannot see, so it would keep naming itself as the leader. Kafka's
+protocol cannot mark metadata as stale, and a client asks another broker only if its connection fails. If no broker
+reaches the store, no shard can move, and the broker keeps serving.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from typing import TYPE_CHECKING
+
+from magnetar.node.rpc import RpcError, unavailable
+from magnetar.placement.peers import ADMIN_SERVICE
+from magnetar.v1 import admin_pb2 as pb
+
+if TYPE_CHECKING:
+    from magnetar.broker.broker import Broker
+
+CHECK_S = 1.0
+CALL_S = 2.0
+PEERS_ASKED_MAX = 3
+CONFIRMATIONS = 3
+"""When the store fails or returns, brokers notice it at slightly different times. One check is therefore not enough."""
+
+
+class Isolation:
+    """Asks other brokers whether they have a session, for as long as this broker has none."""
+
+    def __init__(self, broker: Broker) -> None:
+        self._broker = broker
+        self._confirmations = 0
+        self._first = 0
+
+    def check_current(self) -> None:
+        """Implements `Authorizer.check_current` for Kafka connections. Raises RpcError(UNAVAILABLE)."""
+        self._broker.authorizer.check_current()
+        if self._confirmations >= CONFIRMATIONS and self._broker.is_cut_off:
+            raise unavailable("this broker has no session in the metadata store, but others do: use another broker")
+
+    async def ask_peers(self) -> None:
+        broker = self._broker
+        if not broker.is_cut_off:
+            self._confirmations = 0
+            return
+        others = [one.address for one in broker.view.brokers() if one.owner.broker_id != broker.settings.id]
+        asked = (others[self._first :] + others[: self._first])[:PEERS_ASKED_MAX]
+        if any(await asyncio.gather(*map(self._has_session, asked))):
+            self._confirmations += 1
+        else:
+            self._confirmations, self._first = 0, (self._first + PEERS_ASKED_MAX) % max(1, len(others))
+
+    async def _has_session(self, address: str) -> bool:
+        """Makes a cheap admin call. A broker without a session refuses such calls."""
+        method, request = ADMIN_SERVICE + "ReportSettings", pb.ReportSettingsRequest()
+        try:
+            await self._broker.peers.call(address, method, request, pb.ReportSettingsResponse, CALL_S)
+        except RpcError:
+            return False
+        return True
