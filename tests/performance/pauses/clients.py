@@ -18,6 +18,12 @@ from testing.gateway_world import gateway_for, ok
 TOPIC = "pauses"
 BACKLOG = [bytes(128 << 10)] * 32
 POLL_S = 0.05
+KAFKA_TIMEOUTS = {
+    "socket.timeout.ms": 3000,
+    "socket.connection.setup.timeout.ms": 3000,
+    "topic.metadata.refresh.interval.ms": 3000,
+}
+"""A frozen broker closes no connection, and with the defaults librdkafka waits a minute for its response."""
 
 Steps = AsyncIterator[Callable[[], Awaitable[object]]]
 
@@ -90,7 +96,7 @@ async def kafka_group(cluster: Cluster, group: str) -> Steps:
 
 
 def _kafka_settings(cluster: Cluster) -> dict[str, Any]:
-    return {"bootstrap.servers": cluster.kafka_servers, "log_level": 0}
+    return {"bootstrap.servers": cluster.kafka_servers, "log_level": 0} | KAFKA_TIMEOUTS
 
 
 CLIENTS = {

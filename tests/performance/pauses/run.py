@@ -39,6 +39,7 @@ from magnetar.runtime.bounded import bounded_map
 LIMIT_S = 40.0
 HEALTH_AFTER_S, WATCH_S = 6.0, 9.0
 """Both are longer than a lease."""
+HEALTH_CHECKS_MAX = 4
 STEP_PAUSE_S = 0.05
 MANY_TOPICS = "many-topics"
 
@@ -94,8 +95,17 @@ async def prepare(cluster: Cluster) -> tuple[str, str]:
     return owner, next(group for n in range(100) if cluster.coordinator(group := f"group-{n}") == owner)
 
 
+async def health_naming(fault: str, server: str) -> list[str]:
+    """Returns the findings. The check is repeated if necessary, because a slow link shows only after enough writes."""
+    for _ in range(HEALTH_CHECKS_MAX):
+        await asyncio.sleep(HEALTH_AFTER_S)
+        findings = await health(server, 2 if fault == "metadata-down" else LIMIT_S)
+        if HEALTH_SAYS.get(fault, "") in "\n".join(findings):
+            break
+    return findings
+
+
 async def health(server: str, timeout_s: float) -> list[str]:
-    await asyncio.sleep(HEALTH_AFTER_S)
     try:
         async with connect(server, timeout=timeout_s) as client:
             found = await client.admin.cluster.health()
@@ -119,8 +129,7 @@ async def measure(fault: str, folder: Path) -> bool:
             assert "never" not in await load.pauses(), "the clients did not start"
             if isinstance(begun := FAULTS[fault](cluster, owner), AbstractContextManager):
                 stack.enter_context(begun)
-            checking = health(bystander, 2 if fault == "metadata-down" else LIMIT_S)
-            findings, _ = await asyncio.gather(checking, asyncio.sleep(WATCH_S))
+            findings, _ = await asyncio.gather(health_naming(fault, bystander), asyncio.sleep(WATCH_S))
             has_resumed = print_row(fault, *await load.pauses())
         if fault == "metadata-down":
             async with running_load(cluster, group) as load:

@@ -49,6 +49,7 @@ from magnetar.ledger.transport.bookie_wire import (
     read_results_from_frame,
 )
 from magnetar.ledger.transport.eager_future import EagerFuture
+from magnetar.ledger.transport.probe import SLOW_WRITES_S
 from magnetar.rpc.channel import Channel, open_channel
 from magnetar.rpc.wakeup import Wakeup
 from magnetar.runtime.delays import Delays, RecentDelays
@@ -56,7 +57,6 @@ from magnetar.v1 import bookie_pb2 as pb
 from magnetar.v1 import common_pb2
 
 CALL_TIMEOUT_S = 5.0
-SLOW_RESPONSE_S = 0.05
 PAUSE_FIRST_S = 0.05
 PAUSE_MAX_S = 2.0
 SMALL_FRAMES_MAX = 2
@@ -209,9 +209,9 @@ class GrpcBookie(BatchingBookieRpc):
     def bookie_id(self) -> str:
         return self._bookie_id
 
-    def write_delays(self) -> Delays:
-        """Returns how many of the recent responses to adds were slow."""
-        return self._adds.delays.recent(self._loop.time())
+    def write_delays(self, threshold_s: float) -> Delays:
+        """Returns how many of the recent responses to adds took `threshold_s`, which is one of SLOW_WRITES_S."""
+        return self._adds.delays[threshold_s].recent(self._loop.time())
 
     def add(self, group: AddGroup) -> asyncio.Future[AddResult]:
         frame_bytes = frame_bytes_of(group)
@@ -257,7 +257,7 @@ class _Pipe(Generic[ItemT, ResultT]):
     ) -> None:
         self._loop = asyncio.get_running_loop()
         self._kind = kind
-        self.delays = RecentDelays(SLOW_RESPONSE_S)
+        self.delays = {threshold_s: RecentDelays(threshold_s) for threshold_s in SLOW_WRITES_S}
         self._check_handshake = check_handshake
         self._channel = channel
         self._timeout_s = timeout_s
@@ -424,7 +424,9 @@ class _Pipe(Generic[ItemT, ResultT]):
             results = dict(self._kind.results(self._parse(await stream.read())))
             completed = sorted(sent.keys() & results.keys())
             if completed:
-                self.delays.add(sent[completed[0]].since, self._loop.time())
+                since, now = sent[completed[0]].since, self._loop.time()
+                for delays in self.delays.values():
+                    delays.add(since, now)
             for first in completed:
                 one = sent.pop(first)
                 self._held_bytes -= one.held_bytes

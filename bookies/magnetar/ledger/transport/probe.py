@@ -14,6 +14,9 @@ NO_LEDGER = (1 << 63) - 1
 Even a bookie that has lost data denies having this ledger, so a response of UNKNOWN always means a failed call.
 """
 
+SLOW_WRITES_S = 0.05, 0.2
+"""The durations from which writes are counted as slow. The second, TCP's shortest timeout, stands out on busy hosts."""
+
 
 async def why_silent(bookies: Bookies, bookie_id: str, timeout_s: float) -> str:
     """Returns the reason why the bookie did not respond, or an empty string if it responded."""
@@ -32,13 +35,13 @@ async def probe(bookies: Bookies, bookie_id: str, timeout_s: float) -> tuple[str
 
 @runtime_checkable
 class _TimedConnection(Protocol):
-    def write_delays(self) -> Delays: ...
+    def write_delays(self, threshold_s: float) -> Delays: ...
 
 
-def write_delays(bookies: Bookies, bookie_id: str) -> Delays:
+def write_delays(bookies: Bookies, bookie_id: str, threshold_s: float) -> Delays:
     """Returns how many recent writes to the bookie were slow. Only writes over a network are counted."""
     connection = bookies.rpc(bookie_id)
-    return connection.write_delays() if isinstance(connection, _TimedConnection) else Delays()
+    return connection.write_delays(threshold_s) if isinstance(connection, _TimedConnection) else Delays()
 
 
 async def read_clock(bookies: Bookies, bookie_id: str, timeout_s: float) -> int | None:

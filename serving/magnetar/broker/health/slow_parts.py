@@ -1,7 +1,4 @@
-"""Names slow disks and links. A write needs only its ack quorum, so clients do not reveal a single slow bookie.
-
-Pure: this module does no I/O.
-"""
+"""Names slow disks and links. A write needs only its ack quorum, so clients do not reveal a single slow bookie."""
 
 from __future__ import annotations
 

@@ -15,7 +15,7 @@ from magnetar.broker.health.clock_task import ClockTask
 from magnetar.broker.health.slow_parts import late_bookies, slow_parts
 from magnetar.broker.stats.reports import BrokerReports
 from magnetar.ledger.transport.bookie_rpc import Bookies
-from magnetar.ledger.transport.probe import probe, write_delays
+from magnetar.ledger.transport.probe import SLOW_WRITES_S, probe, write_delays
 from magnetar.metadata.backends.leases import TTL_S_MIN
 from magnetar.metadata.store import MetadataStore, MetadataUnavailable
 from magnetar.node.authorization import Rule
@@ -83,7 +83,9 @@ class StorageReports:
                 response.silent_bookies[name] = reason
             elif commit_ms:
                 response.slow_commit_ms[name] = commit_ms
-        response.late_bookies.update(late_bookies({name: write_delays(self._bookies, name) for name in names}))
+        for threshold_s in SLOW_WRITES_S:
+            delays = {name: write_delays(self._bookies, name, threshold_s) for name in names}
+            response.late_bookies.update(late_bookies(delays))
         return response
 
     async def add_to(self, findings: Findings) -> None:
