@@ -242,13 +242,9 @@ class Broker:
         self.tasks = Supervisor(log, rng.random, is_operational, self.metrics.tasks.count_failure)
         self._owners = ShardOwners(self, ClusterRecords(store, keyspace), bookies, now_us, rng)
         self.ids = IdBlocks(store, keyspace, rng=rng)
+        ask_owner = self._owners.ask_ancestor
         self.topics = TopicCatalog(
-            store,
-            keyspace,
-            self.ids,
-            now_us,
-            ask_owner=self._owners.ask_ancestor,
-            has_session=lambda: not self.is_cut_off,
+            store, keyspace, self.ids, now_us, ask_owner=ask_owner, has_session=lambda: not self.is_cut_off
         )
         self.partitions = PartitionRecords(self.topics, store, keyspace, self.ids, now_us)
         self.ownership = Ownership(
