@@ -26,7 +26,7 @@ def cluster(tmp_path: Path) -> Iterator[Cluster]:
     cluster = Cluster(tmp_path / "cluster", brokers=3, settings=SETTINGS)
     environment = released_environment(tmp_path / "released", "93672703")
     for process in cluster.processes.values():
-        process.inside = ("env", *(f"{key}={value}" for key, value in environment.items()))
+        process.inside = ("env", f"PYTHONPATH={environment['PYTHONPATH']}")
     with cluster:
         yield cluster
 
