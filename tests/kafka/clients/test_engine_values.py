@@ -79,7 +79,7 @@ async def test_flink_reads_the_values_of_a_local_query_or_fails(
     await send(native, "plain", [{"id": -3, "count": 0.25}])  # The table was defined before this fraction arrived.
     for topic in ("plain", "avro", "typed"):
         async with native.producer(topic) as producer:
-            await producer.send(b"", key="deleted")
+            await producer.delete("deleted")
     windows = "SELECT COUNT(*) AS n FROM TUMBLE(TABLE typed, DESCRIPTOR(seen), INTERVAL '1' DAY)"
     (tmp_path / "counted").write_text(f"CREATE VIEW counted AS {windows} GROUP BY window_start, window_end")
     jars = (
