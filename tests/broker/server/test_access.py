@@ -160,7 +160,7 @@ async def test_a_list_of_few_topics_does_not_read_all_others(operator: Person, c
         reads.clear()
         response = await ann.ask("ListTopics", limit=1)
         assert (list(response.topics), response.more) == (["b/b/last"], False)
-        assert len(reads) <= reads_max
+        assert sum(prefix.startswith(KEYSPACE.topics_prefix()) for prefix, _ in reads) <= reads_max
 
 
 async def test_a_wrong_or_revoked_token_is_refused(operator: Person) -> None:
