@@ -250,8 +250,8 @@ class BrokerMetrics:
     """Registers the metrics of one broker."""
 
     def __init__(self, registry: CollectorRegistry) -> None:
-        def counter(name: str, text: str) -> Counter:
-            return Counter(f"magnetar_broker_{name}", text, registry=registry)
+        def counter(name: str, text: str, labels: tuple[str, ...] = ()) -> Counter:
+            return Counter(f"magnetar_broker_{name}", text, labels, registry=registry)
 
         def plain(name: str, text: str) -> PlainCounter:
             return PlainCounter(f"magnetar_broker_{name}", text, registry)
@@ -310,12 +310,7 @@ class BrokerMetrics:
         self.access_age = gauge("access_age_seconds", "Time since the broker last read all tokens and grants")
         self.anonymous_streams = gauge("anonymous_streams", "Open streams of clients without a token")
         self.streams = gauge("streams", "Open client streams by kind", ("kind",))
-        self.refusals = Counter(
-            "magnetar_broker_refusals",
-            "Rejected requests, handles and streams, by reason",
-            ("reason",),
-            registry=registry,
-        )
+        self.refusals = counter("refusals", "Rejected requests, handles and streams, by reason", ("reason",))
         self.hand_offs.labels("stayed")
         # Create the series now, because an alert on its increase would miss the increment that creates it.
         self.refusals.labels("internal")
