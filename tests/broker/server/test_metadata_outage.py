@@ -9,7 +9,7 @@ import pytest
 from confluent_kafka import Consumer, Producer
 
 from magnetar.broker.broker import Broker
-from magnetar.client import DeadLetter, connect
+from magnetar.client import LATEST, DeadLetter, connect
 from magnetar.client.errors import ClusterUnavailable
 from magnetar.kafka.network.isolation import CONFIRMATIONS, Isolation
 from magnetar.v1 import broker_pb2, common_pb2, schemas_pb2
@@ -114,6 +114,28 @@ async def test_a_current_layout_is_preferred_to_that_of_a_broker_that_is_cut_off
     await eventually(lambda: broker.is_cut_off and len(other.ownership.mine()) == 1)
     async with connect(f"{broker.address},{other.address}") as client, client.producer(TOPIC) as producer:
         assert (await producer.send(b"2")).offset == 1
+
+
+@pytest.mark.parametrize("change", ["split", "recreate"])
+async def test_a_reader_that_knows_only_a_cut_off_broker_misses_no_shard(
+    cluster: Cluster, broker: Broker, monkeypatch: pytest.MonkeyPatch, change: str
+) -> None:
+    async with connect(broker.address) as client:
+        async with client.producer(TOPIC) as producer:
+            await producer.send(b"1", key="k")
+        cut_off = await cluster.start_broker("broker1")
+        await cut_off.view.close()
+        await cut_off.topics.close()
+        cluster.store.lost_keys.add(KEYSPACE.broker("broker1"))
+        await cluster.end_session(cut_off)
+        await eventually(lambda: cut_off.is_cut_off and len(broker.view.brokers()) == 1)
+        await (client.admin.topics.split if change == "split" else client.admin.topics.delete)(TOPIC)
+        async with client.producer(TOPIC) as producer:
+            await producer.send(b"2", key="k")
+    monkeypatch.setattr("magnetar.client._transport.bootstrap.SILENCE_S_MAX", 0)  # The current broker seems slow.
+    monkeypatch.setattr("magnetar.client._transport.lookup.ATTEMPT_S_MAX", PATIENCE_S)
+    async with connect(cut_off.address) as client, client.reader(TOPIC, stop=LATEST, create=False) as reader:
+        assert [message.payload async for message in reader] == ([b"1", b"2"] if change == "split" else [b"2"])
 
 
 async def test_a_new_gateway_publishes_and_serves_a_queue(cluster: Cluster, broker: Broker) -> None:

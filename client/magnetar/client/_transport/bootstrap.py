@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import math
 import random
+from collections import deque
 from collections.abc import Callable, Iterable, Sequence
 
 from magnetar.client._transport.broker_error import BrokerError, unavailable
@@ -100,27 +101,27 @@ class Brokers:
             check: A method that takes an empty request. While a broker responds to it, the broker counts as busy with
                 the request and not as silent.
             is_stale: Returns whether a response comes from a broker that cannot reach the metadata store. Such a
-                response is returned only after all other brokers were tried, because that broker may be cut off alone.
+                response is returned only after all other attempts have ended, because that broker may be cut off alone.
+                That includes the brokers that the client has learned meanwhile.
         """
         loop = asyncio.get_running_loop()
-        addresses = iter(self.known())
+        known = self.known()
+        addresses = deque(known)
         asked: dict[asyncio.Task[bytes], str] = {}
         failure: BrokerError | None = None
         stale: bytes | None = None
-        silent_at = 0.0
         try:
             while True:
                 remaining_s = deadline - loop.time()
-                address = None if failure is not None and remaining_s <= 0.0 else next(addresses, None)
+                address = addresses.popleft() if addresses and (failure is None or remaining_s > 0.0) else None
                 if address is not None:
                     time_s = max(ATTEMPT_S_MIN, min(attempt_s, remaining_s))
                     asked[asyncio.create_task(self._rpc.call(address, method, request, time_s))] = address
-                    silent_at = loop.time() + SILENCE_S_MAX
-                elif stale is not None and (not asked or loop.time() >= silent_at):
+                elif stale is not None and not asked:
                     return stale
                 elif not asked:
                     raise failure or unavailable("no broker is known: name one in connect()")
-                wait_s = None if address is None and stale is None else SILENCE_S_MAX
+                wait_s = None if address is None else SILENCE_S_MAX
                 done, _ = await asyncio.wait(asked, timeout=wait_s, return_when=asyncio.FIRST_COMPLETED)
                 while check and address and not done and await self.is_responding(address, check, b""):
                     done, _ = await asyncio.wait(asked, timeout=wait_s, return_when=asyncio.FIRST_COMPLETED)
@@ -129,6 +130,9 @@ class Brokers:
                     error = task.exception()
                     if error is None and is_stale is not None and is_stale(task.result()):
                         stale = stale or task.result()
+                        learned = [other for other in self.known() if other not in known]
+                        known += learned
+                        addresses += learned
                         continue
                     if error is None:
                         self._preferred = address

@@ -185,7 +185,7 @@ class Layouts:
             request.SerializeToString(),
             attempt_s=ATTEMPT_S_MAX,
             several=True,
-            is_stale=_is_stale,
+            is_stale=self._is_stale,
             timeout_s=timeout_s,
         )
         resolved = broker_pb2.ResolveResponse.FromString(response)
@@ -252,7 +252,7 @@ class Layouts:
     async def _refresh(self, topic: str) -> Layout:
         request = broker_pb2.ResolveRequest(topic=topic, accepts_stale=True).SerializeToString()
         response = await self._brokers.ask_several(
-            BROKER_SERVICE + "Resolve", request, math.inf, ATTEMPT_S_MAX, is_stale=_is_stale
+            BROKER_SERVICE + "Resolve", request, math.inf, ATTEMPT_S_MAX, is_stale=self._is_stale
         )
         layout = self._learn(broker_pb2.ResolveResponse.FromString(response))
         self._notify(topic, layout)
@@ -267,6 +267,13 @@ class Layouts:
         if not task.cancelled():
             # Mark the error as retrieved. Any callers that waited receive it too.
             task.exception()
+
+    def _is_stale(self, response: bytes) -> bool:
+        """Returns whether the response is stale. If so, learns its brokers, which may have a current layout."""
+        resolved = broker_pb2.ResolveResponse.FromString(response)
+        if resolved.stale:
+            self._learn(resolved)
+        return resolved.stale
 
     def _learn(self, response: broker_pb2.ResolveResponse | broker_pb2.WatchLayoutResponse) -> Layout:
         layout = Layout.of(response.layout)
@@ -443,10 +450,6 @@ class _Watch:
         known = [address for address in self._brokers.known() if address not in unfit]
         random.shuffle(known)
         return known
-
-
-def _is_stale(response: bytes) -> bool:
-    return broker_pb2.ResolveResponse.FromString(response).stale
 
 
 def _may_be_typo(topic: str, similar: str) -> bool:
