@@ -224,3 +224,11 @@ async def test_serializers_find_known_schemas_while_the_metadata_store_is_down(c
     for unknown in ("GET /schemas/ids/2", "GET /subjects/b/versions/1", "GET /subjects", "DELETE /subjects/a"):
         assert await ask(unknown) // 100 == 503
     assert await ask("POST /subjects/b/versions", schema=STRING) == 50301
+
+
+async def test_a_broker_that_is_unfit_to_own_shards_serves_schemas(cluster, ask):  # noqa: F811
+    [broker] = cluster.brokers
+    broker.ownership._set_unfit("it could not reach bookies")
+    assert broker.problems()
+    await ask("POST /subjects/a/versions", schema=STRING)
+    assert await ask("GET /subjects") == ["a"]

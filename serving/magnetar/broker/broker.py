@@ -577,6 +577,10 @@ class Broker:
         return self.ports.tls_address
 
     @property
+    def is_serving(self) -> bool:
+        return self._serving
+
+    @property
     def is_cut_off(self) -> bool:
         """Whether the broker is serving without a session, presumably because the metadata store is unavailable."""
         return self._serving and self.ownership.session is None

@@ -50,10 +50,10 @@ class SchemaRest:
 
     @property
     def _broker(self) -> Broker:
-        """Returns the broker. Raises SchemaProblem if the broker is not ready."""
+        """Returns the broker. Raises SchemaProblem if the broker is starting or stopping."""
         broker = self._started()
         problems = ["the broker is starting"] if broker is None else broker.problems()
-        if broker is None or (problems and not broker.is_cut_off):
+        if broker is None or not broker.is_serving:
             raise SchemaProblem(RegistryCode.NOT_READY, f"{problems[0]}: try again")
         return broker
 
