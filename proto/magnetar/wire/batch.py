@@ -92,6 +92,7 @@ __all__ = [
     "encode_batch",
     "extensions",
     "kafka_records_of",
+    "may_have_tombstones",
     "only_subscription",
     "overwritten",
     "parse_header",
@@ -364,6 +365,11 @@ def only_subscription(data: bytes | memoryview, count: int) -> str:
         return ""
     found = dict(extensions(data, parse_header(data, check=False))).get(FOR_SUBSCRIPTION, b"")
     return found.decode(errors="replace")
+
+
+def may_have_tombstones(data: bytes | memoryview) -> bool:
+    """Decides from the header of a validated batch. The header of a Kafka record batch cannot rule tombstones out."""
+    return kafka_records_of(data) is not None or TOMBSTONES in dict(extensions(data, parse_header(data, check=False)))
 
 
 def restamp(data: bytes, *, previous: int, epoch: int | None = None, last: int | None = None) -> bytes:

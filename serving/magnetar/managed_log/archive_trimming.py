@@ -77,7 +77,8 @@ class ArchiveTrimmer:
             return offset <= min(boundary, record.start_offset)
 
         async def drop_before(kept: Header | None) -> None:
-            if await self._trimmer.has_empty_ancestors(own_bytes):
+            offset = archive.end_offset if kept is None else kept.first_offset
+            if await self._trimmer.with_ancestors(offset, own_bytes) == offset:
                 await self._trimmer.trim_archive(archive, kept, rules)
 
         if may_drop(archive.end_offset, archive.end_bytes, archive.end_time_us):

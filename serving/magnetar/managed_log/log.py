@@ -102,7 +102,9 @@ class ManagedLog:
         self._cursors = CursorLedger(shard, taken.replay, self._unchanged_producers, self._cursors_stored)
         self.transactions = self._cursors.table.transactions
         self._forget_aborted(shard.record)
-        self.trimmer = Trimmer(shard, self._chain, self._appender, self._cursors, self._reads, self.expiry_time_us)
+        self.trimmer = Trimmer(
+            shard, self._chain, self._appender, self._cursors, self._reads, self.expiry_time_us, self.read
+        )
         self.archive = LogArchive(shard, self._chain, cache, self._appender, self._reads, self.trimmer)
         self._compactor: Compactor | None = None
         self._rewrites = shard.record.compaction.rewrites
@@ -334,6 +336,7 @@ class ManagedLog:
                 stored = StoredEntry(entry.first_offset, entry.end_offset, entry.publish_time_us, parts)
             self._cache.put_appended(self.shard_id, stored)
             self._reads.appended(ledger_id, entry.entry_id, stored)
+            self.trimmer.appended(stored)
             if self.on_entry is not None:
                 self.on_entry(stored)
             batches += entry.batches

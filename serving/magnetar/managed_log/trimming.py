@@ -16,33 +16,40 @@
    segment then ends before those entries, and they are written to the next segment.
 6. An *eviction* deletes segments from the bookies after they were uploaded to the object store. It unlinks them like a
    trim, but ignores the cursors, because the messages remain readable. The start of the log then stays where it is.
-   Nothing in this module waits for the object store (`archive_trimming.py`).
+   Only a trim of the archive waits for the object store (`archive_trimming.py`).
 7. In a compacted topic, a shard that was created by a split or merge deletes only compacted messages. An older value in
    an ancestor would otherwise become the last value of its key again. A sealed shard in which compaction has left no
    message deletes all of its segments. A partition has no ancestors left, so it does not wait for compaction.
-8. For the same reason, a shard of any other topic deletes nothing until its ancestors are empty.
+8. For the same reason, a shard of any other topic deletes no tombstone until its ancestors are empty, and its bytes
+   then count toward their size limit. A shard without tombstones is independent of its ancestors: one unacknowledged
+   job in them must not fill the disks, and `retention_bytes` applies to each shard.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from dataclasses import replace
 
 from magnetar.managed_log.appender import Appender
 from magnetar.managed_log.cursor_ledger import CursorLedger
 from magnetar.managed_log.cursors.transactions import TransactionTable
 from magnetar.managed_log.deletion import fitting
-from magnetar.managed_log.errors import CompactionBlocked, ReadFailed
+from magnetar.managed_log.errors import CompactionBlocked, OffsetTrimmed, ReadFailed
 from magnetar.managed_log.offloading import Header, after_trim, beginning_with, emptied, evictable_below
 from magnetar.managed_log.owned_shard import OwnedShard
 from magnetar.managed_log.segment_reads import SegmentReads
+from magnetar.managed_log.segments.cache import StoredEntry
 from magnetar.managed_log.segments.chain import Chain, PageNeeded, Trimmed, drop_oldest, trimmable_below
 from magnetar.managed_log.segments.retention import DEFAULT_RULES, OldestSegments, RetentionRules, droppable_below
 from magnetar.metadata.cluster.shards import ShardChange
 from magnetar.metadata.model.records import Archive, LedgerRecord, Segment, ShardRecord, ShardState
 from magnetar.metadata.store import MetadataError, MetadataUnavailable
 from magnetar.runtime.shielding import shield
+from magnetar.wire.batch import may_have_tombstones
 from magnetar.wire.names import LINK
+
+SEARCH_READS = 64
+"""The number of reads, of about 1 MiB each, after which a search for tombstones pauses until the next trim."""
 
 
 class Trimmer:
@@ -67,12 +74,14 @@ class Trimmer:
         cursors: CursorLedger,
         reads: SegmentReads,
         time_us: Callable[[], int],
+        read: Callable[[int], Awaitable[list[StoredEntry]]],
     ) -> None:
         self._shard = shard
         self._chain = chain
         self._appender = appender
         self._cursors = cursors
         self._reads = reads
+        self._read = read
         self.time_us = time_us
         self._busy = False
         self.is_held = True
@@ -82,6 +91,9 @@ class Trimmer:
         self.awaits_ancestors = False
         self.following_bytes = 0
         self._may_have_ancestors = bool(shard.record.parents)
+        self._searched_to = 0
+        self._no_tombstones_from = appender.end_offset
+        """Only the messages from `_searched_to` up to this offset can be tombstones."""
         self.start_offset = shard.record.log_start
         self.awaited_cursors: set[str] = set()
 
@@ -172,30 +184,64 @@ class Trimmer:
         oldest = await self._oldest()
         boundary = self._with_compaction(oldest, await self._boundary(oldest), rules)
         count = trimmable_below(oldest, boundary)
-        if count and not await self._outlives_older_values(oldest[count - 1].end_offset, rules):
-            return 0
+        if count:
+            boundary = await self._with_older_values(oldest[count - 1].end_offset, rules)
         return await self._unlink(oldest, boundary, rules, evicts=False)
 
-    async def _outlives_older_values(self, offset: int, rules: RetentionRules) -> bool:
-        """Returns whether the messages below the offset may be deleted, although they may supersede older values."""
+    async def _with_older_values(self, offset: int, rules: RetentionRules) -> int:
+        """Returns how far, up to the offset, messages may be deleted although they may supersede older values."""
         record = self._shard.record
         if rules.compaction is None or record.archive:
-            return await self.has_empty_ancestors(self.spare_bytes(self._chain.start_offset, self.floor))
+            return await self.with_ancestors(offset, self.spare_bytes(self._chain.start_offset, self.floor))
         # A limit on the age deletes the peer's older values too, but a limit on the size need not.
         if rules.retention_bytes and not record.compaction.is_emptied:
             try:
                 await self.before_tombstone_removal(offset)
             except (CompactionBlocked, MetadataError):
-                return False  # The next trim asks again.
-        return True
+                return 0  # The next trim asks again.
+        return offset
 
-    async def has_empty_ancestors(self, spare_bytes: int) -> bool:
-        """Trims the ancestors of a log in which no subscription needs this many bytes, and applies rule 8."""
-        parts = self._shard.compaction
-        if self._may_have_ancestors and parts is not None and parts.older.is_enabled():
-            are_empty = await parts.older.trim_ancestors(self._shard.record, spare_bytes + self.following_bytes)
-            self._may_have_ancestors = self.awaits_ancestors = not are_empty
-        return not self.awaits_ancestors
+    def appended(self, entry: StoredEntry) -> None:
+        """Notes a new entry, so that rule 8 need not read it back."""
+        if self._may_have_ancestors and any(may_have_tombstones(batch.batch) for batch in entry.batches):
+            self._no_tombstones_from = entry.end_offset
+
+    async def with_ancestors(self, offset: int, spare_bytes: int) -> int:
+        """Returns how far, up to the offset, rule 8 allows messages to be deleted. Raises ReadFailed.
+
+        Args:
+            spare_bytes: The bytes in this log that no subscription needs.
+        """
+        parts, limit = self._shard.compaction, offset
+        end = min(offset, self._no_tombstones_from)
+        self._searched_to = max(self._searched_to, self._chain.log_start)
+        if self._may_have_ancestors and self._searched_to < end and parts is not None and parts.older.is_enabled():
+            are_empty = await parts.older.trim_ancestors(self._shard.record, 0)
+            # Evicted messages are searched only when the archive is trimmed (rule 6).
+            may_read = not self._searched_to < self._chain.start_offset < offset
+            if not are_empty and may_read and await self._find_tombstone(end):
+                are_empty = await parts.older.trim_ancestors(self._shard.record, spare_bytes + self.following_bytes)
+            if are_empty:
+                self._may_have_ancestors = False
+            elif self._searched_to < end:
+                limit = self._searched_to
+        self.awaits_ancestors = limit < offset
+        return limit
+
+    async def _find_tombstone(self, end: int) -> bool:
+        """Advances `_searched_to` toward `end`, and returns whether it has stopped at a committed tombstone."""
+        for _ in range(SEARCH_READS):
+            if self._searched_to >= min(end, self.stable_offset):
+                break
+            try:
+                entries = await self._read(self._searched_to)
+            except OffsetTrimmed:
+                break  # The archive was trimmed meanwhile.
+            for entry in entries:
+                if any(may_have_tombstones(batch.batch) for batch in entry.batches):
+                    return entry.first_offset < end
+                self._searched_to = max(self._searched_to, entry.end_offset)
+        return False
 
     async def before_tombstone_removal(self, offset: int) -> None:
         """Records it if a former peer misses tombstones below the offset. Raises CompactionBlocked or MetadataError."""

@@ -33,17 +33,18 @@ async def keys(client: Client) -> set[str | bytes]:
         return set(view)
 
 
-async def delete_in_descendant(client: Client, broker):
-    """Deletes the key two generations later, and fills several segments. Returns the shard and the tombstone's id."""
+async def fill_descendant(client: Client, broker, *, deletes: bool = True, reopens: bool = False):
+    """Deletes the key two generations later, and fills several segments. Returns the shard and its first id."""
     topics = client.admin.topics
     await topics.split(TOPIC)
     await topics.merge(TOPIC, [one.shard for one in (await topics.describe(TOPIC)).shards if one.state == "OPEN"])
     async with client.producer(TOPIC) as producer:
-        tombstone = await producer.delete("ann")
-        shard = await broker.shard(TOPIC, tombstone.shard)
+        first = await (producer.delete("ann") if deletes else producer.send(b"guest", key="other"))
         for number in range(12):
             await producer.send(random.Random(number).randbytes(60_000), key="other")
-    return shard, tombstone
+    if reopens:
+        broker.served.release(await broker.shard(TOPIC, first.shard), "the test reopens it")
+    return await broker.shard(TOPIC, first.shard), first
 
 
 async def trim_past(broker, shard, offset: int) -> None:
@@ -54,9 +55,27 @@ async def trim_past(broker, shard, offset: int) -> None:
     await until(is_trimmed)
 
 
-async def test_a_size_limit_deletes_the_ancestors_before_a_tombstone(client, broker) -> None:
+@pytest.mark.parametrize("reopens", [False, True])
+async def test_without_tombstones_a_size_limit_applies_to_each_shard(client, broker, reopens) -> None:
+    shard, first = await fill_descendant(client, broker, deletes=False, reopens=reopens)
     await client.admin.topics.policy(TOPIC, retention_bytes=100_000)
-    shard, tombstone = await delete_in_descendant(client, broker)
+    await trim_past(broker, shard, first.offset)
+    assert await keys(client) == {"ann", "other"}
+
+
+async def test_without_tombstones_an_unacknowledged_ancestor_keeps_nothing_in_a_descendant(client, broker) -> None:
+    async with client.queue_consumer(TOPIC, subscription="s", start=EARLIEST) as queue:
+        await queue.receive(PATIENCE_S)
+        shard, first = await fill_descendant(client, broker, deletes=False)
+        for _ in range(13):
+            await queue.ack(await queue.receive(PATIENCE_S))
+        await trim_past(broker, shard, first.offset)
+
+
+@pytest.mark.parametrize("reopens", [False, True])
+async def test_a_size_limit_deletes_the_ancestors_before_a_tombstone(client, broker, reopens) -> None:
+    shard, tombstone = await fill_descendant(client, broker, reopens=reopens)
+    await client.admin.topics.policy(TOPIC, retention_bytes=100_000)
     await trim_past(broker, shard, tombstone.offset)
     assert await keys(client) == {"other"}
 
@@ -64,7 +83,7 @@ async def test_a_size_limit_deletes_the_ancestors_before_a_tombstone(client, bro
 async def test_a_tombstone_stays_while_a_subscription_keeps_the_value_in_an_ancestor(client, broker) -> None:
     async with client.queue_consumer(TOPIC, subscription="s", start=EARLIEST) as queue:
         value = await queue.receive(PATIENCE_S)
-        shard, tombstone = await delete_in_descendant(client, broker)
+        shard, tombstone = await fill_descendant(client, broker)
         for _ in range(13):
             await queue.ack(await queue.receive(PATIENCE_S))
         await broker.served.trim()

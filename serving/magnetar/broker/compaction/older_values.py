@@ -3,8 +3,8 @@
 Within one shard, retention and compaction remove the older value first. An older value can also be in three other
 places, and a log asks this module before it removes what supersedes such a value:
 
-1. In an ancestor. Compaction removes the key there first (`key_drops.py`). Retention deletes nothing in a shard until
-   its ancestors are empty, and the shard's bytes count toward their size limit, as if the topic had not been split.
+1. In an ancestor. Compaction removes the key there first (`key_drops.py`). Retention deletes no tombstone until the
+   ancestors are empty, and the shard's bytes then count toward their size limit, as if the topic had not been split.
 2. In another partition, if Kafka and native producers send the key to different partitions. The tombstone then stays.
    The Kafka records of different partitions are independent of each other, as in Kafka.
 3. In the peer, while the topic is not replicated. The tombstone cannot wait for a peer that may never return. If it was
