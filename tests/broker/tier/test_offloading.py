@@ -244,3 +244,22 @@ async def test_an_eviction_is_abandoned_if_the_policy_changes_while_the_objects_
     tiered.bucket.running.set()
     await eventually(lambda: not eviction.is_running)
     assert not log.archive.has_evicted
+
+
+@pytest.mark.parametrize("deletes", [False, True])
+async def test_a_size_limit_empties_an_archived_ancestor_only_before_a_tombstone(tiered, deletes):
+    topics = tiered.client.admin.topics
+    async with tiered.client.producer(TOPIC) as producer:
+        await producer.send(b"admin", key="ann")
+    await topics.split(TOPIC)
+    await topics.merge(TOPIC, [one.shard for one in (await topics.describe(TOPIC)).shards if one.state == "OPEN"])
+    async with tiered.client.producer(TOPIC) as producer:
+        first = await (producer.delete("ann") if deletes else producer.send(b"no key"))
+    await tiered.publish(4, 1, 10_000)
+    log = (await tiered.broker.shard(TOPIC, first.shard)).log
+    await eventually(lambda: log.record.start_offset == log.end_offset)
+    await tiered.new_broker()
+    await tiered.policy(retention_bytes=15_000)
+    log = (await tiered.broker.shard(TOPIC, first.shard)).log
+    await eventually(lambda: log.start_offset > first.offset)
+    assert (b"admin" in await tiered.read()) is not deletes
