@@ -16,7 +16,7 @@ from magnetar.shard.dispatch.leases import LeaseAction, LeaseRequest, affected, 
 from magnetar.shard.subscriptions.lease_requests import lease_request
 from magnetar.v1 import broker_pb2
 
-TAKE, RENEW, COUNT, EXTEND, NACK, RELEASE, ACK = LeaseAction
+TAKE, RENEW, COUNT, EXTEND, NACK, RELEASE, ACK, CHECK = LeaseAction
 SECOND = 1_000_000
 
 
