@@ -16,7 +16,7 @@ from magnetar.shard.dispatch.leases import LeaseAction, LeaseRequest, affected, 
 from magnetar.shard.subscriptions.lease_requests import lease_request
 from magnetar.v1 import broker_pb2
 
-TAKE, RENEW, COUNT, EXTEND, NACK, RELEASE, ACK, CHECK = LeaseAction
+TAKE, RENEW, COUNT, EXTEND, NACK, RELEASE, ACK, _ = LeaseAction
 SECOND = 1_000_000
 
 
@@ -95,7 +95,7 @@ def test_changes_and_snapshots_restore_the_same_leases(seed):
         ]
 
     for _ in range(12):
-        for action in rng.choices(list(LeaseAction), [20, 8, 8, 20, 6, 4, 1], k=20):
+        for action in rng.choices([TAKE, RENEW, COUNT, EXTEND, NACK, RELEASE, ACK], [20, 8, 8, 20, 6, 4, 1], k=20):
             owner.request(action, rng.randrange(6), rng.randrange(2), rng.randrange(3), is_excused=rng.random() < 0.5)
         owner.store()
         snapshot = map(encode_part, owner.table.snapshot(1, [], 0))
