@@ -138,6 +138,18 @@ async def test_a_reader_that_knows_only_a_cut_off_broker_misses_no_shard(
         assert [message.payload async for message in reader] == ([b"1", b"2"] if change == "split" else [b"2"])
 
 
+async def test_a_reader_does_not_take_the_end_of_a_topic_from_a_stale_layout(cluster: Cluster, broker: Broker) -> None:
+    async with connect(broker.address) as client, client.producer(TOPIC) as producer:
+        await producer.send(b"x")
+    await begin_outage(cluster)
+    async with connect(broker.address) as client:
+        async with client.reader(TOPIC, create=False) as reader:
+            assert (await reader.receive()).payload == b"x"
+        with pytest.raises(ClusterUnavailable):
+            async with client.reader(TOPIC, create=False, stop=LATEST, timeout=1):
+                pass
+
+
 async def test_a_new_gateway_publishes_and_serves_a_queue(cluster: Cluster, broker: Broker) -> None:
     async def use_new_gateway(payload: str) -> None:
         async with gateway_for(broker.address, "orders") as caller:

@@ -171,7 +171,13 @@ class TopicConsumer:
     async def _first_layout(self) -> Layout:
         layouts, timeout_s = self._cluster.layouts, self._cluster.timeout_s
         try:
-            return await layouts.get(self.topic, create=bool(self._create), timeout_s=timeout_s)
+            layout = await layouts.get(self.topic, create=bool(self._create), timeout_s=timeout_s)
+            if layout.is_stale and self.core.stop_at_end:
+                # This reader would end without an error, and without the shards that the layout lacks.
+                return await layouts.get(
+                    self.topic, create=bool(self._create), timeout_s=timeout_s, accepts_stale=False
+                )
+            return layout
         except TopicNotFound:
             if self._create is not None:
                 raise

@@ -153,7 +153,14 @@ class Layouts:
         self._can_watch = True
 
     async def get(
-        self, topic: str, *, create: bool, purpose: int = 0, source: str = "", timeout_s: float | None = None
+        self,
+        topic: str,
+        *,
+        create: bool,
+        purpose: int = 0,
+        source: str = "",
+        timeout_s: float | None = None,
+        accepts_stale: bool = True,
     ) -> Layout:
         """Returns the topic's current layout. Raises only public errors.
 
@@ -162,10 +169,11 @@ class Layouts:
             purpose: The purpose of a topic that this call creates.
             source: The topic that the created topic serves.
             timeout_s: The timeout. None uses the client's timeout.
+            accepts_stale: Whether the last known layout will do if no broker reaches the metadata store.
         """
         request = broker_pb2.ResolveRequest(topic=topic, purpose=purpose, source=source)  # type: ignore[arg-type]  # same numbers
         request.create = create and bool(purpose)
-        request.accepts_stale = True
+        request.accepts_stale = accepts_stale
         try:
             return await self._get(request, timeout_s)
         except TopicNotFound as missing:
