@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import json
 import re
 from datetime import datetime
@@ -9,6 +10,7 @@ from datetime import datetime
 import pytest
 from archive.archived_cluster import ArchivedCluster, payloads
 
+from magnetar.client import EARLIEST
 from magnetar.pipelines import Pipeline
 from magnetar.pipelines._model.functions import StepFailed
 from magnetar.pipelines._runtime.runner import PipelineRun
@@ -77,3 +79,40 @@ async def test_a_pipeline_stops_at_a_new_row_with_an_offset_that_it_has_processe
     [start] = re.findall(r"--from (\S+)`", str(raised.value))
     await reset_pipeline(cluster.client, PIPELINE.name, datetime.fromisoformat(start))
     assert await process(cluster) == [0, 1, 2, 3, 4, 5]
+
+
+@pytest.mark.parametrize("loses_end", [True, False])
+async def test_dlt_stops_only_if_new_rows_reuse_loaded_offsets(
+    cluster: ArchivedCluster, monkeypatch: pytest.MonkeyPatch, loses_end: bool
+) -> None:
+    from magnetar.pipelines.dlt import dlt, rows
+
+    state: dict[str, object] = {}
+    monkeypatch.setenv("RUNTIME__DLTHUB_TELEMETRY", "false")
+    monkeypatch.setattr(dlt.current, "resource_state", lambda: state)
+
+    async def load(*numbers: int, **options: object) -> list[int]:
+        async with cluster.client.producer(INPUT) as producer:
+            for number in numbers:
+                await producer.send(b'{"n": %d}' % number)
+        return [
+            row["n"] for row in await asyncio.to_thread(list, rows(INPUT, servers=cluster.broker.address, **options))
+        ]
+
+    await cluster.create(INPUT, evicts=False)
+    assert await load(0) == [0]
+    await cluster.back_up()
+    if loses_end:
+        [shard] = cluster.broker.served.of_topic(INPUT)
+        shard.log._appender.end_segment()
+    assert await load(1, 2) == [1, 2]
+    assert await load() == []
+    await cluster.lose_metadata()
+    await cluster.restore_metadata()
+    if loses_end:
+        with pytest.raises(Exception, match="reuse the offsets"):
+            await load(3, 4, 5)
+        assert await load(start=EARLIEST) == [0, 3, 4, 5]
+    await cluster.admin.topics.split(INPUT)
+    assert await load(6) == [6]
+    assert await load(7) == [7]

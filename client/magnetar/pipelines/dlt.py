@@ -11,6 +11,7 @@ import json
 import math
 from base64 import b64encode
 from collections.abc import Iterator, Mapping, Sequence
+from contextlib import suppress
 from datetime import UTC, date, datetime, time
 from decimal import Decimal
 from pathlib import Path
@@ -23,8 +24,9 @@ from dlt.common.storages.load_package import ParsedLoadJobFileName
 from dlt.destinations.file_batching import JsonlFileBatchIterator, ParquetFileBatchIterator
 
 from magnetar.client import InvalidArgument, Message, MessageTooLarge, Schema
+from magnetar.client.message import from_microseconds
 from magnetar.client.positions import EARLIEST, LATEST, Start
-from magnetar.client.sync import connect
+from magnetar.client.sync import Client, connect
 from magnetar.pipelines._runtime.rows import row_of
 
 __all__ = ["rows", "topics"]
@@ -87,18 +89,39 @@ def rows(topic: str, *, name: str | None = None, start: Start | None = None, **c
         state = dlt.current.resource_state()
         loaded = {int(shard): offset for shard, offset in state.get("next", {}).items()}
         begin = start if start is not None else loaded or EARLIEST
-        with (
-            connect(**connection) as client,
-            client.reader(topic, start=begin, stop=LATEST, schema=Schema.any()) as reader,
-        ):
-            while messages := reader.receive_batch(timeout=READ_S):
-                yield [_row(message) for message in messages]
-            # dlt stores the state together with the rows.
-            state["next"] = {str(shard): position.next_offset for shard, position in reader.shards().items()}
+        times = {} if start is not None else {int(shard): us for shard, us in state.get("published_us", {}).items()}
+        with connect(**connection) as client:
+            for shard in times.keys() & loaded.keys():
+                _check_not_reused(client, topic, shard, loaded[shard], times[shard])
+            with client.reader(topic, start=begin, stop=LATEST, schema=Schema.any()) as reader:
+                while messages := reader.receive_batch(timeout=READ_S):
+                    for batch in (message.batch for message in messages):
+                        times[batch.shard] = max(times.get(batch.shard, 0), batch.publish_time_us)
+                    yield [_row(message) for message in messages]
+                positions = reader.shards()
+        # dlt stores the state together with the rows.
+        state["next"] = {str(shard): position.next_offset for shard, position in positions.items()}
+        state["published_us"] = {str(shard): times[shard] for shard in positions if shard in times}
 
     table = name or topic.rpartition("/")[2]
     types = {KEY: {"data_type": "text"}}
     return dlt.resource(new_rows, name=table, primary_key=[SHARD, OFFSET], write_disposition="merge", columns=types)
+
+
+def _check_not_reused(client: Client, topic: str, shard: int, next_offset: int, loaded_us: int) -> None:
+    """Raises InvalidArgument if a message before `next_offset` was published after the last one that was loaded."""
+    first = None
+    with (
+        suppress(InvalidArgument),  # The shard may have been deleted after a split or a merge.
+        client.reader(topic, start=from_microseconds(loaded_us + 1), stop=LATEST, shards=[shard], prefetch=1) as reader,
+    ):
+        first = next((one.id.offset for one in reader if one.batch.publish_time_us > loaded_us), None)
+    if first is not None and first < next_offset:
+        raise InvalidArgument(
+            "the topic has lost messages, as in a restore, and new rows reuse the offsets of loaded ones: run once "
+            "with start=EARLIEST to replace those rows, or keep them and load into another table with name= "
+            f"(topic=`{topic}` shard=`{shard}` offset=`{first}`)"
+        )
 
 
 def _publish(file: Path, table: Mapping[str, Any], prefix: str, connection: Mapping[str, Any]) -> None:
