@@ -18,6 +18,7 @@ from magnetar.metadata.model.levels import NEWEST_LEVEL
 from magnetar.node.telemetry import HttpServer
 from magnetar.rpc import http_listener
 from magnetar.rpc.http_listener import HttpLimits
+from magnetar.schema_registry.store import SchemaStore
 from testing.bookie_cluster import KEYSPACE
 from testing.broker_fixtures import cluster  # noqa: F401
 from testing.broker_world import PATIENCE_S, eventually
@@ -209,6 +210,16 @@ async def test_a_stale_read_hides_no_version_and_no_deletion(cluster, ask):  # n
     await ask("POST /subjects/b/versions", schema=STRING)
     async with unseen(cluster, prefix, ask("DELETE /subjects/b")):
         assert await ask("POST /subjects/b/versions", schema=STRING) == 50301
+
+
+async def test_a_schema_that_another_broker_deleted_is_registered_again_after_a_stale_read(cluster, ask):  # noqa: F811
+    await ask("POST /subjects/a/versions", schema=STRING)
+    other = SchemaStore(cluster.store, KEYSPACE)
+    [(subject, versions)] = [one async for one in other.subjects(with_deleted=False)]
+    deletion = other.delete(await other.begin(), subject, versions, permanent=False)
+    async with unseen(cluster, KEYSPACE.subject_versions_prefix(), deletion):
+        await ask("POST /subjects/a/versions", schema=STRING)
+    assert await ask("GET /subjects/a/versions") == [2]
 
 
 async def test_serializers_find_known_schemas_while_the_metadata_store_is_down(cluster, ask):  # noqa: F811

@@ -115,6 +115,8 @@ class SchemaRegistry:
             match = Match.NORMALIZED if normalize or settings.normalize else Match.EXACT
             current = active(versions)
             if number := await self._checker.find_version(checked, current, match):
+                if not dry_run and await self._store.has_changed(subject, number, current[number]):
+                    continue
                 return await self.with_schema(subject, number, current[number])
             check_writable(subject, settings)
             change.compares.append(await self._replicated.check_changeable(subject))

@@ -7,6 +7,7 @@ to reference a version while another broker deletes it.
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import AsyncIterator, Container, Iterable, Mapping
 from dataclasses import dataclass, field, replace
 
@@ -33,6 +34,7 @@ from magnetar.metadata.model.schema_records import (
     SubjectSettings,
     SubjectVersion,
 )
+from magnetar.metadata.outage import READ_S
 from magnetar.metadata.store import (
     Compare,
     Delete,
@@ -132,6 +134,15 @@ class SchemaStore:
             self._keyspace.parse_subject_version(item.key)[1]: decode_subject_version(item.value)
             async for item in listing.items(self._store, prefix, at_least=self._revision)
         }
+
+    async def has_changed(self, subject: str, number: int, version: SubjectVersion) -> bool:
+        """Returns whether a version that was read is out of date. During an outage, known versions stay usable."""
+        try:
+            async with asyncio.timeout(READ_S):
+                await self.catch_up()
+        except (MetadataUnavailable, TimeoutError):
+            return False
+        return (await self.versions(subject)).get(number) != version
 
     async def subjects(
         self, *, after: str = "", with_deleted: bool
