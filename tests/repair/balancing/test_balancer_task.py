@@ -184,6 +184,17 @@ async def test_a_bookie_that_is_gone_for_good_does_not_stop_balancing(world: Wor
     assert await world.after() == MOVING
 
 
+async def test_the_bookies_are_not_called_even_while_a_lost_one_awaits_repair(world: World) -> None:
+    await world.write(Put(KEYS.cookie("x"), b""), Put(KEYS.loss("x"), codec.encode_loss(Loss("x", 1, given_up=True))))
+    task = CopyTask(99, "x", "", CopyReason.LOST, problem="no target")
+    await world.write(Put(KEYS.copy(99, "x"), codec.encode_copy(task)))
+    assert await world.after() == MOVING
+    await world.finish()
+    assert (await world.after()).startswith("WAITING: bookie x is lost")
+    await world.write(Delete(KEYS.copy(99, "x")))
+    assert await world.after(1) == EVEN
+
+
 async def test_an_operators_plan_replaces_a_running_round(world: World) -> None:
     assert await world.after() == MOVING
     await world.apply()

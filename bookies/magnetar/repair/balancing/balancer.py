@@ -62,6 +62,11 @@ class Conditions:
             return "repair or a drain is copying segments"
         return ""
 
+    def unrepaired(self) -> str:
+        """Describes a lost bookie whose segments still await repair, or returns "". Rounds may run meanwhile."""
+        lost = {one.task.replica_slot for one in self.cluster.tasks}.intersection(self.cluster.given_up)
+        return f"bookie {min(lost)} is lost and its repair is stalled: see `magnetar cluster repair`" if lost else ""
+
     def _is_respected(self, one: StoredOperation[CopyOperation]) -> bool:
         return number(one) > self.settings.resumed_after and one.created > max(self.cookies.values(), default=0)
 

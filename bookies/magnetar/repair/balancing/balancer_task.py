@@ -184,10 +184,10 @@ class Balancer:
         elif running is not None:
             await self._follow(running, seen)
         elif len(seen.cluster.bookies) < 2:
-            self._become(BalancingState.IDLE, "the cluster has only one bookie")
+            self._rest(seen, "the cluster has only one bookie")
         else:
-            bookies = seen.cluster.bookies
-            circumstances = self._settings_revision, filling(bookies), filling(bookies, URGENT_ROOM_SHARE)
+            bookies, unrepaired = seen.cluster.bookies, seen.unrepaired()
+            circumstances = self._settings_revision, unrepaired, filling(bookies), filling(bookies, URGENT_ROOM_SHARE)
             if circumstances != self._checked or self._now_s >= self._check_at:
                 self._checked = circumstances
                 await self._check(seen)
@@ -216,6 +216,11 @@ class Balancer:
 
     def _become(self, state: BalancingState, reason: str) -> None:
         self._status = replace(self._status, state=state, reason=reason)
+
+    def _rest(self, seen: Conditions, reason: str) -> None:
+        """Records that nothing needs to move. The reason covers only the bookies that are up."""
+        unrepaired = seen.unrepaired()
+        self._become(BalancingState.WAITING if unrepaired else BalancingState.IDLE, unrepaired or reason)
 
     def _put(self, status: BalancingStatus) -> Put:
         return Put(self._keyspace.balancing_status(), balancing.encode_status(status))
@@ -259,8 +264,10 @@ class Balancer:
         elif found.moves:
             self._checked = None
             await self._start(found, seen)
+        elif found.is_filling:
+            self._become(BalancingState.BLOCKED, found.reason)
         else:
-            self._become(BalancingState.BLOCKED if found.is_filling else BalancingState.IDLE, found.reason)
+            self._rest(seen, found.reason)
 
     async def _plan(self, seen: Conditions) -> Round | None:
         """Reads all ledgers and plans a round. Returns None if planning failed."""
