@@ -61,6 +61,20 @@ async def test_a_table_that_loses_its_key_accepts_updates_again(shop):
     assert (await shop.run(), await shop.is_equal()) == (2, True)
 
 
+@pytest.mark.parametrize("identity", ["DEFAULT", "FULL"])
+async def test_the_remedies_for_a_key_that_is_dropped_while_the_mirror_is_stopped(shop, identity):
+    create(shop)
+    shop.sql(f"ALTER TABLE t REPLICA IDENTITY {identity}")
+    await shop.run()
+    shop.sql("ALTER TABLE t DROP CONSTRAINT t_pkey")
+    if identity == "DEFAULT":
+        with pytest.raises(MagnetarError, match="no key"):
+            await shop.run()
+    shop.sql("UPDATE t SET n = 1", "DELETE FROM t WHERE id = 1", "ALTER TABLE t ADD PRIMARY KEY (id)")
+    await shop.run()
+    assert await shop.is_equal()
+
+
 async def test_neither_a_dry_run_nor_a_failed_first_run_leaves_anything(shop):
     create(shop, 1)
     shop.sql("UPDATE t SET body = repeat('x', 6000000)", "CREATE TABLE heir () INHERITS (t)")
