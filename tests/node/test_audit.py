@@ -93,3 +93,26 @@ async def test_an_entry_survives_a_full_disk(audit: AuditLog, tmp_path: Path) ->
     await audit.flush()
     _, line = file.read_text().splitlines()
     assert json.loads(line)["request"] == logged[-1]["request"] == {"topic": "a/b/c"}
+
+
+def test_the_first_entry_after_a_restart_does_not_continue_a_torn_line(tmp_path: Path) -> None:
+    file = tmp_path / "audit.log"
+    file.write_text('{"time": "20')
+    for number in range(2):
+        AuditLog(CollectorRegistry(), file).administered(Caller(), {"number": number})
+    assert [json.loads(line)["request"]["number"] for line in file.read_text().splitlines()[1:]] == [0, 1]
+
+
+def test_the_log_continues_after_each_kind_of_rotation(audit: AuditLog, lines: Lines, tmp_path: Path) -> None:
+    file = tmp_path / "audit.log"
+    for number, rotate in enumerate((file.unlink, lambda: file.rename(tmp_path / "old"), lambda: file.write_text(""))):
+        rotate()
+        audit.administered(Caller(), {"number": number})
+        assert [line["request"] for line in lines()] == [{"number": number}]
+
+
+def test_a_shutdown_loses_no_count(audit: AuditLog, lines: Lines) -> None:
+    for _ in range(4):
+        refuse(audit, "token:ann", "a/b/c")
+    audit.close()
+    assert [line.get("times") for line in lines()] == [None, 3]

@@ -69,7 +69,7 @@ class AuditLog:
         self.has_file = file is not None
         self._file = file
         self._unwritten = collections.deque[str](maxlen=UNWRITTEN_MAX)
-        self._has_failed = False
+        self._has_failed = True  # The last write of an earlier process may have been cut short.
         if file is not None:
             try:
                 _append(file, "")
@@ -126,15 +126,21 @@ class AuditLog:
             self._write(entry)
         return key in self._repeated
 
-    def write_repeated(self) -> None:
-        """Writes the counts of repeated rejections that are due. Call this periodically."""
+    def write_repeated(self, age_s: float = REPEATED_S) -> None:
+        """Writes the counts of repeated rejections that are `age_s` old. Call this periodically."""
         now_s = self._clock()
         for key, known in list(self._repeated.items()):
-            if now_s - known.since_s >= REPEATED_S:
+            if now_s - known.since_s >= age_s:
                 del self._repeated[key]
                 if known.times:
                     self._write({**known.entry, "times": known.times})
         self._kinds = collections.Counter(principal for _, principal, *_ in self._repeated)
+
+    def close(self) -> None:
+        """Writes the counts and entries that are still in memory."""
+        self.write_repeated(0.0)
+        with suppress(OSError):  # The process log already has these entries.
+            self._write_unwritten()
 
     def _write(self, entry: Mapping[str, Any]) -> None:
         if self._file is None:

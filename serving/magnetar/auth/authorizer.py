@@ -120,6 +120,7 @@ class AccessView:
             tasks.every(FLUSH_S, self._audit.flush, "write the audit log")
 
     async def close(self) -> None:
+        self._audit.close()
         await self._follower.close()
 
     async def check_streams(self) -> None:
