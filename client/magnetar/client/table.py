@@ -261,7 +261,7 @@ class TableView(Mapping[Key, RowT_co], Generic[RowT_co]):
                 return False
             if positions[shard_id].next_offset < fetcher.caught_up_to:
                 return False
-        layout = await self._layouts.get(self.topic, create=False)
+        layout = await self._layouts.get(self.topic, create=False, accepts_stale=False)
         await consumer.learn_layout(layout.epoch)
         consumer.status.raise_failure()
         return consumer.open_shards == shards
