@@ -38,7 +38,7 @@ async def test_trimming_is_reported_while_it_fails_and_then_continues(cluster):
     broker = await cluster.start_broker("b", trim_interval_s=0.01)
     await eventually(lambda: len(other.view.brokers()) == 2)
     async with connect(other.address, timeout=PATIENCE_S) as client:
-        with pytest.MonkeyPatch.context() as patch:
+        with capture_logs(), pytest.MonkeyPatch.context() as patch:  # Rendering tracebacks would stall the loop.
             patch.setattr(ServedShards, "trim", fail)
             await eventually(broker.tasks.problems)
             health = await client.admin.cluster.health()
@@ -65,7 +65,7 @@ async def test_a_shard_that_cannot_be_trimmed_is_reported_until_it_is_released(b
 async def test_a_watch_that_cannot_apply_changes_is_reported(broker, monkeypatch):
     monkeypatch.setattr(watch_prefix, "RETRY_S", 0.01)
     async with connect(broker.address, timeout=PATIENCE_S) as client:
-        with pytest.MonkeyPatch.context() as patch:
+        with capture_logs(), pytest.MonkeyPatch.context() as patch:  # Rendering tracebacks would stall the loop.
             patch.setattr(broker.topics.policies, "changed", None)
             patch.setattr(broker.topics.policies, "listed", None)
             await client.admin.namespaces.policy("public/default", max_shards=3)
@@ -118,7 +118,7 @@ async def test_a_failing_task_of_a_bookie_is_reported(cluster, directory, monkey
         monkeypatch.setattr(f"magnetar.repair.{name}", 0.01)
     bookie, registry = cluster.bookies["bookie0"], CollectorRegistry()
     workers = repair_workers(bookie, directory, cluster.store, cluster.keyspace, registry)
-    with pytest.MonkeyPatch.context() as patch:
+    with capture_logs(), pytest.MonkeyPatch.context() as patch:  # Rendering tracebacks would stall the loop.
         patch.setattr(f"magnetar.repair.{work}", fail)
         workers.start()
         await eventually(lambda: registry.get_sample_value("magnetar_repair_failing_tasks", {"bookie": bookie.id}))
