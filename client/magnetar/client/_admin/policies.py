@@ -173,7 +173,8 @@ class PolicyDescription:
         min_shards: The minimum number of open shards that automatic resharding maintains.
         max_shards: The maximum number of open shards that automatic resharding maintains.
         split_above: The publish rate, in bytes per second, above which a shard is split.
-        sources: The origin of each setting, by name: `topic`, `namespace`, `cluster` or `default`.
+        sources: The origin of each setting, by name: `topic`, `namespace`, `cluster` or `default`. It is `compaction`
+            for an `offload_after` that does not apply because the topic is compacted.
         retention: How long acknowledged messages are retained, measured from their publish time. With 0, age alone is
             no reason to retain them.
         retention_bytes: The maximum bytes of acknowledged messages retained per shard; 0 means no limit. Without

@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from dataclasses import replace
 
 from magnetar.broker.tier.service import TierService
-from magnetar.catalog.compaction import check_compactable, check_lags
+from magnetar.catalog.compaction import check_compactable, check_lags, is_only_requested
 from magnetar.catalog.errors import namespace_name, operation_refused, topic_name
 from magnetar.catalog.placement import bookies_needed, check_placement, placement_for
 from magnetar.catalog.policy import DEFAULT, InvalidPolicy, changed, check, default_of, resolved, why_never_offloaded
@@ -91,6 +91,12 @@ class PolicyAdmin:
         placement = applied.placement if record is None else placement_for(record, applied.placement, self._replicas)
         if placement != applied.placement:
             sources["replicas"] = "topic"
+        is_compacted = applied.keeping.compacts or (
+            record is not None and is_only_requested(replace(record, policy=scopes["topic"]))
+        )
+        if is_compacted and _offloads(applied.tiering):
+            applied = replace(applied, tiering=replace(applied.tiering, offload_after_us=NEVER_OFFLOAD))
+            sources["offload_after"] = "compaction"
         replicas = Replication.of_policy(placement, self._replicas).replicas
         return pb.ConfigurePolicyResponse(
             scaling=scaling_policy_to_message(applied.scaling),
@@ -149,7 +155,9 @@ class PolicyAdmin:
             await self._check_level()
             await self._check_compaction(record, after, values.keeping, applied.keeping)
         if before.tiering != after.tiering:
-            await self._check_tiering(values.tiering, record, dry_run)
+            await self._check_tiering(
+                values.tiering, None if record is None else replace(record, policy=after), dry_run
+            )
         if before.geo != after.geo:
             await self._check_geo()
         if scope == "namespace" and before.geo.geo_subscriptions != after.geo.geo_subscriptions:
@@ -190,6 +198,11 @@ class PolicyAdmin:
             check_compactable(replace(record, policy=own))
             if own.keeping.compacts and not record.policy.keeping.compacts:
                 await self._check_unarchived(record)
+                if _offloads(own.tiering):
+                    raise operation_refused(
+                        "a compacted topic is never offloaded, but this topic's policy asks for that: also set "
+                        f"--offload-after never (topic=`{record.topic}`)"
+                    )
         if applied.cleanup is Cleanup.COMPACT_DELETE and not (applied.retention_us or applied.retention_bytes):
             raise InvalidPolicy("compact,delete needs a retention limit: set retention or retention_bytes")
 
@@ -204,7 +217,7 @@ class PolicyAdmin:
 
     async def _check_tiering(self, values: TieringPolicy, record: TopicRecord | None, dry_run: bool) -> None:
         await self._tier.check_level()
-        if values.offload_after_us not in (None, NEVER_OFFLOAD):
+        if _offloads(values):
             if record is not None and (reason := why_never_offloaded(record)):
                 raise operation_refused(f"{reason} (topic=`{record.topic}`)")
             await self._tier.ensure_store(dry_run=dry_run)
@@ -234,3 +247,7 @@ class PolicyAdmin:
         if namespace:
             scopes["namespace"] = await self._policies.read(namespace)
         return {**scopes, "cluster": await self._policies.read("")}
+
+
+def _offloads(tiering: TieringPolicy) -> bool:
+    return tiering.offload_after_us not in (None, NEVER_OFFLOAD)
