@@ -107,6 +107,26 @@ async def test_an_id_that_both_clusters_have_issued_cancels_nothing(regions: Reg
     assert len(await original_ids(east)) == 2
 
 
+@pytest.mark.parametrize("has_old_copies", [False, True])
+async def test_a_repeated_cancellation_spares_another_message_with_the_same_id(
+    regions: Regions, has_old_copies
+) -> None:
+    east, west = regions.east, regions.west
+    east.broker.geo._receiver._keeps_identity = lambda: not has_old_copies
+    [id, unique], [same] = await schedule(east, 1, 2), await schedule(west, 3)
+    assert id == same
+    await enable(regions, merge=True)
+    await has_backlog(east, [1, 2, 3], "schedule", LATER)
+    subscriptions = (await east.client()).admin.subscriptions
+    await subscriptions.skip(LATER, "schedule", id=MessageId(id.shard, 2))
+    with pytest.raises(OrderRefused, match="both clusters may have issued this id"):
+        await cancel(east, same)
+    assert await cancel(east, unique)
+    assert await backlog(east, "schedule", LATER) == [1]
+    await subscriptions.skip(LATER, "schedule", id=id)
+    assert not await cancel(east, same)
+
+
 @pytest.mark.parametrize("event", ["none", "crash", "split"])
 async def test_a_periodic_message_is_not_stored_again_after_a_switch(linked: Regions, event: str) -> None:
     async def publish_for(site: Site, day: int) -> None:

@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
+
 from magnetar.catalog.companion_topics import SCHEDULE_SUBSCRIPTION
 from magnetar.catalog.errors import operation_refused
 from magnetar.managed_log.errors import OffsetTrimmed
 from magnetar.shard.geo.origin_reads import OriginReads
 from magnetar.shard.shard import ServedShard
 from magnetar.shard.work import ShardWork
+from magnetar.v1.geo_admin_pb2 import ActOnShardResponse, OriginalId
 from magnetar.wire.replicated import is_replicated, source_of
 
 MessageId = tuple[int, int]
@@ -21,15 +24,26 @@ class ScheduledCopies(ShardWork):
         self.reads = OriginReads(shard.log, b"")
 
 
-async def waiting_copy(shard: ServedShard, original: MessageId) -> int | None:
-    """Returns the offset of the message's copy, if it is waiting in this shard. Raises the errors of `read`."""
-    cursor = shard.log.cursors.get(SCHEDULE_SUBSCRIPTION)
-    if cursor is None or not (shard.is_sealed or shard.producers.frontiers.steps()):
+async def find_copy(shard: ServedShard, id: OriginalId) -> ActOnShardResponse:
+    """Reports which messages of this shard the id can name. Raises the errors of `read`."""
+    cursor, original = shard.log.cursors.get(SCHEDULE_SUBSCRIPTION), (id.shard_id, id.offset)
+    if cursor is None:
+        return ActOnShardResponse()
+    found = ActOnShardResponse(copy_offset=await _copy_offset(shard, original, cursor.next_unacked))
+    if id.local_shard_id and not found.HasField("copy_offset"):
+        found.has_finished_copy = await _copy_offset(shard, original, lambda offset: offset) is not None
+    if id.local_shard_id == shard.shard_id:
+        found.is_local_waiting = id.offset < shard.log.end_offset and not cursor.is_acked(id.offset)
+    return found
+
+
+async def _copy_offset(shard: ServedShard, original: MessageId, next_wanted: Callable[[int], int]) -> int | None:
+    if not (shard.is_sealed or shard.producers.frontiers.steps()):
         return None
     if (copies := shard.work.find(ScheduledCopies)) is None:
         shard.work.attach(copies := ScheduledCopies(shard))
     shard_id, position = original
-    async for offset in copies.reads.with_position(position, cursor.next_unacked):
+    async for offset in copies.reads.with_position(position, next_wanted):
         try:
             [entry, *_] = await shard.log.read(offset, max_bytes=1, tail=True, uncommitted=True)
         except OffsetTrimmed:
@@ -40,15 +54,18 @@ async def waiting_copy(shard: ServedShard, original: MessageId) -> int | None:
     return None
 
 
-def chosen(topic: str, named: MessageId, copies: list[MessageId], *, is_local: bool) -> MessageId:
+def chosen(topic: str, named: MessageId, found: list[tuple[int, ActOnShardResponse]], *, is_local: bool) -> MessageId:
     """Returns the local id of the message that an id names. Raises RpcError if it can name two messages.
 
     Args:
-        copies: The waiting messages whose originals have this id.
+        found: The results of `find_copy`, each with its shard.
         is_local: Whether this cluster may have issued the id too.
     """
+    copies = [(shard_id, one.copy_offset) for shard_id, one in found if one.HasField("copy_offset")]
+    # The caller may mean a message that is no longer waiting, for example if it repeats a cancellation.
+    may_hit_other = any(one.has_finished_copy for _, one in found) and any(one.is_local_waiting for _, one in found)
     candidates = {*copies, *([named] if is_local or not copies else [])}
-    if len(candidates) > 1:
+    if len(candidates) > 1 or (may_hit_other and named not in copies):
         raise operation_refused(
             "both clusters may have issued this id, so nothing was cancelled: find the message with `magnetar "
             f"subscriptions peek {topic} {SCHEDULE_SUBSCRIPTION}`, and cancel it with `magnetar subscriptions skip` "

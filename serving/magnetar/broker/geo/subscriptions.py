@@ -259,16 +259,17 @@ class ReplicatedSubscriptions(ShardFeature):
         is_local = id[0] in identity.shard_ids(layout)
         if not layout.geo.peer_origins or (is_local and (not is_original or id[0] >= identity.PLAIN_IDS_END)):
             return id
-        copies = await self._waiting_copies(layout, OriginalId(shard_id=id[0], offset=id[1]))
+        local = id[0] if is_local else 0
+        found = await self._find_copies(layout, OriginalId(shard_id=id[0], offset=id[1], local_shard_id=local))
         if is_local:
             # An older copy does not name the shard of its original, so any one with this position may be meant.
-            copies += await self._waiting_copies(layout, OriginalId(offset=id[1]))
+            found += await self._find_copies(layout, OriginalId(offset=id[1], local_shard_id=local))
         is_local = is_local or id[0] in identity.shard_ids(await self._topics.get(layout.source))
-        return scheduled_ids.chosen(layout.topic, id, copies, is_local=is_local)
+        return scheduled_ids.chosen(layout.topic, id, found, is_local=is_local)
 
-    async def _waiting_copies(self, layout: TopicRecord, id: OriginalId) -> list[tuple[int, int]]:
+    async def _find_copies(self, layout: TopicRecord, id: OriginalId) -> list[tuple[int, ActOnShardResponse]]:
         _, found = await self._calls.each(layout, ActOnShardRequest(find_copy=id))
-        return [(shard_id, one.copy_offset) for shard_id, one in found.items() if one.HasField("copy_offset")]
+        return list(found.items())
 
     async def share_cancellation(self, shard: ServedShard) -> None:
         """Waits briefly until the peer knows of a cancellation, unless the link is known to be down."""
@@ -326,8 +327,7 @@ class ReplicatedSubscriptions(ShardFeature):
                 response = await self._act_on_subscription(shard, action, getattr(request, action))
             case "find_copy":
                 await shard.check_end()
-                original = request.find_copy.shard_id, request.find_copy.offset
-                response = ActOnShardResponse(copy_offset=await scheduled_ids.waiting_copy(shard, original))
+                response = await scheduled_ids.find_copy(shard, request.find_copy)
             case "await_link":
                 response.is_finished = await _await_link(shard)
             case "examine" | "adopt":
