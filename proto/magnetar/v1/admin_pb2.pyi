@@ -801,12 +801,14 @@ class SettleSubscriptionRequest(_message.Message):
     def __init__(self, topic: _Optional[str] = ..., shard_id: _Optional[int] = ..., subscription: _Optional[str] = ..., consumer: _Optional[str] = ...) -> None: ...
 
 class SettleSubscriptionResponse(_message.Message):
-    __slots__ = ("consumer", "backlog_messages")
+    __slots__ = ("consumer", "backlog_messages", "has_open_transaction")
     CONSUMER_FIELD_NUMBER: _ClassVar[int]
     BACKLOG_MESSAGES_FIELD_NUMBER: _ClassVar[int]
+    HAS_OPEN_TRANSACTION_FIELD_NUMBER: _ClassVar[int]
     consumer: str
     backlog_messages: int
-    def __init__(self, consumer: _Optional[str] = ..., backlog_messages: _Optional[int] = ...) -> None: ...
+    has_open_transaction: bool
+    def __init__(self, consumer: _Optional[str] = ..., backlog_messages: _Optional[int] = ..., has_open_transaction: bool = ...) -> None: ...
 
 class ClusterLevelRequest(_message.Message):
     __slots__ = ("raise_it", "dry_run")

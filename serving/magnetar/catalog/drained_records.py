@@ -40,6 +40,7 @@ class AncestorState(NamedTuple):
 
     consumer: str
     backlog_messages: int
+    has_open_transaction: bool = False
 
 
 AskOwner = Callable[[str, int, str, str], Awaitable[AncestorState]]

@@ -10,6 +10,7 @@ import pytest
 from magnetar.client import EARLIEST, Batching, connect
 from magnetar.shard.subscriptions import backlog_quota, backlog_size
 from testing.broker_world import PATIENCE_S, eventually
+from testing.geo_admin import until
 from testing.open_transaction import OpenTransaction, publish_aborted
 
 
@@ -206,3 +207,23 @@ async def test_an_aborted_transaction_uses_none_of_the_quota(cluster, broker, ac
     await shard.expire()
     assert (shard.expiry.lost, shard.quota.admit()) == ({}, None)
     assert 0 < shard.quota.held_bytes < 4 * FRAMING_MAX
+
+
+async def test_a_quota_admits_producers_while_a_transaction_in_an_ancestor_holds_the_shard_back(broker) -> None:
+    async with connect(broker.address, timeout=PATIENCE_S) as client:
+        await create(client, quota_bytes=QUOTA)
+        async with client.producer("jobs") as producer, client.producer("jobs") as other:
+            stored = await OpenTransaction.begin(client, lambda tx: tx.send(producer, b"first", key="k"), timeout=300)
+            [parent] = broker.served.of_topic(TOPIC)
+            await client.admin.topics.split("jobs")
+            child = await broker.shard(TOPIC, (await other.send(LARGE[0], key="k")).shard)
+
+            async def admits() -> bool:
+                await child.apply_policy()
+                return child.quota.admit() is None
+
+            await until(admits)
+            await other.send(b"above the quota", key="k")
+            await stored.commit()
+        await eventually(lambda: not parent.log.transactions.parts)
+        assert not await admits()

@@ -116,7 +116,11 @@ class ShardOwners:
             checked_name("subscription", name)
         shard = await self._broker.shard(topic_name(request.topic), request.shard_id)
         state = await _update_cursor_here(shard, name, request.consumer)
-        return pb.SettleSubscriptionResponse(consumer=state.consumer, backlog_messages=state.backlog_messages)
+        return pb.SettleSubscriptionResponse(
+            consumer=state.consumer,
+            backlog_messages=state.backlog_messages,
+            has_open_transaction=state.has_open_transaction,
+        )
 
     async def _describe_here(self, shard: ServedShard, request: pb.DescribeShardRequest) -> pb.DescribeShardResponse:
         response = pb.DescribeShardResponse()
@@ -264,7 +268,7 @@ class ShardOwners:
             topic=topic, shard_id=shard_id, subscription=subscription, consumer=consumer
         )
         response = await self.call(owner, "SettleSubscription", request, pb.SettleSubscriptionResponse)
-        return AncestorState(response.consumer, response.backlog_messages)
+        return AncestorState(response.consumer, response.backlog_messages, response.has_open_transaction)
 
     async def update_cursor_in_time(self, topic: str, shard_id: int, subscription: str) -> None:
         """Like `update_cursor`, but retries while the owner changes. Raises RpcError(UNAVAILABLE) after CONFIRM_S."""

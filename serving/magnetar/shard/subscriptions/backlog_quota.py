@@ -7,6 +7,7 @@ When the quota is reached, the topic's policy selects one of two actions:
 
 A backlog consists of the messages that a consumer can receive, which are the committed ones below the log's stable
 offset. An aborted transaction therefore never displaces a message, and consumers can always make room for an open one.
+A transaction that is open in an ancestor holds back this whole shard, so producers do not wait until it has ended.
 
 The size of a backlog is partly an estimate (`backlog_size.py`). If a backlog may be near the quota, the periodic check
 reads the estimated parts from the log to learn their exact size.
@@ -18,12 +19,14 @@ import asyncio
 from collections.abc import Callable
 from contextlib import suppress
 
+from magnetar.catalog.topics import TopicCatalog
 from magnetar.managed_log.cursors.cursor import Cursor
-from magnetar.managed_log.errors import OffsetTrimmed, ReadFailed
+from magnetar.managed_log.errors import LogReleased, OffsetTrimmed, ReadFailed
 from magnetar.managed_log.log import ManagedLog
 from magnetar.managed_log.segments.cache import StoredEntry
 from magnetar.managed_log.segments.retention import DEFAULT_RULES, is_full
-from magnetar.metadata.model.records import SubscriptionType
+from magnetar.metadata.model.records import ShardState, SubscriptionType
+from magnetar.metadata.store import MetadataError
 from magnetar.node.rpc import RpcError
 from magnetar.shard.metrics import RetentionMetrics
 from magnetar.shard.subscriptions.backlog_size import (
@@ -37,6 +40,7 @@ from magnetar.shard.subscriptions.backlog_size import (
     exact_span,
     message_spans,
 )
+from magnetar.shard.subscriptions.lineage import ancestors
 from magnetar.shard.subscriptions.ttl import Expiry
 from magnetar.v1 import common_pb2
 from magnetar.wire.names import LINK, is_hidden
@@ -54,6 +58,9 @@ READS_PER_CHECK = 32
 
 SEGMENTS_PER_CHECK = 512
 """The maximum number of segment sizes that one check looks up for a subscription."""
+
+ANCESTORS_S = 2.0
+"""How long one check waits for the owners of the shard's ancestors."""
 
 
 class Quota:
@@ -84,6 +91,10 @@ class Quota:
         self._span_bytes = 0
         self._checks = 0
         self._retained: Cursor | None = None
+        self._follows_transaction = False
+        """Whether an ancestor had an open transaction at the last check."""
+        self._settled_ancestors: set[int] = set()
+        """The ancestors without open transactions. They are sealed, so they get no new ones."""
 
     async def check(self) -> set[str]:
         """Enforces the quota and returns the subscriptions that lost messages.
@@ -108,6 +119,31 @@ class Quota:
         self._update()
         return lost
 
+    async def check_ancestors(self, topics: TopicCatalog) -> None:
+        """Admits producers while an ancestor has an open transaction, which may have to publish here before it ends.
+
+        Call this every few seconds. If an ancestor does not respond, the quota applies.
+        """
+        record, follows = self._log.record, False
+        if not record.parents or record.state is ShardState.SEALED:
+            return
+        if self.slowest and (self.is_reached or self._follows_transaction):
+            with suppress(RpcError, MetadataError, LogReleased, ReadFailed, TimeoutError):
+                follows = await self._has_transaction_in_ancestor(topics, self.slowest)
+        if follows != self._follows_transaction:
+            self._follows_transaction = follows
+            self._update()
+
+    async def _has_transaction_in_ancestor(self, topics: TopicCatalog, subscription: str) -> bool:
+        topic, shard_id = self._log.record.topic, self._log.shard_id
+        async with asyncio.timeout(ANCESTORS_S):
+            for one in reversed(ancestors(await topics.layout_with(topic, shard_id), shard_id)):
+                if one.shard_id not in self._settled_ancestors:
+                    if (await topics.ask_owner(topic, one.shard_id, subscription, "")).has_open_transaction:
+                        return True
+                    self._settled_ancestors.add(one.shard_id)
+        return False
+
     def _update(self) -> None:
         """Applies the current policy, cursors and acknowledgements, without reading the log."""
         shard_log, rules = self._log, self._log.keeping
@@ -126,7 +162,7 @@ class Quota:
         # A shadow is as large as its subscription while the peer is up to date, and the subscription is then the cause.
         sizes = ((backlog.size_bytes, not is_hidden(name), name) for name, backlog in self._backlogs.items())
         self.held_bytes, _, self.slowest = max(sizes, default=(0, False, ""))
-        may_wait = bool(self._backlogs) and not rules.drops_oldest
+        may_wait = bool(self._backlogs) and not rules.drops_oldest and not self._follows_transaction
         pending_bytes = 0 if self._appended else self.pending_bytes()  # They would follow an open transaction.
         self.is_reached = may_wait and is_full(self.held_bytes + pending_bytes, rules, was_full=self.is_reached)
 
@@ -260,7 +296,7 @@ class Quota:
 
     def _may_be_full(self) -> bool:
         """Returns whether the quota is reached, assuming that nothing was acknowledged since the last `_update`."""
-        if self._counted_to == self._log.stable_offset < self._log.end_offset:
+        if self._follows_transaction or self._counted_to == self._log.stable_offset < self._log.end_offset:
             return self.is_reached
         size_bytes = self.held_bytes + self._appended_bytes + self.pending_bytes()
         return self.is_reached or size_bytes > self._rules.quota_bytes

@@ -307,6 +307,7 @@ class SubscribedShard:
         if self.log.keeping is not DEFAULT_RULES or self.quota.is_reached or self._unused.has_notes:
             await self.expire()
             await self._delete_unused()
+        await self.quota.check_ancestors(self._topics)
         for name in sorted(self.log.trimmer.awaited_cursors):
             await self.subscription_changed(name)
 
@@ -843,11 +844,12 @@ class SubscribedShard:
         await self._record_consumed(name)
         cursor, subscription = self.log.cursors.get(name), self.subscriptions.get(name)
         backlog = 0 if cursor is None else cursor.backlog(self.log.end_offset)
+        has_open_transaction = bool(self.log.transactions.parts)
         if subscription is None:
-            return AncestorState("", backlog)
+            return AncestorState("", backlog, has_open_transaction)
         if consumer and isinstance(subscription, StreamSubscription):
             subscription.unite(consumer)
-        return AncestorState(subscription.active_consumer, backlog)
+        return AncestorState(subscription.active_consumer, backlog, has_open_transaction)
 
     def expect_consumers(self, consumers: Consumers) -> None:
         """Records which consumers were attached to the shard on its former owner.
