@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import json
 import random
 
 import pytest
@@ -12,7 +13,11 @@ from magnetar.broker.compaction import key_listing
 from magnetar.client import LATEST, InvalidArgument, sync
 from magnetar.client._fetcher import partition_order
 from magnetar.client._fetcher.partition_order import PartitionOrder
-from magnetar.pipelines import read_sql
+from magnetar.pipelines import Pipeline, read_sql
+from magnetar.pipelines._runtime.runner import PipelineRun
+from magnetar.pipelines._state import table_order
+from magnetar.pipelines._state.checkpoint import StateRow
+from magnetar.pipelines._state.store import PipelineState
 
 KEYS = [f"key {number} " * (1 + number % 4) for number in range(12)]
 PARTITIONS = 3
@@ -101,3 +106,29 @@ async def test_a_partition_records_how_far_it_has_only_kafka_records(write, nati
     await native.admin.topics.compact("users", wait=True)
     states = [shard.log.record.compaction for shard in broker.served.of_topic("public/default/users")]
     assert max((state.only_kafka_to, state.only_native_to) for state in states) == (4, 0)
+
+
+async def test_the_table_of_a_pipeline_has_the_row_that_was_published_last(write, native) -> None:
+    pipeline = Pipeline("ordered")
+    pipeline.table("users", columns={"id": "VARCHAR", "n": "BIGINT"})
+    pipeline.stream("clicks", columns={"id": "VARCHAR"})
+    pipeline.sql("SELECT id, n FROM clicks LEFT JOIN users USING (id)", to="joined")
+    expected = {"a": 2, "b": 2, "c": None, "d": None}
+    for index, (key, last) in enumerate(expected.items()):
+        for n, partition in ((1, index % 2), (last, 1 - index % 2)):
+            await write(key, n and json.dumps({"id": key, "n": n}).encode(), partition)
+    async with native.producer("clicks") as producer:
+        await producer.send_many([json.dumps({"id": key}).encode() for key in expected])
+    await PipelineRun(native, pipeline, wait=False).run()
+    async with native.reader("joined", stop=LATEST) as reader:
+        rows = [json.loads(one.payload) async for one in reader]
+    assert {row["id"]: row.get("n") for row in rows} == expected
+
+
+def test_a_pipeline_remembers_a_deletion_until_all_partitions_are_past_it() -> None:
+    state = PipelineState()
+    assert table_order.put_if_newer(state, "users", "ann", None, time_us=20, shard=1)
+    table_order.forget_deletions(state, "users", 21)
+    assert not table_order.put_if_newer(state, "users", "ann", StateRow(b"{}"), time_us=10, shard=2)
+    table_order.forget_deletions(state, "users", 21 + table_order.DELETION_KEPT_US)
+    assert not state.spaces

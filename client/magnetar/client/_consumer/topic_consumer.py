@@ -214,6 +214,10 @@ class TopicConsumer:
     def layout_epoch(self) -> int:
         return self._layout.epoch
 
+    @property
+    def has_partitions(self) -> bool:
+        return self._layout.has_partitions
+
     async def learn_layout(self, epoch: int) -> None:
         """Waits until the layout has at least this epoch. Raises ClusterUnavailable."""
         delays = ExponentialBackoff(random.random)

@@ -49,6 +49,7 @@ class InputRow(NamedTuple):
             windows that were still open.
         sent: The original payload, if it differs from `payload`. Dead letters carry the original.
         value: The decoded value if the message has a schema, in which case `payload` is the value as JSON.
+        first_published_us: The time that orders the rows of different partitions. Only tables with partitions have it.
     """
 
     payload: bytes
@@ -63,6 +64,7 @@ class InputRow(NamedTuple):
     sent: bytes | None = None
     topic: str = ""
     value: dict[str, Any] | None = None
+    first_published_us: int | None = None
 
     @property
     def described(self) -> str:

@@ -67,6 +67,9 @@ They are infrequent because each one costs the cluster a write. Acknowledging la
 positions from the last commit and not from the subscription.
 """
 
+FORGET_S = 600.0
+"""Interval between searches for deleted keys that tables no longer need."""
+
 TRIM_S = 30.0
 
 REPLACED_S = 30.0
@@ -115,7 +118,7 @@ class PipelineInstance:
         self._steps: StepsOfRun
         self._sources: PipelineSources
         self._committed_at = self._acked_at = self._trimmed_at = self._was_active_at = time.monotonic()
-        self._advanced_at = -math.inf
+        self._advanced_at = self._forgot_at = -math.inf
 
     @property
     def _state(self) -> PipelineState:
@@ -153,6 +156,7 @@ class PipelineInstance:
             await self._work_on(messages)
             self._sources.update_shards()
             await self._close_windows()
+            await self._forget_deletions()
             if not changes and not messages:
                 await self._commit()
                 await self._publishing.publish()
@@ -408,6 +412,12 @@ class PipelineInstance:
                 await self._publishing.publish()
             else:
                 self._advanced_at = time.monotonic()
+
+    async def _forget_deletions(self) -> None:
+        """Limits the state of tables with partitions. All received messages must have been processed."""
+        if self._steps.partitioned and not self._options.stopping and time.monotonic() - self._forgot_at >= FORGET_S:
+            await self._in_thread(self._steps.forget_deletions, self._sources.ends_known_at)
+            self._forgot_at = time.monotonic()
 
     async def _close_windows(self) -> None:
         """Closes the windows that are due. All received messages must have been processed."""

@@ -14,6 +14,7 @@ from magnetar.pipelines._state.checkpoint import StateRow
 from magnetar.pipelines._state.outbox import is_sink, results_waiting
 from magnetar.pipelines._state.store import (
     COLUMNS,
+    DELETED,
     DROPPED,
     PIPELINE,
     POSITIONS,
@@ -87,7 +88,7 @@ async def drop_topics(client: Client, pipeline: Pipeline, state: PipelineState, 
     In the opposite order, a crash between the two deletions would leave a subscription without its state. A table that
     is added back later would then resume at the subscription's position, and lack all earlier rows.
     """
-    spaces = [space for space in state.spaces if space.startswith((POSITIONS, TABLES, VERSIONS))]
+    spaces = [space for space in state.spaces if space.startswith((POSITIONS, TABLES, DELETED, VERSIONS))]
     held = {*topics_in(state), *map(_topic_of, spaces)}
     for topic in {*drop} & held - {*pipeline.topics}:
         with suppress(TopicNotFound, SubscriptionNotFound):

@@ -44,8 +44,9 @@ SAMPLE_BYTES = 32 << 20
 class ReceivedRows(RowGroup):
     """Messages of one topic. They are converted to rows on demand, because most are used only in columnar form."""
 
-    def __init__(self) -> None:
+    def __init__(self, *, orders_partitions: bool = False) -> None:
         super().__init__()
+        self._orders_partitions = orders_partitions
         self._messages: list[Message] = []
 
     def add(self, messages: Sequence[Message], old: int) -> None:
@@ -66,7 +67,9 @@ class ReceivedRows(RowGroup):
         return self._messages[index].key
 
     def _row(self, index: int) -> InputRow:
-        return row_of(self._messages[index], is_new=self.is_new[index])
+        message = self._messages[index]
+        row = row_of(message, is_new=self.is_new[index])
+        return row._replace(first_published_us=message.batch._first_published_us) if self._orders_partitions else row
 
 
 def of_one_batch(messages: Sequence[Message], start: int) -> Sequence[Message]:

@@ -88,6 +88,7 @@ class PipelineSources:
         # the other consumer may not have been processed yet.
         self._shards = self._shards | {one.topic: self._received(one) for one in core_of(source).by_topic}
         self._steps.layout(self._shards)
+        self._steps.partitioned.update(one.topic for one in core_of(source).by_topic if one.has_partitions)
         is_reached = self._is_reached()
         if found or is_reached:
             self._waiting.on_response()

@@ -27,6 +27,7 @@ from magnetar.pipelines._state.counters import DEAD_LETTERS, LATE_ROWS, MISSING_
 from magnetar.pipelines._state.outbox import add_results, dead_letter
 from magnetar.pipelines._state.result_columns import ResultColumns
 from magnetar.pipelines._state.store import COUNTS, PipelineState, StoredValues
+from magnetar.pipelines._state.table_order import forget_deletions
 from magnetar.pipelines.pipeline import Pipeline
 from magnetar.runtime.clock import wall_clock_us
 
@@ -55,6 +56,7 @@ class StepsOfRun:
     Attributes:
         queries: The SQL steps, or None if the pipeline has only functions.
         compacted: The compacted topics. A gap in their offsets does not mean that rows are missing.
+        partitioned: The topics that have partitions.
     """
 
     def __init__(
@@ -62,6 +64,7 @@ class StepsOfRun:
     ) -> None:
         self.queries: Queries | None = None
         self.compacted: Collection[str] = ()
+        self.partitioned: set[str] = set()
         self._pipeline, self._state, self._columns = pipeline, state, columns
         self._functions = {
             topic: [step for step in pipeline.functions if step.topic == topic] for topic in pipeline.topics
@@ -198,7 +201,11 @@ class StepsOfRun:
             StepFailed: A query failed.
         """
         results: dict[str, list[StepResult]] = {}
-        for_queries = {topic: ReceivedRows() for topic in self.queries.topics} if self.queries else {}
+        ordered, topics = (
+            self.partitioned.intersection(self._pipeline.tables),
+            self.queries.topics if self.queries else (),
+        )
+        for_queries = {topic: ReceivedRows(orders_partitions=topic in ordered) for topic in topics}
         failure, has_functions = None, bool(self._pipeline.functions)
         at, self._ends, self._bytes = start, time.monotonic() + GROUP_S, 0
         while at < len(messages) and failure is None:
@@ -355,15 +362,25 @@ class StepsOfRun:
         Args:
             ends_known_at: The monotonic time at which the shards that are at their end had no more messages.
         """
+        reached_us = self._reached_us(self._received, ends_known_at)
+        for target, results in self.queries.advance(reached_us) if self.queries else ():
+            self._add({target: results})
+
+    def forget_deletions(self, ends_known_at: float) -> None:
+        """Forgets the deleted keys of tables that no partition can bring back. The argument is as in `advance`."""
+        for topic in self._pipeline.tables:
+            forget_deletions(self._state, topic, self._reached_us([topic], ends_known_at) or 0)
+
+    def _reached_us(self, topics: Collection[str], ends_known_at: float) -> int | None:
+        """Returns the publish time up to which all shards of these topics have been processed."""
         now_us = wall_clock_us() - round((time.monotonic() - ends_known_at) * SECOND_US)
         reached = [
             now_us if one.at_end else min(now_us, self._published_us.get((topic, shard), 0))
-            for topic, shards in self._received.items()
-            for shard, one in shards.items()
+            for topic in topics
+            for shard, one in self._received.get(topic, {}).items()
             if not one.finished
         ]
-        for target, results in self.queries.advance(min(reached, default=None)) if self.queries else ():
-            self._add({target: results})
+        return min(reached, default=None)
 
     # --- windows ---
 

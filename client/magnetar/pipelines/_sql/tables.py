@@ -23,6 +23,7 @@ from magnetar.pipelines._model.steps import TableInput
 from magnetar.pipelines._model.value_types import ValueType, quoted
 from magnetar.pipelines._state.checkpoint import StateRow
 from magnetar.pipelines._state.store import PipelineState
+from magnetar.pipelines._state.table_order import put_if_newer
 
 KEY = f"{OWN}key"
 
@@ -169,12 +170,11 @@ class Table:
             if key is None:
                 dead.append((index, f"the row has no {self._of.key or 'key'}, which the table {self._of.name} needs"))
                 continue
-            newest[key], last[key] = place, index
-            self._unfit.pop(key, None)
             if place is not None:
                 keys[place] = key
-            time = row.event_time_us if row.event_time_us is not None else row.publish_time_us
-            self._state.put(self._space, key, None if place is None else StateRow(row.payload, event_time_us=time))
+            if self._store(key, row, is_deletion=place is None):
+                newest[key], last[key] = place, index
+                self._unfit.pop(key, None)
         self.versions = table.take(pa.array(keys, pa.int64())).append_column(KEY, pa.array(keys.values(), pa.string()))
         kept = {key: place for key, place in newest.items() if place is not None}
         self.newest = table.take(pa.array(kept.values(), pa.int64()))
@@ -183,6 +183,15 @@ class Table:
             self._delete(list(newest))
             self._insert(self.newest, list(kept))
         return dead
+
+    def _store(self, key: str, row: InputRow, *, is_deletion: bool) -> bool:
+        """Applies a row to the state. Returns False if a row of another partition has superseded it."""
+        time = row.event_time_us if row.event_time_us is not None else row.publish_time_us
+        stored = None if is_deletion else StateRow(row.payload, event_time_us=time)
+        if row.first_published_us is not None:
+            return put_if_newer(self._state, self._of.topic, key, stored, row.first_published_us, row.shard)
+        self._state.put(self._space, key, stored)
+        return True
 
     def _deleted_key(self, row: InputRow, type: ValueType) -> str | None:
         """Returns the key that a deletion removes from a table whose key column has this type."""

@@ -10,6 +10,7 @@ The state is divided into *spaces*, each of which maps keys to values:
 - `result-columns`: The columns of the results, by sink.
 - `result-keys`: Whether the results of a step have had the keys of their input messages, by step.
 - `table/<topic>`: The newest row, by key.
+- `deleted/<topic>`: The recently deleted keys of a table with partitions. See `table_order.py`.
 - `windows/<step>`: The first row that an open window contains, by shard. The key `closed` holds the end of the last
   closed window. For the key `begins`, see `_sql/first_windows.py`.
 - `versions/<step>/<topic>`: The rows in a table's history, by time and key.
@@ -33,7 +34,7 @@ from magnetar.pipelines._state.checkpoint import Change, StateRow
 from magnetar.pipelines._state.spill_file import RowsInFile, StateFile, StateFull
 
 PIPELINE, POSITIONS, WINDOWS = "pipeline", "position/", "windows/"
-TABLES, VERSIONS, RUNNING = "table/", "versions/", "running/"
+TABLES, DELETED, VERSIONS, RUNNING = "table/", "deleted/", "versions/", "running/"
 COUNTS, RESULTS, DROPPED = "counts", "result/", "dropped"
 COLUMNS, RESULT_COLUMNS, RESULT_KEYS = "columns", "result-columns", "result-keys"
 
@@ -65,7 +66,7 @@ user data are spilled to a file.
 
 STATE_BYTES_MAX = 10 << 30
 
-LARGE = ("state/", TABLES, VERSIONS, RUNNING)
+LARGE = ("state/", TABLES, DELETED, VERSIONS, RUNNING)
 """Name prefixes of the spaces that grow with user data."""
 
 FORGOTTEN = (POSITIONS, "state/", WINDOWS, RUNNING, SOURCE_KEYS)
