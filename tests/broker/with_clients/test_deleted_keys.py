@@ -104,3 +104,13 @@ async def test_a_view_skips_a_redriven_dead_letter_that_a_reader_gets(client) ->
     assert await keys(client) == set()
     async with client.reader(TOPIC, stop=LATEST) as reader:
         assert [one.deleted async for one in reader] == [False, True, False]
+
+
+async def test_a_view_warns_if_retention_has_deleted_newer_messages_before_older_ones(client, broker, caplog) -> None:
+    shard, first = await fill_descendant(client, broker, deletes=False)
+    await keys(client)
+    assert "may have outdated values" not in caplog.text
+    await client.admin.topics.policy(TOPIC, retention_bytes=100_000)
+    await trim_past(broker, shard, first.offset)
+    await keys(client)
+    assert "may have outdated values" in caplog.text

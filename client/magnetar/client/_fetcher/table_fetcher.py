@@ -17,7 +17,8 @@ That reasoning holds only if the view has not read from the shard's ancestors ye
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+import logging
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Protocol, cast
 
@@ -31,6 +32,8 @@ from magnetar.v1 import broker_pb2
 OVERTAKEN = "start at the earliest message"
 """Part of each error that ends a reader because messages were deleted before the reader got them."""
 
+log = logging.getLogger("magnetar.client")
+
 
 class _TopicOwner(FetcherOwner, Protocol):
     fetchers: Mapping[int, ShardFetcher]
@@ -42,14 +45,28 @@ class _TopicRead:
 
     Attributes:
         unopened: The shards that must be opened before reading begins.
+        stored: The offsets that each of those shards had when it was opened.
+        parents: The parents of those shards, unless compaction has removed their older values.
         has_deleted_messages: Whether a shard that has since been deleted delivered messages.
         has_missed_shard: Whether a shard was deleted before it was read to its end.
     """
 
     unopened: set[int] = field(default_factory=set)
+    stored: dict[int, range] = field(default_factory=dict)
+    parents: dict[int, Sequence[int]] = field(default_factory=dict)
     has_begun: bool = False
     has_deleted_messages: bool = False
     has_missed_shard: bool = False
+
+    def has_gap(self) -> bool:
+        """Returns whether retention has deleted messages of a shard while one of its ancestors has older ones."""
+        with_older = {shard for shard, offsets in self.stored.items() if offsets}
+        for shard, parents in sorted(self.parents.items()):  # A shard has a higher id than its parents.
+            if with_older.intersection(parents):
+                with_older.add(shard)
+                if self.stored[shard].start > max(self.stored[one].stop for one in parents if one in self.stored):
+                    return True
+        return False
 
 
 class TableFetcher(ReaderFetcher):
@@ -76,6 +93,7 @@ class TableFetcher(ReaderFetcher):
         self._read: _TopicRead = next(shared, None) or _TopicRead()
         self._compacted_to = 0 if self._read.has_begun and location.parents else None
         self._has_delivered = self._has_ended = False
+        self._table_topic, self._parent_ids = topic, location.parents
         if not self._read.has_begun:
             self._read.unopened.add(self.shard_id)
         elif not self._siblings.keys() >= set(location.parents):
@@ -85,6 +103,9 @@ class TableFetcher(ReaderFetcher):
     def opened(self, opened: broker_pb2.SubscriptionOpened) -> None:
         if self._compacted_to is None:
             self._compacted_to = opened.compacted_to
+        if not self._read.has_begun:
+            self._read.stored[self.shard_id] = range(opened.next_offset, opened.end_offset)
+            self._read.parents[self.shard_id] = () if opened.compacted_to >= opened.next_offset else self._parent_ids
         super().opened(opened)
         self._stop_delaying()
 
@@ -118,6 +139,12 @@ class TableFetcher(ReaderFetcher):
         read.unopened.discard(self.shard_id)
         if not read.has_begun and not read.unopened:
             read.has_begun = True
+            if read.has_gap():
+                log.warning(
+                    "the table of %s may have outdated values, because retention has deleted newer messages before "
+                    "those of a shard that was split or merged: use a compacted topic for a table",
+                    self._table_topic,
+                )
             for fetcher in self._siblings.values():
                 fetcher.wake()
 
