@@ -128,8 +128,8 @@ def converter(type: ValueType, path: str, rules: Rules = EXACT) -> Convert:
     def checked(value: Any) -> Any:
         try:
             return None if value is None else convert(value)
-        except InvalidArgument:
-            raise  # A guard has refused the query. The row is not at fault.
+        except QueryRefused:
+            raise
         except _ERRORS as error:
             remedy = f"; {error}" if isinstance(error, _WithRemedy) else ""
             raise Misfit(
@@ -137,6 +137,10 @@ def converter(type: ValueType, path: str, rules: Rules = EXACT) -> Convert:
             ) from None
 
     return checked
+
+
+class QueryRefused(InvalidArgument):
+    """A guard has found a value for which the query could give a wrong result. The row is not at fault."""
 
 
 class _WithRemedy(ValueError):
@@ -226,7 +230,7 @@ def _guarded_json(guards: Sequence[Guard], *, is_text: bool) -> Convert:
         parsed = from_json(value) if is_parsed else value
         for guard in guards:
             if (text := guard.required) and not text.accepts(parsed if text.is_json else value, guard.keys):
-                raise InvalidArgument(text.refusal)
+                raise QueryRefused(text.refusal)
         if any(one.places is not None and is_rounded(parsed, one.keys, one.places, one.bounds) for one in guards):
             raise _WithRemedy("a query would round it for a comparison, so cast the value to DOUBLE in that query")
         return _text(value) if is_text else _json(normalized(value) if is_compared else value)
