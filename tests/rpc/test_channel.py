@@ -23,6 +23,7 @@ from magnetar.metadata.backends.etcd_channel import STATUS, Connection, NoRespon
 from magnetar.metadata.backends.etcd_codec import StoreIdentity
 from magnetar.node.rpc import RpcError
 from magnetar.placement.peers import ADMIN_SERVICE, Peers
+from magnetar.placement.peers import NoResponse as SilentPeer
 from magnetar.rpc.channel import error_metadata, error_of, open_channel
 from magnetar.runtime.tasks import is_cancelled
 from magnetar.v1 import admin_pb2, common_pb2
@@ -90,7 +91,7 @@ async def test_a_broker_can_ask_many_more_others_than_it_keeps_connections(
     peers = Peers(lambda _: open_channel(silent_address))
     request, method = admin_pb2.ReportLoadsRequest(), f"{ADMIN_SERVICE}ReportLoads"
     calls = (peers.call(f"broker{n}:1", method, request, admin_pb2.ReportLoadsResponse) for n in range(9))
-    assert {type(end) for end in await asyncio.gather(*calls, return_exceptions=True)} == {RpcError}
+    assert {type(end) for end in await asyncio.gather(*calls, return_exceptions=True)} == {SilentPeer}
     await peers.close()
 
 
