@@ -42,6 +42,13 @@ from testing.geo_world import NAMESPACE, TOPIC, Regions, Site
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("prompt_reports")]
 
 
+@pytest.fixture
+def separate_policies(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Keeps the standby from taking over the primary's policy, which would race with a test that sets both."""
+    follow = "magnetar.broker.geo.control.namespace_policies.NamespacePolicies.follow"
+    monkeypatch.setattr(follow, lambda *_: asyncio.sleep(0))
+
+
 async def unprotected(site: Site) -> list[str]:
     return await site.broker.geo.subscriptions.unprotected(TOPIC)
 
@@ -261,6 +268,7 @@ async def test_deleted_messages_from_both_origins_are_acknowledged_slot_by_slot(
     await has_backlog(regions.west, await backlog(east))
 
 
+@pytest.mark.usefixtures("separate_policies")
 async def test_messages_that_the_primary_deleted_before_a_subscription_began_are_acknowledged(regions: Regions) -> None:
     """MirrorMaker copied the literal offset of an emptied partition (KAFKA-12635)."""
     await link_topic(regions, shards=(2, 1))
@@ -275,6 +283,7 @@ async def test_messages_that_the_primary_deleted_before_a_subscription_began_are
     await has_backlog(regions.west, range(20, 23))
 
 
+@pytest.mark.usefixtures("separate_policies")
 async def test_a_subscription_is_unprotected_until_it_has_passed_what_the_standby_deleted(regions: Regions) -> None:
     await link_topic(regions)
     await select(regions.west, BILLING)
@@ -316,6 +325,7 @@ async def test_a_subscription_becomes_replicated_while_its_shard_is_being_opened
     await has_backlog(regions.west, [1])
 
 
+@pytest.mark.usefixtures("separate_policies")
 async def test_a_local_subscription_of_the_standby_is_never_replaced(regions: Regions) -> None:
     await link_topic(regions)
     await select(regions.west, "")
@@ -336,6 +346,7 @@ async def test_a_local_subscription_of_the_standby_is_never_replaced(regions: Re
     assert await backlog(regions.west) == []
 
 
+@pytest.mark.usefixtures("separate_policies")
 async def test_a_conflict_is_checked_again_when_a_shard_opens(
     regions: Regions, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -493,6 +504,7 @@ async def test_an_older_client_is_refused_with_a_reason_that_it_knows(regions: R
     assert "this cluster is the standby" in failed.error.message
 
 
+@pytest.mark.usefixtures("separate_policies")
 async def test_active_active_subscriptions_are_local_unless_the_policy_names_them(regions: Regions) -> None:
     await link_topic(regions, GeoMode.ACTIVE_ACTIVE, shards=(2, 3))
     for site in (regions.west, regions.east):
