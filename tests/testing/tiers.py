@@ -36,6 +36,7 @@ FILES = {
         "pipelines/mirror/test_source_database.py",
     ),
     "process": (
+        "broker/server/test_metadata_outage.py",
         "cli/servers/test_roles.py",
         "cli/servers/test_standalone.py",
         "client/test_testing.py",
@@ -54,6 +55,9 @@ FILES = {
         "kafka/handlers/test_scram_users.py",
         "kafka/handlers/test_topics.py",
         "kafka/migration/test_compare.py",
+        "kafka/partitions/test_active_segment.py",
+        "kafka/partitions/test_gaps.py",
+        "kafka/partitions/test_min_insync_replicas.py",
         "kafka/partitions/test_producers.py",
         "kafka/test_both_clients.py",
         "kafka/test_faults.py",
