@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import shutil
 from collections.abc import AsyncIterator
 from dataclasses import replace
 from pathlib import Path
@@ -21,6 +20,7 @@ from magnetar.bookie.storage.entry_store import (
     encode_mark,
 )
 from magnetar.bookie.storage.rocksdb import RocksEntryStore
+from testing.crash_copy import crash_copy
 from testing.memory_entry_store import MemoryEntryStore
 
 MARK = LedgerMark(b"t" * 16, 3, stored=True)
@@ -66,7 +66,7 @@ class RocksDisk:
     async def crash(self) -> None:
         self._copies += 1
         copy = self._directory.with_name(f"copy{self._copies}")
-        shutil.copytree(self._directory, copy)
+        crash_copy(self._directory, copy)
         self._directory = copy
 
     async def close(self) -> None:

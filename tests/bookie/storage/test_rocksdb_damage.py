@@ -27,6 +27,7 @@ from magnetar.bookie.storage.entry_store import (
     StoreUnopenable,
 )
 from magnetar.bookie.storage.rocksdb import RocksEntryStore, file_bytes_for
+from testing.crash_copy import crash_copy
 
 MEMORY_BYTES = 32 << 20
 GROUPS = 60
@@ -62,7 +63,7 @@ async def crashed(tmp_path: Path, writer: Any) -> Path:
         entries = [(7, entry_id, writer(7).entry(entry_id, PAYLOAD))]
         await store.commit(GroupWrites(entries=entries, marks={7: MARK}))
     copy = tmp_path / "crashed"
-    shutil.copytree(directory, copy)
+    crash_copy(directory, copy)
     await store.close()
     return copy
 
@@ -107,12 +108,6 @@ async def test_a_truncated_log_is_detected(crashed: Path, percent: int) -> None:
     assert await opens_as(crashed) in ("refused", "incomplete")
 
 
-def copy_if_there(source: str, target: str) -> None:
-    """The last step of a flush is to delete its log."""
-    with suppress(FileNotFoundError):
-        shutil.copy2(source, target)
-
-
 @pytest.fixture
 async def recycled(tmp_path: Path, writer: Any) -> Path:
     """As `crashed`, but its log overwrote an older one, and ends in the middle of it."""
@@ -129,7 +124,7 @@ async def recycled(tmp_path: Path, writer: Any) -> Path:
     while store._entries.property_int_value("rocksdb.num-immutable-mem-table"):  # noqa: ASYNC110
         await asyncio.sleep(0.01)
     copy = tmp_path / "crashed"
-    shutil.copytree(directory, copy, copy_function=copy_if_there)
+    crash_copy(directory, copy)
     await store.close()
     return copy
 
@@ -232,7 +227,7 @@ async def test_a_lost_log_is_detected_when_one_family_reached_the_disk_first(
     for entry_id in range(GROUPS):
         await store.commit(GroupWrites(entries=[(7, entry_id, writer(7).entry(entry_id))], marks={7: MARK}))
     getattr(store, ahead).flush(True)
-    shutil.copytree(directory, tmp_path / "crashed")
+    crash_copy(directory, tmp_path / "crashed")
     await store.close()
     for log in (tmp_path / "crashed" / "rocksdb").glob("*.log"):
         with log.open("r+b") as file:
@@ -428,7 +423,7 @@ async def test_a_file_system_without_inodes_fails_the_store_and_what_was_stored_
             (fillers / str(number)).touch()
     payload = b"x" * (1 << 20)
     stored = await committed_until_it_fails(store, [writer(7).entry(number, payload) for number in range(200)])
-    crashed = shutil.copytree(few_inodes / "store", tmp_path / "crashed")
+    crashed = crash_copy(few_inodes / "store", tmp_path / "crashed")
     with pytest.raises(Exception, match="No space left"):
         await store.close()
 

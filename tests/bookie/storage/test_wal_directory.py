@@ -18,6 +18,7 @@ from magnetar.bookie.storage.wal_directory import LOST_FILE, WalUnusable
 from magnetar.metadata.model.keyspace import Keyspace
 from magnetar.metadata.model.records import BookieState
 from magnetar.node.settings import BookieSettings
+from testing.crash_copy import crash_copy
 from testing.memory_store import MemoryStore
 
 FENCED = LedgerMark(b"token", 1, fenced=True)
@@ -35,7 +36,7 @@ async def crashed(host: Path, wal: str) -> Path:
 
 
 async def kill(store: RocksEntryStore, host: Path) -> Path:
-    shutil.copytree(host, host.with_suffix(".crashed"))
+    crash_copy(host, host.with_suffix(".crashed"))
     await store.close()
     shutil.rmtree(host)
     return host.with_suffix(".crashed").rename(host)
@@ -195,7 +196,7 @@ async def test_an_unconfirmed_group_in_one_column_family_is_not_a_gap(tmp_path: 
 async def test_an_outdated_copy_of_the_log_is_not_preferred_to_the_original(tmp_path: Path) -> None:
     host = tmp_path / "host"
     store = await opened(host, "wal")
-    shutil.copytree(host / "wal", host / "copy")
+    crash_copy(host / "wal", host / "copy")
     await store.commit(GroupWrites(entries=[(1, 0, b"entry")]))
     await kill(store, host)
     with pytest.raises(WalUnusable, match="outdated copy"):
@@ -208,7 +209,7 @@ async def test_an_outdated_copy_of_the_log_is_not_preferred_to_the_original(tmp_
 async def test_a_copy_of_the_data_directory_leaves_the_log_of_a_running_store_alone(tmp_path: Path, wal: str) -> None:
     host = tmp_path / "host"
     store = await opened(host, "wal")
-    shutil.copytree(host / "data", tmp_path / "copy" / "data")
+    crash_copy(host / "data", tmp_path / "copy" / "data")
     with pytest.raises(WalUnusable, match="another bookie uses"):
         await contents(tmp_path / "copy", wal)
     await store.commit(GroupWrites(entries=[(1, 0, b"entry")]))
