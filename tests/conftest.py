@@ -12,12 +12,17 @@ from collections.abc import Generator
 from contextlib import suppress
 
 import pytest
-from hypothesis import settings
+import structlog
+from hypothesis import HealthCheck, settings
 
 import magnetar.wire.grpc_environment  # noqa: F401  Servers run in this process, and need the settings of a command.
 
-settings.register_profile("magnetar", derandomize=True, deadline=None)
+settings.register_profile("magnetar", derandomize=True, deadline=None, suppress_health_check=[HealthCheck.too_slow])
 settings.load_profile("magnetar")
+
+# By default, structlog draws each traceback with rich, which blocks the event loop for long enough to cause timeouts.
+RENDERER = structlog.dev.ConsoleRenderer(colors=False, exception_formatter=structlog.dev.plain_traceback)
+structlog.configure(processors=[*structlog.get_config()["processors"][:-1], RENDERER])
 
 # A shell starts background jobs with SIGINT ignored. The servers that the tests start would inherit that setting.
 signal.signal(signal.SIGINT, signal.default_int_handler)

@@ -358,7 +358,7 @@ MESSAGES = st.one_of(
 
 @pytest.mark.slow
 @given(data=MESSAGES)
-@settings(max_examples=30, suppress_health_check=[HealthCheck.function_scoped_fixture])
+@settings(max_examples=30, suppress_health_check=[HealthCheck.function_scoped_fixture, HealthCheck.too_slow])
 def test_whatever_bytes_a_server_sends_there_is_no_wrong_answer(data: bytes, fake_runner: Any) -> None:
     async def lie(fake: Any) -> None:
         honest = dict(fake.responses)
