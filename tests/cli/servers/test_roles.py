@@ -205,11 +205,11 @@ def test_a_store_of_another_cluster_is_refused_without_new_cluster(
 
 
 def test_a_second_broker_of_one_id_waits_one_lease_and_is_refused(roles: Roles, metadata: dict[str, Any]) -> None:
-    first, line = roles.start("broker", "id=twin", "lease_s=1", metadata["url"])
-    second = roles.start_silently("broker", "id=twin", "lease_s=1", metadata["url"])
+    first, line = roles.start("broker", "id=twin", metadata["url"])
+    second = roles.start_silently("broker", "id=twin", metadata["url"])
     waits = json.loads(second.process.stderr.readline())
     assert "the id is still registered, possibly by a killed process" in waits["event"]
-    assert (waits["key"], waits["wait_s"]) == ("/magnetar/magnetar/brokers/twin", 3.1)
+    assert (waits["key"], waits["wait_s"]) == ("/magnetar/magnetar/brokers/twin", 7.5)
     words = ("id is in use by a running process", "stop it or choose another id", "twin")
     assert second.end(None).is_refused(1, *words)
     assert json.loads(fetch(line["http"], "readyz")[1]) == {"ok": True, "problems": []}
@@ -217,7 +217,7 @@ def test_a_second_broker_of_one_id_waits_one_lease_and_is_refused(roles: Roles, 
     # The id of a killed broker is free after its lease.
     killed, _ = roles.start("broker", "id=twin", "lease_s=1", metadata["url"])
     killed.kill()
-    roles.start("broker", "id=twin", "lease_s=1", metadata["url"])
+    roles.start("broker", "id=twin", metadata["url"])
 
 
 def test_a_bookie_is_one_process_with_its_own_directory(roles: Roles, metadata: dict[str, Any], tmp_path: Path) -> None:
@@ -336,7 +336,7 @@ def test_a_metadata_server_whose_database_failed_ends_to_be_restarted(roles: Rol
 
 
 def test_workers_are_brokers_that_start_again_and_stop_together(roles: Roles, metadata: dict[str, Any]) -> None:
-    supervisor, line = roles.start("broker", "id=w", "lease_s=1", metadata["url"], more=("--workers", 2))
+    supervisor, line = roles.start("broker", "id=w", metadata["url"], more=("--workers", 2))
     lines = {one["id"]: one for one in (line, roles.line(supervisor))}
     assert set(lines) == {"w-0", "w-1"}
     assert all(json.loads(fetch(one["http"], "readyz")[1])["ok"] for one in lines.values())
