@@ -16,6 +16,7 @@ from magnetar.tier.objects import decode_head
 from magnetar.tier.store import StoreUnavailable
 from testing.broker_world import eventually
 from testing.forked_server import ForkedServer
+from testing.wait_notes import without_wait_notes
 
 
 async def test_lost_objects_are_reported_and_replaced_only_on_request(archived: ArchivedCluster) -> None:
@@ -204,7 +205,7 @@ async def test_the_commands_report_damage_in_their_exit_codes(archived: Archived
         pipes = dict.fromkeys(("stdout", "stderr"), asyncio.subprocess.PIPE)
         with ForkedServer(["tier", *words, *server], text=True, **pipes) as command:
             out, err = command.communicate(timeout=60)
-        return command.returncode, out, err
+        return command.returncode, out, without_wait_notes(err)
 
     archived.objects()[1].unlink()
     code, out, err = await asyncio.to_thread(run, "verify", "orders")

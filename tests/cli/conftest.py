@@ -22,6 +22,7 @@ import pytest
 
 from magnetar.cli.verbs import run_command_line
 from testing.forked_server import ForkedServer
+from testing.wait_notes import without_wait_notes
 
 COMMAND = [sys.executable, "-m", "magnetar.cli.main"]
 TIMEOUT_S = 40.0
@@ -37,8 +38,7 @@ class Ran:
     """Without the notes about slow responses, which any command may print on a busy machine."""
 
     def __post_init__(self) -> None:
-        lines = [line for line in self.err.splitlines(keepends=True) if not line.startswith("still waiting for ")]
-        object.__setattr__(self, "err", "".join(lines))
+        object.__setattr__(self, "err", without_wait_notes(self.err))
 
     def is_refused(self, code: int, *words: str) -> bool:
         """The command ended with this code and printed a single line, which contains these words."""

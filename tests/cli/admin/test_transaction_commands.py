@@ -14,6 +14,7 @@ from magnetar.client import TransactionAborted, connect
 from testing.forked_standalone import standalone
 from testing.open_transaction import OpenTransaction, publish_aborted
 from testing.released_version import RELEASES, released_environment
+from testing.wait_notes import without_wait_notes
 
 CONSUME = """
 import sys
@@ -56,7 +57,8 @@ def test_read_names_the_transaction_that_it_waits_for(magnetar, options, printed
             stored = await OpenTransaction.begin(client, lambda tx: tx.send(producer, b"x", key="k"), timeout=60)
             reading = magnetar.start("read", "orders", *options, "--server", server)
             try:
-                assert stored.id.encode() in await asyncio.to_thread(reading.process.stderr.readline)
+                lines = filter(without_wait_notes, map(bytes.decode, reading.process.stderr))
+                assert stored.id in await asyncio.to_thread(next, lines, "")
                 await stored.commit()
                 assert (await asyncio.to_thread(reading.end, None)).out == printed.decode()
             finally:
