@@ -111,8 +111,9 @@ async def test_an_unreachable_cluster_is_a_retriable_error_that_does_not_end_an_
 
 
 async def test_a_message_is_redelivered_after_its_visibility_timeout_and_a_late_receipt_acknowledges_it(
-    gateway, client, topic
+    gateway, client, topic, monkeypatch
 ):
+    monkeypatch.setattr("magnetar.gateway.core.leased_queue.GRACE_S", 600.0)  # After it, a delivery stays uncounted.
     await gateway.publish(b"job")
     [first] = await gateway.pull(visibility_timeout=0.1)
     [second] = await gateway.pull()

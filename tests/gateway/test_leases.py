@@ -18,8 +18,9 @@ from magnetar.shard.dispatch import key_ordered, leases
 from testing.broker_fixtures import cluster  # noqa: F401
 from testing.gateway_world import PATIENCE_S, numbers_in, ok, refusal
 from testing.queue_site import TOPIC, WORK, site_on, until
+from testing.steady_clock import steady_clock  # noqa: F401
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("steady_clock")]
 
 
 @pytest.fixture
@@ -165,6 +166,7 @@ async def test_leases_are_shown_and_limited_but_nacked_messages_do_not_count(sit
     first, _ = await pulled(gateway, 2)
     response = await gateway.on_queue("pull", wait=50)
     assert (*refusal(response), "limit=`2`" in response.text) == (429, "overloaded", True)
+    await asyncio.sleep(2 * leased_queue.IDLE_AFTER_S)  # The timer that ends the offers runs first.
     await until_true(lambda: not shard_of(site).subscriptions[WORK].facts().unacked_messages)
     description = await site.subscriptions.describe(TOPIC, WORK)
     assert (description.shards[0].unacked_messages, shard_of(site).delayed_messages) == (2, 0)
@@ -277,6 +279,8 @@ async def test_only_the_message_that_crashes_its_caller_becomes_a_dead_letter(si
             if numbers_in([message]) == [2]:
                 await until_true(lambda: shard_of(site).log.cursors[WORK].floor == 2)
                 call.cancel()
+                # The old call could otherwise keep this message until the new one has finished all others.
+                await site.gateways[0].until_in_use("streams", 0)
                 crashes += 1
                 assert crashes <= 3
                 call = await site.gateways[0].subscribe(max_deliveries=1, visibility_timeout_seconds=600)
@@ -310,6 +314,7 @@ async def test_a_late_acknowledgement_removes_the_message_from_a_consumers_buffe
         late = late or [await queue.receive()]
         await until_true(lambda: core_of(queue).receive_queue)
         await (site.gateways[1].on_queue("ack", *late) if by_gateway else queue.ack(*late))
+        await until_true(lambda: not core_of(queue).receive_queue)
         await site.publish(1)
         assert numbers_in([await queue.receive(PATIENCE_S)]) == [1]
 

@@ -21,8 +21,9 @@ from magnetar.gateway.core.receipts import Receipt, Subscription
 from testing.broker_fixtures import cluster  # noqa: F401
 from testing.gateway_world import PATIENCE_S, numbers_in, refusal
 from testing.queue_site import TOPIC, WORK, site_on, until
+from testing.steady_clock import steady_clock  # noqa: F401
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("steady_clock")]
 
 DELIVERIES_MAX = 2
 LONG_S = 3600
@@ -141,6 +142,7 @@ class Python(Http):
                 self.queue.ack(message)
         elif operation == "extend":
             message.extend(seconds)
+            await asyncio.sleep(0)  # The new timeout starts in the loop's next iteration.
         else:
             await (self.queue.ack(message) if operation == "ack" else self.queue.nack(message, seconds))
 

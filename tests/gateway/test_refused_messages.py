@@ -122,9 +122,10 @@ async def test_a_request_that_fails_in_one_shard_names_its_stored_messages(clien
     await client.admin.topics.create(topic, shards=2)
     await client.admin.subscriptions.create(topic, "behind")
     await client.admin.topics.policy(topic, quota_bytes=2 << 20)
-    gateway = await start_gateway(timeout_s=2.0)
-    while (await gateway.post(random.Random(1).randbytes(1 << 20), key="full")).is_success:
+    filler = await start_gateway(timeout_s=2.0)
+    while "quota_exceeded" not in (await filler.post(random.Random(1).randbytes(1 << 20), key="full")).text:
         pass
+    gateway = await start_gateway(timeout_s=10.0)  # The other shard must confirm its messages within this time.
     body = "\n".join(json.dumps({"id": key}) for key in KEYS)
     error = (await gateway.post(body, JSONL, key_field="id")).json()["error"]
     found = await stored_keys(client, topic)
