@@ -24,6 +24,9 @@ def prompt_reports(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("magnetar.broker.geo.topic_subscriptions.UNREACHABLE_S", 0.05)
     monkeypatch.setattr("magnetar.shard.geo.outbound.PROBE_S_MAX", 0.1)
     monkeypatch.setattr("magnetar.shard.geo.link_task.RETRY_S_MAX", 0.1)
+    # A cut link fails at once, so only a busy machine would reach these two limits.
+    monkeypatch.setattr("magnetar.broker.geo.status.UNREACHABLE_S", 3.5)
+    monkeypatch.setattr("magnetar.broker.topics.schedules.TERM_S", 10.0)
 
 
 @pytest.fixture

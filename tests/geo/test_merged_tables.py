@@ -28,7 +28,7 @@ async def has_table(site: Site, **expected: bytes) -> None:
 
 async def expire_tombstones(site: Site) -> None:
     await (await site.client()).admin.topics.compact(TOPIC, wait=True)
-    assert any(shard.log.record.compaction.purged_to for shard in open_shards(site))
+    await eventually(lambda: any(shard.log.record.compaction.purged_to for shard in open_shards(site)))
 
 
 async def merge(regions: Regions) -> None:

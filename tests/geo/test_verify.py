@@ -20,7 +20,7 @@ from magnetar.node.rpc import unavailable
 from magnetar.shard.geo.incoming import IncomingPieces, parse_piece
 from magnetar.v1 import geo_inspection_pb2, geo_pb2
 from magnetar.wire import batch, replicated
-from testing.broker_world import PATIENCE_S
+from testing.broker_world import PATIENCE_S, eventually
 from testing.geo_admin import call, enable, paired, refused
 from testing.geo_links import link_topic, open_shards, publish
 from testing.geo_subscriptions import BILLING, LATER, Held, acknowledge, cancel, fail_over, schedule, subscribe, trim
@@ -257,6 +257,8 @@ async def test_a_copy_behind_an_open_transaction_is_lag(regions: Regions) -> Non
         await send(regions.east, "key")
         assert (await verify(regions.east)).result == "lag"
         await transaction.commit()
+    [shard] = open_shards(regions.west)
+    await eventually(lambda: shard.log.stable_offset == shard.log.end_offset)
     assert (await verify(regions.east)).result == "ok"
 
 

@@ -6,22 +6,38 @@ import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable
 from typing import Any
 
+import grpc.aio
 from google.protobuf.message_factory import GetMessageClass
 
 from magnetar.metadata.cluster.backup_task import back_up, restore
 from magnetar.metadata.model.records import LinkState, TopicRecord
 from magnetar.metadata.store import Put, RangeResult
 from magnetar.node.rpc import unavailable
-from magnetar.rpc.channel import open_channel
+from magnetar.rpc.channel import error_of, open_channel
 from magnetar.v1 import geo_admin_pb2
 from testing.broker_world import PATIENCE_S, Calls, refusal
 from testing.faulty_store import FaultyStore
 from testing.geo_world import NAMESPACE, TOPIC, Regions, Site
 from testing.memory_store import MemoryStore
 
+RESEED_RETRIES = 3
+
 
 async def call(site: Site, method: str, **fields: Any) -> Any:
-    """Makes one call of GeoAdminService, without retries. The namespace is NAMESPACE unless it is given."""
+    """Makes one call of GeoAdminService. The namespace is NAMESPACE unless it is given.
+
+    Only a reseed is repeated, and only if it has lost its compare-and-set to the background comparison of topics.
+    """
+    for _ in range(RESEED_RETRIES if method == "ReseedTopic" else 0):
+        try:
+            return await _call_once(site, method, **fields)
+        except grpc.aio.AioRpcError as failed:
+            if (error := error_of(failed)) is None or "too many concurrent changes" not in error.message:
+                raise
+    return await _call_once(site, method, **fields)
+
+
+async def _call_once(site: Site, method: str, **fields: Any) -> Any:
     found = geo_admin_pb2.DESCRIPTOR.services_by_name["GeoAdminService"].methods_by_name[method]
     if "namespace" in found.input_type.fields_by_name:
         fields.setdefault("namespace", NAMESPACE)
@@ -34,7 +50,7 @@ async def call(site: Site, method: str, **fields: Any) -> Any:
 
 async def refused(site: Site, method: str, **fields: Any) -> str:
     """Returns the message with which a call is refused."""
-    return (await refusal(call(site, method, **fields))).message
+    return (await refusal(_call_once(site, method, **fields))).message
 
 
 async def add_peer(site: Site, **fields: Any) -> Any:

@@ -92,7 +92,7 @@ async def test_each_part_of_a_message_and_of_a_topic_is_compared(old, new, compa
     assert changed.endswith("--topic other --add-config 'retention.ms=[-1]'")
 
 
-async def test_groups_are_compared_by_their_next_message(old, new, compare):
+async def test_groups_are_compared_by_their_next_message(broker, old, new, compare):
     groups = {"same": 2, "behind": 1, "ahead": 3, "untranslated": 40, "it's absent": None}
 
     def fill() -> Producer:
@@ -115,6 +115,8 @@ async def test_groups_are_compared_by_their_next_message(old, new, compare):
     expected = {f"divergence group {group} on orders:0" for group in list(groups)[2:]}
     assert listed((await compare())[1]) == {*expected, "lag group behind on orders:0", "lag messages orders:0"}
     await asyncio.to_thread(producer.abort_transaction, 30)
+    [shard] = broker.served.of_topic("public/default/orders")
+    await eventually(lambda: shard.log.stable_offset == shard.log.end_offset)
     exit_code, found = await compare("--groups", "same")
     assert (exit_code, found["compared"]) == (0, {"groups": 1, "topics": 1, "partitions": 1, "messages": 4})
     assert "\n".join((await compare("--print", "switch"))[1]["lines"]).count("orders,0,2") == 4

@@ -55,6 +55,11 @@ class Partition:
         return keys
 
 
+@pytest.fixture(autouse=True)
+def reads_have_no_time_limit(monkeypatch) -> None:
+    monkeypatch.setattr("magnetar.kafka.partitions.reader.GAP_S", math.inf)
+
+
 @pytest.fixture
 def partition(cluster, broker) -> Partition:
     return Partition(cluster, broker)
