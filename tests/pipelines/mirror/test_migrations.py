@@ -153,7 +153,8 @@ async def test_a_running_pipeline_follows_a_table_back_to_an_earlier_definition(
     async with shop.running():
         running = asyncio.create_task(PipelineRun(shop.client, pipeline).run())
         for change in ("text", "float8 USING 2.5", "text USING '2.50'"):
-            shop.sql(f"ALTER TABLE t ALTER v TYPE {change}")
+            # The statement may wait for the lock of a snapshot, which needs this event loop to finish.
+            await asyncio.to_thread(shop.sql, f"ALTER TABLE t ALTER v TYPE {change}")
             await eventually(lambda: (running.done() and running.result()) or rows(shop, "c") == rows(shop, "t"))
         running.cancel()
         await asyncio.wait([running])
@@ -272,6 +273,7 @@ async def test_this_version_and_the_released_one_resume_each_others_mirror_and_c
     columns = "id int PRIMARY KEY, a jsonb, b mood, d interval, e numeric"
     sink = twins(shop, columns, "(1, '{}', 'ok', '1 day', 1), (2, '[]', 'sad', '0', 2)")
     assert "snapshot" in run_released()
+    await shop.released()
     shop.sql("DELETE FROM t WHERE id = 2; UPDATE t SET a = '42', e = 1 / 3.0")
     await shop.copy(sink)
     assert (rows(shop, "c"), shop.reports) == (rows(shop, "t"), [])

@@ -180,10 +180,11 @@ async def test_the_topic_equals_the_table_after_ddl(shop, statement, messages):
 async def test_a_running_mirror_notices_new_columns_and_outlasts_a_restart_of_the_server(shop, postgres):
     create(shop)
     async with shop.running() as mirror:
-        shop.sql("ALTER TABLE t ADD a int; UPDATE t SET a = 1 WHERE id = 1")
+        # These statements may wait for a lock of the mirror, which runs in this event loop.
+        await asyncio.to_thread(shop.sql, "ALTER TABLE t ADD a int; UPDATE t SET a = 1 WHERE id = 1")
         await eventually(shop.is_equal)
         assert mirror._run.snapshots == 1
-        shop.sql("ALTER TABLE t ADD b int DEFAULT 3")
+        await asyncio.to_thread(shop.sql, "ALTER TABLE t ADD b int DEFAULT 3")
         await eventually(shop.is_equal)
         shop.sql("UPDATE t SET n = n + 1")
         await eventually(shop.is_equal)

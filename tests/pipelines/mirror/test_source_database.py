@@ -54,7 +54,7 @@ async def test_the_mirror_is_never_a_synchronous_standby(shop):
 async def test_a_table_that_loses_its_key_accepts_updates_again(shop):
     create(shop)
     running = await started(shop)
-    shop.sql("ALTER TABLE t DROP CONSTRAINT t_pkey")
+    await asyncio.to_thread(shop.sql, "ALTER TABLE t DROP CONSTRAINT t_pkey")  # It may wait for the mirror's lock.
     with pytest.raises(MagnetarError, match="no key"):
         await running
     shop.sql("UPDATE t SET n = 1", "ALTER TABLE t ADD PRIMARY KEY (id)")
