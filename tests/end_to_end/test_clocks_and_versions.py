@@ -50,7 +50,7 @@ async def start_broker(tmp_path: Path) -> AsyncIterator[StartBroker]:
         async def start(name: str, wrong_us: int) -> Broker:
             directory = BookieDirectory(store, KEYSPACE, lambda found: bookies[found.bookie_id].local())
             await stack.enter_async_context(directory)
-            settings = BrokerSettings(id=name, cluster="test", listen="127.0.0.1:0", lease_s=1)
+            settings = BrokerSettings(id=name, cluster="test", listen="127.0.0.1:0", lease_s=60)
             return await Broker.start(settings, store, KEYSPACE, directory, now_us=clock(wrong_us))
 
         yield start

@@ -27,7 +27,9 @@ PATIENCE_S = 50.0
 
 
 @pytest.fixture
-def cluster(tmp_path: Path) -> Iterator[Cluster]:
+def cluster(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Cluster]:
+    # A broker that stalls for a third of its lease becomes unfit, which is a problem in `cluster health`.
+    monkeypatch.setenv("MAGNETAR_BROKER__LEASE_S", "30")
     with Cluster(tmp_path) as cluster:
         yield cluster
 

@@ -113,6 +113,8 @@ async def test_a_busy_topic_goes_on_without_an_error_whatever_happens_to_its_own
         """Its owner gets a signal; returns it and the longest pause until the topic goes on elsewhere."""
         owner, began = await owner_of(client, cluster), time.monotonic()
         owner.process.send_signal(number)
+        if number == signal.SIGTERM:  # It keeps serving until it has handed the shard off.
+            await asyncio.to_thread(owner.process.wait, TIMEOUT_S)
         await traffic.confirmed(200)
         pause_s = traffic.longest_pause_s(began)
         print(f"the owner of a busy topic was {how}: longest pause {pause_s:.2f} s")

@@ -458,7 +458,7 @@ def without_grpc_settings() -> dict[str, str]:
 
 
 BESIDE_ANOTHER_LIBRARY = """
-import os, signal, sys, threading, time
+import contextlib, os, pathlib, signal, sys, threading, time
 environment = dict(os.environ)
 from magnetar.client.sync import connect
 import grpc
@@ -477,9 +477,16 @@ def threads():
     for _ in range(8):
         threading.Thread(target=time.sleep, args=(0.05,)).start()
 
+def others_sleep():
+    with contextlib.suppress(OSError):  # A thread has just ended.
+        files = pathlib.Path("/proc/self/task").glob("*/stat")
+        return sum(") S " not in file.read_text() for file in files) <= 1
+
 channel = grpc.insecure_channel(sys.argv[1], [("grpc.enable_http_proxy", 0)])
 time.sleep(0.5)  # gRPC skips its fork handlers while its threads are starting.
 for work in (other_call, publish, threads):
+    while not others_sleep():
+        time.sleep(0.05)
     if os.fork() == 0:
         signal.alarm(30)
         work()
