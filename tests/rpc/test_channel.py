@@ -88,6 +88,7 @@ async def test_a_broker_can_ask_many_more_others_than_it_keeps_connections(
     silent_address: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("magnetar.placement.peers.PEERS_MAX", 2)
+    monkeypatch.setattr("magnetar.placement.peers.CLOSE_S", 60.0)  # A call that an eviction cancels has another error.
     peers = Peers(lambda _: open_channel(silent_address))
     request, method = admin_pb2.ReportLoadsRequest(), f"{ADMIN_SERVICE}ReportLoads"
     calls = (peers.call(f"broker{n}:1", method, request, admin_pb2.ReportLoadsResponse) for n in range(9))
