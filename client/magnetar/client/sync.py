@@ -825,6 +825,9 @@ class TableView(_Scoped[aio_table.TableView[Any]], Mapping[aio_table.Key, Any]):
     def __getitem__(self, key: aio_table.Key) -> Any:
         return self._inner[key]
 
+    def __contains__(self, key: object) -> bool:
+        return key in self._inner
+
     def __iter__(self) -> Iterator[aio_table.Key]:
         return iter(self._inner)
 

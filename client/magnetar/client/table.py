@@ -13,7 +13,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections import OrderedDict
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Iterator, Mapping
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
 from types import TracebackType
@@ -23,6 +23,7 @@ from weakref import WeakSet
 from magnetar.client._core.lifetime import Lifetime
 from magnetar.client._core.names import full_topic
 from magnetar.client._fetcher.partition_order import PartitionOrder
+from magnetar.client._fetcher.retention_gaps import RetentionGaps
 from magnetar.client._fetcher.table_fetcher import OVERTAKEN, TableFetcher
 from magnetar.client._transport.lookup import Layouts
 from magnetar.client.consumer import Reader, topic_consumer_of
@@ -51,14 +52,15 @@ log = logging.getLogger("magnetar.client")
 class _Rows:
     """The value and the size of each key. `order` is set if the topic has partitions."""
 
-    def __init__(self, bytes_max: int, *, decodes: bool) -> None:
+    def __init__(self, topic: str, bytes_max: int, *, decodes: bool) -> None:
         self.rows: dict[Key, tuple[Any, int]] = {}
         self.order: PartitionOrder | None = None
+        self.gaps = RetentionGaps(topic)
         self._size_bytes = 0
         self._bytes_max = bytes_max
         self._decodes = decodes
 
-    def apply(self, messages: Iterable[Message]) -> list[Key]:
+    def apply(self, messages: Sequence[Message]) -> list[Key]:
         """Applies the messages and returns the changed keys. Raises OrderRefused or SchemaMismatch."""
         changed, rows = [], self.rows
         for message in messages if self.order is None else list(self.order.newest(messages)):
@@ -73,6 +75,7 @@ class _Rows:
                 continue
             self._size_bytes -= 0 if before is None else before[1]
             changed.append(key)
+        self.gaps.note(messages)
         if self._size_bytes > self._bytes_max:
             raise OrderRefused(
                 f"the table is too large: raise max_bytes, or use a reader (max_bytes=`{self._bytes_max}`)"
@@ -87,7 +90,8 @@ class TableView(Mapping[Key, RowT_co], Generic[RowT_co]):
     follows the topic in the background, and keeps its last values during an outage. As in `Message.key`, a key is a str
     if it is valid UTF-8, and bytes otherwise. Messages without a key are ignored.
 
-    If the view cannot follow the topic any more, every access raises the error that stopped the view.
+    If the view cannot follow the topic any more, every access raises the error that stopped the view. Reading a
+    value raises OrderRefused if retention may have deleted a newer value of its key after a split or merge.
     """
 
     def __init__(
@@ -108,7 +112,7 @@ class TableView(Mapping[Key, RowT_co], Generic[RowT_co]):
         self._layouts = layouts
         self._new_reader = new_reader
         self._find_transaction = find_transaction
-        self._new_rows = partial(_Rows, max_bytes, decodes=decodes)
+        self._new_rows = partial(_Rows, self.topic, max_bytes, decodes=decodes)
         self._table = self._new_rows()
         self._reader: Reader | None = None
         self._task: asyncio.Task[None] | None = None
@@ -177,7 +181,13 @@ class TableView(Mapping[Key, RowT_co], Generic[RowT_co]):
         return self._table.rows
 
     def __getitem__(self, key: Key) -> RowT_co:
-        return self._rows[readable_key(key) or "" if isinstance(key, bytes) else key][0]
+        rows, key = self._rows, _as_stored(key)
+        self._table.gaps.check(key)
+        return rows[key][0]
+
+    def __contains__(self, key: object) -> bool:
+        rows = self._rows
+        return isinstance(key, str | bytes) and _as_stored(key) in rows
 
     def __iter__(self) -> Iterator[Key]:
         """Iterates over a copy of the keys, because the table can change whenever the caller awaits."""
@@ -191,7 +201,9 @@ class TableView(Mapping[Key, RowT_co], Generic[RowT_co]):
 
     def snapshot(self) -> dict[Key, RowT_co]:
         """Returns a copy of the table. Iterate over it instead of `items()` if the loop awaits anything."""
-        return {key: row[0] for key, row in self._rows.copy().items()}
+        rows = self._rows
+        self._table.gaps.check_all()
+        return {key: row[0] for key, row in rows.copy().items()}
 
     def changes(self) -> AsyncIterator[tuple[Key, RowT_co | None]]:
         """Iterates over the keys that change after this call, each with its newest value, or None if it was deleted.
@@ -218,6 +230,7 @@ class TableView(Mapping[Key, RowT_co], Generic[RowT_co]):
             table, reader = self._new_rows(), self._new_reader()
             try:
                 self._reader = await reader.__aenter__()
+                table.gaps = table_fetcher_of(reader).gaps
                 if (await self._layouts.get(self.topic, create=False)).has_partitions:
                     table.order = PartitionOrder()
                 await self._catch_up(reader, table)
@@ -319,11 +332,22 @@ class _Changes(Generic[RowT_co]):
             rows = self._view._rows
             if self.keys:
                 key, _ = self.keys.popitem(last=False)
-                return key, rows[key][0] if key in rows else None
+                return key, self._view[key] if key in rows else None
             if self._view._lifetime.over is not None:
                 raise StopAsyncIteration
             self.changed.clear()
             await self.changed.wait()
+
+
+def table_fetcher_of(reader: Reader) -> TableFetcher:
+    """Returns any fetcher of a view's open reader."""
+    fetcher = next(iter(topic_consumer_of(reader).fetchers.values()))
+    assert isinstance(fetcher, TableFetcher)
+    return fetcher
+
+
+def _as_stored(key: Key) -> Key:
+    return readable_key(key) or "" if isinstance(key, bytes) else key
 
 
 def _is_overtaken(error: InvalidArgument) -> bool:

@@ -218,6 +218,10 @@ class TopicConsumer:
     def has_partitions(self) -> bool:
         return self._layout.has_partitions
 
+    @property
+    def is_compacted(self) -> bool:
+        return self._layout.requires_keys
+
     async def learn_layout(self, epoch: int) -> None:
         """Waits until the layout has at least this epoch. Raises ClusterUnavailable."""
         delays = ExponentialBackoff(random.random)

@@ -13,15 +13,18 @@ That reasoning holds only if the view has not read from the shard's ancestors ye
 3. A shard that has no messages left is deleted, and no broker then knows which tombstones it had. The view fails if it
    has not read such a shard to its end, except if no deleted shard has delivered a message to the view. In that case,
    the view has no value that the lost tombstones would delete.
+
+The view also fails if retention has deleted messages of a later shard before it is opened (`retention_gaps.py`).
 """
 
 from __future__ import annotations
 
 import logging
-from collections.abc import Mapping, Sequence
+from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Protocol, cast
 
+from magnetar.client._fetcher.retention_gaps import RetentionGaps, StoredShard
 from magnetar.client._fetcher.shard_fetcher import FetcherOwner, ReaderFetcher, ShardFetcher
 from magnetar.client._transport.connection import ConsumeStream
 from magnetar.client._transport.lookup import ShardLocation
@@ -37,6 +40,7 @@ log = logging.getLogger("magnetar.client")
 
 class _TopicOwner(FetcherOwner, Protocol):
     fetchers: Mapping[int, ShardFetcher]
+    is_compacted: bool
 
 
 @dataclass(slots=True)
@@ -45,28 +49,15 @@ class _TopicRead:
 
     Attributes:
         unopened: The shards that must be opened before reading begins.
-        stored: The offsets that each of those shards had when it was opened.
-        parents: The parents of those shards, unless compaction has removed their older values.
         has_deleted_messages: Whether a shard that has since been deleted delivered messages.
         has_missed_shard: Whether a shard was deleted before it was read to its end.
     """
 
+    gaps: RetentionGaps
     unopened: set[int] = field(default_factory=set)
-    stored: dict[int, range] = field(default_factory=dict)
-    parents: dict[int, Sequence[int]] = field(default_factory=dict)
     has_begun: bool = False
     has_deleted_messages: bool = False
     has_missed_shard: bool = False
-
-    def has_gap(self) -> bool:
-        """Returns whether retention has deleted messages of a shard while one of its ancestors has older ones."""
-        with_older = {shard for shard, offsets in self.stored.items() if offsets}
-        for shard, parents in sorted(self.parents.items()):  # A shard has a higher id than its parents.
-            if with_older.intersection(parents):
-                with_older.add(shard)
-                if self.stored[shard].start > max(self.stored[one].stop for one in parents if one in self.stored):
-                    return True
-        return False
 
 
 class TableFetcher(ReaderFetcher):
@@ -88,26 +79,40 @@ class TableFetcher(ReaderFetcher):
     ) -> None:
         super().__init__(cluster, topic, location, owner, messages=messages, bytes_=bytes_)
         self.caught_up_to: int | None = None
-        self._siblings = cast("_TopicOwner", owner).fetchers
+        self._topic_owner = cast("_TopicOwner", owner)
+        self._siblings = self._topic_owner.fetchers
         shared = (one._read for one in self._siblings.values() if isinstance(one, TableFetcher))
-        self._read: _TopicRead = next(shared, None) or _TopicRead()
+        self._read: _TopicRead = next(shared, None) or _TopicRead(RetentionGaps(topic))
         self._compacted_to = 0 if self._read.has_begun and location.parents else None
         self._has_delivered = self._has_ended = False
-        self._table_topic, self._parent_ids = topic, location.parents
+        self._first_location = location
         if not self._read.has_begun:
             self._read.unopened.add(self.shard_id)
         elif not self._siblings.keys() >= set(location.parents):
             self._read.has_missed_shard = True
             self._check_deleted_shards()
 
+    @property
+    def gaps(self) -> RetentionGaps:
+        """The gaps of the whole topic. They are known once reading has begun."""
+        return self._read.gaps
+
+    @property
+    def has_begun(self) -> bool:
+        return self._read.has_begun
+
     def opened(self, opened: broker_pb2.SubscriptionOpened) -> None:
         if self._compacted_to is None:
             self._compacted_to = opened.compacted_to
-        if not self._read.has_begun:
-            self._read.stored[self.shard_id] = range(opened.next_offset, opened.end_offset)
-            self._read.parents[self.shard_id] = () if opened.compacted_to >= opened.next_offset else self._parent_ids
+        if not self.opened_once and not self._topic_owner.is_compacted:
+            shard, offsets = self._first_location, range(opened.next_offset, opened.end_offset)
+            slots = range(shard.first_slot, shard.last_slot + 1)
+            self.gaps.opened(self.shard_id, StoredShard(slots, shard.parents, offsets, opened.compacted_to))
+            if not shard.open:
+                self.gaps.sealed(self.shard_id, opened.end_offset)
         super().opened(opened)
         self._stop_delaying()
+        self._check_later_gaps()
 
     def delivered(self, delivery: broker_pb2.Delivery) -> None:
         self._has_delivered = True
@@ -119,12 +124,20 @@ class TableFetcher(ReaderFetcher):
             self.caught_up_to = notice.caught_up_to
         self._has_ended = self._has_ended or kind == "end_of_shard"
         super().noticed(notice)
+        if kind == "end_of_shard":
+            self.gaps.sealed(self.shard_id, notice.end_of_shard)
+            self._check_later_gaps()
+
+    def _check_later_gaps(self) -> None:
+        if self._read.has_begun and self.gaps.take_trimmed():
+            self._consumer.fetcher_failed(InvalidArgument(f"a new shard was trimmed before it was read: {OVERTAKEN}"))
 
     def retire(self, *, may_come_back: bool = False) -> None:
         read = self._read
         read.has_deleted_messages = read.has_deleted_messages or self._has_delivered
         if read.has_begun and not (self._has_ended and self._credits.all_taken):
             read.has_missed_shard = True
+        read.gaps.deleted(self.shard_id)
         super().retire(may_come_back=may_come_back)
         self._stop_delaying()
         self._check_deleted_shards()
@@ -139,11 +152,11 @@ class TableFetcher(ReaderFetcher):
         read.unopened.discard(self.shard_id)
         if not read.has_begun and not read.unopened:
             read.has_begun = True
-            if read.has_gap():
+            if read.gaps.begin() or read.gaps.affect_values:
                 log.warning(
                     "the table of %s may have outdated values, because retention has deleted newer messages before "
                     "those of a shard that was split or merged: use a compacted topic for a table",
-                    self._table_topic,
+                    self.topic,
                 )
             for fetcher in self._siblings.values():
                 fetcher.wake()

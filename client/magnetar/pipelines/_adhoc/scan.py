@@ -13,7 +13,7 @@ import pyarrow as pa
 
 from magnetar.client import EARLIEST, LATEST, MagnetarError, Message, Reader, Schema, sync
 from magnetar.client.positions import ShardPosition, Start, parsed_position
-from magnetar.client.table import LOAD_POLL_S
+from magnetar.client.table import LOAD_POLL_S, table_fetcher_of
 from magnetar.pipelines._adhoc.topic_rows import TopicRows
 from magnetar.pipelines._runtime.rows import ReceivedRows, by_batch
 from magnetar.pipelines._runtime.samples import registered_columns, sample_of
@@ -127,8 +127,11 @@ class TopicScan:
             # Compaction may remove a value before it is read, because a message that was published after the scan began
             # replaces it.
             elif await self._view._has_caught_up(reader):
+                table_fetcher_of(reader).gaps.check_all()
                 break
-            elif not (messages := await reader.receive_batch(count, timeout=LOAD_POLL_S)):
+            elif messages := await reader.receive_batch(count, timeout=LOAD_POLL_S):
+                table_fetcher_of(reader).gaps.note(messages)
+            else:
                 continue
             added = sum(len(one.payload) for one in messages)
             found, size = found + messages, size + added

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import AsyncExitStack
 
 from magnetar.client import (
@@ -21,6 +21,7 @@ from magnetar.client._admin.results import CursorDescription
 from magnetar.client._consumer.topic_consumer import TopicConsumer
 from magnetar.client.consumer import core_of
 from magnetar.client.positions import ReceivedShard
+from magnetar.client.table import LOAD_POLL_S, table_fetcher_of
 from magnetar.pipelines._runtime.end_offsets import KnownEnds, TopicShard
 from magnetar.pipelines._runtime.outage_monitor import OutageMonitor
 from magnetar.pipelines._runtime.steps import StepsOfRun
@@ -175,6 +176,21 @@ class PipelineSources:
         # In a compacted topic, the floor also passes the messages that newer ones have superseded.
         topics = [topic for topic in topics if topic not in self._steps.compacted]
         return list(dict.fromkeys(topic for topic, cursor in await self._cursors(topics) if cursor.floor))
+
+    async def check_last_values(self, topic: str, is_stopping: Callable[[], bool]) -> None:
+        """Raises OrderRefused if a new table would get a row that a deleted message may have replaced."""
+        shards = self._shards[topic]
+        if not any(parent in shards for shard in shards.values() for parent in shard.parents):
+            return
+        view = self._client.table(topic)
+        with self._waiting.on(f"the last values in {topic} are checked"):
+            async with view._new_reader() as reader:
+                fetcher = table_fetcher_of(reader)
+                while not is_stopping() and (fetcher.gaps.affect_values or not fetcher.has_begun):
+                    if await view._has_caught_up(reader):
+                        fetcher.gaps.check_all()
+                        return
+                    fetcher.gaps.note(await reader.receive_batch(GROUP_ROWS_MAX, timeout=LOAD_POLL_S))
 
     async def _cursors(self, topics: Sequence[str]) -> list[tuple[str, CursorDescription]]:
         with self._waiting.on("the end offsets of the topics are fetched"):
