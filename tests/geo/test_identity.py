@@ -12,6 +12,7 @@ import pytest
 from magnetar.client import MessageId, OrderRefused
 from magnetar.metadata.model.geo_records import GeoMode
 from magnetar.metadata.model.levels import FEATURE_LEVELS, IDENTITY, NEWEST_LEVEL
+from testing.broker_world import eventually
 from testing.geo_admin import call, enable, paired, refused
 from testing.geo_links import copied, drained, link_topic, messages, numbers, restart
 from testing.geo_subscriptions import (
@@ -125,6 +126,27 @@ async def test_a_repeated_cancellation_spares_another_message_with_the_same_id(
     assert await backlog(east, "schedule", LATER) == [1]
     await subscriptions.skip(LATER, "schedule", id=id)
     assert not await cancel(east, same)
+
+
+async def test_the_plain_id_of_an_unsent_message_cancels_nothing_after_a_failover(
+    regions: Regions, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("magnetar.broker.geo.control.fresh_ids.REPLACE_S", 60)
+    east, west = regions.east, regions.west
+    assert await schedule(east, 0) == await schedule(west, 1)
+    await enable(regions, merge=True)
+    for site in (east, west):
+        await has_backlog(site, [0, 1], "schedule", LATER)
+    regions.cut()
+    [unsent] = await schedule(east, 2)
+    await call(west, "FailOver", accept_loss=True)
+    await eventually(lambda: west.record().is_primary)
+    [new] = await schedule(west, 3)
+    assert not await cancel(west, unsent)
+    regions.cut(False)
+    await has_backlog(west, range(4), "schedule", LATER)
+    assert await cancel(west, new)
+    assert await backlog(west, "schedule", LATER) == [0, 1, 2]
 
 
 @pytest.mark.parametrize("event", ["none", "crash", "split"])

@@ -191,8 +191,9 @@ async def test_a_restored_cluster_is_not_caught_up_before_its_topics_are_compare
     await until(is_known)
 
 
+@pytest.mark.parametrize("disables", [False, True])
 async def test_a_restored_primary_does_not_issue_the_ids_of_lost_messages(
-    linked: Regions, monkeypatch: pytest.MonkeyPatch
+    linked: Regions, monkeypatch: pytest.MonkeyPatch, disables: bool
 ) -> None:
     monkeypatch.setattr("magnetar.broker.geo.control.fresh_ids.REPLACE_S", 60)
     east = linked.east
@@ -205,7 +206,10 @@ async def test_a_restored_primary_does_not_issue_the_ids_of_lost_messages(
     past = east.store.inner.snapshot()
     [lost] = await schedule(east, 0)
     await restore_backup(east, past)
-    [warning] = (await call(east, "FailOver", accept_loss=True)).warnings
+    if disables:
+        warning = (await call(east, "DisableGeo")).warnings[0]
+    else:
+        [warning] = (await call(east, "FailOver", accept_loss=True)).warnings
     assert warning.endswith(f"have stored for {OLD}")
     assert await schedule(east, 1) != [lost]
     assert not await cancel(east, lost)

@@ -11,7 +11,7 @@ from magnetar.broker.geo import terms
 from magnetar.broker.geo.control.calls import shown
 from magnetar.broker.geo.control.definitions import Definitions
 from magnetar.broker.geo.control.draining import Draining, shards_of
-from magnetar.broker.geo.control.fresh_ids import replace_restored_shards
+from magnetar.broker.geo.control.fresh_ids import ensure_fresh_ids
 from magnetar.broker.geo.control.parts import ControlParts
 from magnetar.broker.geo.control.states import required_namespace
 from magnetar.catalog.errors import operation_refused
@@ -71,10 +71,10 @@ class NamespaceAdmin:
                 record = terms.failed_over(record, instance, lost)
             return terms.disabled(record, record.generation + 1)
 
+        warnings = [] if lost is None else await ensure_fresh_ids(self._parts, namespace, dry_run=request.dry_run)
         record = await self._change(namespace, change, dry_run=request.dry_run)
-        warnings = []
         if not request.dry_run and await self._records.read_peer(record.peer) is not None:
-            warnings = await self._definitions.try_sync(namespace, await self._definitions.topics.names(namespace))
+            warnings += await self._definitions.try_sync(namespace, await self._definitions.topics.names(namespace))
         return pb.DisableGeoResponse(record=namespace_to_message(record), warnings=warnings)
 
     @rpc("ConfigureGeo", needs=Rule.ADMIN, changes=sets_more_than("namespace"))
@@ -115,7 +115,7 @@ class NamespaceAdmin:
                 f"them: pass --accept-loss to fail over anyway (subscriptions=`{shown(unprotected)}`)"
             )
         peer, instance = await self._parts.connections.peer_of(record), await self._records.instance()
-        warnings = await replace_restored_shards(self._parts, namespace, dry_run=request.dry_run)
+        warnings = await ensure_fresh_ids(self._parts, namespace, dry_run=request.dry_run)
         held_back, was_restored = await self._held_back(record), record.is_restored
         for topic in [] if request.dry_run else held_back:
             await self._parts.topics.mark_diverged(topic)
