@@ -9,7 +9,7 @@ import pytest
 from magnetar.broker.topics.schedules import refused_messages
 from magnetar.metadata.model.records import LinkState
 from testing.broker_world import eventually
-from testing.geo_admin import call, refused, topic_when
+from testing.geo_admin import call, paired, refused, topic_when
 from testing.geo_links import copied, numbers
 from testing.geo_subscriptions import (
     LATER,
@@ -161,3 +161,12 @@ async def test_reseeding_a_former_primary_keeps_its_cancellations(
     await held.end()
     await (await east.client()).admin.geo.reseed(TOPIC, accept_loss=True)
     assert await backlog(west, "schedule", LATER) == [1]
+
+
+async def test_reseeding_a_stopped_schedule_needs_consent_even_if_it_retains_nothing(linked: Regions) -> None:
+    async with (await linked.east.client()).producer(TOPIC) as producer:
+        await producer._scheduled.producer()
+    await paired(linked, LATER)
+    await linked.west.broker.topics.mark_diverged(LATER)
+    assert "cancelled only in this copy" in await refused(linked.west, "ReseedTopic", topic=TOPIC)
+    await call(linked.west, "ReseedTopic", topic=TOPIC, accept_loss=True)

@@ -52,16 +52,16 @@ class Reseeding:
         response = pb.ReseedTopicResponse()
         if not found.record.deleting:
             response = await self._discarded(found)
-            if (response.discarded_messages or response.local_subscriptions) and not (
-                request.accept_loss or request.dry_run
-            ):
+            response.warnings.extend(await self._send_cancellations(found.record))
+            has_loss = response.discarded_messages or response.local_subscriptions or response.warnings
+            if has_loss and not (request.accept_loss or request.dry_run):
+                effects = "".join(f"; {warning}" for warning in response.warnings)
                 raise operation_refused(
-                    "reseeding deletes this cluster's copy of the topic, and the primary may not have all of it: save "
-                    f"it with `magnetar read {topic} --output json`, then pass --accept-loss "
+                    "reseeding deletes this cluster's copy of the topic, and the primary may not have all of it"
+                    f"{effects}: save the copy with `magnetar read {topic} --output json`, then pass --accept-loss "
                     f"(messages=`{response.discarded_messages}` bytes=`{response.discarded_bytes}` "
                     f"local_subscriptions=`{len(response.local_subscriptions)}`)"
                 )
-            response.warnings.extend(await self._send_cancellations(found.record))
         if not request.dry_run:
             names = await self._definitions.topics.with_schedules([topic])
             await self._mark_deleting(stored, found)
