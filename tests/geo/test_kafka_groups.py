@@ -457,3 +457,23 @@ async def test_a_group_that_was_deleted_while_replication_was_off_stays_deleted(
     assert await east.committed() == NO_OFFSET
     await east.geo.switch(NAMESPACE, "west")
     assert await west.committed() == NO_OFFSET
+
+
+@pytest.mark.parametrize("forgets", [False, True], ids=["old offsets remain", "old offsets are removed"])
+async def test_a_group_switches_back_to_a_reseeded_topic(
+    sides: tuple[Side, Side], monkeypatch: pytest.MonkeyPatch, forgets: bool
+) -> None:
+    monkeypatch.setattr("magnetar.kafka.groups.failover.GroupFailover._adopt_all", lambda _: asyncio.sleep(0))
+    east, west = sides
+    assert await east.commit(6) is ErrorCode.NONE
+    await east.geo.switch(NAMESPACE, "west")
+    assert await west.commit(9) is ErrorCode.NONE
+    await east.geo.reseed(TOPIC, accept_loss=True)
+    await paired(Regions(east.site, west.site), TOPIC)
+    await west.settle()
+    await west.geo.switch(NAMESPACE, "east")
+    await east.settle()
+    if forgets:
+        await (await east.site.broker._kafka._coordinator.groups(GROUP))._forget_deleted()
+        await east.settle()
+    assert await east.committed() == 9

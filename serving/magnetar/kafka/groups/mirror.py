@@ -10,6 +10,8 @@
    members, whose positions are outdated, and stores the cursors' positions as the group's offsets in one write.
 5. After a failover, a group may have commits that never arrived. Until the subscriptions have been compared with the
    peer's, a group without offsets therefore gets the earliest ones. A consumer would otherwise start at the end.
+6. Offsets in the shards of a deleted topic say nothing about the topic that has its name now. After a reseed, that
+   topic's subscription has the only copy of the group's position.
 """
 
 from __future__ import annotations
@@ -159,7 +161,7 @@ class GroupMirror:
         async for group, known in in_slices(list(self._groups.groups.items())):
             for topic in sorted({offset.topic for offset in known.offsets.values()}):
                 record = await self._find(topic)
-                if record is not None:
+                if record is not None and not known.offsets.keys().isdisjoint(partition_shards(record)):
                     term, subscription = self._mirrored.get((group, topic), (0, None))
                     if (term, subscription is not None) != (primary.term, self.replicates(record, group)):
                         self._mirrored.pop((group, topic), None)
@@ -236,6 +238,8 @@ class GroupMirror:
     ) -> None:
         partitions = partition_shards(topic)
         is_used = bool(self._offsets(key, partitions))
+        if not is_used and set(shard_ids).isdisjoint(partitions):
+            return  # Only offsets in a deleted topic were removed (rule 6).
         if not is_used or not self.replicates(topic, key[0]):
             if await self._read(key, term) is not None:
                 await self._topics.subscriptions.delete(topic.topic, subscription_of(key[0]))
