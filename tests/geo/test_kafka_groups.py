@@ -18,6 +18,7 @@ from magnetar.kafka.protocol.errors import ErrorCode
 from magnetar.node.rpc import RpcError
 from testing.broker_world import PATIENCE_S, eventually
 from testing.geo_admin import add_peers, paired, until
+from testing.geo_subscriptions import trim
 from testing.geo_world import Regions, Site, two_regions
 from testing.kafka_client import GROUP, GroupClient, IncrementalClient
 
@@ -477,3 +478,27 @@ async def test_a_group_switches_back_to_a_reseeded_topic(
         await (await east.site.broker._kafka._coordinator.groups(GROUP))._forget_deleted()
         await east.settle()
     assert await east.committed() == 9
+
+
+@pytest.mark.usefixtures("prompt_reports")
+@pytest.mark.parametrize("at_standby", [False, True])
+async def test_a_group_does_not_return_to_messages_that_one_cluster_deleted_before_it_read_them(
+    sides: tuple[Side, Side], at_standby: bool
+) -> None:
+    east, west = sides
+    deleting, keeping = (west, east) if at_standby else sides
+    assert await east.commit(6) is ErrorCode.NONE
+    await east.settle()
+    [shard] = deleting.site.broker.served.of_topic(TOPIC)
+    await shard.log.delete_below(13)
+    shard.log._appender.end_segment()
+    await trim(shard)
+    await east.publish(10, 11, 12)
+    await eventually(lambda: shard.log.cursors[subscription_of(GROUP)].floor == 13)
+    if at_standby:
+        await east.settle()
+        await east.geo.switch(NAMESPACE, "west")
+    assert await deleting.commit(15) is ErrorCode.NONE
+    await deleting.settle()
+    await deleting.geo.switch(NAMESPACE, keeping.site.name)
+    assert await keeping.committed() == 15

@@ -93,11 +93,13 @@ class Progress:
     Attributes:
         bounds_from: If not None, bounds have to be sent once the subscription's floor has reached this offset.
         bounds_at: The event loop time before which no bounds are sent.
+        bounded_to: The offset up to which this owner's last bounds reached.
     """
 
     def __init__(self, bounds_from: int | None) -> None:
         self.bounds_from = bounds_from
         self.bounds_at = -math.inf
+        self.bounded_to = 0
         self.sending = asyncio.Lock()
         self.task: asyncio.Task[None] | None = None
         self.problem = ""
@@ -205,9 +207,19 @@ class AckReporter(ShardWork):
             # unprotected copy sends no bounds, because the peer may have messages that this cluster never had.
             if is_first or (self._routes.drops_backlog and (geo.is_protected or not geo.is_copy)):
                 progress.bounds_from = 0
-        if progress.bounds_from is None and self._needs_bounds_first(cursors):
+        if progress.bounds_from is None and (self._needs_bounds_first(cursors) or self._may_skip(cursors, progress)):
             progress.bounds_from = 0
         return progress
+
+    def _may_skip(self, cursors: Cursors, progress: Progress) -> bool:
+        """Returns whether the next report of a Kafka group may follow deleted messages that no report has named.
+
+        A group resumes at its first unacknowledged message. If the peer still has one of the deleted messages, the
+        group would therefore repeat everything after it there.
+        """
+        own, shadow, link = cursors
+        has_advanced = not retains_messages(own.name) and shadow.floor < min(own.floor, link.floor)
+        return has_advanced and self._is_primary and progress.bounded_to < self._shard.log.start_offset
 
     def _needs_bounds_first(self, cursors: Cursors) -> bool:
         """Returns whether messages of other origins may have been deleted before they were reported."""
@@ -383,7 +395,7 @@ class AckReporter(ShardWork):
             # The shadow counts its seeks, so a later owner knows that the bounds were sent.
             await shard.log.seek(shadow.name, shadow.floor if received is None else max(floor, shadow.floor))
             shard.note_consumed([shadow.name])
-        progress.bounds_from = None
+        progress.bounds_from, progress.bounded_to = None, floor
         return True
 
     async def _positions_of(self, offsets: BitMap64, progress: Progress) -> dict[OriginRange, BitMap64]:
