@@ -12,7 +12,7 @@ from typing import Any
 import pytest
 
 from magnetar.broker.geo.groups import group_of, subscription_of
-from magnetar.client import LATEST, Client
+from magnetar.client import EARLIEST, LATEST, Client
 from magnetar.kafka.protocol.apis import ApiKey
 from magnetar.kafka.protocol.errors import ErrorCode
 from magnetar.node.rpc import RpcError
@@ -502,3 +502,13 @@ async def test_a_group_does_not_return_to_messages_that_one_cluster_deleted_befo
     await deleting.settle()
     await deleting.geo.switch(NAMESPACE, keeping.site.name)
     assert await keeping.committed() == 15
+
+
+async def test_deleted_records_are_verified_while_a_subscription_keeps_them(sides: tuple[Side, Side]) -> None:
+    east, west = sides
+    await east.client.admin.subscriptions.create(TOPIC, "audit", start=EARLIEST)
+    await east.settle()
+    [shard] = west.site.broker.served.of_topic(TOPIC)
+    await shard.log.delete_below(6)
+    verified = await east.geo.verify(NAMESPACE, max_lag=PATIENCE_S)
+    assert (verified.differences, verified.compared["message"]) == ((), 13)

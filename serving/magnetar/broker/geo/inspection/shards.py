@@ -1,4 +1,8 @@
-"""Answers the queries that only the owner of a shard can answer."""
+"""Answers the queries that only the owner of a shard can answer.
+
+Messages that Kafka's DeleteRecords has only marked for deletion count as stored, because the link still sends them and
+subscriptions still receive them.
+"""
 
 from __future__ import annotations
 
@@ -36,7 +40,7 @@ async def inspect_shard(parts: ControlParts, query: pb.CopyQuery, shard: ServedS
         first_slot=shard.first_slot,
         last_slot=shard.last_slot,
         parents=log.record.parents,
-        start_offset=log.kept_from,
+        start_offset=log.start_offset,
         stable_offset=log.stable_offset,
         end_offset=log.end_offset,
         sent_offset=link.floor if link is not None and link.subscription_id == topic.geo.link_id else 0,
@@ -48,8 +52,8 @@ async def inspect_shard(parts: ControlParts, query: pb.CopyQuery, shard: ServedS
 
 
 async def _messages(shard: ServedShard, query: pb.CopyQuery, own: OriginRange) -> pb.CopyFacts:
-    if query.first_offset < shard.log.kept_from:
-        return pb.CopyFacts(next_offset=shard.log.kept_from)
+    if query.first_offset < shard.log.start_offset:
+        return pb.CopyFacts(next_offset=shard.log.start_offset)
     try:
         if not (entries := await shard.log.read(query.first_offset)):
             raise _try_again("the messages cannot be read yet", shard)
