@@ -19,15 +19,19 @@ PATIENCE_S = 30.0
 
 
 @pytest.fixture
-async def client(broker: Broker) -> AsyncIterator[Client]:
+def patient_pages(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Makes pages wait for the cluster, however busy the machine is."""
+    monkeypatch.setattr("magnetar.console.data.query_cache.PAGE_WAIT_S", PATIENCE_S)
+
+
+@pytest.fixture
+async def client(broker: Broker, patient_pages: None) -> AsyncIterator[Client]:
     async with connect(f"127.0.0.1:{broker.port}", timeout=PATIENCE_S) as client:
         yield client
 
 
 @pytest.fixture
-async def browser(client: Client, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[httpx.AsyncClient]:
-    """Its pages wait for the cluster, however busy the machine is."""
-    monkeypatch.setattr("magnetar.console.data.query_cache.PAGE_WAIT_S", PATIENCE_S)
+async def browser(client: Client) -> AsyncIterator[httpx.AsyncClient]:
     responses = QueryCache(PATIENCE_S)
     transport = httpx.ASGITransport(create_app(client, responses))
     async with httpx.AsyncClient(transport=transport, base_url="http://127.0.0.1:7640") as browser:

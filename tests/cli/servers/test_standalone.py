@@ -93,8 +93,11 @@ def test_a_browser_that_shows_it_does_not_delay_its_end(start: Start, tmp_path: 
     server, _ = start(tmp_path, "--console")
     address = server.process.stderr.readline().decode().split()[-1]
     browser = http.client.HTTPConnection(address.removeprefix("http://"), timeout=40)
-    browser.request("GET", "/brokers")
-    assert b"broker0" in browser.getresponse().read()  # The connection stays open.
+    page, deadline_s = b"", time.monotonic() + 40
+    while b"broker0" not in page:  # A page waits only a second for the cluster's response.
+        assert time.monotonic() < deadline_s, page
+        browser.request("GET", "/brokers")
+        page = browser.getresponse().read()  # The connection stays open.
     ended = server.end(signal.SIGINT)
     browser.close()
     assert (ended.code, ended.out, ended.err) == (0, "", "")

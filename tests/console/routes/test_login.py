@@ -33,6 +33,8 @@ CHROMIUM = shutil.which("chromium") or ""
 PATIENCE_S = 60.0
 STANDALONE = ("standalone", "--secure", "--port", 0, "--http-port", 0, "--no-console", "--output", "json", "--data-dir")
 
+pytestmark = pytest.mark.usefixtures("patient_pages")
+
 
 @pytest.fixture(scope="module")
 def folder(tmp_path_factory: pytest.TempPathFactory) -> Path:
@@ -147,9 +149,8 @@ def test_each_person_sees_what_their_token_allows(browser: httpx.Client, tokens:
 
 
 def test_lists_and_downloads_use_the_permissions_of_the_user(
-    browser: httpx.Client, context: Path, tokens: dict[str, str], monkeypatch: pytest.MonkeyPatch
+    browser: httpx.Client, context: Path, tokens: dict[str, str]
 ) -> None:
-    monkeypatch.setattr("magnetar.console.data.query_cache.PAGE_WAIT_S", PATIENCE_S)
     with connect(context=context) as client:
         for topic in ("shop/eu/returns", "bank/eu/secrets"):
             with client.producer(topic, schema=Schema.avro('"int"')) as producer:
