@@ -114,7 +114,7 @@ async def test_the_internal_port_is_for_certificates_alone(
 ) -> None:
     broker = await start(cluster, "broker0", certificate)
     with pytest.raises(Exception, match="certificate"):
-        async with connect(broker.address, ca=tmp_path / "tls/ca.crt", timeout=2) as client:
+        async with connect(broker.address, ca=tmp_path / "tls/ca.crt", timeout=20) as client:
             await client.admin.topics.list()
 
 

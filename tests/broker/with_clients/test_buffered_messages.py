@@ -39,6 +39,9 @@ async def test_an_idle_worker_gets_what_a_slow_one_has_buffered(client: Client) 
         client.queue_consumer("jobs", subscription="s", start=EARLIEST) as slow,
         client.queue_consumer("jobs", subscription="s") as other,
     ):
+        # A short stall must not make the other consumer release its buffer before the test has looked at it.
+        watch = other._core.buffer_watch
+        release, watch._release = watch._release, lambda: False
         while not buffered(slow):  # Fast at first, it buffers more and more.
             await slow.ack(await slow.receive())
         mine = await slow.receive()
@@ -55,6 +58,7 @@ async def test_an_idle_worker_gets_what_a_slow_one_has_buffered(client: Client) 
             await producer.send(b"new")
         await eventually(lambda: buffered(other))
         assert not buffered(slow), "it asks for nothing while its user does not wait"
+        watch._release = release
         waiting = asyncio.create_task(slow.receive())
         async with client.producer("jobs") as producer:
             await producer.send_many([b"more"] * 3)
@@ -101,6 +105,7 @@ async def test_a_consumer_of_several_topics_gives_back_what_waits(client: Client
 async def test_a_closing_is_awaited_although_a_message_arrives_behind_it(
     client: Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    monkeypatch.setattr(buffer_watch, "RETURNED_AFTER_S", PATIENCE_S)  # The test releases the buffer itself.
     stored = asyncio.get_running_loop().create_future()
     async with client.queue_consumer("jobs", subscription="s", start=EARLIEST, prefetch=4) as queue:
         await queue.receive()

@@ -118,6 +118,8 @@ async def test_members_that_come_and_go_handle_every_message_once_and_in_order(
             for number in range(rounds):
                 await producer.send_many([b"%d" % number] * KEYS, keys=[f"key{key}" for key in range(KEYS)])
                 await asyncio.sleep(0.02)
+                if number == rounds - 2:  # All members stop after the last round.
+                    await eventually(lambda: group.has_gained("c"))
 
     async with asyncio.timeout(PATIENCE_S), asyncio.TaskGroup() as tasks:
         tasks.create_task(group.work(client, "a", all_handled))
