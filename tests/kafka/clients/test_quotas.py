@@ -66,9 +66,9 @@ async def test_requests_that_were_sent_ahead_neither_time_out_nor_are_stored_twi
     native, bootstrap, monkeypatch
 ) -> None:
     monkeypatch.setattr(pipelined_requests, "PERIOD_S_MAX", 0.7)
-    await native.admin.limits.namespace(NAMESPACE, publish_messages=220)
+    await native.admin.limits.namespace(NAMESPACE, publish_messages=110)
     await asyncio.to_thread(
-        publish, bootstrap, **{"socket.timeout.ms": 2000, "reconnect.backoff.max.ms": 100, "retry.backoff.max.ms": 100}
+        publish, bootstrap, **{"socket.timeout.ms": 4000, "reconnect.backoff.max.ms": 100, "retry.backoff.max.ms": 100}
     )
     assert await stored(native) == VALUES
 
