@@ -8,6 +8,7 @@ from random import Random
 
 import pytest
 
+from magnetar.ledger import priority
 from magnetar.managed_log import segment_reads
 from magnetar.managed_log.errors import ReadFailed
 from magnetar.managed_log.settings import LogSettings
@@ -250,3 +251,53 @@ async def test_the_bytes_above_an_offset_are_those_of_closed_segments_and_of_the
     assert open_bytes > 0
     assert owner.log.backlog_bytes(0) == open_bytes + sum(segment.bytes for segment in closed)
     assert owner.log.backlog_bytes(owner.log.end_offset) == 0
+
+
+@pytest.fixture
+async def live(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> OpenLog:
+    """An uncached backlog on a broker with live traffic. No time limit of the turns expires."""
+    for name in ("LIVE_S", "TURN_MAX_S", "WAIT_MAX_S"):
+        monkeypatch.setattr(priority, name, 3600)
+    monkeypatch.setattr(segment_reads, "STEP_BYTES", 500)
+    owner = await cluster.open(settings=LogSettings(read_bytes=500))
+    for _ in range(60):
+        await owner.append(bytes(30))
+    owner.cache.forget(SHARD_ID)
+    return owner
+
+
+async def test_reading_ahead_waits_for_a_turn_while_writes_and_other_reads_do_not(live: OpenLog) -> None:
+    async with live.log._shard.client.priority.turn():
+        first = await live.log.read(0)
+        await live.log.read(await live.append(b"new"), tail=True)
+        await live.log.read(40, tail=True)
+        assert not live.cache.has(SHARD_ID, first[-1].end_offset)
+    await until(lambda: live.log._reads._reading == {})
+    assert 0 < len(live.cache.get(SHARD_ID, first[-1].end_offset, 1 << 20)) <= len(first)
+
+
+async def test_reads_for_compaction_and_offloading_take_turns(live: OpenLog) -> None:
+    await live.log.read(0, tail=True)
+    entries = live.log._reads.ledger_entries(0)
+    async with live.log._shard.client.priority.turn():
+        first = asyncio.ensure_future(anext(entries))
+        await live.log.read(40, tail=True)
+        await live.append(b"new")
+        assert not first.done()
+    found = [await first] + [entry async for entry in entries]
+    assert [entry.entry_id for entry in found] == list(range(found[0].entry_id, found[0].entry_id + 61))
+
+
+async def test_a_reader_that_its_producers_outrun_stops_giving_way(live: OpenLog) -> None:
+    turn = live.log._shard.client.priority.turn
+    async with turn():
+        await live.log.read(0)
+        await live.log.read(40, tail=True)
+        await until(lambda: bool(live.log._shard.client.priority._lock._waiters))
+        await live.append(bytes(20_000))
+    await until(lambda: live.log._reads._reading == {})
+    async with turn(), asyncio.timeout(20):
+        offset = 0
+        while entries := await live.log.read(offset):
+            offset = entries[-1].end_offset
+    assert offset == 61

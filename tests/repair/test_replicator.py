@@ -9,6 +9,7 @@ from typing import Any
 
 import pytest
 
+from magnetar.ledger import priority
 from magnetar.ledger.transport.bookie_rpc import AddGroup, AddResult, AddStatus
 from magnetar.metadata.model.codec import encode_ledger, encode_repair
 from magnetar.metadata.model.records import VACANT, CopyClaim, CopyReason, CopyTask, Fragment, RepairSettings
@@ -387,3 +388,24 @@ async def test_the_rate_of_a_rebalancing_is_computed_from_its_own_tasks(
     replicator._remember((100, "a"), None)
     replicator._throttle_of(move)
     assert counted == [1, 0]
+
+
+async def test_copies_take_turns_only_on_a_bookie_with_live_traffic(
+    world: RepairWorld, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    for name in ("LIVE_S", "TURN_MAX_S", "WAIT_MAX_S"):
+        monkeypatch.setattr(priority, name, 3600)
+    await world.start("abcd")
+    turns = world.bookies["d"].priority
+    for ledger_id in (5, 6):
+        await world.put_ledger(closed_ledger(ledger_id, 40, (0, ("a", "b", "c"))))
+    await world.put_task(5, "a", "d")
+    await world.until_no_tasks()
+    assert not turns.has_live_traffic
+    live = closed_ledger(7, 1, (0, ("d",)))
+    await world.local("d").add(AddGroup(7, live.epoch, live.token, tuple(envelopes(live))))
+    async with turns.turn():
+        await world.put_task(6, "a", "d")
+        await world.until(lambda: bool(turns._lock._waiters), "the copy waits for its turn")
+    await world.until_no_tasks()
+    await world.check_complete(6)

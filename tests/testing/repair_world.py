@@ -118,6 +118,7 @@ class RepairWorld(BookieCluster):
             now_us=lambda: self.now_us,
             rng=random.Random(name),
             room=self.bookies[name].room_bytes,
+            priority=self.bookies[name].priority,
         )
         replicator.start()
         self.replicators[name] = replicator

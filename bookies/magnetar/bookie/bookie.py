@@ -40,6 +40,7 @@ from magnetar.bookie.storage.entry_store import (
 from magnetar.bookie.storage.rack import check_rack
 from magnetar.bookie.storage.rocksdb import MEMTABLE_SHARE, RocksEntryStore
 from magnetar.bookie.storage.wal_directory import WalUnusable
+from magnetar.ledger.priority import Priority
 from magnetar.metadata.model.codec import DamagedRecord, encode_bookie, encode_counter
 from magnetar.metadata.model.keyspace import Keyspace
 from magnetar.metadata.model.levels import BOOKIE_FEATURES
@@ -141,7 +142,8 @@ class Bookie:
             crash=crash,
         )
         reads = Reads(store, self._commits, self._read_conditions, self._metrics)
-        self.handlers = BookieHandlers(store, self._commits, reads, self._is_incomplete, now_us)
+        self.priority = Priority(self._metrics.background_wait.inc)
+        self.handlers = BookieHandlers(store, self._commits, reads, self._is_incomplete, now_us, self.priority)
         instance_id = identity.cookie.instance_id
         self.collector = Collector(
             settings.id, instance_id, store, self._commits, metadata, keyspace, self._metrics, now_us

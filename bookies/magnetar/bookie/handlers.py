@@ -14,6 +14,7 @@ from magnetar.bookie.group_commit import GroupCommit
 from magnetar.bookie.heartbeats import BrokerHeartbeats
 from magnetar.bookie.reads import Reads
 from magnetar.bookie.storage.entry_store import ITEM_OVERHEAD_BYTES, EntryStore
+from magnetar.ledger.priority import Priority
 from magnetar.ledger.transport.bookie_rpc import (
     AddGroup,
     AddResult,
@@ -63,7 +64,9 @@ class BookieHandlers:
         reads: Reads,
         is_incomplete: Callable[[int], bool],
         now_us: Callable[[], int] = wall_clock_us,
+        priority: Priority | None = None,
     ) -> None:
+        self._priority = priority or Priority()
         self._store = store
         self._commits = commits
         self._reads = reads
@@ -74,6 +77,8 @@ class BookieHandlers:
 
     def add_all(self, groups: Sequence[AddGroup]) -> PendingResult[list[AddResult]]:
         """Queues the groups. Completes after the fsync that covers them, with one result (maybe an error) per group."""
+        if groups and not groups[0].recovery:  # Repair marks its copies as recovery, and adds them one by one.
+            self._priority.note_write()
         return self._commits.add([checked(group) for group in groups])
 
     def add(self, group: AddGroup) -> asyncio.Future[AddResult]:

@@ -39,6 +39,7 @@ from magnetar.ledger.fragments import Unreplicated
 from magnetar.ledger.loss_task import Substitute, accept_loss
 from magnetar.ledger.metrics import LedgerMetrics
 from magnetar.ledger.moved_entries import bring_moved_entries
+from magnetar.ledger.priority import Priority
 from magnetar.ledger.quorum import Quorum
 from magnetar.ledger.reader import ReadLimits, SlowBookies
 from magnetar.ledger.reader_task import Entry, ReaderTask
@@ -122,6 +123,7 @@ class LedgerClient:
         self._recovery_limits = RecoveryLimits(give_up_s=self.settings.recovery_give_up_s)
         self._read_limits = ReadLimits(hedge_s=self.settings.hedge_s)
         self._slow = SlowBookies()
+        self.priority = Priority(self._metrics.background_wait.inc)
 
     @cached_property
     def _adds(self) -> AddQueue:

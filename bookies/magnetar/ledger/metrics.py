@@ -60,6 +60,9 @@ class LedgerMetrics:
         self.other_rack_read_bytes = counter(
             "other_rack_read_bytes", "Bytes that a broker with a rack read from bookies outside that rack"
         )
+        self.background_wait = counter(
+            "background_wait_seconds", "Time that background work waited because live traffic has priority"
+        )
         reports = counter("reports", "Events of ensemble members by kind", "kind")
         self._reports = {kind: reports.labels(kind.name.lower()) for kind in ReportKind}
 

@@ -7,6 +7,7 @@ from collections.abc import Awaitable, Callable, Sequence
 
 import structlog
 
+from magnetar.ledger.priority import Priority
 from magnetar.ledger.transport.bookie_rpc import AddGroup, AddStatus, BookieRpc, Bookies, ReadGroup, ReadResult
 from magnetar.metadata.model.records import CopyTask, LedgerRecord
 from magnetar.repair.copying import (
@@ -39,6 +40,7 @@ class CopyingTask:
 
     Args:
         chunk_lock: Held while a chunk is added. With two concurrent chunks, producers would wait behind both.
+        priority: Gives each chunk its turn. The wait for the rate limit is not part of the turn.
         rate: Returns the rate limit in bytes per second.
         pace: Called with the number of entries and bytes just copied. It returns when more may be copied.
         is_needed: Returns False if the task was deleted or assigned to another bookie, which stops the copy.
@@ -51,6 +53,7 @@ class CopyingTask:
         target: BookieRpc,
         bookies: Bookies,
         chunk_lock: asyncio.Lock,
+        priority: Priority,
         rate: Callable[[], float],
         pace: Callable[[int, int], Awaitable[None]],
         is_needed: Callable[[], bool],
@@ -60,6 +63,7 @@ class CopyingTask:
         self._target = target
         self._bookies = bookies
         self._chunk_lock = chunk_lock
+        self._priority = priority
         self._rate = rate
         self._pace = pace
         self._is_needed = is_needed
@@ -137,11 +141,12 @@ class CopyingTask:
         return sorted((*sources[rotation:], *sources[:rotation]), key=lambda bookie: bookie not in living)
 
     async def _copy(self, run: Run, first: int, last: int) -> int:
-        entries = await self._fetch(run, first, last)
-        async with self._chunk_lock:
-            self._check_needed()
-            await self._store(first, entries)
-        await self._verify(first, entries)
+        async with self._priority.turn():
+            entries = await self._fetch(run, first, last)
+            async with self._chunk_lock:
+                self._check_needed()
+                await self._store(first, entries)
+            await self._verify(first, entries)
         await self._pace(len(entries), sum(map(len, entries)))
         return len(entries)
 

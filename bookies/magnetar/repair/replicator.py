@@ -28,6 +28,7 @@ from dataclasses import replace
 import structlog
 
 from magnetar.ledger import ensemble
+from magnetar.ledger.priority import Priority
 from magnetar.ledger.transport.bookie_rpc import BookieRpc, Bookies
 from magnetar.metadata.cluster.cluster_records import ClusterRecords
 from magnetar.metadata.model.codec import DamagedRecord, decode_copy, decode_operation, decode_repair
@@ -73,6 +74,7 @@ class Replicator:
 
     Args:
         room: Returns how many bytes drains and rebalances may still copy to this bookie.
+        priority: Makes copies give way to this bookie's live traffic.
     """
 
     def __init__(
@@ -87,8 +89,10 @@ class Replicator:
         now_us: Callable[[], int],
         rng: random.Random | None = None,
         room: Callable[[], int] = lambda: UNLIMITED,
+        priority: Priority | None = None,
     ) -> None:
         self._room = room
+        self._priority = priority or Priority()
         self._expected: dict[Key, int] = {}
         """The bytes that each running copy has yet to store."""
         self._bookie_id = bookie_id
@@ -377,7 +381,9 @@ class Replicator:
             current = self._tasks.get(key)
             return current is not None and current.target == self._bookie_id
 
-        return CopyingTask(ledger.record, task, self._target, self._bookies, self._chunk_lock, rate, pace, is_needed)
+        return CopyingTask(
+            ledger.record, task, self._target, self._bookies, self._chunk_lock, self._priority, rate, pace, is_needed
+        )
 
     async def _wait_for_rate(self, task: CopyTask) -> None:
         pause_s = self._throttle_of(task).wait_s(self._now())

@@ -14,6 +14,7 @@ from functools import partial
 import structlog
 from prometheus_client import CollectorRegistry
 
+from magnetar.ledger.priority import Priority
 from magnetar.ledger.transport.bookie_rpc import BookieRpc, Bookies
 from magnetar.metadata.model.keyspace import Keyspace
 from magnetar.metadata.store import MetadataStore
@@ -38,6 +39,7 @@ class RepairWorkers:
         displaced: Returns the ledgers that this bookie stores although their records assign them to other bookies.
         found_elsewhere: Called for each displaced ledger that is stored on all the bookies that its record lists.
         room: Returns how many bytes drains and rebalances may still copy to this bookie.
+        priority: Makes copies give way to this bookie's live traffic.
         lifetimes: The lifetimes of segments. Without them, this bookie does not balance automatically.
     """
 
@@ -55,13 +57,16 @@ class RepairWorkers:
         displaced: Callable[[], Collection[int]] = tuple,
         found_elsewhere: Callable[[int], object] = lambda _: None,
         room: Callable[[], int] = lambda: UNLIMITED,
+        priority: Priority | None = None,
         lifetimes: Lifetimes | None = None,
         now_us: Callable[[], int] = wall_clock_us,
     ) -> None:
         metrics = RepairMetrics.of(registry)
         self.tasks = Supervisor(structlog.get_logger("magnetar.repair"))
         metrics.failing_tasks.labels(bookie_id).set_function(lambda: len(self.tasks.problems()))
-        self.replicator = Replicator(bookie_id, local, bookies, store, keyspace, metrics, now_us=now_us, room=room)
+        self.replicator = Replicator(
+            bookie_id, local, bookies, store, keyspace, metrics, now_us=now_us, room=room, priority=priority
+        )
         self.scrubber = Scrubber(
             bookie_id,
             local,

@@ -2,6 +2,8 @@
 
 Concurrent readers of the same offset share one read. The entries are put into the part of the cache that is reserved
 for catch-up reads. Nothing beyond the end of the log, which is the last confirmed message, is ever returned.
+
+Reading ahead, compaction and offloading give way to the broker's live traffic (see `ledger/priority.py`).
 """
 
 from __future__ import annotations
@@ -13,6 +15,7 @@ from functools import partial
 from typing import Protocol, TypeVar
 
 from magnetar.ledger.errors import ReadError
+from magnetar.ledger.priority import STEP_BYTES
 from magnetar.ledger.reader_task import Entry, ReaderTask
 from magnetar.managed_log.errors import OffsetTrimmed, ReadFailed, Released
 from magnetar.managed_log.owned_shard import OwnedShard
@@ -45,6 +48,9 @@ PREFETCHED_MAX = 8
 """The number of finished reads ahead that a log remembers. Each sequential reader needs up to two."""
 FILLED = 0.9
 """The fraction of `read_bytes` to aim for when estimating how many entries to request."""
+CATCH_UP_FACTOR = 2
+"""Background reads give way only while they are this many times as fast as the writes to their own log."""
+DEFICIT_BYTES_MAX = 256 << 20
 
 
 class SegmentSource(Protocol):
@@ -95,6 +101,10 @@ class _Source:
         self.entries_per_read = max(1, int(FILLED * read_bytes * len(entries) / max(1, size_bytes)))
 
 
+_Fetch = Callable[[_Source, int], Awaitable[list[Entry]]]
+"""Reads consecutive entries of a segment, starting at an entry id."""
+
+
 class SegmentReads:
     """Reads the entries of one log from bookies. The `end_offset` callback returns the end of the log."""
 
@@ -107,6 +117,9 @@ class SegmentReads:
         self._reading: dict[int, asyncio.Future[list[StoredEntry]]] = {}
         self._prefetched: tuple[tuple[int, int], ...] = ()
         """The first offset and the end offset of each of the last reads ahead."""
+        self._appended_bytes = 0
+        self._deficit_bytes = 0
+        """How much more the background reads must read to reach CATCH_UP_FACTOR."""
         shard.on_lost.append(self._stop)
 
     # --- events of the log ---
@@ -117,6 +130,8 @@ class SegmentReads:
         self._sources[segment.ledger_id] = _Source(segment, reader, last_entry)
 
     def appended(self, ledger_id: int, entry_id: int, entry: StoredEntry) -> None:
+        self._shard.client.priority.note_write()
+        self._appended_bytes += entry.size
         source = self._sources.get(ledger_id)
         if source is not None:
             source.index.add(entry_id, entry.first_offset, entry.publish_time_us)
@@ -150,7 +165,7 @@ class SegmentReads:
         """
         reading = self._reading.get(offset)
         if reading is None:
-            reading = self._begin(offset, max_bytes=max_bytes)
+            reading = self._begin(offset, partial(self._read_concurrently, reads=1, max_bytes=max_bytes))
         try:
             return await shield(reading)
         except asyncio.CancelledError:
@@ -171,7 +186,9 @@ class SegmentReads:
         busy = len(self._reading) >= settings.read_ahead_max
         if busy or offset in self._reading or offset >= self._end_offset() or self._cache.has(shard_id, offset):
             return
-        self._begin(offset, max(1, reads)).add_done_callback(self._note_prefetched)
+        self._begin(offset, partial(self._read_in_background, reads=max(1, reads))).add_done_callback(
+            self._note_prefetched
+        )
 
     def _note_prefetched(self, reading: asyncio.Future[list[StoredEntry]]) -> None:
         if not reading.cancelled() and reading.exception() is None:
@@ -183,12 +200,12 @@ class SegmentReads:
         source = await self._source_at(offset)
         entry_id = await self._find_offset(source, offset)
         while entry_id < source.end_entry:
-            for entry in await self._entries(source, entry_id, source.end_entry - 1, self._shard.settings.read_bytes):
+            for entry in await self._read_in_background(source, entry_id, reads=1):
                 entry_id += 1
                 yield entry
 
-    def _begin(self, offset: int, reads: int = 1, max_bytes: int | None = None) -> asyncio.Future[list[StoredEntry]]:
-        reading = asyncio.ensure_future(self._read(offset, reads, max_bytes or self._shard.settings.read_bytes))
+    def _begin(self, offset: int, fetch: _Fetch) -> asyncio.Future[list[StoredEntry]]:
+        reading = asyncio.ensure_future(self._read(offset, fetch))
         self._reading[offset] = reading
 
         def done(_: asyncio.Future[list[StoredEntry]]) -> None:
@@ -199,8 +216,8 @@ class SegmentReads:
         reading.add_done_callback(done)
         return reading
 
-    async def _read(self, offset: int, reads: int, read_bytes: int) -> list[StoredEntry]:
-        entries = await self._between_rewrites(partial(self._read_once, offset, reads, read_bytes))
+    async def _read(self, offset: int, fetch: _Fetch) -> list[StoredEntry]:
+        entries = await self._between_rewrites(partial(self._read_once, offset, fetch))
         for stored in entries:
             self._cache.put_read(self._shard.shard_id, stored)
         return entries
@@ -222,13 +239,13 @@ class SegmentReads:
                     return result
         raise ReadFailed(f"segments kept being compacted during a read: try again (shard=`{self._shard.shard_id}`)")
 
-    async def _read_once(self, offset: int, reads: int, read_bytes: int) -> list[StoredEntry]:
+    async def _read_once(self, offset: int, fetch: _Fetch) -> list[StoredEntry]:
         source = await self._source_at(offset)
         entry_id = await self._find_offset(source, offset)
         entries: list[StoredEntry] = []
         following = entry_id
         while not entries and entry_id < source.end_entry:
-            for entry in await self._read_concurrently(source, entry_id, reads, read_bytes):
+            for entry in await fetch(source, entry_id):
                 parts = self._store(entry)
                 entry_id = entry.entry_id + 1
                 for stored in parts:
@@ -244,22 +261,47 @@ class SegmentReads:
         source.index.expect_read(following, entries[-1].end_offset)
         return entries
 
-    async def _read_concurrently(self, source: _Source, first: int, reads: int, read_bytes: int) -> list[Entry]:
+    async def _read_in_background(self, source: _Source, first: int, reads: int) -> list[Entry]:
+        """Like `_read_concurrently`, but gives way to live traffic.
+
+        Only a read that is expected to be full does so. A reader near the end of the log is itself live traffic.
+        """
+        priority, read_bytes = self._shard.client.priority, self._shard.settings.read_bytes
+        appended_bytes = self._appended_bytes
+        is_full = 0 < source.entries_per_read < source.end_entry - first
+        if is_full and priority.has_live_traffic and not self._deficit_bytes:
+            async with priority.turn():
+                found = await self._read_ranges(source, first, min(reads, max(1, STEP_BYTES // read_bytes)))
+        else:
+            found = await self._read_concurrently(source, first, reads)
+        due_bytes = self._deficit_bytes + CATCH_UP_FACTOR * (self._appended_bytes - appended_bytes)
+        self._deficit_bytes = min(max(0, due_bytes - sum(len(entry.payload) for entry in found)), DEFICIT_BYTES_MAX)
+        return found
+
+    async def _read_concurrently(
+        self, source: _Source, first: int, reads: int, max_bytes: int | None = None
+    ) -> list[Entry]:
         """Reads consecutive entries starting at `first`, using up to `reads` concurrent reads.
 
         Entries that do not fit are left for the next call.
         """
-        last, step = source.end_entry - 1, source.entries_per_read
-        if reads == 1 or not step:
-            found = await self._entries(source, first, last, read_bytes)
-        else:
-            starts = range(first, min(first + reads * step, last + 1), step)
-            asked = (self._entries(source, start, min(start + step - 1, last), read_bytes) for start in starts)
-            found = []
-            for start, part in zip(starts, await asyncio.gather(*asked), strict=True):
-                if start == first + len(found):
-                    found += part
-        source.was_read(found, self._shard.settings.read_bytes)
+        if reads > 1 and source.entries_per_read:
+            return await self._read_ranges(source, first, reads)
+        read_bytes = self._shard.settings.read_bytes
+        found = await self._entries(source, first, source.end_entry - 1, max_bytes or read_bytes)
+        source.was_read(found, read_bytes)
+        return found
+
+    async def _read_ranges(self, source: _Source, first: int, reads: int) -> list[Entry]:
+        """Requests only the entries that are expected to fit, so that the bookie loads none that it cannot send."""
+        last, step, read_bytes = source.end_entry - 1, source.entries_per_read, self._shard.settings.read_bytes
+        starts = range(first, min(first + reads * step, last + 1), step)
+        asked = (self._entries(source, start, min(start + step - 1, last), read_bytes) for start in starts)
+        found: list[Entry] = []
+        for start, part in zip(starts, await asyncio.gather(*asked), strict=True):
+            if start == first + len(found):
+                found += part
+        source.was_read(found, read_bytes)
         return found
 
     def _store(self, entry: Entry) -> list[StoredEntry]:

@@ -122,6 +122,7 @@ def repair_workers(
         displaced=lambda: bookie.collector.displaced,
         found_elsewhere=bookie.collector.found_elsewhere,
         room=bookie.room_bytes,
+        priority=bookie.priority,
         lifetimes=lambda: segment_lifetimes(store, keyspace),
     )
     bookie.failing_tasks = workers.tasks.problems
