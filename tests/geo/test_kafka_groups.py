@@ -17,7 +17,8 @@ from magnetar.kafka.protocol.apis import ApiKey
 from magnetar.kafka.protocol.errors import ErrorCode
 from magnetar.node.rpc import RpcError
 from testing.broker_world import PATIENCE_S, eventually
-from testing.geo_admin import add_peers, paired, until
+from testing.geo_admin import add_peers, paired, restore_backup, until
+from testing.geo_links import restart
 from testing.geo_subscriptions import trim
 from testing.geo_world import Regions, Site, two_regions
 from testing.kafka_client import GROUP, GroupClient, IncrementalClient
@@ -512,3 +513,42 @@ async def test_deleted_records_are_verified_while_a_subscription_keeps_them(side
     await shard.log.delete_below(6)
     verified = await east.geo.verify(NAMESPACE, max_lag=PATIENCE_S)
     assert (verified.differences, verified.compared["message"]) == ((), 13)
+
+
+async def restored_behind_its_group(site: Site) -> Side:
+    """Returns a cluster whose topic ends at offset 2 after a restore, and whose group has committed offset 5."""
+    side = Side(site, await site.client())
+    await side.client.admin.topics.create(TOPIC, partitions=1)
+    await side.publish(0, 1)
+    assert await side.commit(2) is ErrorCode.NONE
+    past = site.store.inner.snapshot()
+    [shard] = site.broker.served.of_topic(TOPIC)
+    shard.log._appender.end_segment()
+    await eventually(lambda: shard.log.record.segments[0].messages == 2)
+    await side.publish(2, 3, 4)
+    assert await side.commit(5) is ErrorCode.NONE
+    await restore_backup(site, past)
+    await restart(site, crash=False, kafka_listen="127.0.0.1:0")
+    return Side(site, await site.client())
+
+
+@pytest.mark.parametrize("asks_first", [False, True])
+async def test_a_group_resumes_at_the_restored_end_until_it_commits_again(regions: Regions, asks_first: bool) -> None:
+    east = await restored_behind_its_group(regions.east)
+    if asks_first:
+        assert await east.committed() == 2
+    await east.publish(*range(100, 106))
+    assert (await east.stored(), await east.committed()) == ([0, 1, *range(100, 106)], 2)
+    assert await east.commit(5) is ErrorCode.NONE
+    await restart(regions.east, crash=False, kafka_listen="127.0.0.1:0")
+    assert await east.committed() == 5
+
+
+async def test_an_offset_beyond_the_restored_end_acknowledges_no_new_message_at_the_peer(regions: Regions) -> None:
+    await restored_behind_its_group(regions.east)
+    east, west = await peers(regions)
+    await east.publish(*range(100, 106))
+    await east.geo.enable(NAMESPACE, "west")
+    await east.settle()
+    await east.geo.switch(NAMESPACE, "west")
+    assert await west.committed() == 2

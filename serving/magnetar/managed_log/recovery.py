@@ -41,6 +41,7 @@ from magnetar.managed_log.owned_shard import OwnedShard, Retry
 from magnetar.managed_log.segments.chain import link_segment
 from magnetar.metadata.cluster.shards import ShardChange
 from magnetar.metadata.model.records import NO_ENTRY, LedgerRecord, Segment, ShardRecord
+from magnetar.metadata.model.restored_ends import with_recovery
 from magnetar.metadata.store import MetadataUnavailable
 from magnetar.wire.entry import EntryInfo, MalformedEntry, peek_entry
 
@@ -128,6 +129,7 @@ async def end_ledgers(shard: OwnedShard, *, accept_loss: bool = False) -> Ended:
     plan.check_next(following)
     plan.end_cursors(cursors)
     plan.end_compaction()
+    plan.end_restores()
     if accept_loss:
         kept_from = min(record.kept_from, plan.end_offset)
         after = replace(plan.change.record, lost_ends=record.lost_ends + 1, kept_from=kept_from)
@@ -224,6 +226,11 @@ class _Plan:
         record = self.change.record
         if unfinished := self._shard.linked(record.compaction.next_ledger):
             self._apply(replace(record, compaction=replace(record.compaction, next_ledger=0)), delete=unfinished)
+
+    def end_restores(self) -> None:
+        record = self.change.record
+        if record.restored_ends:
+            self._apply(replace(record, restored_ends=with_recovery(record.restored_ends, self.end_offset)))
 
     def _append(self, record: ShardRecord, found: _Data) -> None:
         messages = found.last.end_offset - found.first.first_offset

@@ -12,6 +12,7 @@ allocated after the backup must not be allocated again. A restore therefore make
 | the next schema id | increased by SMALL_IDS_SKIPPED | messages that refer to a lost schema would be read with a new schema |
 | epochs of shards, layouts and named producers | increased by EPOCHS_SKIPPED | bookies and clients that have seen higher epochs would reject the restored epochs |
 | `lost_ends` of shards | increased by EPOCHS_SKIPPED | consumers would mistake new messages for lost messages that they had already received at the same offsets |
+| `restored_ends` of shards | one item is added | Kafka groups would skip new messages that have the offsets of lost ones |
 | records of open ledgers | all bookies are listed as possible members | if the writer replaced bookies, entries stored only on the new bookies would be dropped |
 | the cluster's feature level | raised to this version's level, if that is higher | older servers would misread newer formats that may be stored |
 | the last use of each subscription | reset to unknown | subscriptions used since the backup would be deleted as unused |
@@ -62,6 +63,7 @@ from magnetar.metadata.model.keyspace import (
 )
 from magnetar.metadata.model.levels import NEWEST_LEVEL
 from magnetar.metadata.model.records import EPOCHS_SKIPPED, IDS_SKIPPED
+from magnetar.metadata.model.restored_ends import with_restore
 
 FORMAT = 1
 LINE_BYTES_MAX = 4 << 20
@@ -211,6 +213,7 @@ def restored(keyspace: Keyspace, record: Record, bookies: Iterable[str] = (), sk
             case KeyKind.SHARD:
                 shard = decode_shard(value)
                 owner = shard.owner and replace(shard.owner, session=shard.owner.session | SESSIONS_FROM)
+                shard = replace(shard, restored_ends=with_restore(shard.restored_ends, skips))
                 lost_ends = shard.lost_ends + epochs
                 value = encode_shard(replace(shard, epoch=shard.epoch + epochs, owner=owner, lost_ends=lost_ends))
             case KeyKind.SHARD_LEDGER:

@@ -68,6 +68,7 @@ from magnetar.metadata.model.records import (
     ReshardedShard,
     ReshardKind,
     Restored,
+    RestoredEnd,
     RetentionPolicy,
     Scaling,
     ScalingPolicy,
@@ -211,6 +212,7 @@ def encode_shard(record: ShardRecord) -> bytes:
         floor_time_us=record.floor_time_us,
         kept_from=record.kept_from,
         lost_ends=record.lost_ends,
+        restored_ends=[pb.RestoredEnd(skips=end.skips, offset=end.offset) for end in record.restored_ends],
         archive=archive_to_message(record.archive) if record.archive.next else None,
         compaction=_compaction_to_message(record.compaction),
         added=record.added,
@@ -248,6 +250,9 @@ def decode_shard(data: bytes) -> ShardRecord:
         floor_time_us=message.floor_time_us,
         kept_from=message.kept_from,
         lost_ends=message.lost_ends,
+        restored_ends=tuple(
+            RestoredEnd(end.skips, end.offset if end.HasField("offset") else None) for end in message.restored_ends
+        ),
         archive=archive_from_message(message.archive) if message.HasField("archive") else NO_ARCHIVE,
         compaction=_compaction_from_message(message.compaction) if message.HasField("compaction") else NOT_COMPACTED,
         added=message.added,

@@ -267,6 +267,19 @@ ALWAYS_SHARED = Exclusivity()
 
 
 @dataclass(frozen=True, slots=True)
+class RestoredEnd:
+    """Where a shard's log ended after a restore of the metadata.
+
+    Attributes:
+        skips: The amount that the restore added to the topic's `restore_skips`.
+        offset: The end offset, or None until an owner has recovered the log.
+    """
+
+    skips: int
+    offset: int | None
+
+
+@dataclass(frozen=True, slots=True)
 class ShardRecord:
     """The record of a shard. Only the shard's owner writes it.
 
@@ -284,6 +297,7 @@ class ShardRecord:
             of its last entries or restored the metadata from a backup. Offsets are reused in that case.
         added: As in `LayoutShard`.
         exclusivity: The newest exclusivity of the topic that the shard enforces.
+        restored_ends: One item for each restore of the metadata, oldest first (see `restored_ends.py`).
     """
 
     shard_id: int
@@ -310,6 +324,7 @@ class ShardRecord:
     compaction: CompactionState = NOT_COMPACTED
     added: bool = False
     exclusivity: Exclusivity = ALWAYS_SHARED
+    restored_ends: tuple[RestoredEnd, ...] = ()
 
     @property
     def log_start(self) -> int:
@@ -690,6 +705,11 @@ class TopicRecord:
     restoring: str = ""
     exclusivity: Exclusivity = ALWAYS_SHARED
     geo: TopicLink = NEVER_LINKED
+
+    @property
+    def restore_skips(self) -> int:
+        """A number that grows with each restore of the metadata. It is 0 if the topic was never restored."""
+        return self.layout_epoch // EPOCHS_SKIPPED
 
     @property
     def is_hidden(self) -> bool:

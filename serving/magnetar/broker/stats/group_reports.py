@@ -32,11 +32,13 @@ class GroupReports:
     Attributes:
         own: Returns the groups that this broker coordinates. The broker's Kafka server sets it.
         own_names: Returns the names of those groups, once for each of their topics. The Kafka server sets it too.
+        surviving_offset: Returns where a group resumes whose offset may predate a restore.
     """
 
     def __init__(self, topics: TopicCatalog, owners: ShardOwners, reports: BrokerReports) -> None:
         self.own: OwnGroups = _none
         self.own_names: Callable[[], Awaitable[Sequence[pb.SubscriptionMatch]]] = _no_names
+        self.surviving_offset = owners.surviving_offset
         self._topics = topics
         self._owners = owners
         self._reports = reports

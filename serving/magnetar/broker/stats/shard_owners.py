@@ -25,6 +25,7 @@ from magnetar.ledger.transport.bookie_rpc import Bookies
 from magnetar.managed_log.errors import LogReleased
 from magnetar.metadata.cluster.cluster_records import ClusterRecords
 from magnetar.metadata.cluster.shards import ShardMetadata
+from magnetar.metadata.model.restored_ends import surviving_offset
 from magnetar.node.authorization import Rule
 from magnetar.node.declarations import Changes, rpc
 from magnetar.node.rpc import Context, RpcError, unavailable
@@ -197,6 +198,26 @@ class ShardOwners:
             if not response.idle:
                 return response
         return await describe_idle(metadata, request, self._now_us())
+
+    async def surviving_offset(self, topic: str, shard_id: int, offset: int, skips_since: int) -> int:
+        """Returns where a consumer resumes whose offset may predate a restore. Raises RpcError or MetadataError.
+
+        Args:
+            skips_since: How much the topic's `restore_skips` has grown since the offset was stored.
+        """
+        if skips_since <= 0:
+            return offset
+        for _ in range(DESCRIBE_ATTEMPTS):
+            metadata = await self._records.shard(shard_id)
+            found = None if metadata is None else surviving_offset(metadata.record.restored_ends, offset, skips_since)
+            if found is not None:
+                return found
+            # The owner stores the end when it opens the shard.
+            await self.describe(pb.DescribeShardRequest(topic=topic, shard_id=shard_id))
+        raise unavailable(
+            f"the shard has not been recovered since the restore: try again (shard=`{shard_id}`)",
+            retry_after_ms=RETRY_AFTER_MS,
+        )
 
     async def find(self, topic: str, shard_id: int) -> ServedShard | str:
         """Returns the shard if this broker serves or can open it, and otherwise the address of its owner.

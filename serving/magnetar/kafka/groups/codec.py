@@ -128,5 +128,12 @@ def decode_offset(data: bytes) -> GroupOffset:
     message = pb.StoredGroupOffset.FromString(data)
     epoch = message.leader_epoch if message.HasField("leader_epoch") else None
     return GroupOffset(
-        message.topic, message.partition, message.offset, message.metadata, message.time_us, epoch, message.term
+        message.topic,
+        message.partition,
+        message.offset,
+        message.metadata,
+        message.time_us,
+        epoch,
+        message.term,
+        message.restore_skips,
     )

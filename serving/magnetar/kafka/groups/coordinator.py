@@ -9,11 +9,12 @@ loaded yet.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
+from collections.abc import AsyncIterator, Callable
+from contextlib import asynccontextmanager
 from functools import partial
 from typing import TYPE_CHECKING
 
-from magnetar.catalog.errors import RETRY_AFTER_MS
+from magnetar.catalog.errors import RETRY_AFTER_MS, rpc_error_of
 from magnetar.catalog.internal_topics import KAFKA_GROUPS
 from magnetar.kafka.groups.group_shard import GroupShard
 from magnetar.kafka.groups.member_budget import MemberBudget
@@ -44,6 +45,18 @@ class GroupsLoading(RpcError):
             f"the consumer groups are still loading: try again (shard=`{shard_id}`)",
             retry_after_ms=RETRY_AFTER_MS,
         )
+
+
+@asynccontextmanager
+async def loading(shard_id: int) -> AsyncIterator[None]:
+    """Limits the wait for offsets that depend on other servers. Raises GroupsLoading if those are slow or fail."""
+    try:
+        async with asyncio.timeout(LOAD_S):
+            yield
+    except Exception as error:
+        if not isinstance(error, TimeoutError) and rpc_error_of(error) is None:
+            raise
+        raise GroupsLoading(shard_id) from None
 
 
 class GroupElsewhere(RpcError):

@@ -55,7 +55,8 @@ class GroupOffset(NamedTuple):
 
     `topic` is the topic's full name, and `metadata` is the string that the client committed with the offset.
     `leader_epoch` is stored only to be returned to the client. The broker does not use leader epochs. `term` is the
-    term of geo-replication in which this cluster stored the offset as the primary, or 0.
+    term of geo-replication in which this cluster stored the offset as the primary, or 0. `restore_skips` is that of
+    the topic at the time of the commit.
     """
 
     topic: str
@@ -65,6 +66,7 @@ class GroupOffset(NamedTuple):
     time_us: int = 0
     leader_epoch: int | None = None
     term: int = 0
+    restore_skips: int = 0
 
 
 class JoinRequest(NamedTuple):

@@ -131,7 +131,9 @@ class GroupMirror:
         kept_terms = (term,) if is_copy else (term, 0)
         for partition, (shard_id, position) in enumerate(zip(shard_ids, positions, strict=False)):
             if shard_id not in stored or stored[shard_id].term not in kept_terms:
-                adopted[shard_id] = GroupOffset(topic.topic, partition, position.offset, "", term=term)
+                adopted[shard_id] = GroupOffset(
+                    topic.topic, partition, position.offset, "", term=term, restore_skips=topic.restore_skips
+                )
         if adopted:
             await self._groups.adopt(group, adopted, removes_members=record is not None)
 
@@ -249,19 +251,26 @@ class GroupMirror:
         await self._adopt(key, topic, term)
         if record is None:
             record, shard_ids = await self._read(key, term) or await self._create(key), partitions
-        if await self._move(key, record, [one for one in shard_ids if one in partitions], term):
+        if await self._move(key, topic, record, [one for one in shard_ids if one in partitions], term):
             await self._read(key, term)
             await self._topics.subscriptions.delete(topic.topic, record.name)
             record = await self._create(key)
-            await self._move(key, record, partitions, term)
+            await self._move(key, topic, record, partitions, term)
         self._mirrored[key] = term, record
 
-    async def _move(self, key: Key, record: SubscriptionRecord, shard_ids: Iterable[int], term: int) -> bool:
+    async def _move(
+        self, key: Key, topic: TopicRecord, record: SubscriptionRecord, shard_ids: Iterable[int], term: int
+    ) -> bool:
         """Moves the cursors to the committed offsets. Returns whether a cursor was ahead of its offset."""
 
         async def move(shard_id: int) -> bool:
             found = self._offsets(key, (shard_id,)).get(shard_id)
-            offset = found.offset if found is not None and found.term == term else 0
+            offset = 0
+            if found is not None and found.term == term:
+                skips_since = topic.restore_skips - found.restore_skips
+                offset = await self._broker.group_reports.surviving_offset(
+                    topic.topic, shard_id, found.offset, skips_since
+                )
             return (await self._broker.geo.groups.move(record, shard_id, offset)).is_ahead
 
         return any(await bounded_map(move, shard_ids))

@@ -14,7 +14,7 @@ from magnetar.catalog.errors import topic_name
 from magnetar.catalog.partitions import partition_shards
 from magnetar.kafka.groups.authorization import own_offsets
 from magnetar.kafka.groups.consumer_protocol import consumed_topics
-from magnetar.kafka.groups.coordinator import Coordinator
+from magnetar.kafka.groups.coordinator import Coordinator, loading
 from magnetar.kafka.groups.events import GroupOffset
 from magnetar.kafka.groups.failover import GroupFailover
 from magnetar.kafka.groups.group_shard import GroupShard
@@ -26,7 +26,9 @@ from magnetar.kafka.protocol.slices import in_slices
 from magnetar.kafka.transactions.admissions import Admissions
 from magnetar.kafka.transactions.connections import ProvenConnections
 from magnetar.kafka.transactions.epochs import Rejected
+from magnetar.metadata.model.records import TopicRecord
 from magnetar.node.rpc import RpcError
+from magnetar.runtime.bounded import bounded_map
 from magnetar.v1 import common_pb2
 
 if TYPE_CHECKING:
@@ -149,7 +151,8 @@ class OffsetHandler:
             full_name = topic_name(f"{self._namespace}/{topic['name']}")
             if not request.allows(full_name, request.body["group_id"]):
                 return [ErrorCode.TOPIC_AUTHORIZATION_FAILED] * len(partitions)
-            shards = partition_shards(await self._broker.topics.with_partitions(full_name))
+            record = await self._broker.topics.with_partitions(full_name)
+            shards = partition_shards(record)
         except RpcError as refused:
             if refused.reason == common_pb2.ERROR_REASON_UNAVAILABLE:
                 raise
@@ -166,7 +169,12 @@ class OffsetHandler:
             else:
                 offset, epoch = partition["committed_offset"], partition.get("committed_leader_epoch", NO_EPOCH)
                 offsets[shards[index]] = GroupOffset(
-                    full_name, index, offset, metadata, leader_epoch=None if epoch == NO_EPOCH else epoch
+                    full_name,
+                    index,
+                    offset,
+                    metadata,
+                    leader_epoch=None if epoch == NO_EPOCH else epoch,
+                    restore_skips=record.restore_skips,
                 )
                 errors.append(ErrorCode.NONE)
         return errors
@@ -254,11 +262,16 @@ class OffsetHandler:
         """
         name = topic["name"]
         try:
-            shards = partition_shards(await self._broker.topics.get(topic_name(f"{self._namespace}/{name}")))
+            record = await self._broker.topics.get(topic_name(f"{self._namespace}/{name}"))
+            shards = partition_shards(record)
         except RpcError as refused:
             if refused.reason == common_pb2.ERROR_REASON_UNAVAILABLE:
                 raise
             shards = ()
+        else:
+            if record.restore_skips:
+                asked = {shards[index] for index in topic["partition_indexes"] if 0 <= index < len(shards)}
+                offsets = await self._surviving(record, {one: offsets[one] for one in asked if one in offsets})
         partitions = []
         for index in topic["partition_indexes"]:
             shard_id = shards[index] if 0 <= index < len(shards) else -1
@@ -274,6 +287,21 @@ class OffsetHandler:
                 }
             )
         return {"name": name, "partitions": partitions}
+
+    async def _surviving(self, topic: TopicRecord, offsets: dict[int, GroupOffset]) -> dict[int, GroupOffset]:
+        """Lowers the offsets from before a restore to the restored ends of their shards. Raises GroupsLoading."""
+
+        async def lowered(shard_id: int) -> tuple[int, GroupOffset]:
+            stored = offsets[shard_id]
+            skips_since = topic.restore_skips - stored.restore_skips
+            async with loading(shard_id):
+                offset = await self._broker.group_reports.surviving_offset(
+                    topic.topic, shard_id, stored.offset, skips_since
+                )
+            return shard_id, stored._replace(offset=offset)
+
+        older = [shard_id for shard_id, one in offsets.items() if one.restore_skips < topic.restore_skips]
+        return offsets | dict(await bounded_map(lowered, older))
 
     # --- deleting ---
 
