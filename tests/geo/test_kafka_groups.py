@@ -552,3 +552,39 @@ async def test_an_offset_beyond_the_restored_end_acknowledges_no_new_message_at_
     await east.settle()
     await east.geo.switch(NAMESPACE, "west")
     assert await west.committed() == 2
+
+
+@pytest.mark.parametrize("is_cut", [False, True])
+async def test_a_group_resumes_at_the_standby_after_replication_has_ended(
+    regions: Regions, sides: tuple[Side, Side], is_cut: bool
+) -> None:
+    east, west = sides
+    assert await east.commit(3) is ErrorCode.NONE  # After the messages 0, 1 and 100.
+    await east.settle()
+    regions.cut(is_cut)
+    await west.geo.disable(NAMESPACE)
+    assert await west.committed() == 1
+    assert await west.commit(0) is ErrorCode.NONE
+    assert await west.committed() == 0
+
+
+@pytest.mark.parametrize("ending", ["expires", "is deleted"])
+@pytest.mark.parametrize("scope", ["namespace", "topic"])
+async def test_a_subscription_that_replication_has_left_revives_no_group(
+    sides: tuple[Side, Side], scope: str, ending: str
+) -> None:
+    east, _ = sides
+    assert await east.commit(7) is ErrorCode.NONE
+    await east.settle()
+    await (east.geo.disable(NAMESPACE) if scope == "namespace" else east.client.admin.topics.policy(TOPIC, geo="off"))
+    await until(lambda: is_released(sides))
+    for side in sides:
+        assert await side.committed() == 7
+        if ending == "expires":
+            groups = await side.site.broker._kafka._coordinator.groups(GROUP)
+            await groups._forget_deleted()
+            await groups.delete(GROUP)
+        else:
+            async with side.member() as member:
+                await member.ask(ApiKey.DELETE_GROUPS, groups_names=[GROUP])
+        assert await side.committed() == NO_OFFSET

@@ -17,6 +17,7 @@ from typing import TYPE_CHECKING
 from magnetar.catalog.errors import RETRY_AFTER_MS, rpc_error_of
 from magnetar.catalog.internal_topics import KAFKA_GROUPS
 from magnetar.kafka.groups.group_shard import GroupShard
+from magnetar.kafka.groups.leftovers import delete_leftovers
 from magnetar.kafka.groups.member_budget import MemberBudget
 from magnetar.kafka.groups.participant import GroupParticipant
 from magnetar.managed_log.errors import LogError
@@ -137,7 +138,12 @@ class Coordinator:
             known.end()
         if known is None or known.has_failed:
             known = self._shards[shard_id] = GroupShard(
-                served, self._broker.next_opening, self._capacity, self._broker.topics, self.session_s
+                served,
+                self._broker.next_opening,
+                self._capacity,
+                self._broker.topics,
+                self.session_s,
+                partial(delete_leftovers, self._broker),
             )
         try:
             async with asyncio.timeout(LOAD_S):

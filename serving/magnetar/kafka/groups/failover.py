@@ -20,6 +20,7 @@ from magnetar.catalog.errors import RETRY_AFTER_MS, rpc_error_of
 from magnetar.kafka.groups.authorization import CHECKED_MAX
 from magnetar.kafka.groups.coordinator import Coordinator, GroupElsewhere, GroupsLoading
 from magnetar.kafka.groups.group_shard import GroupShard
+from magnetar.kafka.groups.leftovers import is_local, may_have_leftovers
 from magnetar.kafka.groups.mirror import GroupMirror, find_topic
 from magnetar.kafka.protocol.apis import KafkaRequest
 from magnetar.metadata.model.geo_records import GeoNamespace, GeoPhase
@@ -200,17 +201,18 @@ class GroupFailover:
         async with self.committing(groups, group, names):
             before = _partitions(groups, group)
             yield
-            if self._record() is None and self._namespace in self._records.namespaces:
+            if may_have_leftovers(self._broker):
                 await self._forget(group, {topic for topic, _ in before - _partitions(groups, group)})
             if (mirror := self._mirrors.get(groups)) is not None:
                 await mirror.flush(group)
 
     async def _forget(self, group: str, topics: Iterable[str]) -> None:
-        """Deletes the subscriptions that are left from an earlier replication, which the next one would adopt."""
+        """Deletes the subscriptions that are left from an earlier replication, which would be adopted again."""
         gone = common_pb2.ERROR_REASON_SUBSCRIPTION_NOT_FOUND, common_pb2.ERROR_REASON_TOPIC_NOT_FOUND
         for topic in sorted(topics):
             try:
-                await self._broker.topics.subscriptions.delete(topic, subscription_of(group))
+                if is_local(self._broker, await self._broker.topics.get(topic)):
+                    await self._broker.topics.subscriptions.delete(topic, subscription_of(group))
             except RpcError as refused:
                 if refused.reason not in gone:
                     raise

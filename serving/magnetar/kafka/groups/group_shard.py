@@ -20,7 +20,7 @@ from __future__ import annotations
 
 import asyncio
 from collections import defaultdict
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import Any
@@ -117,6 +117,7 @@ class GroupShard:
     Args:
         capacity: The member budget of all groups on this broker.
         session_s: The session timeout of the members of incremental groups.
+        delete_leftovers: Called at each expiry check with the topics in which groups have offsets (`leftovers.py`).
     """
 
     def __init__(
@@ -126,7 +127,9 @@ class GroupShard:
         capacity: MemberBudget,
         topics: TopicCatalog,
         session_s: float,
+        delete_leftovers: Callable[[GroupShard, Iterable[str]], Awaitable[None]],
     ) -> None:
+        self._delete_leftovers = delete_leftovers
         self._session_s = session_s
         self._capacity = capacity
         self._topics = topics
@@ -620,6 +623,7 @@ class GroupShard:
                 known = self.groups.get(name)
                 if known is not None and (found := deleted & known.offsets.keys()):
                     self._delete_offsets(name, known, list(found)[:DELETED_AT_ONCE])
+            await self._delete_leftovers(self, named)
 
 
 def _not_consumed(group: ServedGroup, until_us: int) -> list[int]:

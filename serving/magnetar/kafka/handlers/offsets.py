@@ -6,7 +6,7 @@ shard. A topic that was deleted and recreated has new shards, so it has no offse
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Collection, Iterator, Mapping
+from collections.abc import Awaitable, Callable, Collection, Iterable, Iterator, Mapping
 from functools import partial
 from typing import TYPE_CHECKING
 
@@ -18,6 +18,7 @@ from magnetar.kafka.groups.coordinator import Coordinator, loading
 from magnetar.kafka.groups.events import GroupOffset
 from magnetar.kafka.groups.failover import GroupFailover
 from magnetar.kafka.groups.group_shard import GroupShard
+from magnetar.kafka.groups.leftovers import adopt_leftovers, may_have_leftovers
 from magnetar.kafka.handlers.groups import code_of, problem_of_group
 from magnetar.kafka.handlers.transactions import producer_of
 from magnetar.kafka.protocol.apis import ApiKey, Handlers, KafkaRequest, Message, Response
@@ -84,6 +85,12 @@ class OffsetHandler:
             ApiKey.OFFSET_DELETE: self._delete,
         }
 
+    async def _adopt_leftovers(self, groups: GroupShard, group: str, names: Iterable[str]) -> None:
+        if may_have_leftovers(self._broker):
+            async with loading(groups.shard.shard_id):
+                await adopt_leftovers(self._broker, groups, group, names)
+            groups.shard.check_served()
+
     # --- committing ---
 
     async def _commit(self, store: Store, request: KafkaRequest) -> Response:
@@ -97,8 +104,9 @@ class OffsetHandler:
                 async for topic, errors in in_slices(topics):
                     errors[:] = await self._take(request, topic, offsets)
                 groups = await self._coordinator.groups(group)
-                names = (offset.topic.rpartition("/")[2] for offset in offsets.values())
+                names = [offset.topic.rpartition("/")[2] for offset in offsets.values()]
                 async with self._failover.committing(groups, group, names) as term:
+                    await self._adopt_leftovers(groups, group, names)
                     if term:
                         offsets = {shard_id: offset._replace(term=term) for shard_id, offset in offsets.items()}
                     error = await store(request, groups, offsets)
@@ -212,6 +220,7 @@ class OffsetHandler:
             try:
                 groups = await self._coordinator.groups(group)
                 await self._failover.admit(groups, group, self._consumable(request, groups, group, asked))
+                await self._adopt_leftovers(groups, group, self._consumable(request, groups, group, asked))
                 await groups.check_newest()
                 known = groups.groups.get(group)
                 offsets = {} if known is None else dict(known.offsets)
