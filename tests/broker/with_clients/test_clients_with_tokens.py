@@ -205,6 +205,12 @@ async def ann(cluster: Cluster, authority: KeyPair, tmp_path: Path) -> AsyncIter
             yield operator, client
 
 
+async def test_a_refused_geo_verify_suggests_the_permission_that_it_needs(ann: tuple[Client, Client]) -> None:
+    _, client = ann
+    with pytest.raises(NotAuthorized, match="grant token:ann admin "):
+        await client.admin.geo.verify("shop/eu")
+
+
 async def test_a_consumer_ends_soon_after_its_grant_and_others_go_on(ann: tuple[Client, Client]) -> None:
     operator, client = ann
     async with (

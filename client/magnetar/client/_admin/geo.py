@@ -26,7 +26,7 @@ from magnetar.client._core.names import checked_name, checked_namespace, full_to
 from magnetar.client._core.text_forms import Duration, quantity_of, seconds_of
 from magnetar.client._transport.admin_calls import AdminCalls
 from magnetar.client._transport.contexts import PathLike
-from magnetar.client.errors import ClusterUnavailable, InvalidArgument, OrderRefused
+from magnetar.client.errors import ClusterUnavailable, InvalidArgument, NotAuthorized, OrderRefused
 from magnetar.runtime.sizes import parse_traffic
 from magnetar.v1 import geo_admin_pb2 as pb
 from magnetar.v1 import geo_pb2
@@ -204,12 +204,18 @@ class Geo(AdminCalls):
             raise InvalidArgument(f"max_lag must be a period such as 5s (max_lag=`{max_lag}`)")
         if topic is not None:
             topic = full_topic(topic if "/" in str(topic) else f"{namespace}/{topic}")
+        call = partial(self._call, "InspectGeo", response=pb.InspectGeoResponse)
         for _ in range(PEER_ATTEMPTS):
-            if not (status := await self.status(namespace, count=1)).peer_problem:
+            try:
+                status = await self.status(namespace, count=1)
+            except NotAuthorized:
+                # This error suggests a permission that suffices only for the status. The next one suggests `admin`.
+                await call(pb.InspectGeoRequest(namespace=namespace))
+                raise
+            if not status.peer_problem:
                 break
         else:
             raise OrderRefused(f"the copy at {status.peer} cannot be read: {status.peer_problem}")
-        call = partial(self._call, "InspectGeo", response=pb.InspectGeoResponse)
         return await compare_namespace(Session(call, namespace, status.peer, limit, wait_s, on_progress), topic)
 
     async def pause(self, namespace: str, *, dry_run: bool = False) -> GeoChange:
