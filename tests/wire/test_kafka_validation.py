@@ -4,10 +4,11 @@ import random
 
 import pytest
 
+from magnetar.wire import kafka_validation
 from magnetar.wire.columns import MalformedBatch
 from magnetar.wire.kafka_compression import decompress_records
 from magnetar.wire.kafka_records import MalformedRecords
-from magnetar.wire.kafka_validation import SLICE, largest_timestamp_delta, scan_records
+from magnetar.wire.kafka_validation import RUNS_END, SLICE, largest_timestamp_delta, scan_records
 from testing.record_batches import KafkaRecord, record_batch
 
 
@@ -67,6 +68,51 @@ def test_an_invalid_record_is_rejected(data, reason):
     assert largest_timestamp_delta(b"\x0e\0\0\0\1\2x\0", 1) == 0
     with pytest.raises(MalformedRecords, match=reason):
         largest_timestamp_delta(data, 1)
+
+
+def verdict(data, count):
+    try:
+        return largest_timestamp_delta(data, count)
+    except MalformedRecords as error:
+        return str(error)
+
+
+@pytest.mark.parametrize(
+    "fields",
+    [(b"v", None, ()), (None, b"k", ()), (bytes(64), bytes(64), ()), (b"v", b"k", (("n", b"h"),))],
+    ids=["no key", "no value", "lengths of two bytes", "headers"],
+)
+def test_damage_in_a_run_gets_the_same_verdict_as_when_each_record_is_checked(fields, monkeypatch):
+    times = [1_000, 990, 1_005, 1_200, 1_300, 700]
+    data = records_of([KafkaRecord(*fields, time) for time in times])
+    cases = [(data, len(times) + more) for more in (-1, 0, 1)]
+    for at, byte in enumerate(data):
+        cases.append((data[:at], len(times)))
+        cases += [(data[:at] + bytes([byte ^ bit]) + data[at + 1 :], len(times)) for bit in (1, 2, 128)]
+    one_by_one = [verdict(*case) for case in cases]
+    monkeypatch.setattr(kafka_validation, "RUN_MIN", 2)
+    assert [verdict(*case) for case in cases] == one_by_one
+
+
+def test_few_records_of_a_fixed_size_are_checked_one_by_one(monkeypatch):
+    count, checked, scan_slice = RUNS_END + 100, [], kafka_validation._scan_slice
+
+    def counting(data, at, first, stop, largest):
+        checked.extend(range(first, stop))
+        return scan_slice(data, at, first, stop, largest)
+
+    monkeypatch.setattr(kafka_validation, "_scan_slice", counting)
+    data = records_of([KafkaRecord(b"v", timestamp=900 if n == 9_500 else n // 100) for n in range(count)])
+    assert largest_timestamp_delta(data, count) == 900
+    assert 100 <= len(checked) < 300
+
+
+@pytest.mark.parametrize("encoded", [b"\x80\x02", b"\x80\x82\x01"], ids=["128", "8320"])
+def test_each_byte_of_a_long_offset_delta_is_checked_in_a_run(encoded):
+    data = records_of([KafkaRecord(b"v", timestamp=0)] * 8_400)
+    begin = data.index(b"\0" + encoded) + 1
+    for at in range(begin, begin + len(encoded)):
+        assert "wrong offset delta" in verdict(data[:at] + bytes([data[at] ^ 4]) + data[at + 1 :], 8_400)
 
 
 @pytest.mark.parametrize("codec", [1, 2, 3, 4])

@@ -10,6 +10,7 @@ Pure: this module does no I/O.
 from __future__ import annotations
 
 from collections.abc import Generator
+from functools import cache
 
 from magnetar.wire.kafka_records import NO_TIMESTAMP, MalformedRecords
 
@@ -18,6 +19,12 @@ REJECTED_LISTED_MAX = 1_000
 
 SLICE = 2_000
 """The number of records, or of headers, that `scan_records` checks between two yields."""
+
+RUN_MIN = 48
+"""A run (see `_scan_run`) has at least this many records. Fewer records are checked one by one."""
+RUN_MAX = 1_000
+RUNS_END = 1 << 14
+"""Runs end before the record with this index. By default, librdkafka puts at most 10,000 records into a batch."""
 
 _INVALID = 1 << 40
 """Stands for a negative length. It moves the position past the end of any batch.
@@ -30,6 +37,8 @@ _SHORT = [_INVALID if byte & 1 else byte >> 1 for byte in range(128)]
 _SHORT_OR_NULL = [0, 0, *_SHORT[2:]]
 _LOW = _SHORT * 2
 _HIGH = [byte << 6 for byte in range(128)]
+
+_TOP_BIT = bytes(byte & 128 for byte in range(256))
 
 _INT_BITS = 35
 _LONG_BITS = 70
@@ -53,7 +62,10 @@ def scan_records(data: bytes, count: int) -> Generator[None, None, int]:
         while index < count:
             if index:
                 yield
-            position, index, largest, headers, end = _scan_slice(data, position, index, count, largest)
+            stop = min(index + SLICE, count)
+            while stop - index >= RUN_MIN and (run := _scan_run(data, position, index, stop, largest)):
+                position, index, largest = run
+            position, index, largest, headers, end = _scan_slice(data, position, index, stop, largest)
             while headers:  # One record can have millions of headers.
                 position = _skip_headers(data, position, min(headers, SLICE))
                 headers -= min(headers, SLICE)
@@ -132,17 +144,82 @@ def check_records(
         raise RecordsRejected("a compacted topic accepts only records with a key", rejected)
 
 
-def _scan_slice(data: bytes, at: int, first: int, count: int, largest: int) -> tuple[int, int, int, int, int]:
-    """Checks up to SLICE records, and stops early at the record whose headers would exceed SLICE in total.
+def _scan_run(data: bytes, at: int, first: int, stop: int, largest: int) -> tuple[int, int, int] | None:
+    """Checks a *run*: consecutive records without headers, in which each field has the same size throughout.
 
-    This loop runs for every published record, so it decodes varints of one and two bytes inline.
+    Messages of a fixed size form runs. A run is a table with one record per row, so a slice with a step returns one
+    byte of every record (a *column*), and no loop over the records is needed.
+
+    1. Check the first record like any other.
+    2. End the run at the first record that has other lengths, or whose deltas have another number of bytes.
+    3. Compare the offset deltas with the expected ones, and decode each distinct timestamp delta.
+
+    Returns:
+        The position, the index of the next record and the largest timestamp delta. None if no valid run begins here,
+        in which case `_scan_slice` decides whether the records are valid.
+    """
+    size = _scan_slice(data, at, first, first + 1, largest)[-1] - at
+    count = min(stop - first, RUN_MAX, RUNS_END - first, (len(data) - at) // size)
+    if count < RUN_MIN or _repeats(data[at : at + RUN_MIN * size : size]) < RUN_MIN:
+        return None
+
+    def column(position: int) -> bytes:
+        return data[position : at + count * size : size]
+
+    length = _varint_span(data, at)
+    timestamp = _varint_span(data, length.stop + 1)
+    offset = _varint_span(data, timestamp.stop)
+    key_length = _varint_span(data, offset.stop)
+    value_length = _varint_span(data, _skip_field(data, key_length.start))
+    headers_at = _skip_field(data, value_length.start)
+    if data[headers_at]:
+        return None
+    for position in (*length, *key_length, *value_length, headers_at):
+        count = _repeats(column(position))
+    for position in (*timestamp, *offset):
+        count = _repeats(column(position).translate(_TOP_BIT))
+    expected = [_offset_column(place)[first : first + count] for place in range(len(offset))]
+    if count < RUN_MIN or list(map(column, offset)) != expected:
+        return None
+    for encoded in set(zip(*map(column, timestamp), strict=True)):
+        delta, _ = _varint(bytes(encoded), 0, _LONG_BITS)
+        largest = max(largest, delta >> 1 ^ -(delta & 1))
+    return at + count * size, first + count, largest
+
+
+def _repeats(column: bytes) -> int:
+    """Returns the number of equal bytes with which the column begins."""
+    return len(column) - len(column.lstrip(column[:1]))
+
+
+@cache
+def _offset_column(place: int) -> bytes:
+    """Returns the byte at `place` in the varint of each offset delta below RUNS_END."""
+    rests = (2 * index >> 7 * place for index in range(RUNS_END))
+    return bytes(rest if rest < 128 else rest & 127 | 128 for rest in rests)
+
+
+def _varint_span(data: bytes, at: int) -> range:
+    return range(at, _varint(data, at, _LONG_BITS)[1])
+
+
+def _skip_field(data: bytes, at: int) -> int:
+    """Returns the position after a validated key or value, which may be null."""
+    number, at = _varint(data, at, _INT_BITS)
+    return at + (number >> 1)
+
+
+def _scan_slice(data: bytes, at: int, first: int, stop: int, largest: int) -> tuple[int, int, int, int, int]:
+    """Checks the records before `stop`, and stops early at the record whose headers would exceed SLICE in total.
+
+    This loop runs for every published record outside a run, so it decodes varints of one and two bytes inline.
 
     Returns:
         The position, the index of the next record, the largest timestamp delta, the number of headers of the last
         record that are not checked yet, and the position at which that record must end.
     """
     short, short_or_null, low, high = _SHORT, _SHORT_OR_NULL, _LOW, _HIGH
-    stop, previous_delta, headers_left = min(first + SLICE, count), -1, SLICE
+    previous_delta, headers_left = -1, SLICE
     for index in range(first, stop):
         if (byte := data[at]) < 128:
             end = at + 1 + short[byte]
