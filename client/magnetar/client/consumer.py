@@ -426,8 +426,9 @@ class Consumer(Receiver[ValueT_co]):
 
     def _source(self, batch: MessageBatch) -> SubscriptionFetcher:
         source = batch.source
-        if isinstance(source, SubscriptionFetcher) and source.belongs_to(self._core):
-            return source
+        # A consumer has only subscription fetchers. `isinstance` of an abstract class is too slow for every message.
+        if source.belongs_to(self._core):
+            return source  # type: ignore[return-value]
         raise InvalidArgument(
             "this message came from another consumer: acknowledge it with that consumer, or wait for its redelivery "
             "if that consumer is closed"

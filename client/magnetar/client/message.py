@@ -113,6 +113,9 @@ class BatchSource(Protocol):
     def check_loop(self) -> None:
         """Raises ClientClosed if called outside the consumer's event loop."""
 
+    def belongs_to(self, core: object) -> bool:
+        """Returns whether this is a fetcher of the consumer with this core."""
+
     def took(self, batch: MessageBatch, start: int, stop: int) -> None:
         """Records that the application received the messages from index `start` up to `stop`."""
 
@@ -743,6 +746,9 @@ class Origin:
     @property
     def individual(self) -> bool:
         raise self.error()
+
+    def belongs_to(self, core: object) -> bool:
+        return False
 
     def error(self) -> InvalidArgument:
         return InvalidArgument("this message was unpickled: acknowledge it where it was received")

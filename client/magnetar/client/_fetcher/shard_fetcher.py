@@ -224,7 +224,7 @@ class ShardFetcher(ShardLink[ConsumeStream]):
         """Returns whether the fetcher belongs to the client that has these brokers."""
         return self._cluster.brokers is brokers
 
-    def belongs_to(self, core: FetcherCore) -> bool:
+    def belongs_to(self, core: object) -> bool:
         return self._core is core
 
     @property
