@@ -424,7 +424,7 @@ def test_a_cluster_without_problems_is_healthy(cluster: Any) -> None:
     health = asked(cluster, "cluster", "health")
     assert health == {
         "healthy": True, "brokers": 1, "bookies": 3, "under_replicated_ledgers": 0, "unavailable_shards": 0,
-        "problems": [], "notices": [], "findings": [], "incidents": [],
+        "problems": [], "notices": [], "findings": [], "incidents": [], "cache_age_s": None,
     }  # fmt: skip
     assert cluster.call("cluster", "health").out.startswith("healthy                   yes\n")
 

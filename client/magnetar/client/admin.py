@@ -817,9 +817,14 @@ class BookieServers(AdminCalls):
 class Cluster(PolicyCalls):
     """Inspects and configures the cluster as a whole."""
 
-    async def health(self) -> ClusterHealth:
-        """Returns the health of all ledgers and shards, based on their metadata records."""
-        response = await self._ask("ClusterHealth", admin_pb2.ClusterHealthRequest(), admin_pb2.ClusterHealthResponse)
+    async def health(self, *, fresh: bool = False) -> ClusterHealth:
+        """Returns the health of all ledgers and shards, based on their metadata records.
+
+        Args:
+            fresh: Whether to read all records, even in a large cluster whose brokers cache them.
+        """
+        request = admin_pb2.ClusterHealthRequest(fresh=fresh)
+        response = await self._ask("ClusterHealth", request, admin_pb2.ClusterHealthResponse)
         return ClusterHealth(
             response.healthy,
             response.brokers,
@@ -830,6 +835,7 @@ class Cluster(PolicyCalls):
             tuple(response.notices),
             tuple(map(health_finding, response.findings)),
             tuple(map(health_incident, response.incidents)),
+            response.cache_age_s if response.HasField("cache_age_s") else None,
         )
 
     async def repair(

@@ -68,9 +68,12 @@ class Follower:
         self.interval_s_max = math.inf
         self._task: asyncio.Task[None] | None = None
 
-    async def start(self, tasks: Supervisor | None = None) -> None:
-        """Returns after the first listing. Later failures are reported to `tasks`. Raises MetadataUnavailable."""
-        revision = await self._list()
+    async def start(self, tasks: Supervisor | None = None, *, page_pause_s: float = 0.0) -> None:
+        """Returns after the first listing, which pauses for `page_pause_s` between pages.
+
+        Later failures are reported to `tasks`. Raises MetadataUnavailable.
+        """
+        revision = await self._list(page_pause_s)
         self._task = asyncio.create_task(self._run(revision, tasks or Supervisor(log)), name=f"follow {self._prefix}")
 
     def cancel(self) -> None:
@@ -83,7 +86,7 @@ class Follower:
             self._task.cancel()
             await asyncio.gather(self._task, return_exceptions=True)
 
-    async def _list(self) -> int:
+    async def _list(self, page_pause_s: float = 0.0) -> int:
         """Lists the keys and returns the revision after which to watch for changes.
 
         Later pages are read at later revisions. The watch starts after the revision of the first page, so that it
@@ -98,6 +101,8 @@ class Follower:
         async for page in pages(self._store, self._prefix):
             revision = revision or page.revision
             found += page.items if self._parse is None else map(self._parse, page.items)
+            if page_pause_s and page.more:
+                await asyncio.sleep(page_pause_s)
         self.revision = revision
         self._listed(found)
         self.listed_at_s = began_s

@@ -681,11 +681,13 @@ class RecoverLedgerResponse(_message.Message):
     def __init__(self, state: _Optional[_Union[_metadata_pb2.LedgerState, str]] = ..., entries: _Optional[int] = ..., lost_entries: _Optional[int] = ..., lost_messages: _Optional[int] = ..., needed: bool = ..., waits_for: _Optional[_Mapping[str, str]] = ..., end_known: bool = ...) -> None: ...
 
 class ClusterHealthRequest(_message.Message):
-    __slots__ = ()
-    def __init__(self) -> None: ...
+    __slots__ = ("fresh",)
+    FRESH_FIELD_NUMBER: _ClassVar[int]
+    fresh: bool
+    def __init__(self, fresh: bool = ...) -> None: ...
 
 class ClusterHealthResponse(_message.Message):
-    __slots__ = ("healthy", "brokers", "bookies", "under_replicated_ledgers", "unavailable_shards", "problems", "notices", "findings", "incidents")
+    __slots__ = ("healthy", "brokers", "bookies", "under_replicated_ledgers", "unavailable_shards", "problems", "notices", "findings", "incidents", "cache_age_s")
     HEALTHY_FIELD_NUMBER: _ClassVar[int]
     BROKERS_FIELD_NUMBER: _ClassVar[int]
     BOOKIES_FIELD_NUMBER: _ClassVar[int]
@@ -695,6 +697,7 @@ class ClusterHealthResponse(_message.Message):
     NOTICES_FIELD_NUMBER: _ClassVar[int]
     FINDINGS_FIELD_NUMBER: _ClassVar[int]
     INCIDENTS_FIELD_NUMBER: _ClassVar[int]
+    CACHE_AGE_S_FIELD_NUMBER: _ClassVar[int]
     healthy: bool
     brokers: int
     bookies: int
@@ -704,7 +707,8 @@ class ClusterHealthResponse(_message.Message):
     notices: _containers.RepeatedScalarFieldContainer[str]
     findings: _containers.RepeatedCompositeFieldContainer[HealthFinding]
     incidents: _containers.RepeatedCompositeFieldContainer[HealthIncident]
-    def __init__(self, healthy: bool = ..., brokers: _Optional[int] = ..., bookies: _Optional[int] = ..., under_replicated_ledgers: _Optional[int] = ..., unavailable_shards: _Optional[int] = ..., problems: _Optional[_Iterable[str]] = ..., notices: _Optional[_Iterable[str]] = ..., findings: _Optional[_Iterable[_Union[HealthFinding, _Mapping]]] = ..., incidents: _Optional[_Iterable[_Union[HealthIncident, _Mapping]]] = ...) -> None: ...
+    cache_age_s: float
+    def __init__(self, healthy: bool = ..., brokers: _Optional[int] = ..., bookies: _Optional[int] = ..., under_replicated_ledgers: _Optional[int] = ..., unavailable_shards: _Optional[int] = ..., problems: _Optional[_Iterable[str]] = ..., notices: _Optional[_Iterable[str]] = ..., findings: _Optional[_Iterable[_Union[HealthFinding, _Mapping]]] = ..., incidents: _Optional[_Iterable[_Union[HealthIncident, _Mapping]]] = ..., cache_age_s: _Optional[float] = ...) -> None: ...
 
 class HealthIncident(_message.Message):
     __slots__ = ("kind", "cause", "effect", "action", "details", "servers", "topics", "topic_count", "since_us", "problems")

@@ -35,6 +35,7 @@ from magnetar.broker.geo.service import GeoParts, GeoReplication
 from magnetar.broker.health import clock_task, stall_watch
 from magnetar.broker.health.clock_task import ClockTask
 from magnetar.broker.health.policy_notices import PolicyNotices
+from magnetar.broker.health.record_cache import RecordCache
 from magnetar.broker.health.stall_watch import StallWatch
 from magnetar.broker.server.features import EnabledFeatures
 from magnetar.broker.server.handshake import handshake
@@ -386,6 +387,8 @@ class Broker:
         )
         self.lag_task = LagTask(self.served, self.metrics, stored, parts.now_us, self._notices)
         self.policy_notices = PolicyNotices(self.served)
+        self.record_cache = RecordCache(store, keyspace, self.tasks)
+        stored.on_shard_count = self.record_cache.start_if_large
         self.idle_shards = IdleShards(self.served, self.ownership, parts, self.metrics)
         self.delay_limit = DelayLimit(self.served)
         self.deletions = TopicDeletions(self.topics, self.served, rng)

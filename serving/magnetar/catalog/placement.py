@@ -77,21 +77,27 @@ def check_placement(applied: PlacementPolicy, default: Replicas) -> None:
         )
 
 
-async def replications_in_use(store: MetadataStore, keyspace: Keyspace, default: Replicas) -> ReplicationsInUse:
-    """Reads all policies and topics. Raises MetadataUnavailable."""
-    policies = await PolicyRecords(store, keyspace).all()
+def replication_of(record: TopicRecord, policies: Mapping[str, Policy], default: Replicas) -> Replication:
+    """Returns a topic's effective replication setting."""
+    return Replication.of_policy(placement_for(record, policy_of(record, policies).placement, default), default)
+
+
+def policy_scopes(policies: Mapping[str, Policy], default: Replicas) -> dict[Replication, str]:
+    """Returns `ReplicationsInUse.scopes` for the cluster and its namespaces, without topics."""
     cluster = policies.get("", Policy())
     scopes = {Replication.of_policy(cluster.placement, default): CLUSTER}
     for namespace, policy in policies.items():
         applied, _ = resolved({"namespace": policy, "cluster": cluster})
         scopes.setdefault(Replication.of_policy(applied.placement, default), f"namespace {namespace}")
-    strict_shards = {}
+    return scopes
+
+
+async def replication_scopes(store: MetadataStore, keyspace: Keyspace, default: Replicas) -> dict[Replication, str]:
+    """Reads all policies and topics, and returns `ReplicationsInUse.scopes`. Raises MetadataUnavailable."""
+    policies = await PolicyRecords(store, keyspace).all()
+    scopes = policy_scopes(policies, default)
     async for item in listing.items(store, keyspace.topics_prefix()):
         record = decode_topic(item.value)
         if not record.deleting:
-            placement = placement_for(record, policy_of(record, policies).placement, default)
-            replication = Replication.of_policy(placement, default)
-            scopes.setdefault(replication, f"topic {record.topic}")
-            if replication.rack_members_max:
-                strict_shards.update({shard.shard_id: record.topic for shard in record.shards})
-    return ReplicationsInUse(scopes, strict_shards)
+            scopes.setdefault(replication_of(record, policies, default), f"topic {record.topic}")
+    return scopes

@@ -666,15 +666,16 @@ async def test_a_broker_that_joins_while_health_is_checked_is_no_problem(
     shard = (await calls.create_topic()).shards[0].shard_id
     await broker.shard(TOPIC, shard)
 
-    async def join(key: str) -> None:
-        if key == KEYSPACE.restored():  # The brokers were read before, the shards are read next.
-            cluster.store.after_get = None
-            await cluster.start_broker("joined")
-            await eventually(lambda: len(broker.view.brokers()) == 2)
-            move = pb.MoveShardRequest(shard_id=shard, to_broker_id="joined")
-            await calls.admin("MoveShard", move, pb.MoveShardResponse)
+    read = broker.record_cache.read
 
-    cluster.store.after_get = join
+    async def join_and_read() -> object:
+        await cluster.start_broker("joined")
+        await eventually(lambda: len(broker.view.brokers()) == 2)
+        move = pb.MoveShardRequest(shard_id=shard, to_broker_id="joined")
+        await calls.admin("MoveShard", move, pb.MoveShardResponse)
+        return await read()
+
+    broker.record_cache.read = join_and_read
     found = await health(calls)
     assert (found.healthy, found.unavailable_shards) == (True, 0), found.problems
 
@@ -688,7 +689,7 @@ async def test_a_bookie_that_starts_while_health_is_checked_is_no_problem(
     await health_when(calls, lambda found: found.bookies == 2)
 
     async def start(key: str) -> None:
-        if key == KEYSPACE.restored():  # The bookies were read before, the ledgers are read next.
+        if key == KEYSPACE.restored():  # The bookies were read before, the ledgers are checked next.
             cluster.store.after_get = None
             await cluster.start_bookie("bookie2")
             await eventually(lambda: len(cluster._directories[0].registered()) == 3)

@@ -10,11 +10,12 @@ from typing import Any
 
 import pytest
 
+from magnetar.broker.health.record_cache import SHARDS_MIN
 from magnetar.cli.framework.waiting import NOTES_MAX, WaitNotes
 from magnetar.client import EARLIEST
 from magnetar.runtime.waits import Wait
 from magnetar.tier.store import StoreUnavailable
-from testing.broker_world import TOPIC
+from testing.broker_world import TOPIC, eventually
 from testing.forked_server import ForkedServer
 from testing.tier_world import Tiered, tiered_cluster
 
@@ -47,6 +48,17 @@ async def waits_for(world: Tiered, command: str, cause: str) -> None:
             assert await asyncio.wait_for(asyncio.to_thread(any, notes), 40), command
         finally:
             process.kill()
+
+
+@pytest.mark.slow
+async def test_health_says_what_is_cached_and_what_was_not_checked(world: Tiered) -> None:
+    cache = world.broker.record_cache
+    cache.start_if_large(SHARDS_MIN)
+    await eventually(lambda: cache.cached() is not None)
+    cached, fresh = await run(world, "cluster health"), await run(world, "cluster health --fresh")
+    for text in ("cached records            at most ", "uploads to the object store was not checked"):
+        assert text in cached
+        assert text not in fresh
 
 
 @pytest.mark.slow

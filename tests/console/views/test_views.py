@@ -76,6 +76,15 @@ def test_a_finding_leads_to_the_page_of_what_it_is_about() -> None:
     assert [one.href for one in page.remarks] == ["/topics/a/b/c/subscriptions/s", "/topics/a/b/c", "", "/bookies/k"]
 
 
+def test_the_age_of_cached_health_records_includes_that_of_the_response() -> None:
+    def ages(cache_age_s: float | None) -> list[str]:
+        health = Seen(ClusterHealth(True, 1, 1, 0, 0, (), cache_age_s=cache_age_s), age_s=5.0)
+        return [str(one) for one in cluster_page(health, NOT_YET, NOT_YET, NOT_YET).figures if "cached" in str(one)]
+
+    assert ages(None) == []
+    assert "1 min 30 s" in ages(85.0)[0]
+
+
 def test_many_problems_are_counted() -> None:
     health = ClusterHealth(False, 1, 1, 0, 0, tuple(f"problem {number}" for number in range(30)), ("notice",))
     page = cluster_page(Seen(health), NOT_YET, NOT_YET, NOT_YET)

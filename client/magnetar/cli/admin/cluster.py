@@ -49,6 +49,7 @@ def health(
     show_all: Annotated[
         bool, typer.Option("--all", help="List the topics and shards that an incident affects.")
     ] = False,
+    fresh: Annotated[bool, typer.Option("--fresh", help="Read all records, even if the broker caches them.")] = False,
     output: OutputOption = Output.table,
     server: ServerOption = DEFAULT_SERVER,
     timeout: TimeoutOption = DEFAULT_TIMEOUT_S,
@@ -56,7 +57,7 @@ def health(
     """Checks the cluster and lists each problem with its remedy. Exits with 10 if there is a problem."""
 
     async def body(client: Client) -> ClusterHealth:
-        return await client.admin.cluster.health()
+        return await client.admin.cluster.health(fresh=fresh)
 
     found = run_with_client(server, timeout, body)
     with ending_with(0 if found.healthy else EXIT_UNHEALTHY):
@@ -65,6 +66,7 @@ def health(
         else:
             for incident in found.incidents:
                 _show_incident(incident, show_all=show_all)
+            ages = [] if found.cache_age_s is None else [human_seconds(found.cache_age_s)]
             emit_facts(
                 [
                     ("healthy", found.healthy),
@@ -72,6 +74,7 @@ def health(
                     ("bookies", found.bookies),
                     ("under-replicated ledgers", found.under_replicated_ledgers),
                     ("unavailable shards", found.unavailable_shards),
+                    *(("cached records", f"at most {age} old (see --fresh)") for age in ages),
                     *(("problem", problem) for problem in (found.problems if show_all else found.other_problems)),
                     *(("notice", notice) for notice in found.notices),
                 ]

@@ -314,6 +314,7 @@ class ClusterHealth:
         notices: Descriptions of what could be improved.
         findings: The problems and notices in machine-readable form. Empty if the broker runs an older version.
         incidents: The failed servers that explain some of the problems.
+        cache_age_s: If the broker used cached topic, shard and ledger records, their maximum age. Otherwise None.
     """
 
     healthy: bool
@@ -325,6 +326,7 @@ class ClusterHealth:
     notices: tuple[str, ...] = ()
     findings: tuple[HealthFinding, ...] = ()
     incidents: tuple[HealthIncident, ...] = ()
+    cache_age_s: float | None = None
 
     @property
     def other_problems(self) -> tuple[str, ...]:

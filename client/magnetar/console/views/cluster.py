@@ -24,7 +24,7 @@ from magnetar.console.widgets.page import (
     subscription_path,
     topic_path,
 )
-from magnetar.text.format import number_of
+from magnetar.text.format import human_seconds, number_of
 
 if TYPE_CHECKING:
     from magnetar.client import BookieDescription, BrokerDescription, ClusterHealth, HealthFinding
@@ -60,6 +60,7 @@ def cluster_page(
             Figure("-" if topics.value is None else f"{len(topics.value):,}", "", "topics"),
             figure("-" if bookies.value is None else stored_size(bookies.value), "stored, including replicas"),
             fullest_disk(bookies.value or ()),
+            *_cache_age(health),
         ],
         sections=[section for role, section in servers.items() if role not in failed],
         command=command("cluster", "health"),
@@ -77,6 +78,12 @@ def _summary(health: Seen[ClusterHealth], bookies: Sequence[BookieDescription]) 
     if found.problems:
         return number_of(len(found.problems), "problem")
     return ". ".join(filter(None, ["All data is fully replicated, and all shards are available", disks_last(bookies)]))
+
+
+def _cache_age(health: Seen[ClusterHealth]) -> list[Figure]:
+    if health.value is None or health.value.cache_age_s is None:
+        return []
+    return [Figure(human_seconds(health.value.cache_age_s + health.age_s), "", "maximum age of cached health records")]
 
 
 def _findings(health: ClusterHealth | None) -> list[Remark]:

@@ -13,7 +13,7 @@ from dataclasses import replace
 from functools import partial
 
 from magnetar.catalog.errors import RETRY_AFTER_MS, operation_refused
-from magnetar.catalog.placement import CLUSTER, replications_in_use
+from magnetar.catalog.placement import CLUSTER, replication_scopes
 from magnetar.ledger.replication import Replication
 from magnetar.metadata.cluster.cluster_records import ClusterRecords
 from magnetar.metadata.cluster.linearizable import read_present
@@ -135,7 +135,7 @@ class BookieAdmin:
         registered = await self._registered()
         staying = [registered[name] for name in await self._staying(registered, bookies)]
         needed: set[str] = set()
-        for wanted, scope in (await replications_in_use(self._store, keys, self._replicas)).scopes.items():
+        for wanted, scope in (await replication_scopes(self._store, keys, self._replicas)).items():
             needed.update(_needed_for(wanted, scope, staying, ", ".join(bookies)))
         for other in sorted(needed):
             compares += [absent(keys.bookie_drain(other)), exists(keys.bookie(other))]
@@ -161,7 +161,7 @@ class BookieAdmin:
     async def _rack_warnings(self, bookies: Sequence[str]) -> list[str]:
         registered = await self._registered()
         staying = await self._staying(registered, bookies)
-        scopes = (await replications_in_use(self._store, self._keyspace, self._replicas)).scopes
+        scopes = await replication_scopes(self._store, self._keyspace, self._replicas)
         ensemble_size = max(wanted.replicas.ensemble_size for wanted in scopes)
         return [text for name in bookies if (text := self._rack_warning(registered, name, staying, ensemble_size))]
 

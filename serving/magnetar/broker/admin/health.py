@@ -3,25 +3,31 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable
+from itertools import islice
+from typing import TypeVar
 
 from magnetar.broker.admin.tier import TierAdmin
 from magnetar.broker.health.checks import Finding, Findings, commands_in, without_kafka_port
 from magnetar.broker.health.held_shards import HeldShards, SealedShards
 from magnetar.broker.health.incidents import Incident, incidents_of
 from magnetar.broker.health.plaintext import plain_links, plain_metadata_ports, plain_ports
+from magnetar.broker.health.record_cache import RecordCache
 from magnetar.broker.health.storage_reports import StorageReports
+from magnetar.broker.health.summaries import SimilarLedgers, Summaries
 from magnetar.broker.stats.reports import BrokerReports
 from magnetar.catalog.compaction import is_only_requested
 from magnetar.catalog.companion_topics import SCHEDULE_SUBSCRIPTION
-from magnetar.catalog.placement import replications_in_use
+from magnetar.catalog.placement import ReplicationsInUse, policy_scopes, replication_of
+from magnetar.catalog.policy_records import PolicyRecords
 from magnetar.ledger.transport.bookie_rpc import Bookies
 from magnetar.metadata.cluster.cluster_records import ClusterRecords
 from magnetar.metadata.cluster.feature_level import read_versions
-from magnetar.metadata.model.codec import decode_broker, decode_loss, decode_restored, decode_topic
+from magnetar.metadata.listing import PAGE_KEYS, PAGE_PAUSE_S
+from magnetar.metadata.model.codec import decode_broker, decode_loss, decode_restored
 from magnetar.metadata.model.keyspace import Keyspace
 from magnetar.metadata.model.levels import BALANCING, COMPACTION
-from magnetar.metadata.model.records import BrokerRegistration, Owner, Replicas, ShardRecord
+from magnetar.metadata.model.records import BrokerRegistration, Owner, Replicas
 from magnetar.metadata.store import MetadataStore
 from magnetar.node.authorization import Rule
 from magnetar.node.declarations import Changes, rpc
@@ -31,7 +37,10 @@ from magnetar.v1 import admin_pb2 as pb
 
 TOPICS_LISTED_MAX = 1_000
 READINGS_MAX = 2
-"""Maximum number of passes over all records. A pass is repeated if bookies started during it."""
+"""Maximum number of passes over all records. A pass is repeated if bookies started or brokers stopped during it."""
+SUMMARIES_AT_ONCE = 5_000
+
+T = TypeVar("T")
 
 
 class HealthAdmin:
@@ -49,6 +58,7 @@ class HealthAdmin:
         store: MetadataStore,
         keyspace: Keyspace,
         records: ClusterRecords,
+        cache: RecordCache,
         bookies: Bookies,
         replicas: Replicas,
         reports: BrokerReports,
@@ -64,6 +74,7 @@ class HealthAdmin:
         self._add_geo = add_geo
         self._keyspace = keyspace
         self._records = records
+        self._cache = cache
         self._bookies = bookies
         self._replicas = replicas
         self._reports = reports
@@ -73,15 +84,12 @@ class HealthAdmin:
         self._is_enforced = is_enforced
 
     @rpc("ClusterHealth", needs=Rule.VIEW, changes=Changes.NOTHING)
-    async def cluster_health(self, _request: pb.ClusterHealthRequest, _context: Context) -> pb.ClusterHealthResponse:
-        for _ in range(READINGS_MAX):
-            findings = await self._read()
-            if findings.lost_bookies.keys().isdisjoint(bookie.bookie_id for bookie in self._bookies.registered()):
-                break  # Repeat only if a bookie that was counted as lost has started meanwhile.
+    async def cluster_health(self, request: pb.ClusterHealthRequest, _context: Context) -> pb.ClusterHealthResponse:
+        findings, cache_age_s = await self._from_records(fresh=request.fresh)
         await asyncio.gather(
             self._add_unattended(findings),
             self._storage.add_to(findings),
-            self._tier.add_to(findings),
+            self._tier.add_to(findings, quick=cache_age_s is not None),
             self._add_geo(findings),
         )
         replicas = findings.replications.of_cluster.replicas
@@ -96,11 +104,28 @@ class HealthAdmin:
             notices=[one.text for one in notices],
             findings=[*(_encoded(one) for one in problems), *(_encoded(one, is_notice=True) for one in notices)],
             incidents=map(_encoded_incident, incidents_of(findings, problems, replicas)),
+            cache_age_s=cache_age_s,
         )
 
-    async def _read(self) -> Findings:
-        """Returns the findings that follow from the records."""
-        in_use = await replications_in_use(self._store, self._keyspace, self._replicas)
+    async def _from_records(self, *, fresh: bool) -> tuple[Findings, float | None]:
+        """Returns the findings that follow from the records, and the age of the cache if it was used."""
+        if not fresh and (cached := self._cache.cached()) is not None:
+            findings = await self._check(cached)
+            if not await self._cache.may_hide_loss(findings, cached.revision):
+                return findings, cached.age_s
+        for _ in range(READINGS_MAX):
+            running = await self._brokers()
+            findings = await self._check(await self._cache.read())
+            # A broker that has stopped meanwhile may have handed off the shards that were read before.
+            stopped = running.keys() & findings.orphans.keys()
+            started = findings.lost_bookies.keys() & {bookie.bookie_id for bookie in self._bookies.registered()}
+            if not stopped and not started:
+                break
+        return findings, None
+
+    async def _check(self, summaries: Summaries) -> Findings:
+        """Compares the records with the servers, which are read later so that a new one does not count as lost."""
+        in_use, uncompacted = await self._check_topics(summaries)
         brokers = await self._brokers()
         bookies = {bookie.bookie_id: bookie for bookie in self._bookies.registered()}
         versions = await read_versions(self._store, self._keyspace)
@@ -125,17 +150,17 @@ class HealthAdmin:
             )
         findings.of_brokers += without_kafka_port(brokers.values())
         sealed = SealedShards()
-        async for record in self._records.shards():
-            if isinstance(record, ShardRecord):
-                findings.shard(record)
-                sealed.shard(record)
-            else:
-                findings.ledger(record)
-        if findings.orphans:
-            for joined in await self._brokers():  # Brokers may have joined while the shards were read.
-                findings.orphans.pop(joined, None)
-        async for ledger in self._records.closed_ledgers():
-            findings.ledger(ledger.record)
+        async for shards in _in_slices(summaries.shards):
+            for shard in shards:
+                findings.shard(shard)
+                if shard.lineage is not None:
+                    sealed.shard(shard.lineage)
+        similar = SimilarLedgers(bookies.values())
+        async for ledgers in _in_slices(summaries.ledgers):
+            similar.add(ledgers)
+        async for groups in _in_slices(similar, PAGE_KEYS):
+            for group in groups:
+                findings.ledger(*group)
         for copy in await self._records.copy_tasks():
             findings.copy(copy.task)
         if findings.lost_bookies:
@@ -143,9 +168,29 @@ class HealthAdmin:
             findings.lost_since_us = {loss.bookie_id: loss.since_us for loss in losses}
         await self._held_shards.add_to(findings, sealed)
         if not versions.obstacle(COMPACTION):
-            topics = (decode_topic(item.value) async for item in self._records.under(self._keyspace.topics_prefix()))
-            findings.uncompacted = [one.topic async for one in topics if is_only_requested(one) and not one.is_hidden]
+            findings.uncompacted = uncompacted
         return findings
+
+    async def _check_topics(self, summaries: Summaries) -> tuple[ReplicationsInUse, list[str]]:
+        """Returns the replication settings in use, and the topics whose compaction is only requested."""
+        policies = await PolicyRecords(self._store, self._keyspace).all()
+        by_template: dict[int, list[str]] = {}
+        async for topics in _in_slices(summaries.topics.items()):
+            for name, template in topics:
+                if not template.deleting:
+                    by_template.setdefault(id(template), []).append(name)
+        scopes, strict, uncompacted = policy_scopes(policies, self._replicas), set[str](), list[str]()
+        async for groups in _in_slices(by_template.values(), PAGE_KEYS):
+            for names in groups:
+                template = summaries.topics[names[0]]
+                replication = replication_of(template, policies, self._replicas)
+                scopes.setdefault(replication, f"topic {names[0]}")
+                if replication.rack_members_max:
+                    strict.update(names)
+                if is_only_requested(template) and not template.is_hidden:
+                    uncompacted += names
+        strict_shards = {one.shard_id: one.topic for one in summaries.shards if one.topic in strict}
+        return ReplicationsInUse(scopes, strict_shards), sorted(uncompacted)
 
     async def _brokers(self) -> dict[Owner, BrokerRegistration]:
         """Returns the brokers that have a session."""
@@ -167,6 +212,15 @@ class HealthAdmin:
                 findings.failing_tasks += [(broker, *failing) for failing in report.failing_tasks.items()]
                 findings.link_problems += [Finding(text, "broker", broker) for text in report.link_problems]
                 findings.refused_messages += [_refused(refused) for refused in report.refused]
+
+
+async def _in_slices(items: Iterable[T], size: int = SUMMARIES_AT_ONCE) -> AsyncIterator[list[T]]:
+    """Yields the items in slices, between which the broker serves its clients."""
+    remaining = iter(items)
+    while part := list(islice(remaining, size)):
+        yield part
+        if len(part) == size:
+            await asyncio.sleep(PAGE_PAUSE_S)
 
 
 def _encoded(finding: Finding, *, is_notice: bool = False) -> pb.HealthFinding:

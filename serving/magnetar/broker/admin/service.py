@@ -35,6 +35,7 @@ from magnetar.broker.geo.service import GeoReplication
 from magnetar.broker.health.clock_task import ClockTask
 from magnetar.broker.health.held_shards import HeldShards
 from magnetar.broker.health.policy_notices import PolicyNotices
+from magnetar.broker.health.record_cache import RecordCache
 from magnetar.broker.health.storage_reports import StorageReports
 from magnetar.broker.server.features import EnabledFeatures
 from magnetar.broker.stats.group_reports import GroupReports
@@ -73,6 +74,7 @@ class AdministeredBroker(OwningBroker, Protocol):
     served: ServedShards
     lag_task: LagTask
     policy_notices: PolicyNotices
+    record_cache: RecordCache
     placement: Placement
     clock: ClockTask
     tier: TierService
@@ -142,6 +144,7 @@ def admin_parts(
             store,
             keyspace,
             records,
+            broker.record_cache,
             bookies,
             replicas,
             reports,

@@ -260,24 +260,31 @@ class TierAdmin:
             return pb.ReportTierResponse(store_error=str(error) or f"no response within {PROBE_S:g} s")
         return pb.ReportTierResponse()
 
-    async def add_to(self, findings: Findings) -> None:
+    async def add_to(self, findings: Findings, *, quick: bool = False) -> None:
         """Adds the problems of tiered storage to the findings of `magnetar cluster health`."""
         await self._access.refresh()
-        _, problems, notices = await self._examine()
+        _, problems, notices = await self._examine(quick=quick)
         findings.of_tier += map(Finding, problems)
         findings.of_brokers += notices
 
-    async def _examine(self) -> tuple[Survey, list[str], list[str]]:
-        """Returns the survey, the problems and the notices."""
+    async def _examine(self, *, quick: bool = False) -> tuple[Survey, list[str], list[str]]:
+        """Returns the survey, the problems and the notices.
+
+        With `quick`, the survey, which reads all shards, is left empty unless it could reveal a problem.
+        """
         if not self._access.record.store_id:
             return Survey(), [], []
         request = pb.ReportTierRequest()
         collected = await self._reports.collect("ReportTier", request, lambda: self._report(request))
         reports = {broker: one for broker, one in collected.items() if not isinstance(one, RpcError)}
-        survey, state = await self._tier.survey(), self._access.record.state
+        survey, state = Survey(), self._access.record.state
         problems = sorted({text for one in reports.values() for text in one.damage})
         errors = [f"broker {broker}: {one.store_error}" for broker, one in reports.items() if one.store_error]
         notices: list[str] = []
+        if quick and not errors:
+            notices.append("the delay of uploads to the object store was not checked: see `magnetar tier status`")
+        else:
+            survey = await self._tier.survey()
         if state in _STOPPED:
             (problems if state == pb.TIER_STATE_CONFLICT else notices).append(_STOPPED[state])
         behind = f"uploads to the object store are {survey.upload_lag_s / 3600:.1f} hours behind"

@@ -19,6 +19,7 @@ from enum import Enum, auto
 from typing import NamedTuple
 
 from magnetar.broker.health.racks import RackFindings
+from magnetar.broker.health.summaries import ShardSummary
 from magnetar.broker.stats.blocked_recovery import awaited_bookies, waiting_for
 from magnetar.catalog.placement import ReplicationsInUse
 from magnetar.ledger.ensemble import lacks_racks
@@ -185,31 +186,39 @@ class Findings:
         self._rack_findings = RackFindings(self.bookies.values(), self.replications)
         self._racks = {b.bookie_id: b.rack for b in self.bookies.values() if b.state is not BookieState.DRAINING}
 
-    def ledger(self, record: LedgerRecord) -> None:
+    def ledger(self, record: LedgerRecord, similar: Mapping[int, int] | None = None) -> None:
+        """Checks a ledger. If it stands for a group (see `SimilarLedgers`), `similar` has the shard of each member."""
+        shards = similar or {record.ledger_id: record.shard_id}
+        count = len(shards)
         missing = {bookie for bookie in record.bookies() if bookie not in self.bookies}
         vacant = any(bookie == VACANT for fragment in record.fragments for bookie in fragment.bookies)
-        self.lost_bookies.update(missing)
-        self.vacant += vacant
+        self.lost_bookies.update(dict.fromkeys(missing, count))
+        self.vacant += vacant * count
         unknown_gaps = [b for b in record.bookies() - missing if self.bookies[b].has_unknown_gaps(record.ledger_id)]
-        self.unknown_gaps.update(unknown_gaps)
+        self.unknown_gaps.update(dict.fromkeys(unknown_gaps, count))
         if missing or vacant or unknown_gaps:
-            self.under_replicated.add(record.ledger_id)
+            self.under_replicated.update(shards)
         if any(not any(bookie in self.bookies for bookie in fragment.bookies) for fragment in record.fragments):
-            self.unreadable.setdefault(record.shard_id, set()).add(record.ledger_id)
+            for ledger_id, shard in shards.items():
+                self.unreadable.setdefault(shard, set()).add(ledger_id)
         members = record.fragments[-1].bookies
         living = sum(bookie in self.bookies for bookie in members)
         if record.state is LedgerState.OPEN and living < record.ack_quorum:
-            self.halted.setdefault(record.shard_id, set()).update({*members} - {VACANT} - {*self.bookies})
+            for shard in shards.values():
+                self.halted.setdefault(shard, set()).update(missing.intersection(members))
         if awaited := awaited_bookies(record, self.bookies.values()):
-            self.unrecoverable.setdefault(record.shard_id, set()).update(awaited)
+            for shard in shards.values():
+                self.unrecoverable.setdefault(shard, set()).update(awaited)
         # Restored metadata may list a ledger that was deleted after the backup. Its recovery cannot finish even if all
         # of its bookies are running.
         waits = (self.restored is not None or record.possible_bookies) and record.state is LedgerState.IN_RECOVERY
         is_undecided = waits or not is_recoverable(record, self.bookies.values())
         if record.state is not LedgerState.CLOSED and not missing and is_undecided:
-            self.undecided.setdefault(record.shard_id, set()).add(record.ledger_id)
-        self.lacking_racks += record.state is LedgerState.CLOSED and lacks_racks(record, self._racks)
-        self._rack_findings.ledger(record)
+            for ledger_id, shard in shards.items():
+                self.undecided.setdefault(shard, set()).add(ledger_id)
+        if record.state is LedgerState.CLOSED and lacks_racks(record, self._racks):
+            self.lacking_racks += count
+        self._rack_findings.ledgers(record, shards.values())
 
     def copy(self, task: CopyTask) -> None:
         if task.problem.startswith(NO_SOURCE):
@@ -219,7 +228,7 @@ class Findings:
             self.refilled[task.replica_slot] += 1
             self.under_replicated.add(task.ledger_id)
 
-    def shard(self, record: ShardRecord) -> None:
+    def shard(self, record: ShardRecord | ShardSummary) -> None:
         self.topics[record.shard_id] = record.topic
         if record.owner is not None and record.owner not in self.sessions:
             self.orphans.setdefault(record.owner, set()).add(record.shard_id)
@@ -234,7 +243,7 @@ class Findings:
         named = []
         for one in findings:
             topic = self.topics.get(int(one.name), "")
-            lacks_topic = topic and not one.topic
+            lacks_topic = topic and not one.topic and len(named) < NAMED_PROBLEMS_MAX
             named.append(one._replace(text=f"{one.text} (topic=`{topic}`)", topic=topic) if lacks_topic else one)
         limited = _limited(named, "shard")
         if others := ", ".join(one.name for one in named[NAMED_PROBLEMS_MAX:SHARD_IDS_MAX]):

@@ -16,7 +16,7 @@ from magnetar.node.wording import number_of
 
 
 class RackFindings:
-    """Compares the bookies and the ledgers, which are passed in one by one, with the placement policies."""
+    """Compares the bookies and the ledgers, which are passed in by group, with the placement policies."""
 
     def __init__(self, bookies: Collection[BookieRegistration], in_use: ReplicationsInUse) -> None:
         self._bookies = bookies
@@ -26,11 +26,13 @@ class RackFindings:
         self._open_lacking_racks = 0
         self._unprotected: Counter[str] = Counter()
 
-    def ledger(self, record: LedgerRecord) -> None:
-        self._open_lacking_racks += record.state is LedgerState.OPEN and could_gain_rack(record, self._bookies)
-        topic = self._in_use.strict_shards.get(record.shard_id)
-        if topic is not None and has_quorum_in_one_rack(record, self._racks):
-            self._unprotected[topic] += 1
+    def ledgers(self, record: LedgerRecord, shards: Collection[int]) -> None:
+        """Checks the ledgers that are placed like this one. `shards` has the shard of each."""
+        if record.state is LedgerState.OPEN and could_gain_rack(record, self._bookies):
+            self._open_lacking_racks += len(shards)
+        strict = self._in_use.strict_shards
+        if strict and has_quorum_in_one_rack(record, self._racks):
+            self._unprotected.update(strict[shard] for shard in shards if shard in strict)
 
     def problems(self) -> list[str]:
         """Describes the policies for which there are too few bookies.

@@ -13,7 +13,7 @@ The broker also opens a shard whose backlog may be near its quota, so that `clus
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
 from itertools import filterfalse, islice
 
@@ -55,6 +55,7 @@ class StoredLags:
 
     Attributes:
         lags: The lags by shard id. Shards without a backlog have no entry.
+        on_shard_count: Called with a lower bound of the number of shards in the cluster, except in a large failover.
     """
 
     def __init__(
@@ -72,6 +73,7 @@ class StoredLags:
         self._served = served
         self._topics = topics
         self.lags: dict[int, Lags] = {}
+        self.on_shard_count: Callable[[int], None] = lambda _shards: None
         self._shards_of: dict[str, set[int]] = {}
         self._to_read: set[int] = set()
         self._changed: set[int] = set()
@@ -92,6 +94,7 @@ class StoredLags:
             self._must_scan = True
             return  # More changes are likely to follow, and each refresh would have to scan again.
         self._to_read.update(reported)
+        self.on_shard_count(sum(len(self._view.owned_by(broker.owner)) for broker in self._view.brokers()))
         if self._must_scan:
             self._must_scan = False
             try:
@@ -135,7 +138,7 @@ class StoredLags:
         return self._ownership.preferred(shard_id) is None if owner is None else owner.owner == self._ownership.session
 
     async def _scan(self) -> None:
-        unseen, with_open_ledger, scanned = set(self.lags), 0, 0
+        unseen, with_open_ledger, scanned, shards = set(self.lags), 0, 0, 0
         backlogs: list[tuple[int, str, int]] = []
         async for record in self._records.shards():
             if not isinstance(record, ShardRecord):
@@ -147,7 +150,9 @@ class StoredLags:
                 elif held_bytes := self._keep(record, record.segments):
                     backlogs.append((record.shard_id, record.topic, held_bytes))
             scanned += 1
+            shards += isinstance(record, ShardRecord)
             if scanned % SCANNED_AT_ONCE == 0:
+                self.on_shard_count(shards)
                 await asyncio.sleep(PAUSE_S)
         for shard_id in unseen:
             self.forget(shard_id)
