@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable
 from datetime import timedelta
 from itertools import pairwise
@@ -10,6 +11,7 @@ import pytest
 
 from magnetar.broker.broker import Broker
 from magnetar.client import EARLIEST, Client, connect
+from magnetar.placement import served_shards
 from magnetar.placement.trim_schedule import QUIET_ROUNDS_PER_INTERVAL, ROUNDS_APART_MAX
 from testing.broker_world import PATIENCE_S, Cluster, eventually
 
@@ -110,3 +112,21 @@ async def test_retention_may_wait_but_a_ttl_is_checked_in_every_round(world: Wor
     await eventually(lambda: world.broker.topics.known_retention(TOPIC) != world.shard.log.keeping)
     await world.settle()
     assert len(await world.examined(ROUNDS_APART_MAX)) == rounds
+
+
+async def test_only_a_periodic_round_without_leaving_bookies_is_spread_over_time(
+    world: World, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async with world.client.producer("another") as producer:
+        await producer.send(b"x")
+    monkeypatch.setattr(served_shards, "SHARDS_AT_ONCE", 1)
+    monkeypatch.setattr(served_shards, "TRIM_STEP_S", 3600)
+    with monkeypatch.context() as patch:
+        patch.setattr(served_shards, "TRIM_SPREAD_S_MAX", 3600)
+        with pytest.raises(TimeoutError):
+            await asyncio.wait_for(world.examined(1), 0.1)
+        async with asyncio.timeout(PATIENCE_S):
+            await world.broker.served.trim()
+            assert await world.examined(1, leaving=("absent",)) == [0]
+    monkeypatch.setattr(served_shards, "TRIM_SPREAD_S_MAX", 0.01)
+    assert await asyncio.wait_for(world.examined(1), PATIENCE_S) == [0]

@@ -65,6 +65,16 @@ While their bookies are unavailable, each retry is slow, and these shards could 
 SHARDS_AT_ONCE = 32
 """Maximum number of shards that periodic work handles concurrently."""
 
+TRIM_STEP_S = 0.002
+"""The interval at which the periodic trim starts on the next shard, if it has more than SHARDS_AT_ONCE to examine.
+
+Without it, every iteration of the event loop would trim SHARDS_AT_ONCE shards. A message needs many iterations to be
+stored, so it would wait for most of the round.
+"""
+
+TRIM_SPREAD_S_MAX = 2.0
+"""The longest time over which a round is spread. With many shards, the steps are shorter."""
+
 CLOSE_S = 20.0
 """How long a closing shard may take to store the messages it accepted. After that, its next owner recovers it."""
 
@@ -360,7 +370,8 @@ class ServedShards(ShardTable):
     async def trim(self, leaving: Collection[str] = (), *, skip_quiet: bool = False) -> None:
         """Deletes old messages in every shard, and closes the ledgers that are open on `leaving` bookies.
 
-        With `skip_quiet`, shards in which nothing has changed are left out of most calls (see `trim_schedule.py`).
+        With `skip_quiet`, shards in which nothing has changed are left out of most calls (see `trim_schedule.py`),
+        and the others are spread over time (see TRIM_STEP_S).
         """
         await self._read_topics()
         conditions = self._parts.ledgers.bookie_states(), self._topics.policies.known
@@ -383,7 +394,10 @@ class ServedShards(ShardTable):
                 self._metrics.keeping.trim_failures.inc()
                 log.warning("trimming failed", shard=shard.shard_id, problem=str(error))
 
-        await self.for_each(partial(self._supervised, TRIM, one), None if leaving else due)
+        step_s = 0.0
+        if due is not None and len(due) > SHARDS_AT_ONCE and not leaving:
+            step_s = min(TRIM_STEP_S, TRIM_SPREAD_S_MAX / len(due))
+        await self.for_each(partial(self._supervised, TRIM, one), None if leaving else due, step_s=step_s)
 
     async def _supervised(self, name: str, act: Callable[[ServedShard], Awaitable[None]], shard: ServedShard) -> None:
         """Does one round of a shard's periodic work. Only bugs count as failures, since outages affect every shard."""
@@ -521,17 +535,22 @@ class ServedShards(ShardTable):
         act: Callable[[ServedShard], Awaitable[None]],
         shards: Iterable[ServedShard] | None = None,
         at_once: int = SHARDS_AT_ONCE,
+        *,
+        step_s: float = 0.0,
     ) -> None:
         """Calls `act` on the given shards, or on all served shards. Errors are logged.
 
         Yields to the event loop after each shard. Most calls have nothing to wait for, so ten thousand shards would
-        otherwise block the loop for half a second.
+        otherwise block the loop for half a second. The nth shard is started no earlier than n * `step_s` from now.
         """
         left = list(self if shards is None else shards)
-        remaining = iter(left)
+        remaining, time = enumerate(left), asyncio.get_running_loop().time
+        begin_s = time()
 
         async def work() -> None:
-            for shard in remaining:
+            for number, shard in remaining:
+                if step_s:
+                    await asyncio.sleep(begin_s + number * step_s - time())
                 try:
                     await act(shard)
                 except Exception as error:
