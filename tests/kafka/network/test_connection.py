@@ -137,6 +137,27 @@ async def test_an_answer_that_comes_later_holds_up_only_answers() -> None:
         assert [(await response(reader))[0] for _ in range(2)] == [1, 2]
 
 
+@pytest.mark.parametrize("buffers_max", [3, connection_module.JOINED_BUFFERS_MAX])
+async def test_responses_that_complete_together_arrive_in_order_up_to_a_failed_one(
+    buffers_max: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(connection_module, "JOINED_BUFFERS_MAX", buffers_max)
+    later: list[tuple[asyncio.Future[Any], dict[str, Any]]] = []
+
+    async def begin(request: Any) -> asyncio.Future[Any]:
+        later.append((asyncio.get_running_loop().create_future(), await named(request)))
+        return later[-1][0]
+
+    async with served({3: begin}) as (reader, writer):
+        writer.write(b"".join(map(described, range(7))))
+        await eventually(lambda: len(later) == 7)
+        later.pop(5)[0].cancel()
+        for future, message in reversed(later):
+            future.set_result(message)
+        assert [(await response(reader))[0] for _ in range(5)] == [0, 1, 2, 3, 4]
+        assert await reader.read() == b""
+
+
 async def test_an_unknown_version_of_api_versions_is_answered_in_version_0() -> None:
     async def never(_request: Any) -> None:
         raise AssertionError("the request cannot be decoded")

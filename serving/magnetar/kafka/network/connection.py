@@ -73,6 +73,8 @@ PART_BYTES = 256 << 10
 If a response were written in one piece, the TLS transport would not report it as buffered. The broker would then not
 notice that a client has stopped reading, and would keep building responses for that client.
 """
+JOINED_BUFFERS_MAX = 256
+"""Responses that complete together are sent in one write, which takes no more of them once it has this many buffers."""
 BEFORE_LOGIN = frozenset({ApiKey.API_VERSIONS, ApiKey.SASL_HANDSHAKE, ApiKey.SASL_AUTHENTICATE})
 
 Written: TypeAlias = list[Any]
@@ -326,7 +328,7 @@ class ConnectionProtocol(asyncio.Protocol):
         self._admit()  # Lift the size limit before responding, because the next request may be large.
         if not isinstance(response, asyncio.Future):
             if not self._responses and not self._flow.delays_responses:
-                self._send(header, response)
+                self._send(_encoded(header, response))
                 return
             done: asyncio.Future[Any] = asyncio.get_running_loop().create_future()
             done.set_result(response)
@@ -375,22 +377,27 @@ class ConnectionProtocol(asyncio.Protocol):
             self._request_queue.frames.frame_bytes_max = FRAME_BYTES_MAX
 
     def _send_completed(self, _response: asyncio.Future[Any] | None = None) -> None:
+        buffers: Written = []
         while self._responses and self._responses[0][1].done() and not self._flow.delays_responses:
             header, response = self._responses.popleft()
             if response.cancelled() or response.exception() is not None:
+                self._send(buffers)
                 self._responses.clear()
                 log.error(
                     "could not build the response to a Kafka client", client=self._connection.peer, cause=repr(response)
                 )
                 self.disconnect("the request failed")
                 return
-            self._send(header, response.result())
+            buffers += _encoded(header, response.result())
+            if len(buffers) >= JOINED_BUFFERS_MAX:
+                self._send(buffers)
+                buffers = []
+        self._send(buffers)
         self._capacity.set()
 
-    def _send(self, header: RequestHeader, response: Response | Written) -> None:
-        if response is None or self._transport.is_closing():
+    def _send(self, buffers: Written) -> None:
+        if not buffers or self._transport.is_closing():
             return
-        buffers = response if isinstance(response, list) else written_response(header, response)
         if self._port is PortKind.PLAIN:
             self._transport.writelines(buffers)
         else:
@@ -404,6 +411,12 @@ class ConnectionProtocol(asyncio.Protocol):
         size_bytes = 0 if self._writable.is_set() else self._transport.get_write_buffer_size()
         self._memory.unread_responses.size_bytes += size_bytes - self._unread_bytes
         self._unread_bytes = size_bytes
+
+
+def _encoded(header: RequestHeader, response: Response | Written) -> Written:
+    if response is None:
+        return []
+    return response if isinstance(response, list) else written_response(header, response)
 
 
 def _address(address: Any) -> str:
