@@ -397,6 +397,10 @@ class ManagedLog:
             self._source.read_ahead(entries[-1].end_offset)
         return self._committed(entries, offset) if self.transactions.covered_offset and not uncommitted else entries
 
+    def is_cached(self, offset: int) -> bool:
+        """Returns whether a `read` at this offset would be served from the cache."""
+        return self._cache.has(self.shard_id, offset)
+
     def _committed(self, entries: list[StoredEntry], offset: int) -> list[StoredEntry]:
         if offset < self.start_offset:  # A trim during the read has dropped the aborted offsets of these entries.
             raise OffsetTrimmed(offset, self.start_offset)

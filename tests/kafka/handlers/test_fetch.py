@@ -226,6 +226,27 @@ async def test_a_request_is_answered_in_time_although_many_partitions_cannot_be_
     assert [response.get("error_code", 0) for response in responses] == [ErrorCode.NOT_LEADER_OR_FOLLOWER, 0]
 
 
+@pytest.mark.parametrize(
+    ("messages", "is_cached", "tasks"), [(1, True, 1), (1, False, 2), (partition_read.BATCHES_AT_ONCE, True, 2)]
+)
+async def test_partitions_are_read_concurrently_unless_all_are_at_the_cached_tail(
+    reader, shard, monkeypatch, messages, is_cached, tasks
+):
+    for partition in (0, 1):
+        await reader.publish(record_batch([b"a"] * messages), partition)
+    if not is_cached:
+        shard.log._cache.forget(shard.shard_id)
+    readers, read = set(), partition_read.PartitionRead.read
+
+    def noted(*arguments, **options):
+        readers.add(asyncio.current_task())
+        return read(*arguments, **options)
+
+    monkeypatch.setattr(partition_read.PartitionRead, "read", noted)
+    assert all(response["records"] for response in await reader.fetch(0, 0))
+    assert len(readers) == tasks
+
+
 async def test_shards_that_cannot_be_opened_now_hold_up_the_others_shortly(reader, broker, shard, monkeypatch):
     monkeypatch.setattr(broker, "shard", lambda *_: asyncio.Event().wait())
     monkeypatch.setattr(lookup, "OPEN_S", LONG_MS)

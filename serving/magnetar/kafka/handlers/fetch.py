@@ -67,6 +67,12 @@ READ_AT_ONCE = 8
 
 A higher number would read data that does not fit into the response.
 """
+TAIL_READS_MAX = 32
+"""Up to this many partitions are read one after another if the client has nearly caught up with each of them.
+
+Such reads do not wait for bookies. Concurrent reads would take several iterations of the event loop, each of which may
+be long on a busy broker.
+"""
 
 
 class _TopicRead(NamedTuple):
@@ -196,11 +202,12 @@ class FetchRequests:
         left_bytes = capacity_bytes - sum(read.size_bytes for read in reads)
         loop = asyncio.get_running_loop()
         until_s = loop.time() + READ_ALL_S
-        for start in range(0, len(waiting), READ_AT_ONCE):
+        at_once = 1 if len(waiting) <= TAIL_READS_MAX and all(read.is_at_tail for read in waiting) else READ_AT_ONCE
+        for start in range(0, len(waiting), at_once):
             if left_bytes <= 0 or (start and loop.time() >= until_s):
                 return
             needs_one = left_bytes == capacity_bytes
-            together = waiting[start : start + READ_AT_ONCE]
+            together = waiting[start : start + at_once]
             before_bytes = sum(read.size_bytes for read in together)
             first, *others = together
             share_bytes = left_bytes // (len(others) + 1)

@@ -98,6 +98,14 @@ class PartitionRead:
             return True
         return self.next_offset < self._view.end_offset
 
+    @property
+    def is_at_tail(self) -> bool:
+        """Whether only a few messages are left to read, and the next one is cached."""
+        if self.shard is None:
+            return False
+        shard_log = self.shard.log
+        return shard_log.end_offset - self.next_offset < BATCHES_AT_ONCE and shard_log.is_cached(self.next_offset)
+
     async def read(self, capacity_bytes: int, converted: ConvertedBatches, *, needs_one: bool) -> None:
         """Adds available batches, up to `capacity_bytes`. With `needs_one`, adds at least one batch of any size."""
         shard = self.shard
