@@ -26,7 +26,7 @@ from magnetar.ledger.transport.bookie_wire import (
     frame_of_reads,
     read_result_from_message,
 )
-from magnetar.ledger.transport.grpc_bookie import GrpcBookie
+from magnetar.ledger.transport.grpc_bookie import LIGHT_LOAD_BYTES, GrpcBookie
 from magnetar.node.authorization import Authorizer, Caller, Resource, Rule
 from magnetar.v1 import bookie_pb2 as pb
 from magnetar.v1 import common_pb2
@@ -493,6 +493,24 @@ async def test_small_adds_gather_while_two_frames_are_unanswered(
     assert {(await add).status for add in adds} == {AddStatus.OK}
     assert len(frames) <= 3
     assert sum(frames) == 40
+
+
+async def test_a_second_frame_is_sent_only_once_the_load_is_not_light(bookie: Any, held_disk: Any, writer: Any) -> None:
+    client = GrpcBookie("bookie0", bookie.address, timeout_s=60)
+    assert (await client.add(writer(1).add(0))).status is AddStatus.OK
+    held_disk.hold()
+    adds = []
+    for ledger_id in range(2, 6):
+        adds.append(client.add(writer(ledger_id).add(0)))
+        await client.read(writer(1).read(0, 0))  # Lets the stream of adds send what it may.
+    assert len(client._adds._small_frames) == 1
+    adds.append(client.add(writer(6).add(0, payload=bytes(LIGHT_LOAD_BYTES))))
+    while client._adds._queue:
+        await client.read(writer(1).read(0, 0))
+    assert len(client._adds._small_frames) == 2
+    held_disk.release()
+    assert {(await add).status for add in adds} == {AddStatus.OK}
+    await client.close()
 
 
 async def test_a_caller_that_is_no_broker_reads_but_does_not_fence(bookies: Any) -> None:

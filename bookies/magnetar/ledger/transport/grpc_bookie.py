@@ -64,6 +64,11 @@ SMALL_FRAMES_MAX = 2
 in the meantime are batched into one frame.
 """
 SMALL_FRAME_BYTES = FRAME_BYTES_MAX // 2
+LIGHT_LOAD_BYTES = 128 << 10
+"""While the queued and in-flight adds are smaller than this in total, only one frame is in flight.
+
+For so little data, the fixed cost of another frame and another fsync exceeds the time that overlapping them saves.
+"""
 HELD_BYTES_MAX = 64 << 20
 """The maximum size of a stream's queued and in-flight calls, in bytes. Further calls are rejected immediately."""
 RESPONSE_BYTES = 1024
@@ -132,6 +137,7 @@ class _Kind(Generic[ItemT, ResultT]):
     lost: Callable[[str], ResultT]
     refused: Callable[[str], ResultT]
     small_frames_max: float = inf
+    light_load_bytes: int = 0
 
 
 def _no_add(message: str) -> AddResult:
@@ -159,6 +165,7 @@ _ADDS: _Kind[AddGroup, AddResult] = _Kind(
     lost=_no_add,
     refused=_busy,
     small_frames_max=SMALL_FRAMES_MAX,
+    light_load_bytes=LIGHT_LOAD_BYTES,
 )
 _READS: _Kind[ReadGroup, ReadResult] = _Kind(
     method="ReadEntries",
@@ -268,7 +275,7 @@ class _Pipe(Generic[ItemT, ResultT]):
         self._small_frames: deque[int] = deque()
         """The request id of the last call of each small frame that may still be in flight."""
         self._omitted = kind.lost("the bookie's response left out this request")
-        self._call_completed = Wakeup()
+        self._window_changed = Wakeup()
         self._held_bytes = 0
         self._next_request = 1
         self._pause_s = PAUSE_FIRST_S
@@ -288,6 +295,8 @@ class _Pipe(Generic[ItemT, ResultT]):
             return
         if not self._queue:
             self._work.notify()
+        if self._held_bytes < self._kind.light_load_bytes <= held_bytes:
+            self._window_changed.notify()
         call.since = self._loop.time()
         self._queue.append(call)
         self._held_bytes = held_bytes
@@ -320,7 +329,7 @@ class _Pipe(Generic[ItemT, ResultT]):
             self._lose([self._sent.pop(next(iter(self._sent)))], LATE)
         while self._queue and self._queue[0].since <= late:
             self._lose([self._queue.popleft()], LATE)
-        self._call_completed.notify()
+        self._window_changed.notify()
         oldest = next(iter(self._sent.values()), self._queue[0] if self._queue else None)
         self._timer = None if oldest is None else self._loop.call_later(oldest.since - late, self._end_late)
 
@@ -384,13 +393,13 @@ class _Pipe(Generic[ItemT, ResultT]):
             elif (frame := self._next_frame()) is not None:
                 await stream.write(frame)
                 while not self._may_send_small_frame():
-                    await self._call_completed.wait()
+                    await self._window_changed.wait()
 
     def _may_send_small_frame(self) -> bool:
         frames = self._small_frames
         while frames and frames[0] not in self._sent:
             frames.popleft()
-        return len(frames) < self._kind.small_frames_max
+        return len(frames) < (1 if self._held_bytes < self._kind.light_load_bytes else self._kind.small_frames_max)
 
     def _next_frame(self) -> bytes | None:
         """Encodes as many queued calls as fit in a frame, skipping calls whose callers have stopped waiting."""
@@ -431,7 +440,7 @@ class _Pipe(Generic[ItemT, ResultT]):
                 one = sent.pop(first)
                 self._held_bytes -= one.held_bytes
                 one.set_result([results.get(request, omitted) for request in range(first, first + len(one.items))])
-            self._call_completed.notify()
+            self._window_changed.notify()
 
     def _parse(self, data: Any) -> Any:
         """Parses a frame. Raises StreamLost at the end of the stream, and for an error frame or a malformed frame."""
