@@ -17,7 +17,7 @@ import time
 from collections.abc import Callable, Iterator
 from contextlib import closing
 
-from confluent_kafka import Consumer, KafkaException, Producer, TopicPartition
+from confluent_kafka import Consumer, Producer, TopicPartition
 
 PARTITIONS = 16
 KEYS = 1000
@@ -68,13 +68,17 @@ def consume_kafka(servers: str, topic: str) -> None:
     with closing(Consumer(settings)) as consumer:
         consumer.assign([TopicPartition(topic, partition, 0) for partition in range(PARTITIONS)])
         while turn := next_turn():
-            latencies_ms = []
-            for _ in range(turn[0]):
-                if (message := consumer.poll(TIMEOUT_S)) is None:
-                    raise TimeoutError(f"only {len(latencies_ms)} of {turn[0]} messages arrived")
-                if message.error():
-                    raise KafkaException(message.error())
-                latencies_ms.append(age_ms(message.value()))
+            count, per_s = turn
+            latencies_ms, until_s = [], time.monotonic() + count / per_s + TIMEOUT_S
+            while len(latencies_ms) < count:
+                if time.monotonic() > until_s:
+                    raise TimeoutError(f"only {len(latencies_ms)} of {count} messages arrived")
+                if (message := consumer.poll(1)) is None:
+                    continue
+                if message.error():  # The client retries. A broker may not know a new topic yet.
+                    print(message.error(), file=sys.stderr)
+                else:
+                    latencies_ms.append(age_ms(message.value()))
             report(latencies_ms)
 
 
