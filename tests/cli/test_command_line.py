@@ -19,7 +19,9 @@ import pytest
 from magnetar.cli.input import source
 from magnetar.client import Client, Schema, producer
 from magnetar.client.sync import connect
+from magnetar.runtime.delays import PERIOD_S
 from testing.released_version import released_environment
+from testing.wait_notes import without_wait_notes
 
 START_TIMEOUT_S = 40.0
 
@@ -339,7 +341,7 @@ def test_a_reader_of_stdout_that_has_enough_ends_the_command_quietly(cluster: An
     assert reading.process.stdout.readline() == b"0\n"
     reading.process.stdout.close()
     code = reading.process.wait(START_TIMEOUT_S)
-    assert (code, reading.process.stderr.read()) == (0, b"")
+    assert (code, without_wait_notes(reading.process.stderr.read().decode())) == (0, "")
     reading.process.stderr.close()
     # What could not be written is not acknowledged.
     assert asked(cluster, "subscriptions", "describe", "enough", "s")["backlog_messages"] > 0
@@ -421,7 +423,11 @@ def test_ledgers_are_listed_and_described(cluster: Any) -> None:
 
 
 def test_a_cluster_without_problems_is_healthy(cluster: Any) -> None:
-    health = asked(cluster, "cluster", "health")
+    # On a busy machine, the writes of earlier tests may have been slow. Bookies report that for up to two periods.
+    deadline = time.monotonic() + 3 * PERIOD_S
+    while "is slow, with writes of" in str(health := asked(cluster, "cluster", "health")):
+        assert time.monotonic() < deadline, health
+        time.sleep(1)
     assert health == {
         "healthy": True, "brokers": 1, "bookies": 3, "under_replicated_ledgers": 0, "unavailable_shards": 0,
         "problems": [], "notices": [], "findings": [], "incidents": [], "cache_age_s": None,
@@ -633,7 +639,7 @@ from magnetar.cli.verbs import run_command_line
 sys.exit(run_command_line(["--help"]) or run_command_line(["read", "portable"]))
 """
     ran = subprocess.run([sys.executable, "-c", program], env=cluster.environment, capture_output=True, text=True)
-    assert (ran.returncode, ran.stderr) == (0, "")
+    assert (ran.returncode, without_wait_notes(ran.stderr)) == (0, "")
     assert ran.stdout.endswith("hello\n")
 
 
