@@ -240,7 +240,7 @@ class Findings:
 
     def _of_shards(self, findings: Iterable[Finding]) -> list[Finding]:
         """Adds the topic to findings about shards. The shards beyond NAMED_PROBLEMS_MAX are listed by id only."""
-        named = []
+        named: list[Finding] = []
         for one in findings:
             topic = self.topics.get(int(one.name), "")
             lacks_topic = topic and not one.topic and len(named) < NAMED_PROBLEMS_MAX
