@@ -9,7 +9,7 @@ NEWEST_PYTHON := 3.14
 # The tests start hundreds of processes. Without cached bytecode, each process would compile all modules.
 unexport PYTHONDONTWRITEBYTECODE
 # Use more workers than there are cores (two), because many tests wait for processes and timeouts.
-PYTEST := $(BIN)/python -m pytest -n 5 --dist worksteal
+PYTEST := $(BIN)/python -m pytest -n 4 --dist worksteal
 PROTO_FILES := $(wildcard proto/magnetar/v1/*.proto proto/magnetar/api/v1/*.proto proto/magnetar/etcd/*.proto)
 
 .DEFAULT_GOAL := help
