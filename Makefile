@@ -72,7 +72,8 @@ sim-pipelines:
 	$(MAKE) sim WITH=pipelines
 
 soak: ROUNDS ?= 10
-soak: $(VENV)/.dev etcd ## Repeat the cluster tests and the simulator for hours
+soak: $(VENV)/.dev etcd ## Run one cluster for an hour, then repeat the cluster tests and the simulator for hours
+	$(MAKE) suite-soak
 	for round in $$(seq $(ROUNDS)); do $(BIN)/python -m pytest tests/cluster -s || exit 1; done
 	$(BIN)/python tests/simulation/run.py --seeds 10000 --brief
 	$(BIN)/python tests/simulation/run.py --plant all --seeds 500

@@ -37,6 +37,9 @@ suite-random-queries: $(VENV)/.dev ## Compare random subqueries, and random quer
 suite-full-size: $(VENV)/.dev etcd ## Run the full-size tests: Kafka clients with 1,000 lost responses and 500 shard moves, ten consumers reading 4 GB concurrently, and an hour of splits and kills; needs 15 GB of disk
 	FULL_SIZE=1 $(BIN)/python -m pytest -s -m full_size $(or $(ONLY),tests/broker/tier tests/kafka/test_faults.py tests/kafka/transactions tests/cluster)
 
+suite-soak: $(VENV)/.dev ## Run one cluster with a fault every minute, and check every message and that its use of resources levels off; MINUTES=60, SEED=x
+	PYTHONPATH=tests $(BIN)/python -m soak.run --minutes $(or $(MINUTES),60) $(if $(SEED),--seed $(SEED))
+
 suite-fuzz: $(VENV)/.dev ## Fuzz the decoders of batches, Kafka requests and Kafka records with atheris; FUZZ_S=300 sets the seconds per decoder
 	$(BIN)/python -m pip install -q 'atheris>=3,<4'
 	for target in $(or $(ONLY),batch requests records); do $(BIN)/python tests/fuzz/run.py $$target $(or $(FUZZ_S),300) || exit; done

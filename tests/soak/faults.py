@@ -1,0 +1,95 @@
+"""The faults and the maintenance that the long-lived cluster undergoes, one at a time.
+
+A restart would hide a leak, so the processes in SURVIVORS are only paused and drained once the run has warmed up.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable, Iterator
+from random import Random
+
+from cluster.harness import LEASE_S, METADATA
+from soak.trial import Trial
+
+SURVIVORS = (METADATA, "broker0", "bookie0", "gateway", "console", "query", "peer")
+DRAINED_S = 25.0
+
+Fault = tuple[Callable[..., Awaitable[None]], *tuple[str, ...]]
+
+
+async def kill(trial: Trial, *names: str) -> None:
+    trial.cluster.kill(*names)
+    await trial.pause(trial.rng.uniform(0, 4 * LEASE_S))
+    await asyncio.to_thread(trial.cluster.restart, *names)
+
+
+async def restart(trial: Trial, name: str) -> None:
+    await asyncio.to_thread(trial.cluster.change, name)
+
+
+async def pause(trial: Trial, name: str) -> None:
+    trial.cluster.pause(name)
+    await trial.pause(trial.rng.uniform(LEASE_S / 2, 3 * LEASE_S))
+    trial.cluster.resume(name)
+
+
+async def drain(trial: Trial, name: str) -> None:
+    servers = trial.admin.brokers if name in trial.cluster.brokers else trial.admin.bookies
+    try:
+        await servers.drain(name)
+        await trial.pause(DRAINED_S)
+    finally:
+        await servers.undrain(name)
+
+
+async def rebalance(trial: Trial) -> None:
+    plan = await trial.admin.rebalance.plan()
+    trial.say(f"the plan has {len(plan.moves)} moves")
+    if plan.moves:
+        await trial.admin.rebalance.apply(plan)
+
+
+async def drain_and_rebalance(trial: Trial, name: str) -> None:
+    await drain(trial, name)
+    await rebalance(trial)
+
+
+async def renew_certificates_and_restart(trial: Trial, name: str) -> None:
+    trial.cluster.issue_certificates()
+    await restart(trial, name)
+
+
+FIRST: list[Fault] = [(kill, METADATA), (kill, "gateway", "peer", "query"), (drain_and_rebalance, "bookie2")]
+REPEATED: list[Fault] = [
+    (kill, "broker1"), (kill, "broker2", "function"), (kill, "bookie1"), (kill, "broker1", "bookie2"),
+    (pause, "broker0"), (pause, "broker2"), (pause, "bookie0"), (pause, METADATA), (pause, "peer"),
+    (restart, "bookie3"), (renew_certificates_and_restart, "broker2"), (drain, "broker0"), (drain, "bookie3"),
+]  # fmt: skip
+
+
+def schedule(rng: Random) -> Iterator[Fault]:
+    yield from FIRST
+    while True:
+        yield from rng.sample(REPEATED, len(REPEATED))
+
+
+def start(trial: Trial, every_s: float) -> None:
+    faults, cluster = schedule(Random(trial.seed)), trial.cluster
+
+    async def inject() -> None:
+        await trial.pause(every_s / 4)
+        if trial.ending.is_set():
+            return
+        rest = asyncio.create_task(trial.pause(every_s * 3 / 4))
+        fault, *names = next(faults)
+        trial.say(f"fault: {fault.__name__} {' '.join(names)}")
+        with trial.recording(fault.__name__):
+            await fault(trial, *names)
+        await rest
+        for name, process in cluster.processes.items():
+            if not process.alive:
+                trial.report(f"{name} exited", f"code {process.exit_code}\n{process.tail()}")
+        await asyncio.to_thread(cluster.heal)
+
+    trial.sender("faults", inject, 0)

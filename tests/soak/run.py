@@ -1,0 +1,154 @@
+"""Runs one cluster for a long time, with a fault every minute: `make suite NAME=soak`.
+
+The run fails if a message goes wrong (`accounting.py`), if the use of a resource keeps growing (`levelling.py`), if a
+client gets an unexpected error, if a process exits or logs a traceback, or if the cluster is not healthy at the end.
+Its folder keeps `report.txt`, `samples.jsonl`, `logs/` and `probes/`.
+"""
+
+from __future__ import annotations
+
+import argparse
+import asyncio
+import json
+import logging
+import random
+import sys
+import time
+from collections import Counter, deque
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+from statistics import median
+
+import structlog
+from soak import churn, faults, levelling, native, protocols, sampling
+from soak.accounting import Account
+from soak.deployment import TIMEOUT_S, Deployment
+from soak.probe import probe_every_loop
+from soak.trial import Trial
+
+from magnetar.client import connect
+
+SAMPLE_S = 13.0
+"""No divisor of a minute, so that the samples fall into all phases of a fault."""
+OVERDUE_MINUTES = 5
+JUDGED_MINUTES_MIN = 45
+"""A shorter run is still warming up in its middle third."""
+END_S = 180
+THREADS = 8
+
+
+async def run(trial: Trial, minutes: float, fault_every_s: float) -> None:
+    samples: list[levelling.Sample] = []
+
+    async def sample() -> None:
+        samples.append(await sampling.sample(trial.cluster))
+        with (trial.cluster.folder / "samples.jsonl").open("a") as file:
+            print(json.dumps({"time": time.strftime("%T"), **samples[-1]}), file=file)
+
+    for application in (*native.APPLICATIONS, *protocols.APPLICATIONS, *churn.APPLICATIONS):
+        with trial.recording(application.__name__):
+            await application(trial)
+    await sample()
+    trial.sender("sampling", sample, SAMPLE_S)
+    faults.start(trial, fault_every_s)
+    await watch(trial, minutes, samples)
+    judge_resources(trial, samples, is_long=minutes >= JUDGED_MINUTES_MIN)
+    await finish(trial)
+    with trial.recording("the last health check"):
+        await wait_until_healthy(trial)
+    for name, process in trial.cluster.processes.items():
+        if count := process.log.read_text(errors="replace").count("Traceback (most recent call last)"):
+            trial.report(f"traceback in {name}", f"{count} in {process.log}")
+
+
+async def watch(trial: Trial, minutes: float, samples: list[levelling.Sample]) -> None:
+    """Prints the progress each minute, and reports the messages that are overdue and the senders that are stuck."""
+    began, cpu_s = time.monotonic(), sampling.cpu_s()
+    marks: deque[list[tuple[Account, int, int]]] = deque()
+    for minute in range(1, int(minutes) + 1):
+        await asyncio.sleep(began + 60 * minute - time.monotonic())
+        marks.append([(account, account.sent, account.confirmed) for account in trial.accounts])
+        for account, sent, confirmed in marks.popleft() if len(marks) > OVERDUE_MINUTES else ():
+            account.expect(sent)
+            if account.confirmed == confirmed:
+                trial.report(f"no progress in {account.name}", f"nothing was confirmed for {OVERDUE_MINUTES} minutes")
+        totals: Counter[str] = Counter()
+        for series, value in samples[-1].items():
+            totals[series.partition(" ")[0]] += value
+        before_s, cpu_s = cpu_s, sampling.cpu_s()
+        trial.say(
+            f"minute {minute}: {sum(account.confirmed for account in trial.accounts):,} messages, "
+            f"{totals['memory'] >> 20} MiB of memory, {totals['tasks']} tasks, {totals['descriptors']} descriptors, "
+            f"{totals['keys'] or 'unknown'} keys, {totals['disk'] >> 20} MiB on disk, "
+            f"{(cpu_s - before_s) / 60:.2f} cores, {trial.findings.total()} failures"
+        )
+    await asyncio.sleep(began + 60 * minutes - time.monotonic())
+
+
+def judge_resources(trial: Trial, samples: list[levelling.Sample], *, is_long: bool) -> None:
+    trial.say(f"process ids, for probes/: {sampling.pids(trial.cluster)}")
+    if not is_long:
+        trial.say(f"growth is judged only in runs of at least {JUDGED_MINUTES_MIN} minutes")
+        return
+    trial.say("the median in each third of the run:")
+    for series in sampling.series(trial.cluster):
+        medians = [median(third) for third in levelling.thirds(samples, series) if third]
+        if any(medians):
+            trial.say(f"{series:28}" + "".join(f"{value:16,.0f}" for value in medians))
+        if problem := levelling.growth(samples, series):
+            trial.report(f"{series} did not level off", problem)
+
+
+async def finish(trial: Trial) -> None:
+    """Stops the senders, waits for their messages, and stops the receivers."""
+    trial.ending.set()
+    await asyncio.wait(trial.senders, timeout=END_S)
+    for _ in range(END_S):
+        if not any(account.missing(account.sent) for account in trial.accounts):
+            break
+        await asyncio.sleep(1)
+    for account in trial.accounts:
+        account.expect(account.sent)
+        trial.say(f"{account.name}: {account.confirmed:,} confirmed, {account.redelivered:,} redelivered")
+    for task in trial.receivers:
+        task.cancel()
+    await asyncio.wait(trial.receivers, timeout=END_S)
+    for task in (*trial.senders, *trial.receivers):
+        if task.cancel():
+            trial.report(f"{task.get_name()} hangs", f"it did not end within {END_S} s")
+    trial.say(f"completed rounds: {dict(trial.rounds)}")
+
+
+async def wait_until_healthy(trial: Trial) -> None:
+    deadline = time.monotonic() + END_S
+    while not (health := await trial.admin.cluster.health()).healthy:
+        assert time.monotonic() < deadline, health.problems
+        await asyncio.sleep(2)
+
+
+async def main(cluster: Deployment, options: argparse.Namespace) -> int:
+    asyncio.get_running_loop().set_default_executor(ThreadPoolExecutor(THREADS))
+    async with connect(timeout=TIMEOUT_S) as client:
+        trial = Trial(cluster, client, options.seed)
+        trial.say(f"seed {options.seed}, folder {cluster.folder}")
+        try:
+            await run(trial, options.minutes, options.fault_every_s)
+        finally:
+            trial.ending.set()  # After Ctrl-C, a sender whose cleanup fails would otherwise start another round.
+        trial.say(f"FAILED: {dict(trial.findings)}" if trial.findings else "passed")
+    return 1 if trial.findings else 0
+
+
+if __name__ == "__main__":
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("--minutes", type=float, default=60)
+    parser.add_argument("--fault-every-s", type=float, default=60)
+    parser.add_argument("--seed", type=int, default=random.randrange(1 << 32), help="repeats the order of the faults")
+    parser.add_argument("--folder", type=Path, default=Path("build/soak", time.strftime("%Y%m%d-%H%M%S")))
+    arguments = parser.parse_args()
+    arguments.folder.joinpath("logs").mkdir(parents=True)
+    logging.basicConfig(filename=arguments.folder / "logs/clients.log", format="%(asctime)s %(name)s %(message)s")
+    structlog.configure(logger_factory=structlog.stdlib.LoggerFactory())
+    with Deployment(arguments.folder.resolve()) as deployment:
+        probe_every_loop(deployment.probes)
+        sys.exit(asyncio.run(main(deployment, arguments)))

@@ -1,0 +1,76 @@
+"""Measures the resources that must level off."""
+
+from __future__ import annotations
+
+import os
+from contextlib import suppress
+from pathlib import Path
+
+import psutil
+from cluster.harness import METADATA
+from soak.deployment import Deployment
+from soak.faults import SURVIVORS
+
+from magnetar.metadata import listing
+from magnetar.metadata.backends.etcd import EtcdMetadata
+from magnetar.metadata.model.keyspace import KeyKind, Keyspace
+from magnetar.metadata.store import MetadataUnavailable
+from magnetar.node.tls import channel_tls_in
+
+KEYSPACE = Keyspace("magnetar")
+PER_PROCESS = ("memory", "descriptors", "threads", "tasks")
+
+
+def pids(cluster: Deployment) -> dict[str, int]:
+    return {name: cluster.pid(name) for name in SURVIVORS} | {"clients": os.getpid()}
+
+
+def series(cluster: Deployment) -> list[str]:
+    """Returns the names of all series. The archive is not among them, because it keeps deleted objects for a day."""
+    return [
+        *(f"{resource} {name}" for resource in PER_PROCESS for name in pids(cluster)),
+        *(f"disk {name}" for name in (METADATA, *cluster.bookies)),
+        *(f"{resource} {kind.name}" for resource in ("keys", "records") for kind in KeyKind),
+    ]
+
+
+async def sample(cluster: Deployment) -> dict[str, int]:
+    found = {f"disk {name}": _disk_bytes(cluster.data_dir(name)) for name in (METADATA, *cluster.bookies)}
+    for name, pid in pids(cluster).items():
+        with suppress(psutil.NoSuchProcess, FileNotFoundError):
+            process = psutil.Process(pid)
+            found[f"memory {name}"] = process.memory_info().rss
+            found[f"descriptors {name}"] = process.num_fds()
+            found[f"threads {name}"] = process.num_threads()
+            found[f"tasks {name}"] = int((cluster.probes / f"{pid}.json").read_text())
+    with suppress(MetadataUnavailable):
+        found |= await _metadata(cluster)
+    return found
+
+
+def cpu_s() -> float:
+    """Returns the processor time of this process and all that it has started."""
+    total = 0.0
+    for process in (psutil.Process(), *psutil.Process().children()):
+        with suppress(psutil.NoSuchProcess):
+            total += sum(process.cpu_times()[:4])
+    return total
+
+
+async def _metadata(cluster: Deployment) -> dict[str, int]:
+    found = {f"{resource} {kind.name}": 0 for resource in ("keys", "records") for kind in KeyKind}
+    tls = channel_tls_in(cluster.pki / "broker")
+    async with await EtcdMetadata.open(f"etcds://{cluster.at(METADATA)}", tls=lambda: tls) as store:
+        async for item in listing.items(store, KEYSPACE.root):
+            kind, _ = KEYSPACE.parse(item.key)
+            found[f"keys {kind.name}"] += 1
+            found[f"records {kind.name}"] += len(item.value)
+    return found
+
+
+def _disk_bytes(folder: Path) -> int:
+    total = 0
+    for path in folder.rglob("*"):
+        with suppress(FileNotFoundError):
+            total += path.stat().st_blocks * 512
+    return total
