@@ -87,8 +87,8 @@ async def settle(
 
 def reshard(trial: Trial, topic: str, every_s: float) -> None:
     async def cut() -> None:
-        found = (await trial.admin.topics.describe(topic, open_only=True)).shards
-        shards = [shard.shard for shard in sorted(found, key=lambda shard: shard.slots)]
+        found = (await trial.admin.topics.describe(topic)).shards
+        shards = [shard.shard for shard in sorted(found, key=lambda shard: shard.slots) if shard.state == "OPEN"]
         try:
             if len(shards) < SHARDS_MAX:
                 await trial.admin.topics.split(topic, trial.rng.choice(shards))
