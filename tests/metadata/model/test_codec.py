@@ -110,6 +110,7 @@ def shards(draw: st.DrawFn) -> ShardRecord:
         floor_time_us=draw(I64),
         kept_from=draw(U64),
         lost_ends=draw(U64),
+        restored_ends=tuple(draw(st.lists(st.builds(records.RestoredEnd, U64, st.none() | U64), max_size=2))),
         added=draw(st.booleans()),
         archive=draw(st.just(records.NO_ARCHIVE) | ARCHIVES),
         compaction=draw(st.just(records.NOT_COMPACTED) | COMPACTIONS),
@@ -278,7 +279,7 @@ def test_every_codec_is_in_this_test() -> None:
     parts |= {"TimestampBounds", "Archive", "TieringPolicy", "AtOffsets", "CompactionState", "TombstoneMark"}
     parts |= {"Reshard", "ReshardedShard", "Scaling", "ScalingPolicy", "RetentionPolicy", "PlacementPolicy", "Replicas"}
     parts |= {"CopyOperation", "ShardOperation"}  # of which each Operation is one
-    parts |= {"Exclusivity", "GeoPolicy", "TopicLink", "GeoSubscription", "Exchange"}
+    parts |= {"Exclusivity", "GeoPolicy", "TopicLink", "GeoSubscription", "Exchange", "RestoredEnd"}
     kinds = {name for name, value in vars(records).items() if isinstance(value, type) and is_dataclass(value)} - parts
     assert len(kinds) == len(set(CODECS) - {"page", "moves", "counter", "text"})
 
@@ -440,7 +441,14 @@ def test_the_stored_form_of_an_operation_does_not_change(operation: Operation, s
 
 def test_the_golden_records_set_every_field_but_defaults_that_mean_something() -> None:
     unset = [field.name for field in fields(SHARD) if getattr(SHARD, field.name) in (0, (), b"", None)]
-    assert set(unset) <= {"first_slot", "added"}
+    assert set(unset) <= {"first_slot", "added", "restored_ends"}
+
+
+def test_the_stored_form_of_restored_ends_does_not_change() -> None:
+    restored = replace(SHARD, restored_ends=(records.RestoredEnd(1, 0), records.RestoredEnd(2, None)))
+    before, ends, after = codec.encode_shard(restored).partition(bytes.fromhex("a2030408011000 a203020802"))
+    assert before + after == codec.encode_shard(SHARD)
+    assert codec.decode_shard(before + ends + after) == restored
 
 
 def test_the_stored_form_of_an_added_partition_does_not_change() -> None:
