@@ -22,6 +22,9 @@ suite-kubernetes: $(VENV)/.dev etcd helm $(VENV)/kubernetes/bin/kubectl ## Test 
 suite-packaging: $(VENV)/.dev etcd $(VENV)/debian/.ready $(VENV)/compose/bin/docker-compose ## Test the manual's commands for systemd, Docker and Compose on a Debian system that debootstrap downloads
 	CI=true $(BIN)/python -m pytest tests/cluster/test_packaging.py
 
+suite-extras: $(VENV)/.dev ## Install each extra alone from the wheel, with its lowest and its newest libraries, and run its page of the manual; ONLY=extra
+	$(BIN)/python -m pytest -n 2 tests/docs/extras_suite.py -k '$(ONLY)'
+
 suite-seaweedfs: $(VENV)/.dev $(VENV)/seaweedfs/bin/weed ## Test tiered storage on a SeaweedFS that micromamba downloads
 	PATH="$(CURDIR)/$(VENV)/seaweedfs/bin:$$PATH" $(BIN)/python -m pytest tests/tier/seaweedfs_suite.py
 

@@ -149,13 +149,14 @@ def test_a_page_runs_and_prints_what_it_shows(
     run_page(page, server, tmp_path, tmp_path_factory.mktemp("bin"))
 
 
-def run_page(page: Path, server: dict[str, str], tmp_path: Path, commands: Path) -> None:
+def run_page(page: Path, server: dict[str, str], tmp_path: Path, commands: Path, programs: Path = BIN) -> None:
+    """Runs a page with the Python and the command in the folder `programs`."""
     blocks = blocks_of(page)
     script = tmp_path / "session.sh"
     script.write_text(session(blocks, tmp_path, server))
-    inherited = () if page.name in AS_INSTALLED else (commands_for_shells(commands),)
+    inherited = () if page.name in AS_INSTALLED or programs != BIN else (commands_for_shells(commands),)
     environment = {
-        "PATH": f"{commands}:{BIN}:{os.environ['PATH']}",
+        "PATH": f"{commands}:{programs}:{os.environ['PATH']}",
         "HOME": str(tmp_path),
         "MAGNETAR_SERVER": server["server"],
         "RUNTIME__DLTHUB_TELEMETRY": "false",
