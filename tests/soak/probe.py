@@ -16,6 +16,7 @@ import sys
 import threading
 import time
 from collections import Counter
+from importlib import import_module
 from itertools import chain, count
 from pathlib import Path
 from typing import Any
@@ -23,8 +24,6 @@ from typing import Any
 INTERVAL_S = 5.0
 INTERVALS_PER_CENSUS = 24
 TYPES_MAX = 200
-METADATA_HISTORY_S = 300.0
-"""The metadata server keeps an hour of history, and has no setting for it. Its disk use would grow for that long."""
 
 
 def probe_every_loop(folder: Path) -> None:
@@ -63,12 +62,24 @@ def _census() -> dict[str, object]:
     }
 
 
+def shorten_histories(command: str) -> None:
+    """Lowers the limits that have no setting, and that a light load would take hours or days to reach.
+
+    Until then these histories grow like leaks, and the code that trims them does not run.
+    """
+    import_module("magnetar.wire.grpc_environment")  # It must come before gRPC, as it does in `main`.
+    if command == "metadata":
+        import_module("magnetar.metadata.server.retention").Retention.__init__.__kwdefaults__["history_s"] = 300.0
+    elif command == "broker":
+        import_module("magnetar.shard.state_table").StateLog.__init__.__kwdefaults__["rewrite_bytes_min"] = 4 << 10
+        import_module("magnetar.catalog.layout").RESHARDS_KEPT = 6
+    elif command == "run":
+        import_module("magnetar.pipelines._state.store").LOG_BYTES_MIN = 32 << 10
+
+
 if __name__ == "__main__":
     from magnetar.cli.main import main
 
     probe_every_loop(Path(sys.argv.pop(1)))
-    if sys.argv[1] == "metadata":
-        from magnetar.metadata.server.retention import Retention
-
-        Retention.__init__.__kwdefaults__["history_s"] = METADATA_HISTORY_S
+    shorten_histories(sys.argv[1])
     main()

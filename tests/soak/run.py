@@ -12,6 +12,7 @@ import asyncio
 import json
 import logging
 import random
+import re
 import sys
 import time
 from collections import Counter, deque
@@ -35,6 +36,8 @@ JUDGED_MINUTES_MIN = 45
 """A shorter run is still warming up in its middle third."""
 END_S = 180
 THREADS = 8
+TRACEBACK = re.compile(r'Traceback \(most recent call last\)|"exception": \[')
+"""As Python prints it, and as the servers log it."""
 
 
 async def run(trial: Trial, minutes: float, fault_every_s: float) -> None:
@@ -57,7 +60,7 @@ async def run(trial: Trial, minutes: float, fault_every_s: float) -> None:
     with trial.recording("the last health check"):
         await wait_until_healthy(trial)
     for name, process in trial.cluster.processes.items():
-        if count := process.log.read_text(errors="replace").count("Traceback (most recent call last)"):
+        if count := len(TRACEBACK.findall(process.log.read_text(errors="replace"))):
             trial.report(f"traceback in {name}", f"{count} in {process.log}")
 
 
