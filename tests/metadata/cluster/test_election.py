@@ -13,6 +13,7 @@ from magnetar.metadata.model.codec import decode_text
 from magnetar.metadata.model.keyspace import Keyspace
 from magnetar.metadata.store import Delete, MetadataStore, Put
 from testing.faulty_store import lose_reply, lose_request, refuse, with_silent_watches
+from testing.memory_store import MemoryStore
 
 Sleep = Callable[[float], Awaitable[None]]
 Candidate = Callable[[str], Election]
@@ -134,3 +135,26 @@ async def test_a_candidate_tries_again_when_the_store_refuses_for_a_moment(candi
     faulty.faults += [refuse]
     await ann.campaign()
     assert ann.leader
+
+
+async def test_candidates_stay_idle_when_the_election_is_older_than_the_history(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    async with MemoryStore(lambda: 0.0, history_changes_max=2) as store:
+        ann, bob = (Election(store, Keyspace("test"), "balancer", name) for name in ("ann", "bob"))
+        await ann.campaign()
+        for number in range(10):
+            await store.txn([], [Put("other", b"%d" % number)])
+        watch, revisions = store.watch, []
+
+        def counted(prefix: str, *, from_revision: int) -> Any:
+            revisions.append(from_revision)
+            assert len(revisions) <= 4, "the candidates keep opening watches"
+            return watch(prefix, from_revision=from_revision)
+
+        monkeypatch.setattr(store, "watch", counted)
+        waiting = asyncio.gather(ann.wait_lost(), bob.campaign())
+        await run_other_tasks()
+        await store.txn([], [Delete(Keyspace("test").election("balancer"))])
+        await waiting
+        assert (ann.leader, bob.leader) == (False, True)

@@ -130,15 +130,27 @@ class Election:
 
     async def _wait_changed(self, seen: KeyValue) -> None:
         """Waits until the key may differ from `seen`. Also returns after a timeout, since a watch can miss changes."""
-        watch = self._store.watch(self._key, from_revision=seen.mod_revision + 1)
+        if await self._watch_after(seen.mod_revision):
+            return
+        # The key is older than the store's history. Every further watch from its revision would also end at once.
+        current = await self._store.range(self._key, limit=1)
+        if seen in current.items:
+            await self._watch_after(current.revision)
+
+    async def _watch_after(self, revision: int) -> bool:
+        """Waits for a change of the key, or a timeout. Returns False if the store no longer has that history."""
+        watch = self._store.watch(self._key, from_revision=revision + 1)
         try:
             async with asyncio.timeout(LISTED_AGAIN_S):
                 async for event in watch:
+                    if not isinstance(event, Changes):
+                        return False
                     # The watch covers a prefix, so it may also report the keys of other elections.
-                    if not isinstance(event, Changes) or any(change.key == self._key for change in event.changes):
-                        return
+                    if any(change.key == self._key for change in event.changes):
+                        break
+            return True
         except TimeoutError:
-            return
+            return True
         finally:
             await watch.close()
 
