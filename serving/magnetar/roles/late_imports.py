@@ -6,13 +6,17 @@ The library is imported only then, and in a thread, so that brokers start faster
 from __future__ import annotations
 
 import asyncio
+import threading
 from collections.abc import Sequence
 from importlib import import_module
+from types import ModuleType
 
 from magnetar.placement.broker_links import BrokerLinks
 from magnetar.shard.geo.peer import PeerTransport
 from magnetar.shard.scheduling.scheduler import ScheduledMessage
 from magnetar.shard.scheduling.scheduler_task import ScheduleTarget
+
+_IMPORTING = threading.Lock()
 
 
 class LateScheduleTarget:
@@ -26,7 +30,7 @@ class LateScheduleTarget:
         self, topic: str, producer: str, messages: Sequence[tuple[int, ScheduledMessage]]
     ) -> tuple[int, str] | None:
         if self._target is None:
-            module = await asyncio.to_thread(import_module, "magnetar.roles.schedule_client")
+            module = await asyncio.to_thread(_import_alone, "magnetar.roles.schedule_client")
             self._target = self._target or module.schedule_client(self._links)
         return await self._target.publish(topic, producer, messages)
 
@@ -41,6 +45,16 @@ class LateScheduleTarget:
 
 async def open_peer_transport(context: str) -> PeerTransport:
     """Implements `OpenTransport`."""
-    module = await asyncio.to_thread(import_module, "magnetar.roles.peer_transport")
+    module = await asyncio.to_thread(_import_alone, "magnetar.roles.peer_transport")
     transport: PeerTransport = await module.open_grpc_transport(context)
     return transport
+
+
+def _import_alone(name: str) -> ModuleType:
+    """Imports a module while no other thread is in this function.
+
+    Two threads that enter the client library through different modules each wait for a module that the other is
+    importing. Python resolves that deadlock with a partially initialized module, and both imports fail.
+    """
+    with _IMPORTING:
+        return import_module(name)
