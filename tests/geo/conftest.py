@@ -9,6 +9,12 @@ from testing.geo_admin import enable, paired
 from testing.geo_world import TOPIC, Regions, two_regions
 
 
+@pytest.fixture(autouse=True)
+def quiet_markers(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Keeps traffic from causing metadata writes at a time that a test does not control."""
+    monkeypatch.setattr("magnetar.broker.geo.control.markers.AFTER_TRAFFIC_S", 3600)
+
+
 @pytest.fixture
 async def regions(tmp_path: Path) -> AsyncIterator[Regions]:
     async with two_regions(tmp_path) as started:

@@ -13,6 +13,7 @@ from magnetar.broker.geo import terms
 from magnetar.client import EARLIEST, NotPrimary
 from magnetar.metadata.model.geo_records import GeoMode, GeoNamespace, GeoPeer
 from magnetar.metadata.model.records import LinkState
+from magnetar.metadata.store import Put
 from magnetar.node.rpc import RpcError, unavailable
 from magnetar.v1 import common_pb2
 from testing.broker_world import eventually
@@ -223,6 +224,10 @@ async def test_a_copy_that_is_too_recent_for_the_marker_is_noticed_when_it_reuse
     past = east.store.inner.snapshot()
     await publish(east, [0])
     await copied(west, 1)
+    await east.clients.aclose()
+    await east.brokers.pop().stop()
+    markers = await east.store.get(east.keyspace.geo_markers(await west.broker.topics.geo.instance()))
+    await past.txn([], [Put(markers.key, markers.value)])
     await roll_back(east, past)
     await publish(east, [1])
     await topic_when(east, lambda one: one.geo.is_diverged)

@@ -8,6 +8,7 @@ from pydantic import BaseModel
 from magnetar.client import LATEST, NotPrimary
 from magnetar.managed_log.tier_access import TierSettings
 from magnetar.tier.store import StoreUnavailable
+from testing.broker_world import eventually
 from testing.geo_admin import add_peer, call, enable, paired, restore_backup, roll_back, topic_when, until
 from testing.geo_links import drained, publish, restart
 from testing.geo_subscriptions import (
@@ -56,7 +57,6 @@ async def lose_state(regions: Regions, go_back=restore_backup) -> None:
     await paired(regions, OLD)
     past = east.store.inner.snapshot()
     await topics.policy(OLD, ttl="30d")
-    await east.broker.geo.control.definitions.markers.renew(east.broker.topics.geo.peers["west"])
     await send(east, OLD, Order(amount=1))
     await publish(east, range(2))
     await subscribe(east, type="queue")
@@ -214,3 +214,20 @@ async def test_a_restored_primary_does_not_issue_the_ids_of_lost_messages(
     assert await schedule(east, 1) != [lost]
     assert not await cancel(east, lost)
     assert await backlog(east, "schedule", LATER) == [1]
+
+
+@pytest.mark.parametrize("name", ["east", "west"])
+async def test_a_copy_from_just_before_some_messages_is_recognized(regions: Regions, monkeypatch, name: str) -> None:
+    monkeypatch.setattr("magnetar.broker.geo.control.markers.AFTER_TRAFFIC_S", 0.01)
+    site = getattr(regions, name)
+    markers = site.broker.geo.control.definitions.markers
+    await enable(regions)
+    await publish(regions.east, [0])
+    await drained(regions.east)
+    await eventually(lambda: not markers._has_traffic)
+    past = site.store.inner.snapshot()
+    await publish(regions.east, [1])
+    await drained(regions.east)
+    await eventually(lambda: not markers._has_traffic)
+    await roll_back(site, past)
+    await eventually(lambda: site.broker.topics.geo.peers[site.peer.name].is_restored)

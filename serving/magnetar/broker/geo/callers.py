@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
+
 from magnetar.broker.geo.terms import with_peer_term
 from magnetar.catalog.errors import geo_conflict
 from magnetar.catalog.geo_records import GeoRecords
@@ -18,6 +20,7 @@ class PeerCallers:
     def __init__(self, records: GeoRecords, connections: PeerConnections) -> None:
         self._records = records
         self._connections = connections
+        self.on_admitted: Callable[[GeoPeer], None] = lambda peer: None
 
     async def admit(self, namespace: str, sender: geo_pb2.GeoSender) -> GeoNamespace:
         """Returns the namespace's record, whose term is at least that of the sender.
@@ -46,6 +49,7 @@ class PeerCallers:
             )
         record = await self.adopt_term(record, peer, sender.term)
         check_chosen(record, is_for_peer=True)
+        self.on_admitted(peer)
         return record
 
     async def identify(self, sender: geo_pb2.GeoSender) -> GeoPeer:

@@ -11,7 +11,7 @@ from collections.abc import Sequence
 from contextlib import suppress
 from functools import partial
 
-from magnetar.broker.geo.callers import check_chosen
+from magnetar.broker.geo.callers import check_chosen, check_not_restored
 from magnetar.broker.geo.control.calls import SharedRuns, call_peer_of
 from magnetar.broker.geo.control.markers import MarkerExchange
 from magnetar.broker.geo.control.namespace_policies import NamespacePolicies
@@ -75,8 +75,10 @@ class Definitions:
 
     async def check_original(self, namespace: str) -> None:
         """Raises RpcError(GEO_CONFLICT) if this cluster is a copy of the cluster that the namespace's peer knows."""
-        await self.markers.verify(await self._parts.connections.peer_of((await self.stored(namespace)).record))
+        peer = await self._parts.connections.peer_of((await self.stored(namespace)).record)
+        await self.markers.verify(peer)
         check_chosen((await self.stored(namespace)).record)
+        self.markers.note_traffic(peer)
 
     async def agree(self, record: GeoNamespace) -> GeoNamespace:
         """Exchanges the namespace's state with the peer, after checking that this cluster is not a copy."""
@@ -183,6 +185,8 @@ class Definitions:
         return None
 
     async def _ask_to_refresh(self, record: GeoNamespace, topics: Sequence[str], *, subjects: bool = False) -> bool:
+        check_not_restored(peer := await self._parts.connections.peer_of(record))
+        await self.markers.renew(peer)  # No copy of the disks that has older definitions is accepted from now on.
         request = pb.RefreshDefinitionsRequest(namespace=record.namespace, topics=topics, subjects=subjects)
         return (await call_peer_of(self._parts, record, request, pb.RefreshDefinitionsResponse)).is_complete
 

@@ -2,7 +2,8 @@
 
 Such a cluster has the instance id and the origins of the original, but it assigns offsets that the original has already
 used. The peer would skip the new messages as duplicates. Each cluster therefore leaves a random marker with its peer,
-and replaces the marker every minute and whenever a broker has started:
+and replaces the marker when a broker has started, before the peer is asked to copy definitions, a second after messages
+or acknowledgements were sent or received, and otherwise every minute:
 
 1. It stores a new marker as `offered`, unless an earlier offer is still unconfirmed.
 2. It asks the peer to exchange the confirmed marker for the offered one.
@@ -12,7 +13,9 @@ and replaces the marker every minute and whenever a broker has started:
 
 from __future__ import annotations
 
+import asyncio
 import secrets
+from contextlib import suppress
 from dataclasses import replace
 from functools import partial
 
@@ -36,7 +39,7 @@ from magnetar.metadata.model.geo_codec import (
 from magnetar.metadata.model.geo_records import GeoMarkers, GeoNamespace, GeoPeer, Marker, as_restored
 from magnetar.metadata.model.keyspace import COUNTER_SHARD
 from magnetar.metadata.model.records import IDS_SKIPPED
-from magnetar.metadata.store import Compare, Operation, Put, exists, unchanged
+from magnetar.metadata.store import Compare, MetadataError, Operation, Put, exists, unchanged
 from magnetar.node.authorization import Rule
 from magnetar.node.declarations import Changes, rpc
 from magnetar.node.rpc import Context, RpcError
@@ -45,6 +48,7 @@ from magnetar.v1 import common_pb2
 from magnetar.v1 import geo_pb2 as pb
 
 MARKER_BYTES = 16
+AFTER_TRAFFIC_S = 1.0
 
 log = structlog.get_logger("magnetar.geo")
 
@@ -65,6 +69,9 @@ class MarkerExchange:
         self._verified: set[str] = set()
         """The instance ids of the peers that have accepted a new marker since this broker started."""
         self._runs: dict[GeoPeer, SharedRuns] = {}
+        self._has_traffic: dict[GeoPeer, bool] = {}
+        """For each peer with a task that renews its marker, whether there was traffic since the last renewal began."""
+        parts.callers.on_admitted = self.note_traffic
 
     async def verify(self, peer: GeoPeer) -> None:
         """Raises GEO_CONFLICT if this cluster is a copy. Only a broker's first call needs the peer.
@@ -78,6 +85,23 @@ class MarkerExchange:
     async def _verify_once(self, peer: GeoPeer) -> None:
         if peer.instance not in self._verified:
             await self.renew(peer)
+
+    def note_traffic(self, peer: GeoPeer) -> None:
+        """Renews the marker soon, so that a copy of the disks from before this traffic is recognized."""
+        if peer not in self._has_traffic:
+            self._parts.tasks.spawn(partial(self._follow_traffic, peer), "renew a marker", peer=peer.name)
+        self._has_traffic[peer] = True
+
+    async def _follow_traffic(self, peer: GeoPeer) -> None:
+        try:
+            while self._has_traffic[peer]:
+                await asyncio.sleep(AFTER_TRAFFIC_S)
+                self._has_traffic[peer] = False
+                if self._parts.topics.geo.peers.get(peer.name) == peer:
+                    with suppress(RpcError, MetadataError):  # The elected broker tries again, and reports the problem.
+                        await (self.renew(peer) if peer.instance in self._verified else self.verify(peer))
+        finally:
+            del self._has_traffic[peer]
 
     async def renew(self, peer: GeoPeer) -> None:
         """Takes the steps in the module docstring until the peer has a marker that did not exist before the call."""
