@@ -128,6 +128,19 @@ async def test_a_repeated_cancellation_spares_another_message_with_the_same_id(
     assert not await cancel(east, same)
 
 
+@pytest.mark.parametrize("has_old_copies", [False, True])
+async def test_the_id_of_a_missing_message_spares_the_copy_at_its_offset(regions: Regions, has_old_copies) -> None:
+    east, west = regions.east, regions.west
+    east.broker.geo._receiver._keeps_identity = lambda: not has_old_copies
+    [id], [same] = await schedule(east, 0), await schedule(west, 1)
+    assert id == same
+    await enable(regions, merge=True)
+    await has_backlog(east, [0, 1], "schedule", LATER)
+    with pytest.raises(OrderRefused, match="both clusters may have issued this id"):
+        await cancel(east, MessageId(id.shard, 1))
+    assert await backlog(east, "schedule", LATER) == [0, 1]
+
+
 async def test_the_plain_id_of_an_unsent_message_cancels_nothing_after_a_failover(
     regions: Regions, monkeypatch: pytest.MonkeyPatch
 ) -> None:

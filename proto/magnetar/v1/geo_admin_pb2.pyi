@@ -237,7 +237,7 @@ class OriginalId(_message.Message):
     def __init__(self, shard_id: _Optional[int] = ..., offset: _Optional[int] = ..., local_shard_id: _Optional[int] = ...) -> None: ...
 
 class ActOnShardResponse(_message.Message):
-    __slots__ = ("is_sealed", "start_offset", "end_offset", "is_confirmed", "is_finished", "copy_offset", "has_finished_copy", "is_local_waiting")
+    __slots__ = ("is_sealed", "start_offset", "end_offset", "is_confirmed", "is_finished", "copy_offset", "has_finished_copy", "is_local_waiting", "is_local_copy")
     IS_SEALED_FIELD_NUMBER: _ClassVar[int]
     START_OFFSET_FIELD_NUMBER: _ClassVar[int]
     END_OFFSET_FIELD_NUMBER: _ClassVar[int]
@@ -246,6 +246,7 @@ class ActOnShardResponse(_message.Message):
     COPY_OFFSET_FIELD_NUMBER: _ClassVar[int]
     HAS_FINISHED_COPY_FIELD_NUMBER: _ClassVar[int]
     IS_LOCAL_WAITING_FIELD_NUMBER: _ClassVar[int]
+    IS_LOCAL_COPY_FIELD_NUMBER: _ClassVar[int]
     is_sealed: bool
     start_offset: int
     end_offset: int
@@ -254,7 +255,8 @@ class ActOnShardResponse(_message.Message):
     copy_offset: int
     has_finished_copy: bool
     is_local_waiting: bool
-    def __init__(self, is_sealed: bool = ..., start_offset: _Optional[int] = ..., end_offset: _Optional[int] = ..., is_confirmed: bool = ..., is_finished: bool = ..., copy_offset: _Optional[int] = ..., has_finished_copy: bool = ..., is_local_waiting: bool = ...) -> None: ...
+    is_local_copy: bool
+    def __init__(self, is_sealed: bool = ..., start_offset: _Optional[int] = ..., end_offset: _Optional[int] = ..., is_confirmed: bool = ..., is_finished: bool = ..., copy_offset: _Optional[int] = ..., has_finished_copy: bool = ..., is_local_waiting: bool = ..., is_local_copy: bool = ...) -> None: ...
 
 class ListGeoRequest(_message.Message):
     __slots__ = ()

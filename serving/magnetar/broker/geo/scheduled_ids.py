@@ -11,7 +11,7 @@ from magnetar.shard.geo.origin_reads import OriginReads
 from magnetar.shard.shard import ServedShard
 from magnetar.shard.work import ShardWork
 from magnetar.v1.geo_admin_pb2 import ActOnShardResponse, OriginalId
-from magnetar.wire.replicated import is_replicated, source_of
+from magnetar.wire.replicated import Source, is_replicated, source_of
 
 MessageId = tuple[int, int]
 """A shard id and an offset."""
@@ -34,7 +34,18 @@ async def find_copy(shard: ServedShard, id: OriginalId) -> ActOnShardResponse:
         found.has_finished_copy = await _copy_offset(shard, original, lambda offset: offset) is not None
     if id.local_shard_id == shard.shard_id:
         found.is_local_waiting = id.offset < shard.log.end_offset and not cursor.is_acked(id.offset)
+        found.is_local_copy = found.is_local_waiting and await _source_at(shard, id.offset) is not None
     return found
+
+
+async def _source_at(shard: ServedShard, offset: int) -> Source | None:
+    """Returns where the message at the offset was copied from, or None if it is no copy or was deleted."""
+    try:
+        [entry, *_] = await shard.log.read(offset, max_bytes=1, tail=True, uncommitted=True)
+    except OffsetTrimmed:
+        return None
+    batches = [one.batch for one in entry.batches if one.first_offset <= offset < one.end_offset]
+    return next((source_of(batch) for batch in batches if is_replicated(batch)), None)
 
 
 async def _copy_offset(shard: ServedShard, original: MessageId, next_wanted: Callable[[int], int]) -> int | None:
@@ -44,12 +55,7 @@ async def _copy_offset(shard: ServedShard, original: MessageId, next_wanted: Cal
         shard.work.attach(copies := ScheduledCopies(shard))
     shard_id, position = original
     async for offset in copies.reads.with_position(position, next_wanted):
-        try:
-            [entry, *_] = await shard.log.read(offset, max_bytes=1, tail=True, uncommitted=True)
-        except OffsetTrimmed:
-            continue
-        batches = [one.batch for one in entry.batches if one.first_offset <= offset < one.end_offset]
-        if any(is_replicated(batch) and source_of(batch).shard_id == shard_id for batch in batches):
+        if (source := await _source_at(shard, offset)) is not None and source.shard_id == shard_id:
             return offset
     return None
 
@@ -64,6 +70,7 @@ def chosen(topic: str, named: MessageId, found: list[tuple[int, ActOnShardRespon
     copies = [(shard_id, one.copy_offset) for shard_id, one in found if one.HasField("copy_offset")]
     # The caller may mean a message that is no longer waiting, for example if it repeats a cancellation.
     may_hit_other = any(one.has_finished_copy for _, one in found) and any(one.is_local_waiting for _, one in found)
+    may_hit_other = may_hit_other or any(one.is_local_copy for _, one in found)
     candidates = {*copies, *([named] if is_local or not copies else [])}
     if len(candidates) > 1 or (may_hit_other and named not in copies):
         raise operation_refused(
