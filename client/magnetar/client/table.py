@@ -56,6 +56,7 @@ class _Rows:
         self.rows: dict[Key, tuple[Any, int]] = {}
         self.order: PartitionOrder | None = None
         self.gaps = RetentionGaps(topic)
+        self._topic = topic
         self._size_bytes = 0
         self._bytes_max = bytes_max
         self._decodes = decodes
@@ -63,7 +64,7 @@ class _Rows:
     def apply(self, messages: Sequence[Message]) -> list[Key]:
         """Applies the messages and returns the changed keys. Raises OrderRefused or SchemaMismatch."""
         changed, rows = [], self.rows
-        for message in messages if self.order is None else list(self.order.newest(messages)):
+        for message in messages if self.order is None else self._newest(self.order, messages):
             if (key := message.key) is None:
                 continue
             before = rows.get(key)
@@ -81,6 +82,16 @@ class _Rows:
                 f"the table is too large: raise max_bytes, or use a reader (max_bytes=`{self._bytes_max}`)"
             )
         return changed
+
+    def _newest(self, order: PartitionOrder, messages: Sequence[Message]) -> list[Message]:
+        had_spread_key, newest = order.has_spread_key, list(order.newest(messages))
+        if order.has_spread_key and not had_spread_key:
+            log.warning(
+                "a key of %s is in several partitions, so its older value can return when the newer message expires: "
+                "give all producers the same partitioner, and copy the table to a new topic",
+                self._topic,
+            )
+        return newest
 
 
 class TableView(Mapping[Key, RowT_co], Generic[RowT_co]):

@@ -69,7 +69,7 @@ async def test_a_tombstone_outlives_a_value_in_another_partition(write, native, 
     assert {one.key for one in left if one.deleted} == {one.key for one in left if one.payload} != set()
 
 
-async def test_a_view_and_a_query_have_the_value_that_was_published_last(write, native, broker) -> None:
+async def test_a_view_and_a_query_have_the_value_that_was_published_last(write, native, broker, caplog) -> None:
     rng, last = random.Random(1), {}
     for number in range(60):
         key = rng.choice(KEYS)
@@ -77,6 +77,7 @@ async def test_a_view_and_a_query_have_the_value_that_was_published_last(write, 
         await write(key, last[key], rng.choice([None, *range(PARTITIONS)]))
     expected = {key: value for key, value in last.items() if value is not None}
     assert await table(native) == expected
+    assert caplog.text.count("is in several partitions") == 1
 
     def query() -> list[dict]:
         with sync.connect(broker.address) as client:

@@ -29,6 +29,8 @@ class PartitionOrder:
         self._values: dict[str | bytes, _Stamp] = {}
         self._deletions: OrderedDict[str | bytes, _Stamp] = OrderedDict()
         self._forgotten_us = -1
+        self.has_spread_key = False
+        """Whether some key was seen in two partitions."""
 
     def newest(self, messages: Iterable[Message]) -> Iterator[Message]:
         """Yields the messages that nothing in another partition has superseded.
@@ -45,6 +47,8 @@ class PartitionOrder:
             known = self._values.get(key) or self._deletions.get(key)
             if known is None and stamp[0] < self._forgotten_us:
                 raise InvalidArgument(f"a partition was read too long after the others: {OVERTAKEN}")
+            if known is not None and known[1] != stamp[1]:
+                self.has_spread_key = True
             if known is None or known[1] == stamp[1] or known < stamp:
                 self._values.pop(key, None)
                 self._deletions.pop(key, None)
