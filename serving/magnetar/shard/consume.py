@@ -257,6 +257,7 @@ class OpenConsumer:
                 is_new=attached.is_new,
                 start_offset=attached.start_offset,
                 compacted_to=attached.compacted_to,
+                merged_at=attached.merged_at,
                 key_ordered=attached.key_ordered,
             )
         )

@@ -154,7 +154,8 @@ class ShardReader:
         self._watch = asyncio.create_task(self._end_with_the_shard(), name=f"reader of shard {self._shard.shard_id}")
         offsets = self._core.next_offset(), self._shard.log.end_offset
         self._core.caught_up_from = self._shard.log.end_offset
-        return Attached(*offsets, True, self._core.cursor_epoch, compacted_to=self._tombstones_from or 0)
+        compacted_to, merged_at = self._tombstones_from or 0, self._shard.log.record.merged_at
+        return Attached(*offsets, True, self._core.cursor_epoch, compacted_to=compacted_to, merged_at=merged_at)
 
     def credit(self, messages: int, size_bytes: int) -> None:
         """Adds flow control credit. Raises RpcError(INVALID_ARGUMENT) if the credit is invalid."""

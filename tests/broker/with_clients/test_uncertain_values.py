@@ -130,20 +130,33 @@ async def test_a_pipeline_stops_at_each_start_until_the_key_is_published_again(c
 
 
 @pytest.mark.parametrize(
-    ("other_parent", "start", "compacted_to", "expected"),
+    ("other_parent", "start", "recorded", "expected"),
     [
-        (range(50, 50), 50, 0, (False, False)),
-        (range(50, 50), 51, 0, (False, True)),
-        (range(50, 50), 51, 60, (False, False)),
-        (None, 10, 0, (False, False)),
-        (None, 50, 0, (True, False)),
+        (range(50, 50), 50, {}, False),
+        (range(50, 50), 51, {}, True),
+        (range(50, 50), 51, {"compacted_to": 60}, False),
+        (None, 10, {}, False),
+        (None, 50, {}, True),
+        (None, 50, {"merged_at": 50}, False),
+        (None, 51, {"merged_at": 50}, True),
     ],
 )
-def test_a_merged_shard_has_a_gap_only_beyond_both_parents(other_parent, start, compacted_to, expected) -> None:
+def test_a_merged_shard_has_a_gap_only_beyond_both_parents(other_parent, start, recorded, expected) -> None:
     gaps = RetentionGaps(TOPIC)
     for shard_id, slots, offsets in ((1, range(4), range(10)), (2, range(4, 8), other_parent)):
         if offsets is not None:
             gaps.opened(shard_id, StoredShard(slots, (), offsets))
             gaps.sealed(shard_id, offsets.stop)
-    gaps.opened(3, StoredShard(range(8), (1, 2), range(start, 90), compacted_to))
-    assert (gaps.begin(), gaps.affect_values) == expected
+    gaps.opened(3, StoredShard(range(8), (1, 2), range(start, 90), **recorded))
+    gaps.begin()
+    assert gaps.affect_values == expected
+
+
+async def test_a_view_learns_where_a_merged_shard_began_without_its_longer_parent(client, monkeypatch) -> None:
+    await client.admin.topics.split(TOPIC, at=[SLOTS // 2])
+    shorter, _, longer = [await write(client, key, 2) for key in (QUIET, BUSY, BUSY)]
+    await client.admin.topics.merge(TOPIC, [longer.shard, shorter.shard])
+    begin = RetentionGaps.begin
+    monkeypatch.setattr(RetentionGaps, "begin", lambda gaps: gaps.deleted(longer.shard) or begin(gaps))
+    async with client.table(TOPIC) as view:
+        assert json.loads(view[QUIET])["n"] == 2

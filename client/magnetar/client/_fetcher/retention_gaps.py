@@ -5,7 +5,8 @@ can therefore lose its first messages, which leaves a *gap*, while an ancestor k
 its last stored message is a value that precedes a gap in its slot. The key still exists, because a tombstone outlives
 the ancestors, but the gap may have had a newer value.
 
-A shard begins at the highest end of its parents, so it has a gap if its first stored offset is higher than that.
+A shard begins at the highest end of its parents, so it has a gap if its first stored offset is higher than that. A
+merged shard records where it began, because one parent may be deleted. If it has no such record, a gap is assumed.
 
 Pure: this module does no I/O.
 """
@@ -30,6 +31,7 @@ class StoredShard(NamedTuple):
     parents: Sequence[int]
     offsets: range
     compacted_to: int = 0
+    merged_at: int = 0
 
     def precedes_start_of(self, other: StoredShard) -> bool:
         """Returns whether this shard has messages that can have the keys of those before the other's first offset."""
@@ -66,21 +68,16 @@ class RetentionGaps:
         self._unchecked.pop(shard_id, None)
         self._ends.pop(shard_id, None)
 
-    def begin(self) -> bool:
-        """Finds the gaps before the first message is read. Returns whether the topic may have further ones.
-
-        That is so if one parent of a merged shard was deleted, because nothing then records where the shard began.
-        """
+    def begin(self) -> None:
+        """Finds the gaps before the first message is read."""
         shards = dict(self._unchecked)
         was_compacted = any(one.compacted_to for one in shards.values())
         # The compaction of a descendant can empty a shard, and removes the same keys from all of its ancestors.
         self._unchecked = {shard_id: one for shard_id, one in shards.items() if one.offsets or not was_compacted}
-        for trimmed in self.take_trimmed():
+        for trimmed in (*self.take_trimmed(), *filter(self._starts_late, self._unchecked.values())):
             for shard_id, shard in shards.items():
                 if shard.precedes_start_of(trimmed):
                     self._slots.setdefault(shard_id, []).append(trimmed.slots)
-        possible = [one for one in self._unchecked.values() if self._starts_late(one)]
-        return any(shard.precedes_start_of(one) for one in possible for shard in shards.values())
 
     def take_trimmed(self) -> list[StoredShard]:
         """Returns, only once, the shards that are now known to have a gap."""
@@ -90,7 +87,7 @@ class RetentionGaps:
 
     def _starts_late(self, shard: StoredShard) -> bool:
         ends = [self._ends[parent] for parent in shard.parents if parent in self._ends]
-        return bool(ends) and shard.offsets.start > max(shard.compacted_to, *ends)
+        return bool(ends) and shard.offsets.start > max(shard.compacted_to, shard.merged_at, *ends)
 
     def note(self, messages: Iterable[Message]) -> None:
         """Updates the uncertain keys with the reader's next messages. Raises OrderRefused if there are too many."""

@@ -107,7 +107,8 @@ class TableFetcher(ReaderFetcher):
         if not self.opened_once and not self._topic_owner.is_compacted:
             shard, offsets = self._first_location, range(opened.next_offset, opened.end_offset)
             slots = range(shard.first_slot, shard.last_slot + 1)
-            self.gaps.opened(self.shard_id, StoredShard(slots, shard.parents, offsets, opened.compacted_to))
+            stored = StoredShard(slots, shard.parents, offsets, opened.compacted_to, opened.merged_at)
+            self.gaps.opened(self.shard_id, stored)
             if not shard.open:
                 self.gaps.sealed(self.shard_id, opened.end_offset)
         super().opened(opened)
@@ -152,7 +153,8 @@ class TableFetcher(ReaderFetcher):
         read.unopened.discard(self.shard_id)
         if not read.has_begun and not read.unopened:
             read.has_begun = True
-            if read.gaps.begin() or read.gaps.affect_values:
+            read.gaps.begin()
+            if read.gaps.affect_values:
                 log.warning(
                     "the table of %s may have outdated values, because retention has deleted newer messages before "
                     "those of a shard that was split or merged: use a compacted topic for a table",

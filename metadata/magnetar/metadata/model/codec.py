@@ -216,6 +216,7 @@ def encode_shard(record: ShardRecord) -> bytes:
         archive=archive_to_message(record.archive) if record.archive.next else None,
         compaction=_compaction_to_message(record.compaction),
         added=record.added,
+        merged_at=record.merged_at,
         exclusive_epoch=record.exclusivity.epoch,
         exclusive=record.exclusivity.is_exclusive,
     ).SerializeToString(deterministic=True)
@@ -256,6 +257,7 @@ def decode_shard(data: bytes) -> ShardRecord:
         archive=archive_from_message(message.archive) if message.HasField("archive") else NO_ARCHIVE,
         compaction=_compaction_from_message(message.compaction) if message.HasField("compaction") else NOT_COMPACTED,
         added=message.added,
+        merged_at=message.merged_at,
         exclusivity=Exclusivity(message.exclusive_epoch, message.exclusive),
     )
 

@@ -298,6 +298,7 @@ class ShardRecord:
         added: As in `LayoutShard`.
         exclusivity: The newest exclusivity of the topic that the shard enforces.
         restored_ends: One item for each restore of the metadata, oldest first (see `restored_ends.py`).
+        merged_at: For a merged shard, the offset of its first message ever; 0 if an older broker wrote the record.
     """
 
     shard_id: int
@@ -325,6 +326,7 @@ class ShardRecord:
     added: bool = False
     exclusivity: Exclusivity = ALWAYS_SHARED
     restored_ends: tuple[RestoredEnd, ...] = ()
+    merged_at: int = 0
 
     @property
     def log_start(self) -> int:

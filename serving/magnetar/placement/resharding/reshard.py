@@ -201,6 +201,7 @@ def new_shards(
             created_us=now_us,
             floor_time_us=inherited.last_time_us,
             exclusivity=topic.exclusivity,
+            merged_at=start if len(plan.parents) > 1 else 0,
         )
         children.append(NewShard(record, ledger))
     return tuple(children)

@@ -106,6 +106,7 @@ class Attached:
     start_offset: int = 0
     compacted_to: int = 0
     key_ordered: bool = False
+    merged_at: int = 0
 
 
 class Subscription(ABC):
