@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import pytest
 
-from magnetar.catalog.policy import TIME_MAX_US
+from magnetar.catalog.compaction import CLEANUP, with_kafka_settings
+from magnetar.catalog.policy import DAY_US, TIME_MAX_US, rules_of
+from magnetar.kafka.handlers.topics import with_changes
 from magnetar.kafka.partitions.configs import (
     InvalidSetting,
     SettingChange,
@@ -16,7 +18,7 @@ from magnetar.kafka.partitions.configs import (
     retention_of,
     shown_topic,
 )
-from magnetar.metadata.model.records import RetentionPolicy
+from magnetar.metadata.model.records import Cleanup, Policy, RetentionPolicy, TopicRecord
 
 SET, DELETE, APPEND, SUBTRACT = SettingChange
 
@@ -141,3 +143,29 @@ def test_settings_of_newer_kafka_releases_are_accepted_and_shown_once_they_are_s
         assert {one.name: one.value for one in shown if one.name in newer} == settings
     with pytest.raises(InvalidSetting, match="1 to 17"):
         checked([("compression.lz4.level", "18")])
+
+
+YEAR_US = 365 * DAY_US
+COMPACTED = ((CLEANUP, "compact"),)
+
+
+@pytest.mark.parametrize(
+    ("stored", "cleanup", "before_us", "changes", "compacts", "after_us"),
+    [
+        ((), Cleanup.COMPACT, None, [(CLEANUP, APPEND, "compact")], True, TIME_MAX_US),
+        ((), Cleanup.COMPACT_DELETE, None, [(CLEANUP, SUBTRACT, "delete")], True, TIME_MAX_US),
+        ((), Cleanup.COMPACT, TIME_MAX_US, [(CLEANUP, SET, "delete")], False, TIME_MAX_US),
+        ((), None, YEAR_US, [(CLEANUP, SET, "compact"), (CLEANUP, APPEND, "delete")], True, YEAR_US),
+        (COMPACTED, Cleanup.COMPACT, YEAR_US, [(CLEANUP, SET, "delete")], False, YEAR_US),
+        (COMPACTED, Cleanup.COMPACT, TIME_MAX_US, [(CLEANUP, SET, "delete")], False, 7 * DAY_US),
+        (COMPACTED, Cleanup.DELETE, TIME_MAX_US, [("segment.ms", SET, "5")], False, TIME_MAX_US),
+        (COMPACTED, Cleanup.DELETE, YEAR_US, [("retention.ms", SET, "5")], False, 5_000),
+    ],
+)
+def test_a_client_changes_what_an_operator_has_set(stored, cleanup, before_us, changes, compacts, after_us):
+    policy = Policy(keeping=RetentionPolicy(before_us, cleanup=cleanup))
+    record = TopicRecord("a/b/c", 1, (), policy=policy, partitions=1, kafka_settings=stored, exact_retention=True)
+    for name, operation, value in changes:
+        asked = {"name": name, "config_operation": operation, "value": value}
+        record = with_kafka_settings(with_changes(record, [asked]), {name})
+    assert (record.policy.keeping.compacts, rules_of(record, {}).retention_us) == (compacts, after_us)

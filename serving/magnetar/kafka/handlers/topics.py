@@ -12,7 +12,7 @@ from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
 from dataclasses import replace
 from typing import TYPE_CHECKING
 
-from magnetar.catalog.compaction import check_lags, compaction_after, with_kafka_settings
+from magnetar.catalog.compaction import CLEANUP, check_lags, compaction_after, with_kafka_settings
 from magnetar.catalog.errors import rpc_error_of, topic_not_found
 from magnetar.catalog.partitions import PARTITIONS_MAX, Partitions, partition_shards, with_partitions
 from magnetar.catalog.policy import InvalidPolicy, policy_of
@@ -24,11 +24,14 @@ from magnetar.kafka.partitions.configs import (
     ShownSetting,
     altered,
     checked,
+    forbids_deletion,
+    overridden_retention,
     retention_after,
     retention_of,
     shown_broker,
     shown_topic,
     tiering_after,
+    with_cleanup,
 )
 from magnetar.kafka.partitions.topic_ids import NO_ID
 from magnetar.kafka.protocol.apis import RULES, ApiKey, Handlers, KafkaRequest, Message, Response
@@ -201,7 +204,10 @@ class TopicRequests:
 
     def _shown_topic(self, record: TopicRecord) -> list[ShownSetting]:
         applied = policy_of(record, self._topics.policies.known).keeping
-        return shown_topic(dict(record.kafka_settings), applied, self._broker.max_message_bytes)
+        settings = dict(record.kafka_settings)
+        if CLEANUP in settings:
+            settings = with_cleanup(settings, record.policy.keeping)
+        return shown_topic(settings, applied, self._broker.max_message_bytes)
 
     async def _alter_configs(self, request: KafkaRequest) -> Response:
         async def alter(asked: Message) -> Message:
@@ -376,8 +382,14 @@ def with_settings(record: TopicRecord, asked: Sequence[Message]) -> TopicRecord:
 
 
 def _altered(record: TopicRecord, changes: Sequence[tuple[str, int, str | None]]) -> TopicRecord:
-    before, names = dict(record.kafka_settings), [name for name, _, _ in changes]
+    """Applies the changes to the settings as the client sees them, which include an operator's changes."""
+    stored, names, own = dict(record.kafka_settings), [name for name, _, _ in changes], record.policy.keeping
+    before = with_cleanup(stored, own) if CLEANUP in (*stored, *names) else stored
     settings = altered(before, changes)
+    if len({forbids_deletion(one) for one in (stored, before, settings)}) > 1:
+        # The policy's limits are derived from the settings again, which would forget those of the operator.
+        before = before | overridden_retention(stored, own) | overridden_retention(before, own)
+        settings = altered(before, changes)
     after = replace(record, kafka_settings=tuple(sorted(settings.items())))
     keeping = retention_after(record.policy.keeping, before, settings, names)
     if keeping == record.policy.keeping:

@@ -22,9 +22,9 @@ from dataclasses import dataclass, replace
 from enum import IntEnum
 from typing import NamedTuple
 
-from magnetar.catalog.compaction import CLEANUP, CLEANUP_NAMES, DURATIONS, RATIO, compaction_after
+from magnetar.catalog.compaction import CLEANUP, CLEANUP_NAMES, DURATIONS, RATIO, compaction_after, requested_cleanup
 from magnetar.catalog.policy import KAFKA_RETENTION_US, TIME_MAX_US
-from magnetar.metadata.model.records import NEVER_OFFLOAD, RetentionPolicy, TieringPolicy
+from magnetar.metadata.model.records import NEVER_OFFLOAD, Cleanup, RetentionPolicy, TieringPolicy
 
 MESSAGE_BYTES = "max.message.bytes"
 TIMESTAMP_TYPE = "message.timestamp.type"
@@ -201,6 +201,23 @@ def retention_after(
     if RETENTION_BYTES in changed or was.retention_bytes != wanted.retention_bytes:
         policy = replace(policy, retention_bytes=wanted.retention_bytes)
     return policy
+
+
+def with_cleanup(settings: Mapping[str, str], policy: RetentionPolicy) -> dict[str, str]:
+    """Returns the settings with the cleanup policy that an operator has given the topic, if it differs."""
+    if policy.cleanup is None or policy.cleanup is (requested_cleanup(settings) or Cleanup.DELETE):
+        return dict(settings)
+    return {**settings, CLEANUP: CLEANUP_NAMES[policy.cleanup]}
+
+
+def overridden_retention(settings: Mapping[str, str], policy: RetentionPolicy) -> dict[str, str]:
+    """Returns, as settings, the limits of the topic's own policy that these settings do not imply."""
+    wanted, found = retention_of(settings), {}
+    if policy.retention_us and policy.retention_us != wanted.retention_us:
+        found[RETENTION_MS] = UNLIMITED if policy.retention_us >= TIME_MAX_US else str(policy.retention_us // 1_000)
+    if policy.retention_bytes not in (None, wanted.retention_bytes):
+        found[RETENTION_BYTES] = str(policy.retention_bytes or UNLIMITED)
+    return found
 
 
 def tiering_after(policy: TieringPolicy, settings: Mapping[str, str], changed: Collection[str]) -> TieringPolicy:
