@@ -339,3 +339,15 @@ def test_transitive_modes_compare_with_all_versions() -> None:
     assert compared_versions(FULL, [1, 2, 3]) == [3]
     assert compared_versions(Compatibility.FULL_TRANSITIVE, [1, 2, 3]) == [1, 2, 3]
     assert not compared_versions(BACKWARD, [])
+
+
+def test_branches_of_a_union_may_differ_only_in_their_namespace() -> None:
+    def events(**types: str) -> SchemaText:
+        branches = [
+            {"type": "record", "name": f"{namespace}.Created", "fields": [{"name": "id", "type": type}]}
+            for namespace, type in types.items()
+        ]
+        return SchemaText(AVRO, json.dumps(branches))
+
+    assert problems(BACKWARD, events(orders="long", users="string"), events(orders="int", users="string")) == []
+    assert problems(BACKWARD, events(orders="int", users="string"), events(orders="int", users="int"))

@@ -212,8 +212,11 @@ def _is_valid_default(schema: Any, value: Any) -> bool:
     return isinstance(value, str)
 
 
-def _branch_for(branches: Iterable[Any], writer: Any) -> Any:
+def _branch_for(branches: Collection[Any], writer: Any) -> Any:
     """Returns the union branch that reads the writer's type, or None if there is none."""
+    for branch in branches if writer.type in _NAMED else ():  # Branches may differ only in their namespace.
+        if branch.type == writer.type and branch.fullname == writer.fullname:
+            return branch
     readable = None
     for branch in branches:
         if branch.type == writer.type and (branch.type not in _NAMED or _has_name(branch, writer)):
