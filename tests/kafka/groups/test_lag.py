@@ -106,3 +106,8 @@ async def test_the_lag_of_a_group_is_in_the_metrics_until_it_was_unused_for_long
     await client.in_group(ApiKey.HEARTBEAT)
     await broker._kafka._group_lag.measure()
     assert broker.lag_task.groups == {}
+
+
+async def test_a_negative_offset_counts_as_no_offset(client, admin):
+    assert await client.commit(-1) == ErrorCode.NONE
+    assert await admin.admin.subscriptions.list("orders") == []

@@ -111,7 +111,8 @@ class SeenGroup:
 
     def __init__(self, name: str, group: ServedGroup) -> None:
         self.name = name
-        self.offsets = dict(group.offsets)
+        self.offsets = {shard_id: one for shard_id, one in group.offsets.items() if one.offset >= 0}
+        """Clients may commit a negative offset, which means that the group has no position."""
         self.consumers: dict[str, list[tuple[int, MemberRecord]]] = defaultdict(list)
         """The assigned partitions of each topic, each with the member that consumes it."""
         record = group.core.record()

@@ -266,7 +266,7 @@ class GroupMirror:
         async def move(shard_id: int) -> bool:
             found = self._offsets(key, (shard_id,)).get(shard_id)
             offset = 0
-            if found is not None and found.term == term:
+            if found is not None and found.term == term and found.offset > 0:
                 skips_since = topic.restore_skips - found.restore_skips
                 offset = await self._broker.group_reports.surviving_offset(
                     topic.topic, shard_id, found.offset, skips_since
