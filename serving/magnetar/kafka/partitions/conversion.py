@@ -24,8 +24,11 @@ BATCH_BYTES = 230
 For a batch with one message, this often exceeds the size of the records.
 """
 
-_Key = tuple[int, int, int, bytes]
-"""The shard, and a batch's first offset, count and present messages. Compaction changes at least one of these."""
+_Key = tuple[int, int, int, bytes, int]
+"""The shard, and a batch's first offset, count and present messages. Compaction changes at least one of these.
+
+The publish time follows, because new batches reuse the offsets of a lost tail.
+"""
 
 
 class ConvertedBatches:
@@ -39,7 +42,7 @@ class ConvertedBatches:
 
     async def records(self, shard_id: int, batch: EntryBatch, publish_time_us: int) -> bytes:
         """Returns a stored batch's messages as Kafka record batches with their offsets. Raises MalformedBatch."""
-        key = shard_id, batch.first_offset, batch.count, batch.present
+        key = shard_id, batch.first_offset, batch.count, batch.present, publish_time_us
         records = self._kept.get(key)
         if records is not None:
             self._kept.move_to_end(key)
