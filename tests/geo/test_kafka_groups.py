@@ -544,6 +544,17 @@ async def test_a_group_resumes_at_the_restored_end_until_it_commits_again(region
     assert await east.committed() == 5
 
 
+@pytest.mark.parametrize("asks_first", [False, True])
+async def test_a_restore_by_an_older_version_lowers_offsets_too(
+    regions: Regions, monkeypatch: pytest.MonkeyPatch, asks_first: bool
+) -> None:
+    monkeypatch.setattr("magnetar.metadata.cluster.backup.with_restore", lambda *_: ())
+    east = await restored_behind_its_group(regions.east)
+    if not asks_first:
+        await east.publish(*range(100, 106))
+    assert await east.committed() == 2
+
+
 async def test_an_offset_beyond_the_restored_end_acknowledges_no_new_message_at_the_peer(regions: Regions) -> None:
     await restored_behind_its_group(regions.east)
     east, west = await peers(regions)

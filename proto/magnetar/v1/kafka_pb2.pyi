@@ -47,7 +47,7 @@ class StoredGroupMember(_message.Message):
     def __init__(self, member_id: _Optional[str] = ..., instance_id: _Optional[str] = ..., client_id: _Optional[str] = ..., client_host: _Optional[str] = ..., session_ms: _Optional[int] = ..., rebalance_ms: _Optional[int] = ..., metadata: _Optional[bytes] = ..., assignment: _Optional[bytes] = ...) -> None: ...
 
 class StoredGroupOffset(_message.Message):
-    __slots__ = ("topic", "partition", "offset", "metadata", "time_us", "leader_epoch", "restore_skips", "term")
+    __slots__ = ("topic", "partition", "offset", "metadata", "time_us", "leader_epoch", "restore_skips", "loss_epoch", "term")
     TOPIC_FIELD_NUMBER: _ClassVar[int]
     PARTITION_FIELD_NUMBER: _ClassVar[int]
     OFFSET_FIELD_NUMBER: _ClassVar[int]
@@ -55,6 +55,7 @@ class StoredGroupOffset(_message.Message):
     TIME_US_FIELD_NUMBER: _ClassVar[int]
     LEADER_EPOCH_FIELD_NUMBER: _ClassVar[int]
     RESTORE_SKIPS_FIELD_NUMBER: _ClassVar[int]
+    LOSS_EPOCH_FIELD_NUMBER: _ClassVar[int]
     TERM_FIELD_NUMBER: _ClassVar[int]
     topic: str
     partition: int
@@ -63,8 +64,9 @@ class StoredGroupOffset(_message.Message):
     time_us: int
     leader_epoch: int
     restore_skips: int
+    loss_epoch: int
     term: int
-    def __init__(self, topic: _Optional[str] = ..., partition: _Optional[int] = ..., offset: _Optional[int] = ..., metadata: _Optional[str] = ..., time_us: _Optional[int] = ..., leader_epoch: _Optional[int] = ..., restore_skips: _Optional[int] = ..., term: _Optional[int] = ...) -> None: ...
+    def __init__(self, topic: _Optional[str] = ..., partition: _Optional[int] = ..., offset: _Optional[int] = ..., metadata: _Optional[str] = ..., time_us: _Optional[int] = ..., leader_epoch: _Optional[int] = ..., restore_skips: _Optional[int] = ..., loss_epoch: _Optional[int] = ..., term: _Optional[int] = ...) -> None: ...
 
 class StoredGroupTopic(_message.Message):
     __slots__ = ("topic_id", "name", "partitions")

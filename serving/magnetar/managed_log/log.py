@@ -36,7 +36,7 @@ from magnetar.managed_log.errors import (
 from magnetar.managed_log.offloading import evicted_part
 from magnetar.managed_log.owned_shard import LogParts, OwnedShard, PlacementSource
 from magnetar.managed_log.ownership import LogOwnership
-from magnetar.managed_log.recovery import Inheritance, TakenOver, end_ledgers, inherit, take_over
+from magnetar.managed_log.recovery import Inheritance, OnLoss, TakenOver, end_ledgers, inherit, take_over
 from magnetar.managed_log.replay import ReplayLimit
 from magnetar.managed_log.segment_reads import SegmentReads
 from magnetar.managed_log.segments.cache import ReadCache, StoredEntry
@@ -193,7 +193,9 @@ class ManagedLog:
         return opened
 
     @staticmethod
-    async def recover_and_close(metadata: ShardMetadata, parts: LogParts, *, accept_loss: bool = False) -> None:
+    async def recover_and_close(
+        metadata: ShardMetadata, parts: LogParts, *, accept_loss: bool = False, on_loss: OnLoss | None = None
+    ) -> None:
         """Recovers and closes the ledgers that the previous owner left open, without opening the log.
 
         This broker must have claimed the shard through `metadata`. It remains the owner, as after an idle close.
@@ -202,7 +204,7 @@ class ManagedLog:
         """
         shard = OwnedShard(metadata, parts, lambda released: None)
         try:
-            await end_ledgers(shard, accept_loss=accept_loss)
+            await end_ledgers(shard, accept_loss=accept_loss, on_loss=on_loss)
         finally:
             shard.abandon(CLOSED)
 

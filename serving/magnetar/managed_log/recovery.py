@@ -24,7 +24,7 @@ from bookies.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Coroutine
+from collections.abc import Awaitable, Callable, Coroutine
 from dataclasses import dataclass, replace
 from functools import partial
 from typing import Any, TypeVar
@@ -40,8 +40,16 @@ from magnetar.managed_log.losses import UNKNOWN_OFFSET, substitutes
 from magnetar.managed_log.owned_shard import OwnedShard, Retry
 from magnetar.managed_log.segments.chain import link_segment
 from magnetar.metadata.cluster.shards import ShardChange
-from magnetar.metadata.model.records import NO_ENTRY, LedgerRecord, Segment, ShardRecord
-from magnetar.metadata.model.restored_ends import with_recovery
+from magnetar.metadata.model.records import (
+    EPOCHS_SKIPPED,
+    IDS_SKIPPED,
+    NO_ENTRY,
+    LedgerRecord,
+    LostTail,
+    Segment,
+    ShardRecord,
+)
+from magnetar.metadata.model.restored_ends import unrecorded_skips, with_recovery, with_restore
 from magnetar.metadata.store import MetadataUnavailable
 from magnetar.wire.entry import EntryInfo, MalformedEntry, peek_entry
 
@@ -51,6 +59,9 @@ REPLAY_READ_ENTRIES = 256
 
 T = TypeVar("T")
 U = TypeVar("U")
+
+OnLoss = Callable[[LostTail], Awaitable[None]]
+"""Called when the end of a log with an accepted loss is known, and before a new message can follow that end."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -105,7 +116,7 @@ async def take_over(shard: OwnedShard) -> TakenOver:
     return TakenOver(ended.end_offset, ended.last_time_us, replay)
 
 
-async def end_ledgers(shard: OwnedShard, *, accept_loss: bool = False) -> Ended:
+async def end_ledgers(shard: OwnedShard, *, accept_loss: bool = False, on_loss: OnLoss | None = None) -> Ended:
     """Recovers and closes the shard's open ledgers (steps 1 to 3 of the module docstring).
 
     `accept_loss` means that an operator accepts the loss of the entries that no bookie returns. Raises the same errors
@@ -134,6 +145,8 @@ async def end_ledgers(shard: OwnedShard, *, accept_loss: bool = False) -> Ended:
         kept_from = min(record.kept_from, plan.end_offset)
         after = replace(plan.change.record, lost_ends=record.lost_ends + 1, kept_from=kept_from)
         plan.change = replace(plan.change, record=after)
+        if on_loss is not None:
+            await on_loss(LostTail(record.shard_id, record.epoch, plan.end_offset))
     if plan.change != ShardChange(record):
         await shard.change(plan.build)
     return Ended(plan.end_offset, plan.last_time_us, cursors.record if cursors is not None else None)
@@ -229,6 +242,8 @@ class _Plan:
 
     def end_restores(self) -> None:
         record = self.change.record
+        if (skips := unrecorded_skips(record)) and _ends_as_restored(record):
+            record = replace(record, restored_ends=with_restore(record.restored_ends, skips))
         if record.restored_ends:
             self._apply(replace(record, restored_ends=with_recovery(record.restored_ends, self.end_offset)))
 
@@ -257,6 +272,13 @@ class _Plan:
         self.change = replace(
             change, record=record, put_ledgers=change.put_ledgers + put, delete_ledgers=change.delete_ledgers + delete
         )
+
+
+def _ends_as_restored(record: ShardRecord) -> bool:
+    """Returns whether it is certain that no message was appended since the last restore, which skipped ledger ids."""
+    if not record.segments:
+        return record.start_offset == 0
+    return record.segments[-1].ledger_id < record.lost_ends // EPOCHS_SKIPPED * IDS_SKIPPED
 
 
 async def _gather_all(

@@ -17,6 +17,7 @@ import structlog
 from magnetar.catalog.errors import rpc_error_of
 from magnetar.managed_log.log import ManagedLog
 from magnetar.managed_log.owned_shard import LogParts
+from magnetar.managed_log.recovery import OnLoss
 from magnetar.managed_log.segments.retention import DEFAULT_RULES, ClosedLog, look_again_us
 from magnetar.metadata.cluster.shards import ShardMetadata, ShardNotFound
 from magnetar.metadata.model.records import ShardRecord, ShardState
@@ -103,7 +104,7 @@ class IdleShards:
         await ManagedLog.recover_and_close(metadata, self._parts)
         self.add(metadata.record)
 
-    async def accept_loss(self, shard_id: int) -> None:
+    async def accept_loss(self, shard_id: int, on_loss: OnLoss) -> None:
         """Claims the shard from any owner and closes its ledgers, discarding the entries that no bookie returns.
 
         Raises LogError or LedgerError, in which case nothing is discarded, and the errors of `Ownership.seize`.
@@ -114,12 +115,12 @@ class IdleShards:
                 self._served.release(shard, "an operator accepted the loss of entries in the shard")
             else:
                 await self._served.wait_while_busy(shard_id)
-        work = self._served.begin(shard_id, ServingState.CLOSING, self._accept_loss(shard_id))
+        work = self._served.begin(shard_id, ServingState.CLOSING, self._accept_loss(shard_id, on_loss))
         await shield(work)
 
-    async def _accept_loss(self, shard_id: int) -> None:
+    async def _accept_loss(self, shard_id: int, on_loss: OnLoss) -> None:
         metadata = await self._ownership.seize(shard_id)
-        await ManagedLog.recover_and_close(metadata, self._parts, accept_loss=True)
+        await ManagedLog.recover_and_close(metadata, self._parts, accept_loss=True, on_loss=on_loss)
         self.add(metadata.record)
 
     def add(self, record: ShardRecord, closed: ManagedLog | None = None, due_us: int | None = None) -> None:

@@ -218,6 +218,7 @@ CODECS: dict[str, st.SearchStrategy[Any]] = {
         *(U32, st.dictionaries(TEXT, TEXT, max_size=3).map(lambda found: tuple(sorted(found.items())))),
         st.booleans(),
         exclusivity=EXCLUSIVITIES,
+        lost_tails=tuples(st.builds(records.LostTail, ID, U64, U64)),
         geo=st.just(records.NEVER_LINKED)
         | st.builds(
             records.TopicLink,

@@ -672,6 +672,15 @@ NEVER_LINKED = TopicLink()
 
 
 @dataclass(frozen=True, slots=True)
+class LostTail:
+    """The offset at which a shard's log ended when an operator accepted a loss, in this epoch of the shard."""
+
+    shard_id: int
+    epoch: int
+    offset: int
+
+
+@dataclass(frozen=True, slots=True)
 class TopicRecord:
     """The record of a topic.
 
@@ -685,6 +694,7 @@ class TopicRecord:
         exact_retention: Whether the retention policy limits how long messages are kept even if the topic has no
             subscription.
         created_by: The principal that created the topic, if that principal had a topic limit at the time.
+        lost_tails: The accepted losses in the topic's partitions, oldest first (see `restored_ends.py`).
         restoring: While the topic is being restored from an archive, the name of the archive object that describes the
             topic.
     """
@@ -707,6 +717,7 @@ class TopicRecord:
     restoring: str = ""
     exclusivity: Exclusivity = ALWAYS_SHARED
     geo: TopicLink = NEVER_LINKED
+    lost_tails: tuple[LostTail, ...] = ()
 
     @property
     def restore_skips(self) -> int:

@@ -3,14 +3,19 @@
 An offset that is stored outside its shard, such as that of a Kafka group, can survive the messages below it. It is
 therefore stored with the topic's `restore_skips`, which shows how many restores have happened since.
 
+An accepted loss reuses offsets too, but in one shard and while brokers are running. Its end is stored in the topic's
+record, which all brokers watch, and an offset is stored with the epoch of its shard's last loss.
+
 Pure: this module does no I/O.
 """
 
 from __future__ import annotations
 
-from magnetar.metadata.model.records import RestoredEnd
+from magnetar.metadata.model.records import EPOCHS_SKIPPED, LostTail, RestoredEnd, ShardRecord
 
 RESTORED_ENDS_MAX = 16
+LOST_TAILS_MAX = 4
+"""The limit for one shard."""
 
 RestoredEnds = tuple[RestoredEnd, ...]
 
@@ -37,3 +42,25 @@ def surviving_offset(ends: RestoredEnds, offset: int, skips_since: int) -> int |
             return None
         offset, skips_since = min(offset, end.offset), skips_since - end.skips
     return offset
+
+
+def unrecorded_skips(record: ShardRecord) -> int:
+    """Returns the skips of the restores that an older version made, which added no item."""
+    return max(record.lost_ends // EPOCHS_SKIPPED - sum(end.skips for end in record.restored_ends), 0)
+
+
+def with_lost_tail(tails: tuple[LostTail, ...], lost: LostTail) -> tuple[LostTail, ...]:
+    """Adds a loss. At the limit, the shard's two oldest are merged, which can repeat messages but skips none."""
+    own = [tail for tail in tails if tail.shard_id == lost.shard_id]
+    if len(own) >= LOST_TAILS_MAX:
+        own[:2] = [LostTail(lost.shard_id, own[1].epoch, min(own[0].offset, own[1].offset))]
+    return *(tail for tail in tails if tail.shard_id != lost.shard_id), *own, lost
+
+
+def last_loss_epoch(tails: tuple[LostTail, ...], shard_id: int) -> int:
+    return max((tail.epoch for tail in tails if tail.shard_id == shard_id), default=0)
+
+
+def before_lost_tails(tails: tuple[LostTail, ...], shard_id: int, offset: int, loss_epoch: int) -> int:
+    """Lowers an offset to the ends of the losses since it was stored."""
+    return min([offset, *(tail.offset for tail in tails if tail.shard_id == shard_id and tail.epoch > loss_epoch)])

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
 from functools import partial
 
 from magnetar.broker.stats.shard_owners import ShardOwners
@@ -18,8 +19,18 @@ from magnetar.metadata.cluster.cluster_records import ClusterRecords, segments
 from magnetar.metadata.cluster.feature_level import feature_blocker
 from magnetar.metadata.cluster.linearizable import compare_with_present
 from magnetar.metadata.model.keyspace import Keyspace
-from magnetar.metadata.model.levels import LOSSES
-from magnetar.metadata.model.records import NEVER_LINKED, NO_ENTRY, LedgerPurpose, LedgerRecord, LedgerState, Segment
+from magnetar.metadata.model.levels import IDENTITY, LOSSES
+from magnetar.metadata.model.records import (
+    NEVER_LINKED,
+    NO_ENTRY,
+    LedgerPurpose,
+    LedgerRecord,
+    LedgerState,
+    LostTail,
+    Segment,
+    TopicRecord,
+)
+from magnetar.metadata.model.restored_ends import with_lost_tail
 from magnetar.metadata.store import MetadataStore, unchanged
 from magnetar.metadata.txns.copies import StoredLedger
 from magnetar.node.authorization import Rule
@@ -66,7 +77,7 @@ class LossAdmin:
                     raise _refused(blocker)
                 await self._check_not_archived(record)
                 await self._stop_replication(record, topic)
-                await self._accept(record)
+                await self._accept(record, topic)
                 response.state = (await self._state(record.ledger_id)).value  # type: ignore[assignment]  # same numbers
         except (RecoveryUndecided, LogError, LedgerError, StoreError) as error:
             raise _refused(f"no entries were discarded: {error}") from None
@@ -180,9 +191,21 @@ class LossAdmin:
         if record.purpose is LedgerPurpose.DATA or record.state is not LedgerState.CLOSED:
             await self._topics.mark_diverged(topic)
 
-    async def _accept(self, record: LedgerRecord) -> None:
+    async def _record_tail(self, topic: str, lost: LostTail) -> None:
+        """Stores where a partition ends, so that its Kafka groups resume there."""
+
+        def with_tail(record: TopicRecord) -> TopicRecord:
+            return replace(record, lost_tails=with_lost_tail(record.lost_tails, lost))
+
+        found = await self._topics.find(topic) if topic else None
+        if found is None or found.record.is_hidden or not found.record.partitions:
+            return
+        if not await feature_blocker(self._store, self._keyspace, IDENTITY):
+            self._topics.written(await self._topics.change(topic, with_tail))
+
+    async def _accept(self, record: LedgerRecord, topic: str) -> None:
         if record.state is not LedgerState.CLOSED:
-            await self._idle_shards.accept_loss(record.shard_id)
+            await self._idle_shards.accept_loss(record.shard_id, partial(self._record_tail, topic))
         elif (found := await self._records.closed_ledger(record.ledger_id)) is not None:
             substitute = partial(substitutes, found.record, await self._segment(found.record))
             check = partial(self._check_unchanged, found)

@@ -25,7 +25,7 @@ from magnetar.ledger.transport.bookie_rpc import Bookies
 from magnetar.managed_log.errors import LogReleased
 from magnetar.metadata.cluster.cluster_records import ClusterRecords
 from magnetar.metadata.cluster.shards import ShardMetadata
-from magnetar.metadata.model.restored_ends import surviving_offset
+from magnetar.metadata.model.restored_ends import surviving_offset, unrecorded_skips
 from magnetar.node.authorization import Rule
 from magnetar.node.declarations import Changes, rpc
 from magnetar.node.rpc import Context, RpcError, unavailable
@@ -207,13 +207,15 @@ class ShardOwners:
         """
         if skips_since <= 0:
             return offset
+        was_opened = False
         for _ in range(DESCRIBE_ATTEMPTS):
             metadata = await self._records.shard(shard_id)
-            found = None if metadata is None else surviving_offset(metadata.record.restored_ends, offset, skips_since)
-            if found is not None:
-                return found
+            if metadata is not None and (was_opened or not unrecorded_skips(metadata.record)):
+                found = surviving_offset(metadata.record.restored_ends, offset, skips_since)
+                if found is not None:
+                    return found
             # The owner stores the end when it opens the shard.
-            await self.describe(pb.DescribeShardRequest(topic=topic, shard_id=shard_id))
+            was_opened = await self.describe(pb.DescribeShardRequest(topic=topic, shard_id=shard_id)) is not None
         raise unavailable(
             f"the shard has not been recovered since the restore: try again (shard=`{shard_id}`)",
             retry_after_ms=RETRY_AFTER_MS,

@@ -136,4 +136,5 @@ def decode_offset(data: bytes) -> GroupOffset:
         epoch,
         message.term,
         message.restore_skips,
+        message.loss_epoch,
     )

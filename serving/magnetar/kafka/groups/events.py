@@ -56,7 +56,7 @@ class GroupOffset(NamedTuple):
     `topic` is the topic's full name, and `metadata` is the string that the client committed with the offset.
     `leader_epoch` is stored only to be returned to the client. The broker does not use leader epochs. `term` is the
     term of geo-replication in which this cluster stored the offset as the primary, or 0. `restore_skips` is that of
-    the topic at the time of the commit.
+    the topic at the time of the commit, and `loss_epoch` is the epoch of the shard's last lost tail at that time.
     """
 
     topic: str
@@ -67,6 +67,12 @@ class GroupOffset(NamedTuple):
     leader_epoch: int | None = None
     term: int = 0
     restore_skips: int = 0
+    loss_epoch: int = 0
+
+    @property
+    def history(self) -> tuple[int, int]:
+        """A value that grows with each restore and each accepted loss that preceded the commit."""
+        return self.restore_skips, self.loss_epoch
 
 
 class JoinRequest(NamedTuple):

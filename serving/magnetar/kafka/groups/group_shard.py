@@ -101,6 +101,7 @@ class ServedGroup:
         used_us: The served time of the last rebalance or commit.
         callers: The requests that are waiting for a response.
         writing: The latest write of an incremental group.
+        rewound: By shard id, the history for which the members were last removed (see `reused_offsets.py`).
     """
 
     core: ConsumerGroup | IncrementalGroup
@@ -109,6 +110,7 @@ class ServedGroup:
     callers: dict[int, asyncio.Future[Any]] = field(default_factory=dict)
     timer: asyncio.TimerHandle | None = None
     writing: asyncio.Future[None] | None = None
+    rewound: dict[int, tuple[int, int]] = field(default_factory=dict)
 
 
 class GroupShard:

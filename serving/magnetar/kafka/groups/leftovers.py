@@ -17,6 +17,7 @@ from magnetar.catalog.partitions import partition_shards
 from magnetar.kafka.groups.events import GroupOffset
 from magnetar.kafka.groups.group_shard import GroupShard
 from magnetar.kafka.groups.mirror import find_topic
+from magnetar.kafka.groups.reused_offsets import stamped
 from magnetar.kafka.protocol.slices import in_slices
 from magnetar.metadata.model.records import TopicRecord
 from magnetar.node.rpc import unavailable
@@ -52,7 +53,7 @@ async def _adopt(broker: Broker, groups: GroupShard, group: str, topic: TopicRec
     if not groups.unsettled().isdisjoint((group, shard_id) for shard_id in shard_ids):
         raise unavailable("the group's offsets are being changed: try again")
     offsets = {
-        shard_id: GroupOffset(topic.topic, partition, position.offset, restore_skips=topic.restore_skips)
+        shard_id: stamped(topic, shard_id, GroupOffset(topic.topic, partition, position.offset))
         for partition, (shard_id, position) in enumerate(zip(shard_ids, positions, strict=True))
     }
     await groups.adopt(group, offsets, removes_members=False)

@@ -31,6 +31,7 @@ from magnetar.catalog.policy import policy_of
 from magnetar.catalog.replicated_subscriptions import is_selected
 from magnetar.kafka.groups.events import GroupOffset
 from magnetar.kafka.groups.group_shard import GroupShard
+from magnetar.kafka.groups.reused_offsets import stamped, surviving
 from magnetar.kafka.protocol.slices import in_slices
 from magnetar.metadata.model.geo_records import GeoNamespace
 from magnetar.metadata.model.records import Anchor, SubscriptionRecord, SubscriptionType, TopicRecord
@@ -131,9 +132,8 @@ class GroupMirror:
         kept_terms = (term,) if is_copy else (term, 0)
         for partition, (shard_id, position) in enumerate(zip(shard_ids, positions, strict=False)):
             if shard_id not in stored or stored[shard_id].term not in kept_terms:
-                adopted[shard_id] = GroupOffset(
-                    topic.topic, partition, position.offset, "", term=term, restore_skips=topic.restore_skips
-                )
+                copied = GroupOffset(topic.topic, partition, position.offset, "", term=term)
+                adopted[shard_id] = stamped(topic, shard_id, copied)
         if adopted:
             await self._groups.adopt(group, adopted, removes_members=record is not None)
 
@@ -267,10 +267,7 @@ class GroupMirror:
             found = self._offsets(key, (shard_id,)).get(shard_id)
             offset = 0
             if found is not None and found.term == term and found.offset > 0:
-                skips_since = topic.restore_skips - found.restore_skips
-                offset = await self._broker.group_reports.surviving_offset(
-                    topic.topic, shard_id, found.offset, skips_since
-                )
+                offset = await surviving(self._broker, topic, shard_id, found)
             return (await self._broker.geo.groups.move(record, shard_id, offset)).is_ahead
 
         return any(await bounded_map(move, shard_ids))

@@ -19,6 +19,7 @@ from magnetar.kafka.groups.events import GroupOffset
 from magnetar.kafka.groups.failover import GroupFailover
 from magnetar.kafka.groups.group_shard import GroupShard
 from magnetar.kafka.groups.leftovers import adopt_leftovers, may_have_leftovers
+from magnetar.kafka.groups.reused_offsets import ReusedOffsets, stamped
 from magnetar.kafka.handlers.groups import code_of, problem_of_group
 from magnetar.kafka.handlers.transactions import producer_of
 from magnetar.kafka.protocol.apis import ApiKey, Handlers, KafkaRequest, Message, Response
@@ -27,9 +28,7 @@ from magnetar.kafka.protocol.slices import in_slices
 from magnetar.kafka.transactions.admissions import Admissions
 from magnetar.kafka.transactions.connections import ProvenConnections
 from magnetar.kafka.transactions.epochs import Rejected
-from magnetar.metadata.model.records import TopicRecord
 from magnetar.node.rpc import RpcError
-from magnetar.runtime.bounded import bounded_map
 from magnetar.v1 import common_pb2
 
 if TYPE_CHECKING:
@@ -74,6 +73,7 @@ class OffsetHandler:
         self._broker = broker
         self._coordinator = coordinator
         self._namespace = broker.settings.kafka_namespace
+        self._reused = ReusedOffsets(broker)
         self._admissions = Admissions(broker.transactions.join)
         self._proven = ProvenConnections(broker.transactions.metrics.unproven)
 
@@ -107,6 +107,7 @@ class OffsetHandler:
                 names = [offset.topic.rpartition("/")[2] for offset in offsets.values()]
                 async with self._failover.committing(groups, group, names) as term:
                     await self._adopt_leftovers(groups, group, names)
+                    await self._rewind(request, groups, offsets)
                     if term:
                         offsets = {shard_id: offset._replace(term=term) for shard_id, offset in offsets.items()}
                     error = await store(request, groups, offsets)
@@ -129,6 +130,13 @@ class OffsetHandler:
                 for topic, errors in topics
             ]
         }
+
+    async def _rewind(self, request: KafkaRequest, groups: GroupShard, offsets: Mapping[int, GroupOffset]) -> None:
+        group, member_id = request.body["group_id"], request.body.get("member_id")
+        if member_id and (doubtful := self._reused.doubtful(request.connection, groups, group, offsets)):
+            async with loading(groups.shard.shard_id):
+                await self._reused.rewind(groups, group, member_id, doubtful)
+            groups.shard.check_served()
 
     async def _store_in_transaction(
         self, request: KafkaRequest, groups: GroupShard, offsets: Mapping[int, GroupOffset]
@@ -176,14 +184,10 @@ class OffsetHandler:
                 errors.append(ErrorCode.OFFSET_METADATA_TOO_LARGE)
             else:
                 offset, epoch = partition["committed_offset"], partition.get("committed_leader_epoch", NO_EPOCH)
-                offsets[shards[index]] = GroupOffset(
-                    full_name,
-                    index,
-                    offset,
-                    metadata,
-                    leader_epoch=None if epoch == NO_EPOCH else epoch,
-                    restore_skips=record.restore_skips,
+                taken = GroupOffset(
+                    full_name, index, offset, metadata, leader_epoch=None if epoch == NO_EPOCH else epoch
                 )
+                offsets[shards[index]] = stamped(record, shards[index], taken)
                 errors.append(ErrorCode.NONE)
         return errors
 
@@ -228,7 +232,10 @@ class OffsetHandler:
                 if asked is None:  # Offsets in deleted topics are omitted.
                     offsets = own_offsets(offsets, partial(request.connection.shows_group, group))
                     every = in_slices(_all_partitions(offsets))
-                    found = [_with_offsets(await self._fetched(topic, offsets, unstable)) async for topic in every]
+                    found = [
+                        _with_offsets(await self._fetched(request, group, topic, offsets, unstable))
+                        async for topic in every
+                    ]
                 else:
                     found = [
                         await self._asked(request, group, topic, offsets, unstable) async for topic in in_slices(asked)
@@ -262,9 +269,16 @@ class OffsetHandler:
     ) -> Message:
         if not request.allows(f"{self._namespace}/{topic['name']}", group):
             return _without_offsets(topic, ErrorCode.TOPIC_AUTHORIZATION_FAILED)
-        return await self._fetched(topic, offsets, unstable)
+        return await self._fetched(request, group, topic, offsets, unstable)
 
-    async def _fetched(self, topic: Message, offsets: Mapping[int, GroupOffset], unstable: Collection[int]) -> Message:
+    async def _fetched(
+        self,
+        request: KafkaRequest,
+        group: str,
+        topic: Message,
+        offsets: Mapping[int, GroupOffset],
+        unstable: Collection[int],
+    ) -> Message:
         """Returns the offsets for one topic. Raises RpcError if the topic's shards cannot be determined.
 
         For the shards in `unstable`, the client is told to ask again, because a transaction may still commit an offset.
@@ -278,9 +292,11 @@ class OffsetHandler:
                 raise
             shards = ()
         else:
-            if record.restore_skips:
+            if record.restore_skips or record.lost_tails:
                 asked = {shards[index] for index in topic["partition_indexes"] if 0 <= index < len(shards)}
-                offsets = await self._surviving(record, {one: offsets[one] for one in asked if one in offsets})
+                stored = {one: offsets[one] for one in asked if one in offsets}
+                async with loading(shards[0]):
+                    offsets = await self._reused.read(request.connection, group, record, stored)
         partitions = []
         for index in topic["partition_indexes"]:
             shard_id = shards[index] if 0 <= index < len(shards) else -1
@@ -296,21 +312,6 @@ class OffsetHandler:
                 }
             )
         return {"name": name, "partitions": partitions}
-
-    async def _surviving(self, topic: TopicRecord, offsets: dict[int, GroupOffset]) -> dict[int, GroupOffset]:
-        """Lowers the offsets from before a restore to the restored ends of their shards. Raises GroupsLoading."""
-
-        async def lowered(shard_id: int) -> tuple[int, GroupOffset]:
-            stored = offsets[shard_id]
-            skips_since = topic.restore_skips - stored.restore_skips
-            async with loading(shard_id):
-                offset = await self._broker.group_reports.surviving_offset(
-                    topic.topic, shard_id, stored.offset, skips_since
-                )
-            return shard_id, stored._replace(offset=offset)
-
-        older = [shard_id for shard_id, one in offsets.items() if one.restore_skips < topic.restore_skips]
-        return offsets | dict(await bounded_map(lowered, older))
 
     # --- deleting ---
 

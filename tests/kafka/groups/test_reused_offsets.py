@@ -1,0 +1,51 @@
+"""Kafka consumers receive the new messages that reuse the offsets of an accepted loss."""
+
+from __future__ import annotations
+
+import pytest
+
+from magnetar.kafka.protocol.errors import ErrorCode
+from testing.broker_world import eventually
+from testing.kafka_reader import KafkaReader
+from testing.log_world import come_back
+
+
+@pytest.fixture
+async def reader(cluster, broker, native, client):
+    """The client has committed offset 2 as a member. Offset 1 was then read, lost and reused."""
+    reader = KafkaReader(broker)
+    async with native.producer("orders") as producer:
+        await producer.send(b"kept")
+        cluster.cut = {"bookie2"}
+        await producer.send(b"lost")
+    [shard] = broker.served.of_topic("public/default/orders")
+    come_back(cluster, shard.log, "bookie2")
+    assert [record.value for _, record in await reader.read(1)] == [b"lost"]
+    [segment] = shard.log.record.segments
+    for name in ("bookie0", "bookie1"):
+        await cluster.lose_disk(name)
+    await eventually(lambda: all(len(one.registered()) == 3 for one in cluster._directories))
+    await client.join(session_timeout_ms=600_000)
+    await client.sync()
+    assert await client.commit(2) == ErrorCode.NONE
+    await native.admin.ledgers.recover(segment.ledger_id, accept_loss=True)
+    async with native.producer("orders") as producer:
+        await producer.send(b"new")
+    return reader
+
+
+async def test_a_lost_message_is_not_served_in_place_of_the_new_one(reader):
+    assert [record.value for _, record in await reader.read(1)] == [b"new"]
+
+
+async def test_a_group_resumes_at_the_remaining_end_until_it_commits_again(reader, client):
+    assert await client.committed() == 1
+    assert await client.commit(2) == ErrorCode.NONE
+    assert await client.committed() == 2
+
+
+async def test_a_member_that_kept_running_has_to_rejoin_once(reader, client):
+    assert await client.commit(2) == ErrorCode.UNKNOWN_MEMBER_ID
+    client.member_id = ""
+    await client.enter()
+    assert await client.commit(2) == ErrorCode.NONE
