@@ -171,3 +171,13 @@ async def test_a_right_of_a_newer_version_leaves_the_others_as_they_are(store: M
     assert view.authorize(bob, Rule.PRODUCE, Resource("a/b/c")) is None
     assert view.authorize(bob, Rule.CONSUME, Resource("a/b/c")) is not None
     await view.close()
+
+
+async def test_access_stays_enforced_when_the_records_are_deleted(store: MemoryStore) -> None:
+    view = AccessView(store, KEYSPACE, lambda: 0, AuditLog(CollectorRegistry()))
+    await view.start()
+    key = KEYSPACE.access_mode()
+    for change, is_allowed in ((Delete(key), False), (Put(key, encode_mode(AccessMode.OFF)), True)):
+        await view.applied((await store.txn([], [change])).revision)
+        assert (view.authorize(CALLER, Rule.OPERATE, Resource()) is None) is is_allowed
+    await view.close()

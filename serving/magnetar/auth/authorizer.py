@@ -3,6 +3,8 @@
 While the store is unavailable, the broker continues with the records that it has already read. A broker that is cut
 off alone misses revocations, so it stops serving clients once its last complete listing is older than `max_age_s`. A
 silent watch proves nothing and does not count. A record that cannot be decoded grants no access.
+
+No command deletes the record of the mode. If it disappears, the metadata was lost, and the broker keeps its mode.
 """
 
 from __future__ import annotations
@@ -346,7 +348,6 @@ class AccessView:
 
     def _apply(self, revision: int) -> None:
         mode, grants = self.mode, self._grants
-        self.mode = AccessMode.OFF
         self._tokens, self._grants = {}, defaultdict(list)
         for record in self._records.values():
             if isinstance(record, GrantRecord):

@@ -47,5 +47,6 @@ async def test_only_servers_get_in_while_access_is_enforced() -> None:
         assert await is_let_in(encode_mode(AccessMode.ENFORCE)) == (False, True)
         assert await is_let_in(encode_mode(AccessMode.OBSERVE)) == (True, True)
         assert await is_let_in(b"\xff") == (False, True)
-        assert await is_let_in(None) == (True, True)
+        assert await is_let_in(None) == (False, True)
+        assert await is_let_in(encode_mode(AccessMode.OFF)) == (True, True)
         await followed.close()

@@ -26,7 +26,7 @@ class FollowedMode:
     """Tracks the cluster's access mode.
 
     Attributes:
-        mode: The mode as of the store's last response.
+        mode: The mode as of the store's last response. It stays the same if its record is lost.
         changed: Called after each change.
     """
 
@@ -54,7 +54,7 @@ class FollowedMode:
 
     def _apply(self, item: KeyValue | None) -> None:
         try:
-            self.mode = AccessMode.OFF if item is None else decode_mode(item.value)
+            self.mode = self.mode if item is None else decode_mode(item.value)
         except DamagedRecord as damage:
             log.error("the access mode cannot be read: enforcing access control", problem=str(damage))
             self.mode = AccessMode.ENFORCE
