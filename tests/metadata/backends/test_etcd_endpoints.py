@@ -118,3 +118,11 @@ def test_there_is_always_an_endpoint_within_the_longest_pause(steps: list[tuple[
             choice.failed(index, now)
         else:
             choice.serves(index, now)
+
+
+@pytest.mark.parametrize(("endpoints", "factors"), [("a", [1, 3, 1]), ("ab", [1, 1, 1])])
+def test_a_slow_endpoint_gets_more_time_if_there_is_no_other(endpoints: str, factors: list[int]) -> None:
+    choice = EndpointChoice(endpoints, random.Random(1))
+    before = choice.timeout_factor(0)
+    choice.was_slow(0)
+    assert [before, choice.timeout_factor(59), choice.timeout_factor(60)] == factors

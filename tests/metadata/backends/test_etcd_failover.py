@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import asyncio
+import gc
 import time
+import weakref
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager
 from typing import Any
@@ -14,7 +16,7 @@ from hypothesis import strategies as st
 
 from magnetar.etcd import etcd_pb2 as pb
 from magnetar.metadata.backends.etcd import EtcdMetadata
-from magnetar.metadata.backends.etcd_channel import Times
+from magnetar.metadata.backends.etcd_channel import WATCH, Times
 from magnetar.metadata.store import (
     Changes,
     KeyValue,
@@ -196,6 +198,30 @@ async def test_closing_the_store_ends_what_is_under_way(etcd: Any, proxy_of: Pro
     for call in calls:
         with pytest.raises(MetadataError):
             await asyncio.wait_for(call, WAIT_S)
+
+
+async def test_a_request_with_little_time_left_does_not_end_the_connection(fake_etcd: Any, proxy_of: Proxies) -> None:
+    proxy = await proxy_of(f"127.0.0.1:{fake_etcd.port}")
+    async with await EtcdMetadata.open(proxy.url, times=Times(WAIT_S, WAIT_S, WAIT_S)) as store:
+        connection = await store._channel.connected(None)
+        store._channel.times = Times(WAIT_S, 0.01, WAIT_S)
+        proxy.hang()
+        assert "no response in time" in await error_of(store.get("n"))
+        assert not connection.disconnected.is_set()
+
+
+async def test_a_stream_that_is_closed_at_once_does_not_keep_its_socket(fake_etcd: Any) -> None:
+    gc.disable()
+    try:
+        async with await EtcdMetadata.open(fake_etcd.url) as store:
+            stream = (await store._channel.connected(None)).stream(WATCH)
+            freed = asyncio.Event()
+            weakref.finalize(stream._call, freed.set)
+            stream.close()
+            del stream
+        await asyncio.wait_for(freed.wait(), WAIT_S)
+    finally:
+        gc.enable()
 
 
 # Servers that are no etcd, or the wrong one.

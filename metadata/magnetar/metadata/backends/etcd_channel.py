@@ -99,6 +99,7 @@ class NoResponse(Exception):
         super().__init__(reason)
         self.code = code
         self.definite = definite
+        self.is_timeout = code is grpc.StatusCode.DEADLINE_EXCEEDED
 
 
 class NoMetadataStore(MetadataError):
@@ -205,7 +206,9 @@ class EtcdStream(Generic[ResponseT]):
         return response
 
     def close(self) -> None:
-        self._call.cancel()
+        # A call that is cancelled before gRPC's task for it has begun stays in a reference cycle. It would keep the
+        # socket open, even after the channel is closed, until the next full garbage collection.
+        asyncio.get_running_loop().call_soon(self._call.cancel)
         self._connection.forget(self)
 
 
@@ -312,6 +315,14 @@ class EtcdChannel:
         self._logged_rejection = ""
         self._keeper = asyncio.create_task(self._run(), name="metadata-connection")
 
+    @property
+    def timeout_factor(self) -> int:
+        return self._choice.timeout_factor(self.clock())
+
+    @property
+    def attempt_s(self) -> float:
+        return self.times.attempt_s * self.timeout_factor
+
     # Calls.
 
     async def connected(self, timeout_s: float | None) -> Connection:
@@ -345,7 +356,7 @@ class EtcdChannel:
         while True:
             connection = await self.connected(deadline - self.clock())
             sent_at, asked_at = self.clock(), self._identity.revision
-            timeout_s = min(self.times.attempt_s, deadline - sent_at) if repeatable else self.times.call_s
+            timeout_s = min(self.attempt_s, deadline - sent_at) if repeatable else self.times.call_s
             try:
                 response = await connection.ask(method, request, max(CALL_S_MIN, timeout_s))
                 if method.path in LINEARIZABLE:
@@ -357,6 +368,10 @@ class EtcdChannel:
             except NoResponse as error:
                 if PERMISSIONS_CHANGED in str(error) and self.clock() < deadline:
                     continue
+                if error.is_timeout and timeout_s < self.attempt_s:
+                    # The request had too little time left to prove anything. If it disconnected, the requests that
+                    # wait for the next connection would run short of time too, and would end that one as well.
+                    raise _unavailable(connection, error) from error
                 self._classify(connection, error)
                 if not repeatable or self.clock() >= deadline:
                     raise _unavailable(connection, error) from error
@@ -384,12 +399,14 @@ class EtcdChannel:
                 self._logged_rejection = message
                 log.warning("the metadata store rejected a request: trying again", reason=message)
             raise NotPermitted(message) from error
-        self.disconnect(connection, str(error))
+        self.disconnect(connection, str(error), is_timeout=error.is_timeout)
 
-    def disconnect(self, connection: Connection, reason: str) -> None:
+    def disconnect(self, connection: Connection, reason: str, *, is_timeout: bool = False) -> None:
         """Disconnects, so that the next endpoint is tried. Does nothing if `connection` is no longer in use."""
         if connection is not self._connection:
             return
+        if is_timeout:
+            self._choice.was_slow(self.clock())
         log.warning("disconnecting from a metadata endpoint", endpoint=connection.endpoint, reason=reason)
         self._connection = None
         self._changed.clear()
@@ -496,15 +513,16 @@ class EtcdChannel:
 
     async def _check(self, connection: Connection) -> None:
         """Checks the endpoint. Raises NoResponse if it cannot be used."""
+        began_at = self.clock()
         try:
             try:
-                status = await connection.ask(STATUS, pb.StatusRequest(), self.times.attempt_s)
+                status = await connection.ask(STATUS, pb.StatusRequest(), self.attempt_s)
             except NoResponse as error:
                 if error.code is not grpc.StatusCode.PERMISSION_DENIED:
                     raise
                 # With authentication enabled, some etcd releases allow Status only for root. A read also requires a
                 # member with a leader, so it serves as the check.
-                await connection.ask(RANGE, get_request(self._known_key), self.times.attempt_s)
+                await connection.ask(RANGE, get_request(self._known_key), self.attempt_s)
                 return
         except BadResponse as error:
             raise NoResponse(str(error), definite=True) from error
@@ -512,6 +530,9 @@ class EtcdChannel:
             if error.code in REJECTION_CODES:
                 raise NoResponse(f"{remedy_of(error)}{error}", error.code, definite=True) from error
             raise
+        finally:
+            if self.clock() - began_at > self.times.attempt_s / 2:
+                self._choice.was_slow(self.clock())
         if not status.leader:
             raise NoResponse(
                 "the etcd member has no leader: a majority of the etcd members must run and reach each other"

@@ -14,6 +14,9 @@ PORT = 2379
 ENDPOINTS_MAX = 16
 STEADY_S = 5.0
 """Once an endpoint has served for this long, its earlier failures no longer count toward its backoff."""
+SLOW_S = 60.0
+SLOW_FACTOR = 3
+"""The only endpoint gets this many times as long to respond, until it has not been slow for SLOW_S."""
 
 
 def parse_endpoints(url: str) -> tuple[str, ...]:
@@ -62,6 +65,18 @@ class EndpointChoice:
         self._backoffs = [ExponentialBackoff(rng.random) for _ in endpoints]
         self._not_before = [float("-inf")] * len(endpoints)
         self._serves_since = [float("inf")] * len(endpoints)
+        self._slow_at = float("-inf")
+
+    def was_slow(self, now: float) -> None:
+        self._slow_at = now
+
+    def timeout_factor(self, now: float) -> int:
+        """Returns the factor for the timeouts that end a connection.
+
+        Short timeouts find a broken connection or a better endpoint quickly. If the only endpoint is overloaded, they
+        just add to its load, because every new connection opens all watches again.
+        """
+        return SLOW_FACTOR if len(self.endpoints) == 1 and now - self._slow_at < SLOW_S else 1
 
     def next(self, now: float) -> tuple[int, float]:
         """Returns the index of the endpoint to try and the number of seconds to wait first."""

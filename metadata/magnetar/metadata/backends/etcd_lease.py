@@ -161,7 +161,7 @@ class EtcdLease:
             while not self.lost:
                 await self._keep_alive(stream)
         except TimeoutError:
-            self._channel.disconnect(connection, reason)
+            self._channel.disconnect(connection, reason, is_timeout=True)
         except (NoResponse, BadResponse) as error:
             self._channel.disconnect(connection, str(error))
         finally:
@@ -171,7 +171,9 @@ class EtcdLease:
     async def _keep_alive(self, stream: EtcdStream[pb.LeaseKeepAliveResponse]) -> None:
         await asyncio.sleep(self._term.pause_s(self._channel.clock()))
         sent_at = self._channel.clock()
-        async with asyncio.timeout(min(self._term.response_s, self._channel.times.attempt_s)):
+        async with asyncio.timeout(
+            min(self._term.response_s, self._channel.times.attempt_s) * self._channel.timeout_factor
+        ):
             await stream.send(pb.LeaseKeepAliveRequest(id=self._lease_id))
             response = await stream.receive()
         if response.id != self._lease_id:

@@ -181,7 +181,7 @@ class EtcdWatch:
         except WatchCanceled as error:
             log.warning("the metadata store ended a watch: reopening it", prefix=self._prefix, reason=str(error))
         except TimeoutError:
-            self._channel.disconnect(connection, "a watch was not opened in time")
+            self._channel.disconnect(connection, "a watch was not opened in time", is_timeout=True)
         except (NoResponse, BadResponse) as error:
             self._channel.disconnect(connection, str(error))
         finally:
@@ -190,7 +190,7 @@ class EtcdWatch:
         return False
 
     async def _read(self, connection: Connection, stream: EtcdStream[pb.WatchResponse]) -> bool:
-        async with asyncio.timeout(self._channel.times.attempt_s):
+        async with asyncio.timeout(self._channel.attempt_s):
             await stream.send(self._position.begin())
             event = self._position.on_response(await stream.receive())
         while not isinstance(event, Reset):
