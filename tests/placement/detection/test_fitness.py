@@ -60,3 +60,10 @@ def test_the_best_connected_broker_returns_at_once_if_no_broker_is_fit() -> None
     fitness.became_unfit(0)
     found = [fitness.may_return(one, 1, is_heard=False, is_needed=True) for one in (CUT_OFF, OUTAGE, WELL)]
     assert found == [False, True, True]
+
+
+def test_a_broker_that_reaches_no_peer_withdraws_only_if_it_keeps_missing_its_bookies_too() -> None:
+    fitness, alone = Fitness(2), Check({"a"}, is_isolated=True)
+    for other in (Check({"a", "b"}, is_isolated=True), CUT_OFF, OUTAGE):
+        assert not any(map(fitness.should_withdraw, [*[alone] * (CHECKS_AFTER_OUTAGE - 1), other]))
+    assert [fitness.should_withdraw(alone) for _ in range(CHECKS_AFTER_OUTAGE)][-2:] == [False, True]

@@ -195,6 +195,13 @@ class DetectionDrills(Feature):
 
     async def _flapping_host(self) -> None:
         await self._flap([*self._others, *self._world.bookies()])
+        with self._cut([self._victim], [*self._others, *self._world.bookies()]):
+            self._world.kill(self._victim)
+            self._world.start_host(self._victim)  # No observer ever reaches its new session.
+            await asyncio.sleep(25.0)
+            if not self._world.hosts[self._victim].running.ownership.unfit:
+                self.fail("detection: a broker that restarted while it was cut off is fit")
+            await self._round_trip(10.0)
 
     async def _turned_off(self) -> None:
         self._world.kill(self._victim)

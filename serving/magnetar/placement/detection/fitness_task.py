@@ -58,6 +58,7 @@ class FitnessTask:
         tasks: Supervisor,
     ) -> None:
         self._lease_s = settings.lease_s
+        self._ack_quorum = settings.ack_quorum
         self._view = view
         self._ownership = ownership
         self._served = served
@@ -168,11 +169,14 @@ class FitnessTask:
         )
         if len(reached) < len(names):
             await asyncio.sleep(max(0.0, ends_at - self._now()))  # A refused connection fails at once.
+        of_peers = [report for report in reports if report is not None]
+        has_successor = any(not one.leaving for one in self._detector.neighbours_of(session))
         return Check(
             reached,
-            [report for report in reports if report is not None],
+            of_peers,
             is_stalled=any(one.end_offset == end and one.stalled_because() for one, end in ends),
             has_stored=any(one.end_offset > end for one, end in ends),
+            is_isolated=not of_peers and has_successor and len(names) >= self._ack_quorum,
         )
 
     async def _reached_by(self, peer: LiveBroker) -> set[str] | None:
