@@ -77,10 +77,10 @@ class World:
     async def write(self, *operations: Operation) -> None:
         await self.store.txn([], operations)
 
-    async def register(self, name: str, used: float = 0.0) -> None:
+    async def register(self, name: str, used: float = 0.0, disk_id: str = "") -> None:
         one = replace(bookie(name, free=int(DISK * (1 - used))), features=BOOKIE_FEATURES, disk_stored_bytes=0)
         await self.store.txn([absent(KEYS.cookie(name))], [Put(KEYS.cookie(name), b"")])
-        await self.write(Put(KEYS.bookie(name), codec.encode_bookie(one)))
+        await self.write(Put(KEYS.bookie(name), codec.encode_bookie(replace(one, disk_id=disk_id))))
 
     async def after(self, seconds: float = DELAY_S) -> str:
         """Runs a pass now and another one later, and returns the state and its reason."""
@@ -296,3 +296,10 @@ async def test_retention_and_eviction_limit_the_lifetime(
 def test_the_stored_forms_do_not_change() -> None:
     assert encode_settings(BalancingSettings(True, 5, 2.0, 7)).hex() == "080110051900000000000000402007"
     assert decode_status(bytes.fromhex("08051201782003")) == BalancingStatus(BalancingState.HELD, "x", None, 3)
+
+
+@pytest.mark.parametrize(("disk_id", "state"), [("shared", "MOVING"), ("", "IDLE")])
+async def test_a_round_leaves_a_quarter_free_only_on_separate_disks(world: World, disk_id: str, state: str) -> None:
+    for name in "ab":
+        await world.register(name, 0.78, disk_id)
+    assert (await world.after()).startswith(state)

@@ -21,6 +21,7 @@ from magnetar.metadata.model.records import BookieRegistration, CopyMove, Goal, 
 from magnetar.node.wording import number_of
 from magnetar.repair import space
 from magnetar.repair.balancing.expiry import Expiry, History, observe
+from magnetar.repair.rebalance import planner
 from magnetar.repair.rebalance.planner import TOLERANCE, Draft
 from magnetar.repair.rebalance.snapshot import LedgerSnapshot
 
@@ -92,7 +93,9 @@ def plan_round(snapshot: LedgerSnapshot, given: RoundInput) -> Round:
         return replace(found, reason=_how_full(snapshot, overfull[0]), moves=moves, is_filling=True)
     if not is_even:
         lasting = replace(snapshot, ledgers=filter(expiry.is_lasting, snapshot.ledgers))
-        draft = Draft(lasting, Goal.BYTES, _except(given.pinned, given.stalled), given.max_bytes, (), FREE_SHARE_MIN)
+        # Moves within one disk make it only briefly fuller, so they need no more room than any plan.
+        free_share = FREE_SHARE_MIN if len(space.file_systems(snapshot.bookies)) > 1 else planner.FREE_SHARE_MIN
+        draft = Draft(lasting, Goal.BYTES, _except(given.pinned, given.stalled), given.max_bytes, (), free_share)
         if (reason := _trigger(draft, given)) and (moves := draft.finish().moves):
             return replace(found, reason=reason, moves=moves)
         reason = "the segments that could move will soon be deleted, were placed by an operator, or fit nowhere else"
