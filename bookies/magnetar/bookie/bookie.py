@@ -26,7 +26,13 @@ from magnetar.bookie.local import LocalBookie
 from magnetar.bookie.metrics import BookieMetrics
 from magnetar.bookie.reads import Reads
 from magnetar.bookie.service import BookieService
-from magnetar.bookie.storage.cookies import GAPS_KNOWN_BELOW, BookieStartError, Identity, establish_identity
+from magnetar.bookie.storage.cookies import (
+    GAPS_KNOWN_BELOW,
+    BookieStartError,
+    Identity,
+    establish_identity,
+    replace_directory,
+)
 from magnetar.bookie.storage.directory import DirectoryInUse, DirectoryLock
 from magnetar.bookie.storage.disk import DiskGauge, DiskState, gauge_of
 from magnetar.bookie.storage.disk_forecast import DiskForecast
@@ -173,12 +179,13 @@ class Bookie:
         crash: Callable[[str], object] = crash,
         open_store: OpenStore | None = None,
         lock: Callable[[Path], Lock] = DirectoryLock,
+        replaces_lost: bool = False,
     ) -> Bookie:
         """Starts a bookie and returns it once it is registered.
 
         If `serve` is false, the bookie is only reachable through `local()`. `certificate` is required for
         `internal_listen`. A failed fsync exits the process through `die`, and any other unexpected error exits it
-        through `crash`.
+        through `crash`. With `replaces_lost`, the directory must be empty, and the former one is declared lost.
 
         Raises:
             BookieStartError: The bookie cannot start. The message gives the cause and the remedy.
@@ -190,6 +197,8 @@ class Bookie:
         open_store = open_store or partial(RocksEntryStore.open, wal_dir=wal_dir)
         try:
             store = await _open(settings, stack, open_store, lock)
+            if replaces_lost:
+                await replace_directory(store, metadata, keyspace, settings.id)
             identity = await establish_identity(store, metadata, keyspace, settings.id)
             await check_rack(store, metadata, keyspace, settings.id, settings.rack)
             bookie = cls(

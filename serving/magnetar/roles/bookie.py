@@ -9,7 +9,7 @@ from prometheus_client import CollectorRegistry
 
 from magnetar.bookie.bookie import Bookie
 from magnetar.bookie.group_commit import die
-from magnetar.bookie.storage.cookies import BookieStartError, repair_identity
+from magnetar.bookie.storage.cookies import BookieStartError
 from magnetar.bookie.storage.failure_file import check_no_failure, noting
 from magnetar.ledger.transport.bookie_directory import BookieDirectory
 from magnetar.metadata.cluster.access_mode import FollowedMode
@@ -79,7 +79,7 @@ async def _start(settings: BookieSettings, repair_bookie: str | None, parts: Sta
     )
     tls = None if certificate is None else certificate.channel_tls
     store, keyspace = await join(settings, parts, tls)
-    if repair_bookie is not None and not await repair_identity(store, keyspace, repair_bookie):
+    if repair_bookie is not None and await store.get(keyspace.cookie(repair_bookie)) is None:
         raise RoleError(f"there is no bookie {repair_bookie} to repair: start it without --repair-bookie")
     modes.append(FollowedMode(store, keyspace))
     authorizer = await _authorizer(settings.cluster, modes[0], parts)
@@ -92,6 +92,7 @@ async def _start(settings: BookieSettings, repair_bookie: str | None, parts: Sta
         certificate=certificate,
         authorizer=authorizer,
         die=die if failure_file is None else noting(failure_file, die),
+        replaces_lost=repair_bookie is not None,
     )
     parts.push("bookie", bookie.stop)
     started.append(bookie)

@@ -14,7 +14,7 @@ import structlog
 from prometheus_client import CollectorRegistry
 
 from magnetar.bookie.bookie import Bookie
-from magnetar.bookie.storage.cookies import BookieStartError, repair_identity
+from magnetar.bookie.storage.cookies import BookieStartError
 from magnetar.broker.broker import Broker
 from magnetar.http_api.schemas import SchemaRest
 from magnetar.ledger.transport.bookie_directory import BookieDirectory
@@ -191,13 +191,14 @@ async def _start(standalone: Standalone, store: SqliteStore, parts: lifecycle.St
     data_dir = standalone.data_dir
     registry = new_registry()
     keyspace = Keyspace(CLUSTER)
-    if standalone.repair_bookie is not None and not await repair_identity(store, keyspace, standalone.repair_bookie):
+    stamped = await _stamped_bookies(store, keyspace)
+    if standalone.repair_bookie not in (None, *stamped):
         raise StandaloneError(
             f"there is no bookie {standalone.repair_bookie} to repair: name the bookie whose directory was lost, or "
             "start without --repair-bookie"
         )
-    count = bookie_count(data_dir, standalone.bookies, await _stamped_bookies(store, keyspace))
-    bookies = await _start_bookies(data_dir, count, store, keyspace, registry, parts)
+    count = bookie_count(data_dir, standalone.bookies, stamped)
+    bookies = await _start_bookies(standalone, count, store, keyspace, registry, parts)
 
     def connect(registration: BookieRegistration) -> BookieRpc:
         return bookies[registration.bookie_id].local()
@@ -348,7 +349,7 @@ def _host_here(host: str) -> str:
 
 
 async def _start_bookies(
-    data_dir: Path,
+    standalone: Standalone,
     count: int,
     store: SqliteStore,
     keyspace: Keyspace,
@@ -359,13 +360,20 @@ async def _start_bookies(
     for number in range(count):
         settings = BookieSettings(
             id=f"bookie{number}",
-            data_dir=data_dir / f"bookie{number}",
+            data_dir=standalone.data_dir / f"bookie{number}",
             cluster=CLUSTER,
             memory_bytes=BOOKIE_MEMORY_BYTES,
             lease_s=STANDALONE_LEASE_S,
         )
         # The bookie opens no port, because the broker is in the same process.
-        bookie = await Bookie.start(settings, store, keyspace, registry=registry, serve=False)
+        bookie = await Bookie.start(
+            settings,
+            store,
+            keyspace,
+            registry=registry,
+            serve=False,
+            replaces_lost=settings.id == standalone.repair_bookie,
+        )
         parts.push(settings.id, bookie.stop)
         bookies[settings.id] = bookie
     return bookies

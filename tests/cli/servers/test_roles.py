@@ -237,6 +237,7 @@ def test_a_bookie_whose_disk_was_lost_starts_empty_with_repair_bookie(
     settings = ("id=lost", f"data_dir={tmp_path / 'lost'}", metadata["url"])
     first, _ = roles.start("bookie", *settings)
     assert first.end(signal.SIGTERM).code == 0
+    assert roles.refused("bookie", *settings, words=("has changed nothing",), more=("--repair-bookie", "lost"))
     shutil.rmtree(tmp_path / "lost")
     assert roles.refused("bookie", *settings, words=("disk was lost", "--repair-bookie lost"))
     words = ("names another bookie", "give it the id")

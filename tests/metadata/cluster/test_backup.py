@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 from prometheus_client import CollectorRegistry
 
-from magnetar.bookie.storage.cookies import BookieStartError, establish_identity
+from magnetar.bookie.storage.cookies import BookieStartError, establish_identity, repair_identity
 from magnetar.metadata.backends.etcd import EtcdMetadata
 from magnetar.metadata.cluster.backup import SESSIONS_FROM, SKIP_AGAIN_US, SMALL_IDS_SKIPPED, BackupUnusable, restored
 from magnetar.metadata.cluster.backup_task import BackupError, back_up, check_backup, only_cluster, restore
@@ -299,3 +299,32 @@ async def test_the_only_cluster_of_a_store_needs_no_name(stores: list[EtcdMetada
     with pytest.raises(BackupError, match="no such cluster"):
         await back_up(old, "c3", tmp_path / "none", version="1", now_us=5)
     assert not [name for name in os.listdir(tmp_path) if name.startswith("none")], "no part of a file is left"
+
+
+async def test_a_backup_replaces_neither_a_link_nor_a_pipe(stores: list[EtcdMetadata], tmp_path: Path) -> None:
+    await fill(stores[0])
+    link, target, pipe = tmp_path / "link", tmp_path / "target", tmp_path / "pipe"
+    link.symlink_to(target)
+    await copied(stores[0], link)
+    assert link.is_symlink()
+    assert check_backup(target).records
+    os.mkfifo(pipe)
+    with pytest.raises(BackupError, match="name a regular file"):
+        await copied(stores[0], pipe)
+
+
+async def test_a_bookie_whose_disk_was_being_replaced_during_the_backup_keeps_its_new_directory(
+    stores: list[EtcdMetadata], tmp_path: Path
+) -> None:
+    old, new = stores
+    await establish_identity(MemoryEntryStore(), old, KEYS, "bookie7")
+    await repair_identity(old, KEYS, "bookie7")
+    file, directory = await copied(old, tmp_path / "backup"), MemoryEntryStore()
+    before = await establish_identity(directory, old, KEYS, "bookie7")
+    await restore(new, file, now_us=0)
+    after = await establish_identity(directory := directory.crash(), new, KEYS, "bookie7")
+    assert after.cookie == before.cookie
+    assert after.incomplete_below > before.incomplete_below
+    await repair_identity(new, KEYS, "bookie7")
+    with pytest.raises(BookieStartError, match="obsolete"):
+        await establish_identity(directory.crash(), new, KEYS, "bookie7")

@@ -100,6 +100,10 @@ async def _establish(entries: EntryStore, metadata: MetadataStore, keyspace: Key
         meta[_COOKIE] = encode_cookie(local)
     pending = _STAMPED not in entries.meta
     is_outdated = registered is None or registered.directory_id not in (REPAIRED, local.directory_id)
+    if known is not None and registered is not None and registered.directory_id == REPAIRED and not pending:
+        # A restore writes the instance id last. An earlier mark is from the backup, and may predate this directory.
+        instance = await metadata.get(keyspace.instance())
+        is_outdated = instance is not None and known.mod_revision <= instance.mod_revision
     is_expected = registered is not None and registered.directory_id == JOINED_LATER
     may_rejoin = is_outdated and not pending
     rejoins = may_rejoin and (is_expected or await metadata.get(keyspace.restored()) is not None)
@@ -154,7 +158,8 @@ def _check_pair(local: Cookie, registered: Cookie | None, pending: bool, bookie_
     if registered is None and not pending:
         raise BookieStartError(
             f"the data directory was used before, but the metadata store knows no bookie `{bookie_id}`: the store was "
-            "replaced, or restored from an older backup; start the bookie with an empty directory"
+            "replaced, or restored from an older backup, or the bookie was decommissioned; start the bookie with an "
+            "empty directory"
         )
     if registered is not None and registered.directory_id == REPAIRED and not pending:
         raise BookieStartError(
@@ -179,6 +184,20 @@ async def _stamp_metadata(metadata: MetadataStore, keyspace: Keyspace, cookie: C
             raise BookieStartError(
                 f"another process registered bookie `{cookie.bookie_id}` at the same time; use another id"
             )
+
+
+async def replace_directory(entries: EntryStore, metadata: MetadataStore, keyspace: Keyspace, bookie_id: str) -> None:
+    """Declares the bookie's former directory lost, so that this one can replace it.
+
+    Raises BookieStartError if this directory was used before. It may hold the only copies of messages, and the
+    declaration cannot be undone.
+    """
+    if _STAMPED in entries.meta:
+        raise BookieStartError(
+            "--repair-bookie needs an empty data directory, and has changed nothing: start without the option, or "
+            f"move the directory away if its data is lost (id=`{bookie_id}`)"
+        )
+    await repair_identity(metadata, keyspace, bookie_id)
 
 
 async def repair_identity(metadata: MetadataStore, keyspace: Keyspace, bookie_id: str) -> bool:

@@ -142,6 +142,7 @@ async def back_up(store: Snapshots, cluster: str, file: Path, *, version: str, n
             f"the metadata store has no such cluster: name another one with --cluster (cluster=`{cluster}`)"
         )
     instance = decode_text(found.value)
+    file = _destination(file)
     _check_replaceable(file, instance)
     unfinished = file.with_name(f"{file.name}.{os.getpid()}.part")
     # Only the owner may read the file, because it contains the cluster's tokens and grants.
@@ -173,6 +174,13 @@ async def back_up(store: Snapshots, cluster: str, file: Path, *, version: str, n
         with suppress(FileNotFoundError):
             unfinished.unlink()
     return Backup(header, count, _size_bytes(file), min(kept_s, default=0))
+
+
+def _destination(file: Path) -> Path:
+    """Returns the file to replace. Replacing a link itself would silently leave an old backup at its target."""
+    if file.exists() and not (file.is_file() or file.is_dir()):
+        raise BackupError(f"a backup cannot be written to a device or a pipe: name a regular file (file=`{file}`)")
+    return Path(os.path.realpath(file)) if file.is_symlink() else file
 
 
 def _check_replaceable(file: Path, instance: str) -> None:
