@@ -545,8 +545,12 @@ class QueueConsumer(Consumer[ValueT_co]):
         if not isinstance(messages, Message | MessageBatch):
             raise InvalidArgument(f"nack() takes a Message or a MessageBatch (type=`{type(messages).__name__}`)")
         if isinstance(messages, Message):
-            return Acknowledgement(self._source(messages.batch).nack(messages.batch, messages.index, delay_s, NACKED))
-        return Acknowledgement(self._queue_source(messages).nack_batch(messages, delay_s, NACKED))
+            nacked = self._source(messages.batch).nack(messages.batch, messages.index, delay_s, NACKED)
+            messages.batch._note_returned(messages.index)
+        else:
+            nacked = self._queue_source(messages).nack_batch(messages, delay_s, NACKED)
+            messages._note_returned()
+        return Acknowledgement(nacked)
 
     def postpone(self, messages: Message | MessageBatch, delay: Duration) -> Acknowledgement:
         """Asks the broker to redeliver messages after a delay. Unlike `nack`, this does not count as a failed attempt.
@@ -570,7 +574,9 @@ class QueueConsumer(Consumer[ValueT_co]):
         if not isinstance(messages, Message | MessageBatch):
             raise InvalidArgument(f"postpone() takes a Message or a MessageBatch (type=`{type(messages).__name__}`)")
         batch = messages.batch.part(messages.index, messages.index + 1) if isinstance(messages, Message) else messages
-        return Acknowledgement(self._queue_source(batch).postpone(batch, delay_s))
+        postponed = self._queue_source(batch).postpone(batch, delay_s)
+        batch._note_returned()
+        return Acknowledgement(postponed)
 
     def dead_letter(self, message: Message, reason: str | BaseException = "") -> Acknowledgement:
         """Moves a message to the consumer's dead letter topic, so that it is not redelivered.
@@ -595,7 +601,9 @@ class QueueConsumer(Consumer[ValueT_co]):
         if letters is None:
             raise InvalidArgument("this consumer has no dead letter topic: create it with dead_letter=DeadLetter()")
         text = reason_of(reason) if isinstance(reason, BaseException) else reason
-        return Acknowledgement(letters.give_up_one(source, message.batch, message.index, text)[1])
+        _, stored = letters.give_up_one(source, message.batch, message.index, text)
+        message.batch._note_returned(message.index)
+        return Acknowledgement(stored)
 
     def _queue_source(self, batch: MessageBatch) -> QueueFetcher:
         source = self._source(batch)

@@ -304,13 +304,17 @@ class Message(Generic[ValueT_co]):
 
     def _finish(self, error: BaseException | None) -> None:
         batch = self._batch
+        if batch.returned and batch.indices[self._index] in batch.returned:
+            return
         if error is None:
             batch.source.ack(batch, self._index)
-        elif isinstance(error, KeyboardInterrupt | GeneratorExit):
+            return
+        if isinstance(error, KeyboardInterrupt | GeneratorExit):
             # The program is exiting or the enclosing generator is closing. This is not a failed attempt.
             batch.source.interrupted(batch, self._index)
         else:
             batch.source.nack(batch, self._index, reason=reason_of(error))
+        batch._note_returned(self._index)
 
     @property
     def batch(self) -> MessageBatch[ValueT_co]:
@@ -372,6 +376,12 @@ class MessageBatch(Generic[ValueT_co]):
     is_key_ordered = False
     excused: Mapping[int, int] = MappingProxyType({})
     """The number of earlier deliveries that are not failed attempts, by index in the stored batch."""
+    returned: set[int] | None = None
+    """In a queue, the messages of this delivery that the application has given back, by index in the stored batch.
+
+    All parts and copies of the delivery share the set. The redelivery count cannot replace it: a postponed message
+    comes back with the same count, and a delivery that has timed out can otherwise still be acknowledged.
+    """
 
     def __copy__(self) -> Self:
         return self
@@ -614,6 +624,12 @@ class MessageBatch(Generic[ValueT_co]):
     def _inherit(self, whole: MessageBatch) -> None:
         self.decode, self.cursor_version = whole.decode, whole.cursor_version
         self.is_key_ordered, self.excused = whole.is_key_ordered, whole.excused
+        self.returned = whole.returned
+
+    def _note_returned(self, index: int | None = None) -> None:
+        """Records that the application has given back the message at this index, or all messages."""
+        if self.returned is not None:
+            self.returned.update(self.indices if index is None else (self.indices[index],))
 
     def _undecodable(self, error: MalformedBatch) -> MagnetarError:
         place = f"topic=`{self.topic}` shard=`{self.shard}` first_offset=`{self.first_offset}`"

@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import AsyncIterator
-from contextlib import AsyncExitStack
+from contextlib import AsyncExitStack, suppress
 
 import pytest
 
@@ -240,3 +241,40 @@ async def test_a_new_owner_keeps_the_hold(cluster, broker, client, consume, kind
     second = await consume(kind)
     await waiting.commit()
     assert await payloads(second, 2) == [b"1", b"2"]
+
+
+async def give_back(how: str, client, consumer, message: Message) -> None:
+    if how == "transaction":
+        with suppress(TransactionConflict, asyncio.CancelledError):
+            async with client.transaction() as tx:
+                tx.ack(message)
+                if message.batch.source.is_held(message.batch, message.index):
+                    raise asyncio.CancelledError  # Like a conflict, this does not count as an attempt.
+    elif how == "exception":
+        with suppress(LookupError):
+            async with message:
+                raise LookupError
+    elif how == "nack":
+        await consumer.nack(message.copy())
+    else:
+        await consumer.postpone(message, 0)
+
+
+@pytest.mark.parametrize("is_late", [False, True])
+@pytest.mark.parametrize("how", ["nack", "postpone", "transaction", "exception"])
+async def test_neither_its_block_nor_its_batch_acknowledges_a_returned_message(client, consume, how, is_late):
+    consumer = await consume("queue", ack_timeout=3600)
+    message, *others = await take(consumer, 3)
+    fetcher = message.batch.source
+    async with message:
+        if is_late:
+            fetcher.extend(message.batch, message.index, 0)
+            await eventually(lambda: not fetcher.is_held(message.batch, message.index))
+        await give_back(how, client, consumer, message)
+        [again] = await take(consumer)
+    for finished in (message.batch, *others):
+        await consumer.ack(finished)
+    for backlog in (1, 0):
+        [cursor] = (await client.admin.subscriptions.describe(TOPIC, "s")).shards
+        assert cursor.backlog_messages == backlog
+        await consumer.ack(again)

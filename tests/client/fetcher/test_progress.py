@@ -18,6 +18,8 @@ BATCH = 10
 class Delivered:
     """A batch as the position sees it."""
 
+    returned = None
+
     first_offset: int
     indices: list[int]
     generation: int

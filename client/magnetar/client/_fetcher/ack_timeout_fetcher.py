@@ -72,7 +72,9 @@ class AckTimeoutFetcher(QueueFetcher):
 
     def ack_batch(self, batch: MessageBatch) -> Completion:
         late = [
-            self.ack(batch, index) for index in range(len(batch) if self._late else 0) if self._is_late(batch, index)
+            self.ack(batch, index)
+            for index in range(len(batch) if self._late else 0)
+            if self._is_late(batch, index) and batch.indices[index] not in (batch.returned or ())
         ]
         for index in range(len(batch)):
             self._end_time(batch, index)

@@ -495,6 +495,8 @@ class QueueHoldings(SubscriptionProgress):
         hold = batch.hold
         if hold is None or batch.generation != self.generation:
             return False
+        if batch.returned and batch.indices[index] in batch.returned:
+            return False
         if not hold.drop(batch.indices[index], batch.redelivery_count(index) if hold.counts else 0):
             return False
         if hold.left == 0:
@@ -598,9 +600,10 @@ class ReaderPosition:
 
 
 def _attempts(batch: MessageBatch, hold: Hold) -> Iterable[tuple[int, int]]:
-    """Returns each message's index in the stored batch, with its redelivery count."""
+    """Returns each message's index in the stored batch, with its redelivery count. Omits returned messages."""
     counts = map(batch.redelivery_count, range(len(batch))) if hold.counts else repeat(0)
-    return zip(batch.indices, counts, strict=False)
+    attempts, returned = zip(batch.indices, counts, strict=False), batch.returned
+    return [attempt for attempt in attempts if attempt[0] not in returned] if returned else attempts
 
 
 def _between(start: int, stop: int, count: int, chosen: bytes) -> bytes | None:

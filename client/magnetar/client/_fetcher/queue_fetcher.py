@@ -139,6 +139,8 @@ class QueueFetcher(SubscriptionFetcher):
         """Returns whether this delivery attempt is held here, and was neither acknowledged nor nacked."""
         if batch.hold is None or batch.generation != self.generation:
             return False
+        if batch.returned and batch.indices[index] in batch.returned:
+            return False
         return batch.hold.has(batch.indices[index], batch.redelivery_count(index))
 
     def pause_all(self, messages: Iterable[tuple[MessageBatch, int]]) -> None:
@@ -299,7 +301,7 @@ class QueueFetcher(SubscriptionFetcher):
             self._progress.release_batch(batch)
 
     def _arrived(self, batch: MessageBatch, delivery: broker_pb2.Delivery) -> None:
-        batch.is_key_ordered = self._is_key_ordered
+        batch.is_key_ordered, batch.returned = self._is_key_ordered, set()
         if excused := delivery.excused:
             batch.excused = dict(zip(excused[::2], excused[1::2], strict=False))
         self._buffer(batch, delivery)

@@ -125,12 +125,12 @@ class QueueClaim(ShardClaim[QueueFetcher]):
 
     def failed(self, *, counts: bool) -> None:
         for batch, index in self._each():
-            if not self.fetcher.is_held(batch, index):
-                continue
-            if counts:
-                self.fetcher.nack(batch, index, reason=ABORTED)
-            else:
-                self.fetcher.interrupted(batch, index)
+            if self.fetcher.is_held(batch, index):
+                if counts:
+                    self.fetcher.nack(batch, index, reason=ABORTED)
+                else:
+                    self.fetcher.interrupted(batch, index)
+            batch._note_returned(index)
 
 
 class StreamClaim(ShardClaim[StreamFetcher]):
