@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from contextlib import suppress
+from types import SimpleNamespace
 
 import grpc
 import grpc.aio
@@ -13,9 +14,14 @@ from grpc_reflection.v1alpha import reflection_pb2
 
 from magnetar.api.v1 import gateway_pb2 as pb
 from magnetar.client import EARLIEST
+from magnetar.gateway.core.errors import Stalled
+from magnetar.gateway.core.gateway import Gateway
+from magnetar.gateway.grpc_api.messages import Responses
+from magnetar.gateway.grpc_api.subscriptions import REQUESTS_AT_ONCE
 from magnetar.gateway.runtime import serving
 from magnetar.gateway.settings import Limits, Settings
 from magnetar.rpc.channel import CHANNEL_OPTIONS, open_channel
+from testing.broker_world import PATIENCE_S
 from testing.gateway_world import SERVICE, calling, numbers_in
 
 pytestmark = pytest.mark.process
@@ -174,6 +180,39 @@ async def test_a_caller_that_stops_reading_is_disconnected(start_gateway, client
             while await call.read() is not grpc.aio.EOF:
                 pass
         assert await call.code() == grpc.StatusCode.DEADLINE_EXCEEDED
+
+
+async def test_a_worker_that_is_busy_keeps_its_call_and_can_acknowledge(start_gateway, client, topic):
+    gateway = await start_gateway(limits=Limits(stalled_s=0.01))
+    async with client.producer(topic) as producer:
+        await producer.send_many([b"x" * 100_000] * 60)
+    async with open_channel(gateway.addresses.grpc, (*CHANNEL_OPTIONS, ("grpc.http2.bdp_probe", 0))) as channel:
+        method = f"{SERVICE}/Subscribe"
+        call = channel.stream_stream(method, Request.SerializeToString, pb.SubscribeResponse.FromString)()
+        await call.write(Request(open={"topic": topic, "subscription": "work", "visibility_timeout_seconds": 3600}))
+        first, second, *_ = await received(call, 2)
+        receipts = [first.receipt] * 2 * REQUESTS_AT_ONCE + [second.receipt]
+        for receipt in receipts:
+            await call.write(Request(ack={"receipts": [receipt]}))
+        async with asyncio.timeout(PATIENCE_S):
+            while (await client.admin.subscriptions.describe(topic, "work")).shards[0].backlog_messages > 58:
+                assert not call.done()
+                await asyncio.sleep(0.02)
+        confirmed = []
+        while len(confirmed) < len(receipts):
+            confirmed += (await call.read()).acknowledged
+        assert sorted(confirmed) == sorted(receipts)
+        await finish(call)
+
+
+async def test_a_request_gives_a_caller_more_time_to_read():
+    gateway, is_read = Gateway(Settings("127.0.0.1:1", limits=Limits(stalled_s=0.01))), asyncio.Event()
+    silent, busy = (Responses(gateway, SimpleNamespace(write=lambda _: is_read.wait())) for _ in range(2))
+    asyncio.get_running_loop().call_soon(busy.heard, 3600)
+    sending = asyncio.create_task(silent.send(pb.SubscribeResponse()))
+    sending.add_done_callback(lambda _: is_read.set())
+    await busy.send(pb.SubscribeResponse())
+    assert isinstance(sending.exception(), Stalled)
 
 
 async def test_a_gateway_that_stops_tells_its_callers_to_try_again(server, topic):

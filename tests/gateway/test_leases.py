@@ -91,7 +91,7 @@ async def test_a_position_that_names_two_deliveries_is_acknowledged_with_one_war
     assert await site.backlog() == 0
 
 
-async def test_a_stream_reports_outdated_receipts_as_expired_and_continues(site):
+async def test_a_stream_reports_outdated_receipts_as_expired_and_continues(site, caplog):
     await site.publish(0, 1)
     call = await site.gateways[0].subscribe(type=pb.SUBSCRIPTION_TYPE_STREAM)
     _, old = await received(call, 2)
@@ -105,6 +105,7 @@ async def test_a_stream_reports_outdated_receipts_as_expired_and_continues(site)
     assert await site.backlog() == 2
     await call.write(Request(ack={"receipts": [new.receipt]}))
     assert await call.read() == pb.SubscribeResponse(acknowledged=[new.receipt])
+    assert "message.id.receipt" not in caplog.text
 
 
 async def test_a_receipt_neither_creates_its_subscription_again_nor_applies_to_a_new_one(site):

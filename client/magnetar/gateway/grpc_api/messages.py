@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import sys
 from collections.abc import Sequence
 from datetime import UTC, datetime
 from typing import Any, TypeVar
@@ -18,6 +19,9 @@ from magnetar.gateway.core.properties import combined, separated
 from magnetar.gateway.core.publishing import NewMessages
 
 P = TypeVar("P", bound=Protobuf)
+
+GROUP_BYTES_MAX = 16 << 10
+"""The memory of the confirmations that may join one waiting confirmation."""
 
 
 def parse(kind: type[P], data: bytes | None) -> P:
@@ -71,22 +75,64 @@ def converted(message: Message, receipt: str = "") -> pb.Message:
 
 
 class Responses:
-    """Sends the responses of one call, one at a time."""
+    """Sends the responses of one call, one at a time.
+
+    Attributes:
+        stalled_s: How long the caller may neither read a response nor send a request.
+    """
 
     def __init__(self, gateway: Gateway, context: Any) -> None:
+        self.stalled_s = gateway.limits.stalled_s
         self._gateway = gateway
         self._context = context
+        self._loop = asyncio.get_running_loop()
         self._turn = asyncio.Lock()
+        self._busy_until_s = 0.0
+        self._timeout: asyncio.Timeout | None = None
+        self._group: list[bytes] = []
+        """The latest group of confirmations, while it waits for its turn."""
+        self._group_bytes = 0
 
     async def send(self, response: pb.SubscribeResponse | pb.ReadResponse) -> None:
         """Waits until gRPC has accepted the response. Raises Stalled if the caller has stopped reading."""
-        stalled_s = self._gateway.limits.stalled_s
-        try:
-            async with self._turn, asyncio.timeout(stalled_s):
-                await self._context.write(response.SerializeToString())
-        except TimeoutError:
-            raise Stalled(f"the caller has not read a response for {stalled_s:g} seconds") from None
+        async with self._turn:
+            await self._write(response.SerializeToString())
         self._gateway.metrics.delivered.inc(len(response.messages))
+
+    async def confirm(self, response: pb.SubscribeResponse) -> None:
+        """Like `send`, but returns at once if the response can join a group that is waiting for its turn.
+
+        A caller reads nothing while it works through a response. If each of its requests waited, they would reach the
+        limit on concurrent requests, and its later acknowledgements would not be handled.
+        """
+        data = response.SerializeToString()
+        self._group_bytes += sys.getsizeof(data)
+        if self._group and self._group_bytes <= GROUP_BYTES_MAX:
+            self._group.append(data)
+            return
+        group = self._group = [data]
+        self._group_bytes = 0
+        async with self._turn:
+            if self._group is group:
+                self._group = []
+            for one in group:
+                await self._write(one)
+
+    def heard(self, busy_s: float = 0.0) -> None:
+        """Restarts the caller's time to read, because it has sent a request. `busy_s` can make that time longer."""
+        self._busy_until_s = max(self._busy_until_s, self._loop.time() + max(busy_s, self.stalled_s))
+        if self._timeout is not None and not self._timeout.expired():
+            self._timeout.reschedule(self._busy_until_s)
+
+    async def _write(self, data: bytes) -> None:
+        self._timeout = asyncio.timeout_at(max(self._busy_until_s, self._loop.time() + self.stalled_s))
+        try:
+            async with self._timeout:
+                await self._context.write(data)
+        except TimeoutError:
+            raise Stalled(f"the caller has not read a response for {self.stalled_s:g} seconds") from None
+        finally:
+            self._timeout = None
 
     async def cancel_between(self, sender: asyncio.Task[None]) -> None:
         """Cancels a task between two writes, because gRPC accepts no further response after an interrupted write."""

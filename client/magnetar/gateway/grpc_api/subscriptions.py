@@ -9,11 +9,12 @@ from typing import Any
 import grpc.aio
 
 from magnetar.api.v1 import gateway_pb2 as pb
-from magnetar.client import InvalidArgument, Message, MessageId, NotAuthenticated, RetriableError, Start, StreamConsumer
+from magnetar.client import InvalidArgument, Message, NotAuthenticated, RetriableError, Start, StreamConsumer
 from magnetar.client._core.names import checked_name, full_topic
 from magnetar.client._fetcher.lease_fetcher import TooManyLeases
 from magnetar.client._fetcher.stream_fetcher import StreamFetcher
 from magnetar.client.consumer import core_of
+from magnetar.client.message_id import received_id
 from magnetar.gateway.core.errors import Stalled
 from magnetar.gateway.core.gateway import Gateway
 from magnetar.gateway.core.held_queues import OpenQueue
@@ -92,6 +93,7 @@ class SubscribeCall:
             async with asyncio.TaskGroup() as tasks:
                 delivering = tasks.create_task(keep_delivering())
                 while (data := await self._context.read()) is not grpc.aio.EOF:
+                    self._responses.heard()
                     await capacity.acquire()
                     tasks.create_task(handle_one(data))
                 await self._responses.cancel_between(delivering)
@@ -108,6 +110,7 @@ class SubscribeCall:
         in_flight_max = int(_in_range("max_in_flight", options.max_in_flight or IN_FLIGHT_DEFAULT, 1, RECEIPTS_MAX))
         deliveries_max = int(_in_range("max_deliveries", options.max_deliveries, 0, DELIVERIES_MAX))
         visibility_s = _visibility(options.visibility_timeout_seconds or VISIBILITY_S)
+        self._responses.stalled_s = max(self._responses.stalled_s, visibility_s)  # A busy worker reads nothing.
         gateway, key_ordered = self._gateway, KEY_ORDER.get(options.type)
         if await gateway.queues.has_leases(self._token):
             async with (
@@ -163,11 +166,12 @@ class SubscribeCall:
                 expired = await queues.nack(subscription, request.nack.receipts, delay_s if has_delay else None, via)
             case "extend":
                 visibility_s = _visibility(request.extend.visibility_timeout_seconds)
+                self._responses.heard(visibility_s)
                 expired = await queues.extend(subscription, request.extend.receipts, visibility_s, via)
             case _:
                 raise InvalidArgument("after `open`, a request must be `ack`, `nack` or `extend`")
         if acknowledged or expired:
-            await self._responses.send(pb.SubscribeResponse(acknowledged=sorted(acknowledged), expired=expired))
+            await self._responses.confirm(pb.SubscribeResponse(acknowledged=sorted(acknowledged), expired=expired))
 
     # --- streams ---
 
@@ -198,12 +202,14 @@ class SubscribeCall:
         for start in range(0, len(texts), RECEIPTS_MAX):
             receipts |= parse_receipts(texts[start : start + RECEIPTS_MAX], subscription)[0]
         current = [receipt for receipt in receipts if _is_current(receipt, consumer)]
-        for acknowledgement in [consumer.ack(MessageId(one.shard, one.offset)) for one in current]:
+        for acknowledgement in [
+            consumer.ack(received_id(one.shard, one.offset, one.cursor_version)) for one in current
+        ]:
             await acknowledgement
         # The broker ignores an acknowledgement that a seek has overtaken.
         done = {receipts[receipt] for receipt in current if _is_current(receipt, consumer)}
         acknowledged, expired = [one for one in texts if one in done], [one for one in texts if one not in done]
-        await self._responses.send(pb.SubscribeResponse(acknowledged=acknowledged, expired=expired))
+        await self._responses.confirm(pb.SubscribeResponse(acknowledged=acknowledged, expired=expired))
 
 
 def _is_current(receipt: Receipt, consumer: StreamConsumer) -> bool:
