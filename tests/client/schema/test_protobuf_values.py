@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import base64
+
 import pytest
 from google.protobuf.descriptor_pb2 import FieldDescriptorProto as Field
 from google.protobuf.descriptor_pb2 import FileDescriptorProto
@@ -77,3 +79,16 @@ def test_messages_at_any_place_in_a_generated_file_are_read_back_equal(data):
     assert payload.endswith(message.SerializeToString())
     assert codec.read(payload) == message
     assert values_of(Schema.any()).decoded(WriterSchema(codec.schema, {}), payload) == fields
+
+
+def test_a_dict_has_the_extensions_and_only_one_field_of_a_oneof():
+    number = {"type": Field.TYPE_INT32, "label": Field.LABEL_OPTIONAL}
+    file = FileDescriptorProto(name="row.proto", package="shop")
+    row = file.message_type.add(name="Row", oneof_decl=[{"name": "one"}], extension_range=[{"start": 10, "end": 20}])
+    row.field.add(name="a", number=1, oneof_index=0, default_value="5", **number)
+    row.field.add(name="b", number=2, oneof_index=0, **number)
+    row.field.add(name="c", number=3, default_value="6", **number)
+    file.extension.add(name="note", number=10, extendee=".shop.Row", **number)
+    writer = WriterSchema(Schema.protobuf(base64.b64encode(file.SerializeToString()).decode()), {})
+    value = values_of(Schema.any()).decoded(writer, b"\0\x10\x01\x50\x07")
+    assert value == {"a": None, "b": 1, "c": 6, "[shop.note]": 7}

@@ -69,18 +69,26 @@ class ProtobufReader:
         if (known := self._converters.get(descriptor.full_name)) is not None:
             return known
         fields: list[tuple[str, bool, Convert]] = []
+        is_extendable = bool(descriptor.extension_ranges)
 
         def convert(message: Any) -> dict[str, Any]:
-            return {
+            found = {
                 name: None if is_optional and not message.HasField(name) else one(getattr(message, name))
                 for name, is_optional, one in fields
             }
+            return found | self._extensions(message) if is_extendable else found
 
         self._converters[descriptor.full_name] = convert  # Register first: the message type may be recursive.
-        for field in descriptor.fields:
-            is_optional = field.has_presence and not field.has_default_value
-            fields.append((field.name, is_optional, self._values(field) if field.is_repeated else self._value(field)))
+        fields.extend((field.name, is_nullable(field), self._field(field)) for field in descriptor.fields)
         return convert
+
+    def _extensions(self, message: Any) -> dict[str, Any]:
+        """Returns the extension fields that are set, under the names that they have in Protobuf's JSON mapping."""
+        present = message.ListFields()
+        return {f"[{field.full_name}]": self._field(field)(value) for field, value in present if field.is_extension}
+
+    def _field(self, field: Any) -> Convert:
+        return self._values(field) if field.is_repeated else self._value(field)
 
     def _values(self, field: Any) -> Convert:
         if is_map(field):
@@ -107,6 +115,11 @@ def descriptor_of(schema: Schema, named: Mapping[str, Schema]) -> Any:
     if not file.message_types_by_name:
         raise ValueError("the schema has no message")
     return file
+
+
+def is_nullable(field: Any) -> bool:
+    """Returns whether a field that is not set is None. In a oneof, a default would hide which field is set."""
+    return bool(field.has_presence and (not field.has_default_value or field.containing_oneof is not None))
 
 
 def is_map(field: Any) -> bool:

@@ -8,7 +8,7 @@ from typing import Any
 import pyarrow as pa
 from google.protobuf.descriptor import FieldDescriptor
 
-from magnetar.client._schema.protobuf_values import WRAPPERS, descriptor_of, is_map
+from magnetar.client._schema.protobuf_values import WRAPPERS, descriptor_of, is_map, is_nullable
 from magnetar.client.schema import Schema
 from magnetar.pipelines._model.topic_schema import NO_RULES, NO_SCHEMA, Shape, TopicSchema
 from magnetar.pipelines._model.value_types import (
@@ -78,7 +78,7 @@ class ProtobufTypes:
         type, shape = self._value(field, depth)
         if field.is_repeated:
             return pa.list_(type), Shape(items=shape, default=([],))
-        if field.has_presence and not field.has_default_value:
+        if is_nullable(field):
             return type, shape
         default = field.default_value
         return type, Shape(default=(field.enum_type.values_by_number[default].name if field.enum_type else default,))
