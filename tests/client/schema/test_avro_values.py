@@ -19,6 +19,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from magnetar.client import Schema, SchemaMismatch
+from magnetar.client._schema.codecs import WriterSchema, values_of
 from testing.schema_values import Codec, examples
 
 MILLIS = {"type": "long", "logicalType": "timestamp-millis"}
@@ -40,6 +41,10 @@ def array(items):
 
 def codec(schema):
     return Codec(Schema.avro(json.dumps(schema)))
+
+
+def read_as(reader, writer, data):
+    return values_of(codec(reader).schema).decoded(WriterSchema(codec(writer).schema, {}), data)
 
 
 class RepeatedHour(tzinfo):
@@ -102,6 +107,9 @@ def test_a_value_that_would_change_is_rejected_with_its_field(type, value, messa
         (["float", "double"], 0.1, 0.1),
         (["double", "long"], 2**53 + 1, 2**53 + 1),
         (["long", "boolean"], True, True),
+        (["null", "boolean", "double"], 1, 1.0),
+        (["boolean", "long"], 0.0, 0),
+        ([MILLIS, "float"], 5, 5.0),
         ([DATE, "string"], "2030-01-31", "2030-01-31"),
         ([DATE, MILLIS], NOON, NOON),
         (["long", "double"], ("double", 1), 1.0),
@@ -249,6 +257,8 @@ def test_generated_values_are_read_back_equal_by_both_libraries_or_rejected(row,
     data = values.write(value)
     assert values.read(data) == value
     assert reference_read(schema, data) == value
+    assert repr(read_as({**schema, "doc": "A later version."}, schema, data)) == repr(values.read(data))
+    assert read_as(record(), schema, data) == {}
     for part in NEARLY_VALID:
         other = {"x": replaced(value["x"], part, random)}
         try:
@@ -267,3 +277,70 @@ def test_a_whole_decimal_in_a_union_does_not_become_a_time(logical):
         assert values.read(values.write({"x": Decimal("5.00")})) == {"x": 5}
     with pytest.raises(SchemaMismatch):
         values.write({"x": Decimal(50_000)})
+
+
+def test_durations_of_avro_are_written_without_calendar_months():
+    values = codec({"type": "fixed", "name": "Took", "size": 12, "logicalType": "duration"})
+    assert struct.unpack("<III", values.write(timedelta(days=365, seconds=1.5))) == (0, 365, 1500)
+
+
+# A consumer with another version of the schema.
+
+
+def one_field(**field):
+    return {"type": "record", "name": "Part", "fields": [field]}
+
+
+def enum(symbols, **more):
+    return {"type": "enum", "name": "Grade", "symbols": list(symbols), **more}
+
+
+VERSIONS = [record("v1.Event", a="int"), record("v2.Event", a="int", b="int")]
+NODE = record("Node", next=["null", "Node"])
+
+
+@pytest.mark.parametrize(
+    ("old", "new", "value", "received"),
+    [
+        (["double", "long"], ["double", "long"], 2**53 + 1, 2**53 + 1),
+        (["bytes", "string"], ["bytes", "string"], "a", "a"),
+        (VERSIONS, VERSIONS, {"a": 1, "b": 2}, {"a": 1, "b": 2}),
+        (record("Part", a="int", b="int"), one_field(name="b", type="int", aliases=["a"]), {"a": 1, "b": 2}, {"b": 2}),
+        (record("Part", a="int"), one_field(name="b", type="int", aliases=["a"]), {"a": 1}, {"b": 1}),
+        (record("Part", a="string"), one_field(name="b", type="double", default=1), {"a": "a"}, {"b": 1.0}),
+        (record("Old", a="int"), {**record("New", a="long"), "aliases": ["Old"]}, {"a": 1}, {"a": 1}),
+        (array("long"), array(["null", "double"]), [1, 2**53 + 1], [1.0, 2**53 + 1]),
+        ("int", ["float", "long"], 1, 1),
+        (["null", "string"], "bytes", "a", b"a"),
+        ("bytes", "string", b"a", "a"),
+        (array(enum("ABC")), array(enum("CA", default="C")), ["A", "B"], ["A", "C"]),
+        (NODE, NODE, {"next": {"next": None}}, {"next": {"next": None}}),
+    ],
+)
+def test_another_version_reads_the_closest_type(old, new, value, received):
+    writer = record(removed="int", x=old)
+    data = codec(writer).write({"removed": 7, "x": value})
+    assert repr(read_as(record(x=new), writer, data)) == repr({"x": received})
+
+
+@pytest.mark.parametrize(
+    ("old", "new", "value"),
+    [
+        ("long", "int", 1),
+        (["null", "int"], "int", None),
+        (enum("AB"), enum("A"), "B"),
+        (record(a="int"), record(b="int"), {"a": 1}),
+        (record("A", a="int"), record("B", a="int"), {"a": 1}),
+    ],
+)
+def test_a_value_that_another_version_cannot_hold_is_a_mismatch(old, new, value):
+    data = codec(old).write(value)
+    with pytest.raises(SchemaMismatch, match=r"cannot read the type|no default"):
+        read_as(new, old, data)
+
+
+def test_messages_do_not_share_a_default():
+    values = values_of(codec(one_field(name="tags", type=array("int"), default=[])).schema)
+    writer = WriterSchema(codec(record("Part")).schema, {})
+    values.decoded(writer, b"")["tags"].append(1)
+    assert values.decoded(writer, b"") == {"tags": []}

@@ -8,30 +8,22 @@ Pure: this module does no I/O.
 from __future__ import annotations
 
 from collections.abc import Mapping
-from contextlib import suppress
-from copy import deepcopy
 from typing import Any
 
 _WRONG_DEFAULT = (ArithmeticError, AttributeError, LookupError, RecursionError, TypeError, ValueError)
 
 
-def with_converted_defaults(schema: Any, named: Mapping[str, Any], readers: Mapping[str, Any]) -> Any:
-    """Returns a copy of a schema that fastavro has parsed, or the schema itself if no default needs a conversion.
+def default_of(field: Mapping[str, Any], named: Mapping[str, Any], readers: Mapping[str, Any]) -> Any:
+    """Returns the value of a field's default, or the default as it is written if it does not fit the field's type.
 
     Args:
         named: The named types that fastavro found while parsing.
         readers: fastavro's readers for logical types.
     """
-    (found, copied), has_changed = deepcopy((schema, named)), False
-    for field in (field for one in copied.values() for field in one.get("fields", ()) if "default" in field):
-        with suppress(*_WRONG_DEFAULT):
-            value = _value(field["type"], field["default"], named, readers)
-            has_changed |= value != field["default"]
-            field["default"] = value
-    for one in found if isinstance(found, list) else [found]:
-        if isinstance(one, dict):  # Otherwise, fastavro would parse the schema again and reject the new defaults.
-            one.update({"__fastavro_parsed": True, "__named_schemas": copied})
-    return found if has_changed else schema
+    try:
+        return _value(field["type"], field["default"], named, readers)
+    except _WRONG_DEFAULT:
+        return field["default"]
 
 
 def _value(schema: Any, default: Any, named: Mapping[str, Any], readers: Mapping[str, Any]) -> Any:
@@ -48,6 +40,8 @@ def _value(schema: Any, default: Any, named: Mapping[str, Any], readers: Mapping
             return [_value(schema["items"], one, named, readers) for one in default]
         case "map":
             return {key: _value(schema["values"], one, named, readers) for key, one in default.items()}
+        case "float" | "double" if type(default) is int or default in ("NaN", "Infinity", "-Infinity"):
+            return float(default)
         case "bytes" | "fixed":
             default = default.encode("latin-1")
     read = readers.get(f"{schema['type']}-{schema.get('logicalType')}")

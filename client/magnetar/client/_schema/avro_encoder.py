@@ -76,6 +76,10 @@ class _Branch(NamedTuple):
     native_types: tuple[type, ...]
     fields: frozenset[str] | None
 
+    @property
+    def is_numeric(self) -> bool:
+        return not {Decimal, int, float}.isdisjoint(self.native_types)
+
 
 class AvroEncoder:
     """Encodes values with one schema.
@@ -90,7 +94,7 @@ class AvroEncoder:
 
     def __init__(self, schema: Any, named: Mapping[str, Any], fastavro: Any, *, from_json: bool = False) -> None:
         self._named = named
-        self._logical_writers = fastavro.write.LOGICAL_WRITERS
+        self._logical_writers = {**fastavro.write.LOGICAL_WRITERS, "fixed-duration": _duration}
         self._logical_readers = fastavro.read.LOGICAL_READERS
         self._from_json = from_json
         self._records: dict[str, Write] = {}
@@ -363,7 +367,7 @@ def _union(branches: list[_Branch]) -> Write:
     by_name = {branch.name: branch for branch in branches}
     by_type: dict[type, list[_Branch]] = {}
     containers = [branch for branch in branches if branch.fields is not None or branch.name == "map"]
-    if numeric := [branch for branch in branches if {Decimal, int, float} & {*branch.native_types}]:
+    if numeric := [branch for branch in branches if branch.is_numeric]:
         # Offer a Decimal only to the numeric branches. A timestamp branch would accept a whole Decimal as a number of
         # milliseconds, and the consumer would read a time instead of a number.
         by_type[Decimal] = sorted(numeric, key=lambda one: _distance(one, Decimal))
@@ -392,13 +396,18 @@ def _union(branches: list[_Branch]) -> Write:
     return write
 
 
-def _distance(branch: _Branch, kind: type) -> tuple[bool, bool, bool]:
+def _distance(branch: _Branch, kind: type) -> tuple[bool, ...]:
     """Returns a sort key that puts the best branch for a Python type first.
 
     Among equally close branches, `float` comes after `double`, and `null` comes last because its error message is the
-    least helpful.
+    least helpful. A number prefers any numeric branch to a boolean or a time, which would accept it too.
     """
-    return kind not in branch.native_types, not issubclass(kind, branch.native_types), branch.name in ("null", "float")
+    return (
+        kind not in branch.native_types,
+        not issubclass(kind, branch.native_types),
+        issubclass(kind, Number) and not branch.is_numeric,
+        branch.name in ("null", "float"),
+    )
 
 
 def _unmatched(branch: _Branch, value: Mapping[Any, Any]) -> int:
@@ -431,6 +440,13 @@ def _logical(schema: dict[str, Any], write_raw: Write, prepare: Any, read: Any) 
             raise changed(value, stored, f"match the precision and time zone of the type {name}")
 
     return write
+
+
+def _duration(value: Any, schema: Any) -> Any:
+    """Converts a timedelta to days and milliseconds. fastavro would write every 30 days as a calendar month."""
+    if not isinstance(value, timedelta):
+        return value
+    return struct.pack("<III", 0, value.days, value.seconds * 1000 + value.microseconds // 1000)
 
 
 def _check_decimal(raw: bytes, precision: int) -> None:

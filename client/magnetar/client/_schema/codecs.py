@@ -15,14 +15,16 @@ from importlib import import_module
 from io import BytesIO
 from typing import Any
 
-from magnetar.client._schema.avro_defaults import with_converted_defaults
 from magnetar.client._schema.avro_encoder import AvroEncoder, zigzag_varint
 from magnetar.client._schema.avro_limits import is_deep, with_limits
+from magnetar.client._schema.avro_resolution import ParsedAvro, resolved
 from magnetar.client._schema.differences import BadValue, check_unchanged, is_equal, shown
+from magnetar.client._schema.json_numbers import SchemaNumber, may_be_rounded, rounded_numbers, with_exact_decimals
 from magnetar.client.errors import InvalidArgument, SchemaMismatch
 from magnetar.client.message import Message
 from magnetar.client.schema import (
     ANY,
+    PREFIX_BYTES,
     UNSUPPORTED,
     Schema,
     SchemaLike,
@@ -46,21 +48,24 @@ class WriterSchema:
         self._schema = schema
         self._named = named
         self._parsed: Any = None
+        self._named_types: dict[str, Any] = {}
+        self._resolved: tuple[ParsedAvro | None, Any] = None, None
+        """The most recent Avro reader's schema, and this schema resolved against it."""
         self._read: Any = None
         """The cached decoder: a function for Avro, or a ProtobufReader for Protobuf."""
 
-    def read_avro(self, data: bytes, reader: Any) -> Any:
-        """Decodes Avro data. `reader` is a parsed fastavro schema or None. fastavro's exceptions propagate."""
+    def read_avro(self, data: bytes, reader: ParsedAvro | None) -> Any:
+        """Decodes Avro data, as the reader's schema requires if there is one. fastavro's exceptions propagate."""
         if self._read is None:
             self._parse_avro()
-        return self._read(BytesIO(data), self._parsed, reader)
-
-    def is_avro_schema(self, parsed: Any) -> bool:
-        """Returns whether this is the same schema as one that fastavro has parsed."""
-        if self._read is None:
-            with suppress(Exception):  # `read_avro` reports an invalid schema.
-                self._parse_avro()
-        return bool(self._parsed == parsed)
+        if reader is None:
+            return self._read(BytesIO(data), self._parsed, None)
+        resolved_for, schema = self._resolved
+        if resolved_for is not reader:
+            writer = ParsedAvro(self._parsed, self._named_types)
+            schema = resolved(writer, reader, _library("fastavro").read.LOGICAL_READERS)
+            self._resolved = reader, schema
+        return self._read(BytesIO(data), schema, None)
 
     def _parse_avro(self) -> None:
         fastavro, known = _library("fastavro"), dict[str, Any]()
@@ -74,6 +79,7 @@ class WriterSchema:
         # For deeply nested values, fastavro's pure-Python reader raises an error, whereas its compiled reader would
         # crash the process.
         module = _library("fastavro._read_py") if is_deep(self._parsed, known) else fastavro
+        self._named_types = known
         self._read = module.schemaless_reader
 
     def protobuf_reader(self) -> Any:
@@ -143,6 +149,8 @@ class ModelValues(Values):
         self._validate = model.model_validate if self._model else adapter.validate_python
         self._validate_json = model.model_validate_json if self._model else adapter.validate_json
         self._adapter = adapter
+        core_schema = getattr(adapter, "core_schema", None) or getattr(model, "__pydantic_core_schema__", {})
+        self._has_decimals = "'decimal'" in repr(dict(core_schema))
 
     def encoded(self, value: Any) -> bytes:
         if self._model is None:
@@ -181,6 +189,8 @@ class ModelValues(Values):
         return ""
 
     def _from_json(self, data: bytes) -> Any:
+        if self._has_decimals:
+            return with_exact_decimals(lambda text: self._validated(self._validate_json, text), data)
         return self._validated(self._validate_json, data)
 
     def _from_avro(self, writer: WriterSchema, data: bytes, reader: Any = None) -> Any:
@@ -225,10 +235,9 @@ class AvroValues(Values):
         try:
             for used in (*(named or {}).values(), schema):
                 parsed = fastavro.parse_schema(json.loads(used.text), named_schemas=types)
-                # Parsed in the same way as a writer's schema, so that fastavro skips conversion if the two are equal.
+                # Parsed in the same way as a writer's schema, so that equal schemas need no resolution.
                 limited = with_limits(used.text, fastavro.read.LOGICAL_READERS)
-                self._reader = fastavro.parse_schema(limited, named_schemas=reader_types)
-            self._resolving = with_converted_defaults(self._reader, reader_types, fastavro.read.LOGICAL_READERS)
+                self._reader = ParsedAvro(fastavro.parse_schema(limited, named_schemas=reader_types), reader_types)
             self._encoder = AvroEncoder(parsed, types, fastavro, from_json=from_json)
         except Exception as error:  # The library has no common exception class for invalid schemas.
             raise InvalidArgument(f"this is not a valid Avro schema: {_short(error)}") from None
@@ -248,8 +257,7 @@ class AvroValues(Values):
         return data
 
     def _from_avro(self, writer: WriterSchema, data: bytes, reader: Any = None) -> Any:
-        is_same = self._resolving is self._reader or writer.is_avro_schema(self._reader)
-        return super()._from_avro(writer, data, self._reader if is_same else self._resolving)
+        return super()._from_avro(writer, data, self._reader)
 
 
 class JsonValues(Values):
@@ -259,13 +267,11 @@ class JsonValues(Values):
         super().__init__(schema)
         jsonschema, drafts = _library("jsonschema"), _library("referencing.jsonschema")
         try:
-            parsed = json.loads(schema.text)
+            parsed = json.loads(schema.text, parse_float=SchemaNumber)
             kind = jsonschema.validators.validator_for(parsed, default=jsonschema.Draft202012Validator)
             kind.check_schema(parsed)
-            used = [
-                (name, drafts.DRAFT202012.detect(found := json.loads(one.text)).create_resource(found))
-                for name, one in (named or {}).items()
-            ]
+            documents = {name: json.loads(one.text, parse_float=SchemaNumber) for name, one in (named or {}).items()}
+            used = [(name, drafts.DRAFT202012.detect(one).create_resource(one)) for name, one in documents.items()]
         except (ValueError, TypeError, jsonschema.SchemaError) as error:
             raise InvalidArgument(f"this is not a valid JSON Schema: {_short(error)}") from None
         # Always pass a registry. By default the library would download the schemas that a schema references.
@@ -395,11 +401,20 @@ def value_as_json(message: Message) -> bytes:
     if not schema_id_of(message.payload):
         return message.payload
     try:
-        return as_json(message.value)
+        return exact_json(message.value, message.payload)
     except InvalidArgument:
         raise
     except (SchemaMismatch, ValueError):
         return message.payload
+
+
+def exact_json(value: Any, payload: bytes) -> bytes:
+    """Like `as_json`, but returns the payload's own text, on one line, if it is JSON and decoding rounded a number."""
+    data = payload[PREFIX_BYTES:]
+    with suppress(ValueError, RecursionError):
+        if may_be_rounded(data) and json.loads(data.decode()) == value and rounded_numbers(data):
+            return b" ".join(data.splitlines())
+    return as_json(value)
 
 
 def as_json(value: Any) -> bytes:

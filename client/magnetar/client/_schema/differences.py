@@ -69,8 +69,8 @@ def check_unchanged(sent: Any, received: Any, distinct_classes: Container[str] =
             read as its base class, provided that it loses no field.
     """
     parts: Any
-    if (fields := _fields(sent)) is not None:
-        kind, received_fields = type(sent), _fields(received)
+    if (fields := fields_of(sent)) is not None:
+        kind, received_fields = type(sent), fields_of(received)
         is_subclass = isinstance(sent, type(received)) and kind.__name__ not in distinct_classes
         if received_fields is None or not (kind is type(received) or is_subclass):
             remedy = "to tell classes apart, give each a Literal field with its own value"
@@ -112,7 +112,7 @@ def _paired(sent: Mapping[Any, Any], received: Mapping[Any, Any], if_missing: st
     return [(name, value, received[name]) for name, value in sent.items()]
 
 
-def _fields(value: Any) -> dict[str, Any] | None:
+def fields_of(value: Any) -> dict[str, Any] | None:
     """Returns the fields of a Pydantic model or a dataclass by name, or None for any other value."""
     declared = getattr(type(value), "__pydantic_fields__", {})
     if dataclasses.is_dataclass(type(value)):

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from magnetar.client import Message, Schema, SchemaMismatch
-from magnetar.client._schema.codecs import WriterSchema, as_json, values_of
+from magnetar.client._schema.codecs import WriterSchema, as_json, exact_json, values_of
 from magnetar.client.schema import PREFIX_BYTES, schema_id_of
 
 
@@ -15,7 +15,7 @@ def registered_value(message: Message) -> bytes | None:
     if not schema_id_of(message.payload):
         return None
     try:
-        return as_json(message.value)
+        return exact_json(message.value, message.payload)
     except (SchemaMismatch, ValueError):
         return None
 
