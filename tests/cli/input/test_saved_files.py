@@ -70,6 +70,7 @@ FORMS = {
     "an empty column at the end": TABLE.replace("\n", ",\n").encode(),
     "gzip": gzip.compress(TABLE.encode(), mtime=0),
     "two gzip files as one": gzip.compress(TABLE[:30].encode(), mtime=0) + gzip.compress(TABLE[30:].encode(), mtime=0),
+    "pzstd": b"\x50\x2a\x4d\x18\4\0\0\0size" + zstandard.compress(TABLE.encode()),
     "zstd": zstandard.compress(TABLE.encode()),
     "UTF-16 with tabs, as Excel's Unicode text": TABLE.replace('"New York, NY"', "New York, NY").replace(",", "\t", 2)
     .replace("1,Ann,", "1\tAnn\t").replace("2,Bob,", "2\tBob\t").replace("3,Zoë,", "3\tZoë\t").encode("utf-16"),
@@ -319,3 +320,27 @@ def test_rows_in_an_unnamed_code_page_are_sent_unchanged_with_a_warning(block):
 def test_rows_that_must_be_utf_8_are_not_sent_in_another_encoding(options):
     with pytest.raises(MalformedInput, match=r"line 2: this is not UTF-8 \(byte 0xfc\): name the encoding"):
         list(TextInput(Reading(Format.csv, **options)).feed(TABLE.encode("cp1252")))
+
+
+@pytest.mark.parametrize("step", [0, 1])
+@pytest.mark.parametrize("end", ["\r", "\n", "\r\n"])
+def test_line_breaks_inside_quotes_are_kept(end, step):
+    text = "a\rb\nc\r\nd\r\r"
+    assert objects(f'id,text{end}1,"{text}"{end}'.encode(), step) == [{"id": "1", "text": text}]
+
+
+def test_the_separators_of_other_dialects_are_values():
+    assert objects(b"a,b\n|,;\n,\n") == [{"a": "|", "b": ";"}]
+
+
+@pytest.mark.parametrize("options", [{"sent_as": SentAs.json}, {"key_column": "id"}])
+@pytest.mark.parametrize("header", ["name,id,city", '"id","city"'])
+def test_a_joined_file_with_other_columns_is_refused(header, options):
+    data = f"{TABLE}{header}\n".encode()
+    with pytest.raises(MalformedInput, match="line 5 looks like a header with other columns than line 1"):
+        read(data, **options)
+    assert len(read(data, header_line=1, **options)[0]) == 4
+
+
+def test_a_repeated_header_may_be_quoted_differently():
+    assert objects(TABLE.encode() + FORMS["every value in quotes"], key_column="id") == OBJECTS * 2

@@ -26,7 +26,10 @@ this size, one call returns at most 32 MiB.
 ZSTD_WINDOW_BYTES_MAX = 128 << 20
 GZIP = b"\x1f\x8b"
 ZSTD = b"\x28\xb5\x2f\xfd"
+ZSTD_SKIPPABLE = tuple(bytes([first]) + b"\x2a\x4d\x18" for first in range(0x50, 0x60))
+"""The magic numbers of frames without data. The files of pzstd begin with such a frame."""
 OTHERS = {
+    b"\x04\x22\x4d\x18": "compressed with lz4: send the output of `lz4cat`",
     b"PK\x03\x04": "a zip archive or an Excel workbook: unpack it, or save the sheet as CSV",
     b"\xd0\xcf\x11\xe0": "an old Excel workbook: save the sheet as CSV",
     **{b"BZh%d1AY&SY" % level: "compressed with bzip2: send the output of `bzcat`" for level in range(1, 10)},
@@ -34,7 +37,7 @@ OTHERS = {
     b"%PDF-": "a PDF document, not text",
     b"PAR1\x15": "a Parquet file: convert it to CSV or JSON lines",
 }
-MAGIC = (GZIP, ZSTD, *OTHERS)
+MAGIC = (GZIP, ZSTD, *ZSTD_SKIPPABLE, *OTHERS)
 
 
 class _Packed(Protocol):
@@ -80,7 +83,7 @@ class Unpacker:
         self.kind = ""
         if self._first.startswith(GZIP):
             self.kind, self._packed = "gzip", _Gzip()
-        elif self._first.startswith(ZSTD):
+        elif self._first.startswith((ZSTD, *ZSTD_SKIPPABLE)):
             self.kind, self._packed = "zstd", _Zstd()
 
 

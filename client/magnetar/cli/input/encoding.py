@@ -131,7 +131,7 @@ _FIRST_LINE_END = re.compile(rb'(?:[^"\r\n]|"[^"]*")*(\r\n?|\n)')
 
 
 class LineEnds:
-    """Converts classic Mac line endings (carriage returns) to line feeds.
+    """Converts classic Mac line endings (carriage returns) to CRLF, which `Rows` undoes inside quoted fields.
 
     The first line ending in the input determines whether the conversion is needed.
 
@@ -154,12 +154,12 @@ class LineEnds:
             if self.are_carriage_returns is None:
                 return b""
             self._waiting = b""
-        return data.replace(b"\r", b"\n") if self.are_carriage_returns else data
+        return data.replace(b"\r", b"\r\n") if self.are_carriage_returns else data
 
     def end(self) -> bytes:
         waiting, self._waiting = self._waiting, b""
         self.are_carriage_returns = self.are_carriage_returns or b"\r" in waiting.rstrip(b"\r")
-        return waiting.replace(b"\r", b"\n")
+        return waiting.replace(b"\r", b"\r\n")
 
     def _decided(self, data: bytes) -> bool | None:
         if self._any_bytes:

@@ -4,7 +4,7 @@
 - csv: A row may span lines inside a quoted field. Rows without a value are skipped, as are the header found by
   `table.py` and everything above it. If a key column was named, a later row that is identical to the header is skipped
   too, because it is the header of a concatenated file. Without a key column such a row is kept, because the file may
-  have no header at all.
+  have no header at all. A later header with other column positions is an error, if the positions matter.
 - jsonl: A row is a line with a JSON value. Blank lines are skipped.
 
 A byte order mark at the start of a row is removed, because concatenated files have marks in the middle. A line ends
@@ -26,8 +26,8 @@ from magnetar.cli.input.table import FENCE, IS_FENCE, UNKNOWN, Header, HeaderSea
 ROW_BYTES_MAX = 16 << 20
 """The maximum row size. A longer row indicates an unclosed quote or a file without line endings."""
 
-BLANK = b" ,;\t|\x1a"
-"""A row that contains only these bytes has no value. DOS programs end files with Ctrl-Z."""
+BLANK = b" \t\x1a"
+"""A row that contains only these bytes and separators has no value. DOS programs end files with Ctrl-Z."""
 BLANK_JSON = b" \t\r\n\v\f\x1a"
 ONE_OBJECT_A_LINE = "`jq -c '.[]' FILE` prints the objects of an array, one per line"
 ESCAPED = 'a quote after a backslash ends a field in CSV: a quote inside it has to be doubled, as in "5"" pipe"'
@@ -60,6 +60,8 @@ class Rows:
         failure: The reason why nothing can be read after the rows that were returned last.
         line: The number of the last complete line.
         any_key: Whether any message had a key.
+        has_added_line_feeds: Whether a line feed was added after each carriage return of the input.
+        _names: The column names, if rows are checked for being another header.
         _any_row: Whether a row after the header, or a JSON value, has been seen.
         _rest: The current incomplete line.
         _pending: The lines of an incomplete CSV row. `_pending_bytes` is their total size.
@@ -82,6 +84,9 @@ class Rows:
         self.failure: MalformedInput | None = None
         self.line = 0
         self.any_key = False
+        self.has_added_line_feeds = False
+        self._blank = BLANK + UNKNOWN.separators
+        self._names: frozenset[bytes] = frozenset()
         self._format = format
         self._key_column = key_column
         self._sent_as = sent_as
@@ -123,7 +128,7 @@ class Rows:
                 if self.header is None:
                     self._look_for_header(number, row)
                 else:
-                    if row == self.header.row:
+                    if row == self.header.row or (self._names and self._is_header(self.header, number, row)):
                         self.repeated_headers += 1
                         if self.header.key_index is not None:
                             continue
@@ -189,6 +194,8 @@ class Rows:
                 if quoted:
                     continue
                 row = b"\n".join(self._pending)
+                if self.has_added_line_feeds:
+                    row = row.replace(b"\r\n", b"\r")
                 # A single line that is sent unchanged does not need to be parsed into values.
                 is_read = len(self._pending) > 1 or self._key_column is not None or self._sent_as is SentAs.json
                 if is_read and dialect.ends_at_backslash(row.removesuffix(b"\r")):
@@ -196,18 +203,37 @@ class Rows:
                 self._pending.clear()
                 self._pending_bytes = 0
             row = row.removesuffix(b"\r")
-            if row.strip(BLANK):
+            if row.strip(self._blank):
                 yield self.line, row
 
     def _look_for_header(self, number: int, row: bytes) -> None:
         self.header = self._search.offer(number, row)
-        if self.header is not None and self._sent_as is SentAs.json:
+        if self.header is None:
+            return
+        self._blank = BLANK + self.header.dialect.separators
+        if self._search.line is None and (self._key_column is not None or self._sent_as is SentAs.json):
+            self._names = frozenset(name.encode() for name in self.header.names)
+        if self._sent_as is SentAs.json:
             names = [name for name in self.header.names if name]
             twice = next((name for name in names if names.count(name) > 1), None)
             if twice is not None:
                 raise MalformedInput(
                     f"line {number}: two columns have the name {twice!r}; --as json needs unique names"
                 )
+
+    def _is_header(self, header: Header, number: int, row: bytes) -> bool:
+        """Returns whether a row has the header's names. Raises MalformedInput if they are in other columns."""
+        if row.partition(header.dialect.separators)[0].strip(b' "') not in self._names:
+            return False
+        values = header.dialect.split(row)
+        if len(set(values) - {b""}) < 2 or not self._names.issuperset(values):
+            return False
+        if values != [name.encode() for name in header.names]:
+            raise MalformedInput(
+                f"line {number} looks like a header with other columns than line {header.line}: send each file "
+                f"separately, or use --header {header.line} if the line is data"
+            )
+        return True
 
     def _json_rows(self, lines: Iterable[bytes]) -> Iterator[tuple[int, bytes]]:
         for line in lines:

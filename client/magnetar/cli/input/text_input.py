@@ -9,7 +9,7 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 
 from magnetar.cli.framework.output import number_of
-from magnetar.cli.input.compression import GZIP, OTHERS, ZSTD, Unpacker
+from magnetar.cli.input.compression import GZIP, OTHERS, ZSTD, ZSTD_SKIPPABLE, Unpacker
 from magnetar.cli.input.encoding import MARKS, Decoder, LineEnds, NotInEncoding
 from magnetar.cli.input.errors import MalformedInput
 from magnetar.cli.input.rows import ONE_OBJECT_A_LINE, ROW_BYTES_MAX, Format, Group, Rows, SentAs
@@ -83,6 +83,7 @@ class TextInput:
 
     def _split(self, text: bytes, *, end: bool = False) -> Iterator[Group]:
         if text or end:
+            self._rows.has_added_line_feeds = bool(self._line_ends.are_carriage_returns)
             yield self._rows.feed(text)
             if self._rows.failure is not None:
                 raise self._rows.failure
@@ -142,7 +143,7 @@ def _seems_to_be(data: bytes) -> str:
     """Returns a description and a remedy if the first bytes are unlikely to be meant as lines, and otherwise ""."""
     names = {
         GZIP: "gzip",
-        ZSTD: "zstd",
+        **dict.fromkeys((ZSTD, *ZSTD_SKIPPABLE), "zstd"),
         **{mark: f"{encoding} with a byte order mark" for mark, encoding in MARKS.items()},
     }
     known = {magic: f"{name}: --encoding reads it as text" for magic, name in names.items()} | OTHERS
