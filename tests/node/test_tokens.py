@@ -292,6 +292,20 @@ async def test_forged_tokens_keep_out_no_other_user_behind_their_address(provide
     assert (await provider.identified(signed(sub="eve"), CALLER)).principal == "user:eve"
 
 
+async def test_several_keys_may_have_the_same_id(provider: JwtTokens, source: Path) -> None:
+    second, encryption = (ec.generate_private_key(ec.SECP256R1()) for _ in range(2))
+    keys = [{**one, "kid": "ec"} for one in json.loads(jwks(ec=EC, ec_2=second, ed=ED, ec_3=encryption))["keys"]]
+    keys[-1]["use"] = "enc"
+    tokens = [signed(), signed(second), signed(ED, "EdDSA")]
+    for first, rejected in enumerate((signed(encryption), tokens[0])):
+        write(source, json.dumps({"keys": keys[first:]}).encode())
+        await provider.read()
+        for token in tokens[first:]:
+            assert (await provider.identified(token, CALLER)).principal == "user:ann"
+        with pytest.raises(TokenProblem):
+            await provider.identified(rejected, CALLER)
+
+
 def test_only_public_keys_for_signatures_are_read() -> None:
     [described] = json.loads(jwks(ec=EC))["keys"]
     others = [

@@ -11,7 +11,8 @@ from __future__ import annotations
 import json
 from base64 import urlsafe_b64decode
 from collections.abc import Mapping
-from dataclasses import dataclass, field
+from contextlib import suppress
+from dataclasses import dataclass, field, replace
 from typing import Any
 
 import jwt
@@ -22,6 +23,8 @@ SKEW_S = 30
 """The allowed clock skew. A token is accepted this long before it becomes valid and after it expires."""
 RSA_BITS_MIN = 2048
 KEYS_MAX = 100
+KEYS_OF_ID_MAX = 4
+"""The maximum number of keys that are used for one key id. A token may cost a signature check for each of them."""
 SUBJECT_CHARACTERS_MAX = 250
 TIME_S_MAX = 1e12
 """An upper bound for the times in a token, needed because JSON numbers can be of any size."""
@@ -42,11 +45,12 @@ class JwtRules:
 
 @dataclass(frozen=True, slots=True)
 class VerificationKey:
-    """A public key of the provider. Keys are equal if their texts are."""
+    """A public key of the provider, and any `others` with the same id. Keys are equal if their texts are."""
 
     text: str
     algorithms: tuple[str, ...] = field(compare=False)
     key: Any = field(repr=False, compare=False)
+    others: tuple[VerificationKey, ...] = ()
 
 
 @dataclass(frozen=True, slots=True)
@@ -67,13 +71,16 @@ def read_keys(document: bytes) -> dict[str, VerificationKey]:
     """Returns the usable keys of a JWKS document by id. Raises ValueError if there are none."""
     try:
         found = json.loads(document)["keys"]
-        keys = {str(one.get("kid", "")): _key(one) for one in found[:KEYS_MAX]}
+        keys = [(str(one.get("kid", "")), _key(one)) for one in found[:KEYS_MAX]]
     except (ValueError, KeyError, TypeError, AttributeError, RecursionError):
         raise ValueError('this is not a JWKS document, which is JSON with a list "keys"') from None
-    usable = {key_id: key for key_id, key in keys.items() if key is not None}
+    usable: dict[str, list[VerificationKey]] = {}
+    for key_id, key in keys:
+        if key is not None:
+            usable.setdefault(key_id, []).append(key)
     if not usable:
         raise ValueError("none of the keys can be used: they must be for ES256, EdDSA, RS256 or PS256")
-    return usable
+    return {key_id: replace(same[-1], others=tuple(same[-KEYS_OF_ID_MAX:-1])) for key_id, same in usable.items()}
 
 
 def _key(described: Mapping[str, Any]) -> VerificationKey | None:
@@ -120,6 +127,10 @@ def claims_of(token: str, rules: JwtRules, now_s: float) -> JwtClaims:
 
 def check_signature(token: str, claims: JwtClaims, key: VerificationKey) -> None:
     """Verifies the token's signature with this key. Raises TokenProblem if it is wrong."""
+    for other in key.others:
+        with suppress(TokenProblem):
+            check_signature(token, claims, other)
+            return
     if claims.algorithm not in key.algorithms:
         raise TokenProblem(f"the token's algorithm is not that of the key: alg=`{_shown(claims.algorithm)}`")
     try:
