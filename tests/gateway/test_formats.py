@@ -12,6 +12,7 @@ from magnetar.client import InvalidArgument, MessageId, MessageTooLarge
 from magnetar.gateway.core.positions import position_before, positions_after, start_of
 from magnetar.gateway.core.receipts import id_in, receipt_for
 from magnetar.gateway.http.bodies import messages_in, receipts_in
+from magnetar.gateway.http.exchange import json_text
 from magnetar.gateway.http.parameters import PUBLISH, PULL, parse_query
 from testing.broker_fixtures import broker, cluster  # noqa: F401
 from testing.gateway_world import gateway_for, ok
@@ -108,3 +109,8 @@ def test_a_position_lists_a_split_shard_until_it_has_been_read():
 @given(st.dictionaries(st.integers(0, 10**9), st.integers(0, 10**17), min_size=1, max_size=4))
 def test_a_position_is_parsed_to_its_offsets(offsets):
     assert start_of(position_before([], offsets)) == offsets
+
+
+def test_json_stays_on_one_line_for_clients_that_split_at_unicode_separators():
+    text = "a\x85b\u2028c\\\u2029"
+    assert list(map(json.loads, json_text(text).splitlines())) == [text]

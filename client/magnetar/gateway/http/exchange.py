@@ -35,7 +35,9 @@ class Disconnected(Exception):
 
 
 def json_text(value: object) -> str:
-    return json.dumps(value, ensure_ascii=False, separators=(",", ":"))
+    """Returns JSON on one line, even for clients that also split lines at Unicode's line separators."""
+    text = json.dumps(value, ensure_ascii=False, separators=(",", ":"))
+    return text.replace("\x85", r"\u0085").replace("\u2028", r"\u2028").replace("\u2029", r"\u2029")
 
 
 def error_body(code: str, message: str, **details: object) -> dict[str, object]:
