@@ -18,6 +18,7 @@ from __future__ import annotations
 import json
 from collections.abc import Callable, Iterable, Mapping
 from typing import Any, NamedTuple
+from urllib.parse import unquote
 
 from magnetar.metadata.model.schema_records import SchemaType
 from magnetar.schema_registry.schema_text import SchemaText, compact_json, invalid, parsed_json
@@ -149,6 +150,7 @@ class _Comparison:
         self._named = [
             {name: parsed_json(SchemaType.JSON, text) for name, text in one.named} for one in (reader, writer)
         ]
+        self._anchors: dict[int, dict[str, Any]] = {}
         self._branches: dict[int, list[Any]] = {}
         self._own: dict[tuple[int, int], tuple[str, list[str]]] = {}
         """Cached results for each pair, because a large schema may be referenced many times."""
@@ -228,11 +230,18 @@ class _Comparison:
     def _target(self, node: Node, side: int) -> Node | None:
         name, _, pointer = node.schema["$ref"].partition("#")
         document = self._named[side].get(name) if name else node.document
-        if document is None or (pointer and not pointer.startswith("/")):
+        if document is None:
             return None
+        if pointer and not pointer.startswith("/"):
+            if id(document) not in self._anchors:
+                self._anchors[id(document)] = dict(_anchors_in(document))
+            anchored = self._anchors[id(document)].get(pointer)
+            return None if anchored is None else Node(anchored, document)
         found = document
         for step in pointer.split("/")[1:]:
-            key = step.replace("~1", "/").replace("~0", "~").replace("%25", "%")
+            key = step.replace("~1", "/").replace("~0", "~")
+            if isinstance(found, dict) and unquote(key) in found:  # Some generators do not percent-encode names.
+                key = unquote(key)
             if isinstance(found, dict) and key in found:
                 found = found[key]
             elif isinstance(found, list) and key.isdecimal() and int(key) < len(found):
@@ -269,7 +278,7 @@ class _Comparison:
             for name in reading.get("required", ())
             if name not in always_there
         ]
-        others, old_others = reading.get("additionalProperties", True), writing.get("additionalProperties", False)
+        others, old_others = _other_properties(reading), writing.get("additionalProperties", False)
         for name, schema in new.items():
             before = old.get(name, old_others if isinstance(old_others, dict) else False)
             found += self.problems(Node(schema, reader.document), Node(before, writer.document), _inner(field, name))
@@ -294,6 +303,21 @@ class _Comparison:
             old = old_first[index] if index < len(old_first) else old_rest
             found += self.problems(Node(new, reader.document), Node(old, writer.document), f"{field}[{index}]")
         return found + self.problems(Node(rest, reader.document), Node(old_rest, writer.document), f"{field}[]")
+
+
+def _anchors_in(schema: Any) -> Iterable[tuple[str, Any]]:
+    """Yields the subschemas that a reference such as `#address` can name, each with its name."""
+    for keyword, value in schema.items() if isinstance(schema, dict) else ():
+        if isinstance(value, str) and (keyword == "$anchor" or (keyword in ("$id", "id") and value.startswith("#"))):
+            yield value.removeprefix("#"), schema
+        for _, part in _parts(keyword, value):
+            yield from _anchors_in(part)
+
+
+def _other_properties(schema: Mapping[str, Any]) -> Any:
+    """Returns the schema of the properties that `properties` does not list."""
+    lists_all = schema.keys().isdisjoint(("allOf", "anyOf", "oneOf", "if", "patternProperties", "dependentSchemas"))
+    return schema.get("additionalProperties", not (lists_all and schema.get("unevaluatedProperties") is False))
 
 
 def _items(schema: Mapping[str, Any]) -> tuple[list[Any], Any]:
