@@ -159,6 +159,30 @@ def test_a_change_is_judged_by_who_reads_what(old: SchemaText, new: SchemaText, 
         assert (expected in found) if expected else not found
 
 
+@pytest.mark.parametrize(
+    ("reference", "keywords"),
+    [("#/$defs/Page%3CA%3E", {}), ("#/$defs/Page<A>", {}), ("#page", {"$anchor": "page"}), ("#page", {"$id": "#page"})],
+)
+def test_a_change_behind_any_local_reference_is_found(reference: str, keywords: dict[str, str]) -> None:
+    old, new = (
+        SchemaText(JSON, json.dumps({"$ref": reference, "$defs": {"Page<A>": keywords | type}}))
+        for type in (INTEGER, NUMBER)
+    )
+    assert problems(BACKWARD, new, old) == []
+    assert "the type changed" in problems(FORWARD, new, old)[0]
+
+
+def test_unevaluated_properties_close_an_object() -> None:
+    closed = SchemaText(JSON, json.dumps({"properties": {"a": TEXT}, "unevaluatedProperties": False}))
+    assert problems(BACKWARD, closed, model(a=TEXT)) == []
+    assert "field b: it was removed" in problems(BACKWARD, closed, model(a=TEXT, b=TEXT))[0]
+
+
+def test_days_are_not_promoted_to_milliseconds() -> None:
+    days = record(at={"type": "int", "logicalType": "date"})
+    assert "the logicalType changed" in problems(BACKWARD, record(at=time_in("millis")), days)[0]
+
+
 def test_a_schema_that_contains_itself_is_compared() -> None:
     tree = SchemaText(JSON, json.dumps({**TREE, "$ref": "#/$defs/Tree"}))
     named = json.dumps(TREE).replace('"properties": {', '"required": ["name"], "properties": {"name": {}, ')

@@ -148,6 +148,8 @@ class _Resolution:
         elif reader.type != writer.type:
             if reader.type not in _READ_AS.get(writer.type, ()):
                 yield _at(field, f"the type changed from {_name(writer)} to {_name(reader)}")
+            else:
+                yield from _changed_meaning(reader, writer, field)
         else:
             yield from self._same_type(reader, writer, field)
 
@@ -166,10 +168,7 @@ class _Resolution:
                 yield _at(field, f"{', '.join(missing[:SHOWN_MAX])} is not allowed any more")
         elif reader.type == "fixed" and reader.size != writer.size:
             yield _at(field, f"the size changed from {writer.size} to {reader.size} bytes")
-        for meaning in ("logicalType", "scale"):
-            new, old = reader.props.get(meaning), writer.props.get(meaning)
-            if None not in (new, old) and new != old:
-                yield _at(field, f"the {meaning} changed from {old} to {new}")
+        yield from _changed_meaning(reader, writer, field)
 
     def _record(self, reader: Any, writer: Any, field: str) -> Iterable[str]:
         written = {one.name: one for one in writer.fields}
@@ -183,6 +182,13 @@ class _Resolution:
                 yield _at(inner, "earlier messages lack this field, and it has no default")
             elif not _is_valid_default(one.type, one.default):
                 yield _at(inner, f"earlier messages lack this field, and its default is not a valid {_name(one.type)}")
+
+
+def _changed_meaning(reader: Any, writer: Any, field: str) -> Iterable[str]:
+    for meaning in ("logicalType", "scale"):
+        new, old = reader.props.get(meaning), writer.props.get(meaning)
+        if None not in (new, old) and new != old:
+            yield _at(field, f"the {meaning} changed from {old} to {new}")
 
 
 def _is_valid_default(schema: Any, value: Any) -> bool:
