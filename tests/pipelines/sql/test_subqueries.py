@@ -47,6 +47,7 @@ QUERIES = {
     "share": "SELECT who, sum(n) AS total FROM bids GROUP BY who HAVING total > (SELECT sum(n) / 7 FROM bids)",
     "as-group": f"SELECT EXISTS ({OWN_LAND}) AS known, count(*) FROM users GROUP BY ALL",
     "row-in": "SELECT name FROM users WHERE (land, age) IN (SELECT land, max(age) FROM users GROUP BY land)",
+    "by-position": "SELECT name, -ascii(name) AS a, ascii(name) AS b FROM users ORDER BY #2 LIMIT 1",
     "ranked": "SELECT name, (SELECT count(*) FROM bids WHERE who = name) AS c FROM users ORDER BY c, name LIMIT 2",
 }
 
@@ -153,3 +154,8 @@ def test_rows_expire_by_the_key_of_their_subquery_and_need_one():
     for test in ("id > (SELECT max(order_id) FROM payments)", "EXISTS (FROM payments WHERE order_id < id)"):
         with pytest.raises(InvalidArgument, match="ttl="):
             run_of(f"FROM orders WHERE {test}", key="id", ttl="1 hour")
+
+
+def test_a_lateral_subquery_is_not_reported_as_a_missing_column():
+    with pytest.raises(InvalidArgument, match="cannot use LATERAL"):
+        run_of("SELECT id, n FROM orders, LATERAL (SELECT count(*) AS n FROM payments WHERE order_id = id)", key="id")

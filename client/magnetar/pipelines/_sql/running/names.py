@@ -83,12 +83,17 @@ def _as_ranking(query: Node, items: Sequence[Node], scope: _Scope) -> Node:
     aliases = {one["alias"].lower(): one for one in items if one["alias"]}
 
     def term(one: Node) -> Node:
-        at = integer(one)
+        at = _position(one)
         return named(items[at - 1] if at else aliases.get(".".join(column_path(one))) or scope.qualified(one), "")
 
     orders = [{**one, "expression": term(one["expression"])} for one in order["orders"]]
     rank = {**expression("row_number() OVER ()"), "orders": orders}
     return {"modifiers": [], "qualify": expression("a <= b", a=rank, b=limit["limit"])}
+
+
+def _position(term: Node) -> int | None:
+    """Returns the number of the result column that a term such as `2` or `#2` stands for."""
+    return int(term["index"]) if term["class"] == "POSITIONAL_REFERENCE" else integer(term)
 
 
 def _with_aliases(source: Node, place: str) -> Node:

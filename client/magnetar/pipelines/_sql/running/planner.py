@@ -23,6 +23,7 @@ from collections.abc import Mapping, Sequence
 from itertools import count
 from typing import Any, NamedTuple
 
+import duckdb
 import pyarrow as pa
 
 from magnetar.pipelines._model.columns import INDEX, OWN
@@ -113,11 +114,21 @@ def plan(context: Context, step: SqlStep, empty: Mapping[str, pa.Table]) -> Plan
         empty: For each topic, a table without rows that has the topic's columns and INDEX.
     """
     planner = _Planner(context, step, empty)
-    part = planner.query(planner.forms.tree, {})
+    try:
+        part = planner.query(planner.forms.tree, {})
+        feed = planner.feed(part.tree)
+    except duckdb.BinderException as error:
+        if not str(error).startswith("Binder Error: Referenced "):
+            raise
+        # The query is valid as a whole, so planning has separated a subquery from a column that it reads.
+        raise unsupported(
+            "LATERAL, or this reference from a subquery to the rows around it",
+            "use a join with ON, or move the subquery to the select list of an enclosing query",
+        ) from None
     key = None if part.key is None else [one["column_names"][-1] for one in part.key]
     operators = [one for one in planner.operators.values() if isinstance(one, KeyedOperator)]
     sources = [one for one in planner.operators.values() if isinstance(one, Source)]
-    return Plan(planner.feed(part.tree), key, operators, sources, planner.correlations)
+    return Plan(feed, key, operators, sources, planner.correlations)
 
 
 class _Planner:
