@@ -83,3 +83,25 @@ async def test_a_number_is_seconds_in_an_interval_unless_it_comes_from_debezium(
         await copy("FROM t")
     await copy("SELECT to_microseconds(wait) AS wait FROM t")
     assert shop.sql("SELECT wait::text FROM c") == [("00:01:30",), ("00:00:02",)]
+
+
+async def test_a_query_stops_before_the_padding_of_a_value_changes_its_result(shop):
+    shop.sql("CREATE TABLE t (id int PRIMARY KEY, v char(3)); INSERT INTO t VALUES (1, 'abc'), (2, 'b')")
+    query = "SELECT id, v IN ('a', 'abc') AS listed, rtrim(v) = 'b' AS trimmed FROM t"
+    await shop.copy(sink := Postgres(shop.dsn, "c"), query)
+    assert shop.sql("TABLE c ORDER BY 1") == shop.sql(f"{query} ORDER BY 1")
+    shop.sql("INSERT INTO t VALUES (3, 'a')")
+    with pytest.raises(MagnetarError, match=r"v has the type character\(3\).*rtrim\(v\)"):
+        await shop.copy(sink, query)
+
+
+async def test_a_function_passes_bytes_on_to_a_binary_column(shop):
+    shop.sql("CREATE TABLE t (id bytea PRIMARY KEY, v bytea, w bytea[]); CREATE TABLE c (LIKE t INCLUDING ALL)")
+    shop.sql("INSERT INTO t VALUES ('a', '', ARRAY['x'::bytea]), ('b', NULL, NULL), ('c', 'z', NULL)")
+    await shop.run()
+    shop.sql("DELETE FROM t WHERE id = 'b'")
+    await shop.run()
+    pipeline = Pipeline(shop.name)
+    pipeline.each(shop.topic, to=Postgres(shop.dsn, "c", key="id"), name="copy")(lambda row: row)
+    await PipelineRun(shop.client, pipeline, wait=False).run()
+    assert shop.sql("TABLE c ORDER BY 1") == shop.sql("TABLE t ORDER BY 1")

@@ -65,7 +65,7 @@ _DOUBLE = _type("number string", _float, sqlType="DOUBLE")
 _BY_OID: Mapping[int, ColumnType] = {
     16: _type("boolean", lambda text: "true" if text == "t" else "false"),
     17: _type("string", lambda text: f'"{text[2:]}"', sqlType="BLOB"),
-    **dict.fromkeys((18, 19, 25, 1042, 1043), _TEXT),
+    **dict.fromkeys((18, 19, 25, 1043), _TEXT),
     **dict.fromkeys((774, 829, 1560, 1562), _TEXT),  # MAC addresses and bit strings compare as their text does.
     **dict.fromkeys((20, 21, 23, 26), _INTEGER),
     **dict.fromkeys((700, 701), _DOUBLE),

@@ -12,13 +12,16 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
-from datetime import date, datetime
+from datetime import date, datetime, time
 from decimal import Decimal
 from typing import Any
 from uuid import UUID
 
 from magnetar.pipelines._model.evolution.names import respelled
 from magnetar.pipelines._model.json_values import key_text, object_of, text_of
+
+PLACES_MAX = 100
+"""The most digits on either side of the point with which a number in a key is written in another form."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -61,6 +64,28 @@ def has_key(result: Mapping[str, Any], columns: Sequence[str], key: str | bytes 
     return values is not None and all(_is_same(result.get(name), one) for name, one in values.items())
 
 
+def key_form(value: Any, in_key: Any) -> str | None:
+    """Returns the form in which a result's key differs from the equal value in its input's key, or None."""
+    if (text := key_text(value) or "") == key_text(in_key):
+        return None
+    forms = ("timestamp", "time", "float", "uuid", f".{min(len(text.partition('.')[2]), PLACES_MAX)}f")
+    return next((form for form in forms if spelled(in_key, form) == text), None)
+
+
+def spelled(in_key: Any, form: str) -> str | None:
+    """Returns the message key for a value in a form from `key_form`, or None if that would be another value."""
+    text = str(in_key)
+    with suppress(ValueError, ArithmeticError):
+        if form in ("timestamp", "time"):
+            return key_text(time.fromisoformat(text) if form == "time" else datetime.fromisoformat(text))
+        if form == "uuid":
+            return str(UUID(text))
+        if abs((number := Decimal(text)).adjusted()) <= PLACES_MAX:
+            found = repr(float(number)) if form == "float" else format(number, form)
+            return found if Decimal(found) == number else None
+    return None
+
+
 def _is_same(value: Any, in_key: Any) -> bool:
     """Returns whether a value of a result equals a value of a key in JSON, which has neither times nor decimals."""
     if isinstance(value, datetime) and isinstance(in_key, str):
@@ -68,6 +93,8 @@ def _is_same(value: Any, in_key: Any) -> bool:
             return text_of(value) == text_of(datetime.fromisoformat(in_key))
     if key_text(value) == key_text(in_key):
         return True
+    if isinstance(value, time):
+        return key_text(value) == spelled(in_key, "time")
     if isinstance(value, int | float | Decimal):
         with suppress(ArithmeticError):
             return Decimal(str(value)) == Decimal(str(in_key))

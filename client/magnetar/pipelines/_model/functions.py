@@ -8,7 +8,7 @@ Pure: this module does no I/O.
 from __future__ import annotations
 
 import json
-from collections.abc import Iterator, Mapping, MutableMapping, Sequence
+from collections.abc import Collection, Iterator, Mapping, MutableMapping, Sequence
 from datetime import date, time
 from decimal import Decimal
 from typing import Any, NamedTuple, Protocol, TypeAlias
@@ -84,6 +84,7 @@ class Targets(Protocol):
     """What a step needs to know about its target. See `ResultColumns`."""
 
     def check(self, target: str, results: Sequence[Mapping[str, Any]]) -> None: ...
+    def binary_columns(self, target: str) -> Collection[str]: ...
     def note_keys(self, step: EachStep | SqlStep, key: str | bytes | None, results: Sequence[Any]) -> None: ...
     def deletion(self, step: EachStep | SqlStep, key: Any, row: InputRow) -> StepResult: ...
     def passed_on(self, step: EachStep | SqlStep, row: InputRow) -> list[StepResult]: ...
@@ -199,10 +200,35 @@ def call(
         state.undo()
         raise _failed(f"the function raised {type(error).__name__}: {error}", step, row) from error
     try:
+        if row.value is not None and (binary := targets.binary_columns(step.target or "")):
+            returned = _with_bytes(returned, binary, {*_hex_texts(row.value, shape)})
         return _results(step, row, returned, targets), state.take_changes()
     except (ArithmeticError, TypeError, ValueError, RecursionError) as error:
         state.undo()
         raise _failed(str(error), step, row) from None
+
+
+def _hex_texts(value: Any, shape: Shape) -> Iterator[str]:
+    """Yields the texts that a function may have received in place of the bytes in a row."""
+    if isinstance(value, dict):
+        for name, one in value.items():
+            yield from _hex_texts(one, shape.fields.get(name, shape.items or NO_RULES))
+    elif isinstance(value, list):
+        for one in value:
+            yield from _hex_texts(one, shape.items or NO_RULES)
+    elif isinstance(value, bytes):
+        yield value.hex()
+    elif isinstance(value, str) and shape.is_hex:
+        yield value
+
+
+def _with_bytes(value: Any, columns: Collection[str], texts: Collection[str]) -> Any:
+    """Restores the bytes that a function passes on to binary columns, which would store the digits of their text."""
+    if isinstance(value, list):
+        return [_with_bytes(one, columns, texts) for one in value]
+    if isinstance(value, dict):
+        return value | {name: _with_bytes(value[name], (), texts) for name in value if str(name).lower() in columns}
+    return bytes.fromhex(value) if isinstance(value, str) and value in texts else value
 
 
 def _failed(reason: str, step: EachStep, row: InputRow) -> StepFailed:

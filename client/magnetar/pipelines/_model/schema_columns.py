@@ -302,7 +302,7 @@ def _with_sql_type(part: _Part, name: object) -> _Part:
 
 _SQL_TYPES = {
     "DOUBLE": _Part(DOUBLE),
-    "BLOB": _Part(BLOB),
+    "BLOB": _Part(BLOB, Shape(is_hex=True)),
     "TIME": _Part(TIME_OF_DAY, Shape(text="time")),
     "TIMESTAMP": _Part(TIMESTAMP, Shape(text="date-time")),
 }

@@ -33,6 +33,7 @@ class Shape(NamedTuple):
         is_bytes_or_text: Whether the value is of a union that has both bytes and text.
         may_be_decimal: Whether the schema allows a number or a string, without saying if the string is a decimal.
         source_type: The original type of a value that is read as text although it is not text, such as `interval`.
+        is_hex: Whether a string in JSON is the hexadecimal text of bytes.
     """
 
     fields: Mapping[str, Shape] = {}
@@ -43,6 +44,7 @@ class Shape(NamedTuple):
     is_bytes_or_text: bool = False
     may_be_decimal: bool = False
     source_type: str = ""
+    is_hex: bool = False
 
 
 NO_RULES = Shape()

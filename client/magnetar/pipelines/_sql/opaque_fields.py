@@ -40,6 +40,11 @@ _ONE_SPELLING = {
 }
 """For each of these types, the texts among which no two have the same value."""
 
+_PADDED = re.compile(r"character(\(\d+\))?|bpchar")
+"""The original types whose text ends in spaces that are not part of the value."""
+
+_READS_END = re.compile(r"len|(char(acter)?_)?length|right|reverse|ends_with|suffix|\|\|")
+
 _DIGESTS = re.compile(r"md5\w*|sha\d+|hash")
 
 
@@ -135,6 +140,10 @@ def _json_fault(one: _Opaque, use: Use) -> str | None:
 def _text_fault(one: _Opaque, use: Use, fields: Sequence[_Opaque]) -> str | None:
     """Returns what is wrong with a use of a value's text. Text functions are allowed, because they can parse it."""
     type = one.field.shape.source_type
+    if _PADDED.fullmatch(type):
+        is_compared = use.texts or (use.kind == "equality" and not _is_alike(one, use, fields))
+        is_read = use.kind == "call" and _READS_END.fullmatch(use.detail)
+        return "take the spaces that pad its values for text" if is_compared or is_read else None
     if use.kind == "order":
         return "order its values as text, in which 9 is above 100"
     if use.kind == "equality" and (_SPELLED.match(type) or (_NUMBERS.match(type) and not _is_alike(one, use, fields))):
@@ -152,6 +161,8 @@ def _is_alike(one: _Opaque, use: Use, fields: Sequence[_Opaque]) -> bool:
 
 def _harmless_text(one: _Opaque, use: Use, fields: Sequence[_Opaque]) -> str | None:
     """Returns a pattern for the values with which a refused use is right, or None if there are no such values."""
+    if _PADDED.fullmatch(one.field.shape.source_type) and not use.origin.is_json:
+        return rf"(?!({'|'.join(map(re.escape, use.texts))}) +\Z).*" if use.texts else r".*(?<! )"
     if one.field.is_inferred or one.may_be_decimal or None in use.origin.keys or not _is_alike(one, use, fields):
         return None
     if use.origin.is_json:  # Only a string has a text of its own, which differs from its JSON text.
@@ -199,6 +210,7 @@ def _explained(one: _Opaque, use: Use, fault: str, *, is_step: bool) -> str:
         remedy = f"write TRY_CAST({name} AS DOUBLE) for numbers or ({name} ->> '$') for text, or declare {number}"
         return f"{name} has the type JSON, which holds values of several types, and the query would {fault}: {remedy}"
     casts = {"interval": f"{name}::INTERVAL", "numeric": f"{name}::DECIMAL(38,9)", "decimal": f"{name}::DECIMAL(38,9)"}
+    casts["character"] = f"rtrim({name})"
     example = next((f", as in {cast}" for start, cast in casts.items() if type.startswith(start)), "")
     remedy = f"convert it{example}, or declare {declaration(one.input.columns.types[column])} to use its text"
     return f"{name} has the type {type[:100]} in its source, and the query would {fault}: {remedy}"

@@ -22,7 +22,7 @@ import pyarrow as pa
 
 from magnetar.client.errors import InvalidArgument
 from magnetar.pipelines._model.converters import to_array
-from magnetar.pipelines._model.deletions import has_key, named_values
+from magnetar.pipelines._model.deletions import has_key, key_form, named_values, spelled
 from magnetar.pipelines._model.evolution.mirrored import NEW_KEY, OPERATION
 from magnetar.pipelines._model.evolution.versions import recast
 from magnetar.pipelines._model.functions import InputRow, StepResult, step_result
@@ -46,7 +46,7 @@ from magnetar.pipelines._state.checkpoint import StateRow
 from magnetar.pipelines._state.first_results import expect_field
 from magnetar.pipelines._state.store import RESULT_COLUMNS, RESULT_KEYS, RESULTS, PipelineState
 from magnetar.pipelines.sinks import DOCUMENT, JSON_TYPE, MISSING, MIXED, Sink, can_delete, key_columns
-from magnetar.pipelines.sinks.column_types import Column
+from magnetar.pipelines.sinks.column_types import Column, stored_type
 from magnetar.pipelines.sinks.fitting import GENERATED, misfit
 
 TABLE_COLUMNS = "table-columns"
@@ -54,6 +54,9 @@ TABLE_COLUMNS = "table-columns"
 
 DOCUMENT_COLUMNS = "document-columns"
 """The state space that lists, for each sink, the fields of its pending results that are marked as DOCUMENT."""
+
+KEY_FORMS = "key-forms"
+"""The state space that lists, for each step and topic, the forms in which results have written their inputs' keys."""
 
 _SAME, _OTHER = b"same", b"other"
 """The stored values that say whether all results of a step have had the same keys as their input messages."""
@@ -84,6 +87,7 @@ class ResultColumns:
         """The targets of the steps that have received messages of Debezium."""
         self._binary: set[tuple[str, str]] = set()
         """The sinks and columns for which a query has returned bytes from the start."""
+        self._binary_columns: dict[str, set[str]] = {}
         self._fixed: set[str] = set()
         self._reported: set[str] = set()
 
@@ -99,6 +103,10 @@ class ResultColumns:
     def note_documents(self, target: str, names: Collection[str]) -> None:
         if target in self._sinks and not {*names} <= (known := {*self.documents(target)}):
             self._state.put(DOCUMENT_COLUMNS, target, StateRow(json.dumps(sorted(known.union(names))).encode()))
+
+    def binary_columns(self, target: str) -> Collection[str]:
+        """Returns the lower-case names of the columns of a sink's table that hold bytes or lists of bytes."""
+        return self._binary_columns.get(target, ())
 
     def may_create(self, target: str, name: str) -> bool:
         """Returns whether a sink is known to lack a column. The results for a topic may reach any sink later."""
@@ -130,6 +138,9 @@ class ResultColumns:
                 if NULL not in (known, type) and not is_structured(known) and not is_widening:
                     types[names[lower]] = type_name(type)
         self._tables[target], self._stored[target] = table, {column.name.lower(): column for column in columns}
+        self._binary_columns[target] = {
+            one.name.lower() for one in columns if stored_type(one.type, {}) == BLOB or type_for(one) == pa.list_(BLOB)
+        }
         if self.documents(target) and not self._has_pending(target):
             self._state.put(DOCUMENT_COLUMNS, target, None)  # The steps may have changed, and note theirs again.
         if sorted(table) != listed:
@@ -307,6 +318,20 @@ class ResultColumns:
             found = _SAME if all(has_key(result, columns, key) for result in results) else _OTHER
             if found != known:
                 self._state.put(RESULT_KEYS, step.name, StateRow(found, properties=self._key_name(step)))
+            if found == _SAME and step.target not in self._sinks and (values := named_values(key, columns)):
+                forms = {form for one in results if (form := key_form(one[columns[0]], values[columns[0]]))}
+                if forms and not forms <= (noted := self._key_forms(step)):
+                    row = StateRow(json.dumps(sorted(forms | noted)).encode(), properties=self._key_name(step))
+                    self._state.put(KEY_FORMS, step.name, row)
+
+    def _key_forms(self, step: EachStep | SqlStep) -> set[str]:
+        row = self._state.rows(KEY_FORMS).get(step.name)
+        return {*json.loads(row.value)} if row is not None and row.properties == self._key_name(step) else set()
+
+    def _tombstones(self, step: EachStep | SqlStep, value: Any, row: InputRow) -> list[StepResult]:
+        """Deletes a key in each form that results have had, because a topic compares keys as text."""
+        others = {text for form in self._key_forms(step) if (text := spelled(value, form))} - {key_text(value)}
+        return [self.deletion(step, key, row) for key in (key_text(value), *sorted(others))]
 
     def passed_on(self, step: EachStep | SqlStep, row: InputRow) -> list[StepResult]:
         """Returns the deletion that a step passes on for a deletion in its input, if there is one."""
@@ -321,8 +346,10 @@ class ResultColumns:
         if keys == _SAME or (keys is None and values is not None):
             with suppress(TypeError, ValueError):
                 values = values or {columns[0]: self._key_value(step, columns[0], row.key)}
+                if sink is None:
+                    return self._tombstones(step, values[columns[0]], row)
                 types = self.types(step.target)
-                if sink is not None and OPERATION in row.properties:  # The type of the key may have changed since.
+                if OPERATION in row.properties:  # The type of the key may have changed since.
                     values = _recast_key(types, values)
                     if _is_same_key(types, values, named_values(row.properties.get(NEW_KEY), columns)):
                         return []  # The next row replaces this one, whereas a deletion could cascade to other rows.

@@ -81,6 +81,7 @@ class Use(NamedTuple):
         others: The fields in all operands of an equality, with None for an operand that has no field. An ordering has
             only that None, for which a constant JSON string does not count.
         bounds: The constant numbers that the result of a cast is compared with.
+        texts: The other operands of an equality or ordering, if all of them are constant text.
     """
 
     origin: Origin
@@ -88,6 +89,7 @@ class Use(NamedTuple):
     detail: str = ""
     others: frozenset[int | None] = frozenset()
     bounds: tuple[Decimal, ...] = ()
+    texts: tuple[str, ...] = ()
 
 
 def with_marked_casts(tree: Any) -> Any:
@@ -298,12 +300,14 @@ class _Tracer:
             self._use(values[1], "order")
             return values[0]
         merged, type = self._merged(values), children[0].get("return_type", {}).get("id")
+        operands = [_literal(one) for one, value in zip(children, values, strict=True) if not value]
+        texts = () if None in operands else tuple(map(str, operands))
         if _ORDERING.fullmatch(name):
             pairs = zip(children, values, strict=True)
             is_alike = all(value or re.fullmatch(ORDERED_STRING, _literal(one) or "") for one, value in pairs)
-            self._use(merged, "order", others=frozenset([] if is_alike else [None]))
+            self._use(merged, "order", others=frozenset([] if is_alike else [None]), texts=texts)
         elif _EQUATING.fullmatch(name) or (name == "contains" and type == "LIST"):
-            self._equate(values)
+            self._equate(values, texts)
             for text in filter(None, map(_literal, children)):
                 self._use(merged, "literal", text)
         elif not (_PASSING.fullmatch(name) or (name in _OF_LISTS and type == "LIST")):
@@ -316,10 +320,10 @@ class _Tracer:
             self._use(found, "mix")
         return found
 
-    def _equate(self, values: Sequence[Value]) -> None:
+    def _equate(self, values: Sequence[Value], texts: tuple[str, ...] = ()) -> None:
         fields: set[int | None] = set() if all(value - {_PARSED} for value in values) else {None}
         merged = _NONE.union(*values) - {_PARSED}
-        self._use(merged, "equality", others=frozenset(fields.union(one.field for one in merged)))
+        self._use(merged, "equality", others=frozenset(fields.union(one.field for one in merged)), texts=texts)
 
     def _use(
         self,
@@ -328,8 +332,9 @@ class _Tracer:
         detail: str = "",
         others: frozenset[int | None] = frozenset(),
         bounds: tuple[Decimal, ...] = (),
+        texts: tuple[str, ...] = (),
     ) -> None:
-        self.uses += [Use(one, kind, detail, others, bounds) for one in sorted(value - {_PARSED}, key=str)]
+        self.uses += [Use(one, kind, detail, others, bounds, texts) for one in sorted(value - {_PARSED}, key=str)]
 
 
 def _column(row: Sequence[Value], index: int) -> Value:
