@@ -20,6 +20,7 @@ from magnetar.node.rpc import unavailable
 from magnetar.shard.geo.incoming import IncomingPieces, parse_piece
 from magnetar.v1 import geo_inspection_pb2, geo_pb2
 from magnetar.wire import batch, replicated
+from magnetar.wire.names import LINK
 from testing.broker_world import PATIENCE_S, eventually
 from testing.geo_admin import call, enable, paired, refused
 from testing.geo_links import link_topic, open_shards, publish
@@ -255,11 +256,37 @@ async def test_a_copy_behind_an_open_transaction_is_lag(regions: Regions) -> Non
     async with client.producer(TOPIC) as producer:
         transaction = await OpenTransaction.begin(client, lambda tx: tx.send(producer, b"open"), timeout=300)
         await send(regions.east, "key")
-        assert (await verify(regions.east)).result == "lag"
+        [link] = (one.log.cursors[LINK] for one in open_shards(regions.east))
+        await eventually(lambda: link.floor == 1)
+        found = await verify(regions.east, max_lag=0)
+        assert found.result == "lag"
+        assert any("have not reached west: 1" in one.detail for one in found.differences)
         await transaction.commit()
     [shard] = open_shards(regions.west)
     await eventually(lambda: shard.log.stable_offset == shard.log.end_offset)
     assert (await verify(regions.east)).result == "ok"
+
+
+async def test_an_original_behind_an_open_transaction_is_lag(linked: Regions) -> None:
+    client = await linked.east.client()
+    assert await findings(linked.east) == []
+    async with client.producer(TOPIC) as producer:
+        transaction = await OpenTransaction.begin(client, lambda tx: tx.send(producer, b"open"), timeout=300)
+        await send(linked.east, "key")
+        [found] = await findings(linked.east, max_lag=0)
+        assert found.startswith("lag messages: messages in or behind an open transaction: 2")
+        await transaction.commit()
+    assert await findings(linked.east) == []
+
+
+async def test_a_republished_dead_letter_is_not_the_last_value_of_its_key(compacted: Regions) -> None:
+    east = compacted.east
+    await send(east, "key", b"new")
+    async with (await east.client())._redriver(TOPIC, "redrive", BILLING) as producer:
+        await producer.send(b"old", key="key")
+    await settle(east)
+    await compact(east)
+    assert await findings(east) == []
 
 
 async def test_compaction_during_the_comparison_is_no_difference(

@@ -4,7 +4,8 @@ There is no common snapshot. Instead, what a cluster claims to have sent is alwa
 state, so anything that the claim covers must be found there:
 
 1. Note the ends of all shards. Later messages do not count.
-2. Wait briefly until the links have passed these ends, and note how far they are.
+2. Wait briefly until the links have passed these ends, and note how far they are. An open transaction can keep a link
+   from doing so, which is lag.
 3. Note the ends again, and read the digests up to them. If compaction has removed messages meanwhile, read on, because
    the values that replaced them can lie beyond these ends.
 4. For each subscription, read both backlogs, then the acknowledgements that each peer has confirmed, and then both
@@ -14,7 +15,7 @@ state, so anything that the claim covers must be found there:
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
 from functools import partial
 from itertools import pairwise
 
@@ -61,6 +62,7 @@ class TopicComparison:
         if not is_stopped and not checks.are_paired(copies):
             return found
         await self._await_links()
+        found += self._behind_transactions()
         await self._read_messages()
         messages, keys = await self._table.match(self._why_missing)
         found += await self._check(self._topic, checks.of_messages(copies))
@@ -86,13 +88,22 @@ class TopicComparison:
     # --- messages ---
 
     async def _await_links(self) -> None:
-        self._first_ends = {key: shard.stable_offset for key, shard in self._shards().items()}
+        self._first_ends = {key: shard.end_offset for key, shard in self._shards().items()}
         async for _ in self._session.attempts():
             self._sent = {key: max(one.sent_offset, one.start_offset) for key, one in self._shards().items()}
             await self._refresh()
             behind = [self._copies[key[0]] for key, sent in self._sent.items() if sent < self._first_ends.get(key, 0)]
             if all(copy.is_paused or copy.problem for copy in behind):
                 break
+
+    def _behind_transactions(self) -> Iterator[GeoDifference]:
+        """Reports the messages of step 1 that can be neither sent nor read yet."""
+        for (side, shard_id), shard in self._shards().items():
+            if (count := self._first_ends.get((side, shard_id), 0) - shard.stable_offset) > 0:
+                first = f"{MessageId(shard_id, shard.stable_offset)} at {self._session.names[side]}"
+                detail = f"messages in or behind an open transaction: {count:,}, first {first}"
+                remedy = "see `magnetar transactions list`, and verify again when the transaction has ended"
+                yield GeoDifference(LAG, "messages", self._topic, detail, remedy)
 
     async def _read_messages(self) -> None:
         self._deletions = [Deletions(copy.origin) for copy in self._copies]

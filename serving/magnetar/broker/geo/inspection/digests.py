@@ -60,6 +60,7 @@ def _add_batch(page: pb.CopyFacts, stored: EntryBatch, own: OriginRange, first: 
     body = batches.BatchBody(data, header, selection=selection.from_indices(header.count, indices))
     slots = batches.slots(data, header)
     extensions = sorted(one for one in replicated.own_extensions(data, header) if one[0] in _MEANINGFUL)
+    is_redriven = batches.FOR_SUBSCRIPTION in dict(extensions)  # Such a copy is not a value of its key.
     found = page.batches.add(**own._asdict(), offsets=offsets, positions=positions, slots=[slots[at] for at in indices])
     for at, payload in enumerate(body.payloads):
         key = body.keys[at] if body.keys else None
@@ -69,7 +70,7 @@ def _add_batch(page: pb.CopyFacts, stored: EntryBatch, own: OriginRange, first: 
         # Unlike `repr`, `ascii` does not depend on the interpreter's version of Unicode.
         fields = ascii((key, properties, event_time, is_tombstone, extensions)).encode()
         found.digests.append(_digest(fields + payload))
-        found.keys.append(b"" if key is None else _digest(key))
+        found.keys.append(b"" if key is None or is_redriven else _digest(key))
         found.tombstones.append(is_tombstone)
     return sum(map(len, body.payloads))
 
