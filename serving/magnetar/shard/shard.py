@@ -41,7 +41,7 @@ from magnetar.shard.producers.snapshot import decode_frontiers, decode_states, e
 from magnetar.shard.subscriptions.shard_subscriptions import SubscribedShard
 from magnetar.shard.work import AttachedWork
 from magnetar.v1 import common_pb2
-from magnetar.wire.batch import parse_header, slots
+from magnetar.wire.batch import only_subscription, parse_header, slots
 from magnetar.wire.names import LINK
 from magnetar.wire.replicated import PERIODIC, Source, is_replicated, source_of
 from magnetar.wire.tags import is_tag
@@ -353,6 +353,9 @@ class ServedShard(SubscribedShard):
             waiting = self._waiting_openings.pop(opening, None)
             if waiting is not None:
                 waiting.opened(self.producers.last_stored(waiting.producer_id))
+        for batch in group if len(self.log.cursors) > 1 else ():
+            if name := only_subscription(batch.data, batch.count):
+                self.expiry.reserve_for(name, batch.first_offset, batch.first_offset + batch.count)
 
     def _sample_slots(self, batch: bytes, now_us: int) -> None:
         header = parse_header(batch, check=False)

@@ -227,3 +227,25 @@ async def test_a_quota_admits_producers_while_a_transaction_in_an_ancestor_holds
             await stored.commit()
         await eventually(lambda: not parent.log.transactions.parts)
         assert not await admits()
+
+
+@pytest.mark.parametrize("has_consumer", [False, True])
+async def test_dead_letters_for_another_subscription_displace_no_message(broker, has_consumer) -> None:
+    async with connect(broker.address, timeout=PATIENCE_S) as client:
+        await create(client, quota_bytes=QUOTA, quota_action="drop-oldest")
+        await client.admin.subscriptions.create("jobs", "other", start=EARLIEST)
+        await eventually(lambda: broker.topics.known_retention(TOPIC).quota_bytes)
+        consumer = client.stream_consumer("jobs", subscription="other")
+        if has_consumer:
+            await consumer.__aenter__()
+        async with client.producer("jobs") as producer, client._redriver(TOPIC, "redrive", "s") as redriver:
+            await producer.send(b"first")
+            await redriver.send(random.Random(0).randbytes(2 * QUOTA))
+            await producer.send(b"last")
+        [shard] = broker.served.of_topic(TOPIC)
+        await shard.follow_policy()
+        await shard.expire()
+        assert list(shard.expiry.lost) == ["s"]
+        if not has_consumer:
+            await consumer.__aenter__()
+        assert [(await consumer.receive()).payload for _ in range(2)] == [b"first", b"last"]

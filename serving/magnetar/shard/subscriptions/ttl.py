@@ -142,6 +142,15 @@ class Expiry:
                 lost.add(name)
         return lost
 
+    def reserve_for(self, name: str, first: int, end: int) -> None:
+        """Acknowledges republished dead letters in the other subscriptions, whose quotas must not count them."""
+        with suppress(LogReleased):
+            for other in (cursor.name for cursor in self._cursors() if cursor.name != name):
+                if other in self._subscriptions:
+                    self._subscriptions[other].pass_below(end, spares_pending=False, first=first)
+                else:
+                    self._log.ack(other, ranges=ranges_around((), first, end))
+
     def _count(self, name: str, messages: int) -> None:
         self.lost[name] = self.lost.get(name, 0) + messages
         self.lost_at = asyncio.get_running_loop().time()
