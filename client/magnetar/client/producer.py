@@ -64,7 +64,6 @@ from magnetar.client.errors import (
 from magnetar.client.message import to_microseconds
 from magnetar.client.message_id import MessageId
 from magnetar.client.schema import ValueT_contra
-from magnetar.runtime.clock import wall_clock_us
 from magnetar.wire import names
 from magnetar.wire.batch import FOR_SUBSCRIPTION
 from magnetar.wire.compression import Codec
@@ -199,12 +198,12 @@ class Producer(OnlyAsync, Generic[ValueT_contra]):
                 create=True,
                 schedule_of=self.topic,
             ),
+            self._router.check_name,
         )
         self._lingers = batching.linger > 0.0
         self._max_messages = batching.max_messages - self._lingers
-        """The fast path's limit on messages per batch.
-
-        With linger, it is one below the real limit, so that the last message ends the linger in `batch_for`.
+        """The fast path's limit on messages per batch. With linger, it is one below the real limit, so that the last
+        message ends the linger in `batch_for`.
         """
         self._numbering: Numbering | None = None
         self._schema = schema
@@ -226,7 +225,10 @@ class Producer(OnlyAsync, Generic[ValueT_contra]):
             await self._router.open(exclusive=self._is_exclusive)
             if self._schema is not None:
                 await self._schema.register(self.topic)
+            if self._router.has_scheduled:
+                await self._scheduled.producer()  # This fences the older producers in the schedule too.
         except BaseException:
+            await self._scheduled.stop()
             await self._router.stop()
             self._lifetime.end()
             raise
@@ -395,7 +397,7 @@ class Producer(OnlyAsync, Generic[ValueT_contra]):
             due_us = due_time_us(deliver_at, deliver_after)
             # A message with a sequence goes to the schedule topic even if it is already due. It may be a resend, and
             # only the topic that stored the original can recognize the duplicate.
-            if due_us > wall_clock_us() or sequence is not None:
+            if self._scheduled.takes(due_us, is_ordered=None not in (key, deliver_at)) or sequence is not None:
                 self._raise_failure()
                 if sequence is not None:
                     _check_sequence(sequence)

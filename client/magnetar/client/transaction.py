@@ -43,7 +43,6 @@ from magnetar.client.errors import (
 from magnetar.client.message import Message, MessageBatch
 from magnetar.client.message_id import MessageId
 from magnetar.client.producer import Producer, TransactionSends
-from magnetar.runtime.clock import wall_clock_us
 
 TIMEOUT_S_MAX = 300.0
 TRANSACTION_BYTES_MAX = 64 << 20
@@ -120,7 +119,9 @@ class Transaction(OnlyAsync):
             MessageTooLarge: The message exceeds the size limit, or the transaction would exceed 64 MiB.
         """
         due_us = 0 if deliver_at is None and deliver_after is None else due_time_us(deliver_at, deliver_after)
-        sends = self._sends_of(producer, is_scheduled=bool(due_us) and due_us > wall_clock_us())
+        has_time = bool(due_us) and isinstance(producer, Producer)
+        is_scheduled = has_time and producer._scheduled.takes(due_us, is_ordered=None not in (key, deliver_at))
+        sends = self._sends_of(producer, is_scheduled=is_scheduled)
         message, cost = sends.checked(payload, key, properties, event_time, due_us)
         self._count(sends, cost)
         sends.add((message, cost))

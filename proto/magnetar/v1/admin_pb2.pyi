@@ -360,7 +360,7 @@ class SubscriptionDescription(_message.Message):
     def __init__(self, subscription: _Optional[str] = ..., type: _Optional[_Union[_metadata_pb2.SubscriptionType, str]] = ..., backlog_messages: _Optional[int] = ..., backlog_bytes: _Optional[int] = ..., oldest_age_s: _Optional[float] = ..., shards: _Optional[_Iterable[_Union[CursorDescription, _Mapping]]] = ..., consumers: _Optional[_Iterable[_Union[ConsumerDescription, _Mapping]]] = ..., waiting_for: _Optional[_Iterable[str]] = ..., causes: _Optional[_Iterable[_Union[Cause, _Mapping]]] = ..., uncounted_shards: _Optional[int] = ..., key_ordered: bool = ...) -> None: ...
 
 class CursorDescription(_message.Message):
-    __slots__ = ("shard_id", "floor", "acked_above_floor", "end_offset", "backlog_messages", "backlog_bytes", "unacked_messages")
+    __slots__ = ("shard_id", "floor", "acked_above_floor", "end_offset", "backlog_messages", "backlog_bytes", "unacked_messages", "none_due_before_us")
     SHARD_ID_FIELD_NUMBER: _ClassVar[int]
     FLOOR_FIELD_NUMBER: _ClassVar[int]
     ACKED_ABOVE_FLOOR_FIELD_NUMBER: _ClassVar[int]
@@ -368,6 +368,7 @@ class CursorDescription(_message.Message):
     BACKLOG_MESSAGES_FIELD_NUMBER: _ClassVar[int]
     BACKLOG_BYTES_FIELD_NUMBER: _ClassVar[int]
     UNACKED_MESSAGES_FIELD_NUMBER: _ClassVar[int]
+    NONE_DUE_BEFORE_US_FIELD_NUMBER: _ClassVar[int]
     shard_id: int
     floor: int
     acked_above_floor: int
@@ -375,7 +376,8 @@ class CursorDescription(_message.Message):
     backlog_messages: int
     backlog_bytes: int
     unacked_messages: int
-    def __init__(self, shard_id: _Optional[int] = ..., floor: _Optional[int] = ..., acked_above_floor: _Optional[int] = ..., end_offset: _Optional[int] = ..., backlog_messages: _Optional[int] = ..., backlog_bytes: _Optional[int] = ..., unacked_messages: _Optional[int] = ...) -> None: ...
+    none_due_before_us: int
+    def __init__(self, shard_id: _Optional[int] = ..., floor: _Optional[int] = ..., acked_above_floor: _Optional[int] = ..., end_offset: _Optional[int] = ..., backlog_messages: _Optional[int] = ..., backlog_bytes: _Optional[int] = ..., unacked_messages: _Optional[int] = ..., none_due_before_us: _Optional[int] = ...) -> None: ...
 
 class ConsumerDescription(_message.Message):
     __slots__ = ("consumer", "shard_id", "active", "unacked_messages", "credit_messages", "credit_bytes", "client")

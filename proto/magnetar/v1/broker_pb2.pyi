@@ -145,16 +145,18 @@ class RegisterProducerRequest(_message.Message):
     def __init__(self, topic: _Optional[str] = ..., name: _Optional[str] = ..., newest_known: _Optional[int] = ...) -> None: ...
 
 class RegisterProducerResponse(_message.Message):
-    __slots__ = ("producer_id", "epoch", "outdated", "is_standby")
+    __slots__ = ("producer_id", "epoch", "outdated", "is_standby", "has_scheduled")
     PRODUCER_ID_FIELD_NUMBER: _ClassVar[int]
     EPOCH_FIELD_NUMBER: _ClassVar[int]
     OUTDATED_FIELD_NUMBER: _ClassVar[int]
     IS_STANDBY_FIELD_NUMBER: _ClassVar[int]
+    HAS_SCHEDULED_FIELD_NUMBER: _ClassVar[int]
     producer_id: bytes
     epoch: int
     outdated: bool
     is_standby: bool
-    def __init__(self, producer_id: _Optional[bytes] = ..., epoch: _Optional[int] = ..., outdated: bool = ..., is_standby: bool = ...) -> None: ...
+    has_scheduled: bool
+    def __init__(self, producer_id: _Optional[bytes] = ..., epoch: _Optional[int] = ..., outdated: bool = ..., is_standby: bool = ..., has_scheduled: bool = ...) -> None: ...
 
 class ClaimTopicRequest(_message.Message):
     __slots__ = ("topic", "newest_known")

@@ -392,10 +392,15 @@ class Broker:
         self.idle_shards = IdleShards(self.served, self.ownership, parts, self.metrics)
         self.delay_limit = DelayLimit(self.served)
         self.deletions = TopicDeletions(self.topics, self.served, rng)
-        self.schedules = Schedules(self.served, self.ownership, self.view, self.topics, now_us)
+        self.schedules = Schedules(self.served, self.ownership, self.view, self.topics, now_us, self._owners.describe)
         self.transactions = Transactions(self, store, keyspace, registry, self.clock.now_us, rng)
         self._resolver = Resolver(
-            self.topics, self.ownership, self._owner_address, self._broker_addresses, self.max_message_bytes
+            self.topics,
+            self.ownership,
+            self._owner_address,
+            self._broker_addresses,
+            self.max_message_bytes,
+            self.schedules.exists,
         )
         self._topic_watches = TopicWatches(self.topics, self.ownership)
         self._similar_names = SimilarNames(store, keyspace)

@@ -27,6 +27,7 @@ from magnetar.client import (
     MessageId,
     MessageTooLarge,
     OrderRefused,
+    ProducerFenced,
     QuotaExceeded,
     Reader,
     connect,
@@ -711,3 +712,54 @@ async def test_a_batch_that_cannot_be_read_does_not_hold_up_others(
     await eventually(lambda: bool(shard.work.find(SchedulerTask) and shard.work.find(SchedulerTask).refused()))
     cluster.ahead_us += HOUR_US + 1
     assert [(await reader.receive()).payload for _ in range(2)] == [b"1", b"2"]
+
+
+@pytest.mark.parametrize("is_remote", [False, True])
+async def test_a_key_keeps_its_order_when_its_schedule_is_split(
+    cluster: Cluster, broker: Broker, client: Client, reader: Reader, monkeypatch: pytest.MonkeyPatch, is_remote: bool
+) -> None:
+    """The parent needs a list for each message, and keeps one that is due much later."""
+    monkeypatch.setattr("magnetar.shard.scheduling.scheduler.LIST_MESSAGES_MAX", 1)
+    due = datetime.now(UTC) + timedelta(hours=1)
+    async with client.producer("orders") as producer:
+        await producer.send(b"far", key="k", deliver_after=timedelta(days=9))
+        await asyncio.gather(*(producer.send(b"%d" % number, key="k", deliver_at=due) for number in range(10)))
+        await client.admin.topics.split("orders.later")
+        child = (await producer.send(b"10", key="k", deliver_at=due)).shard
+    if is_remote:
+        other = await cluster.start_broker("broker1")
+        await other.ownership.seize(child)
+        await other.served.open(child, preferred_or_not=True)
+    cluster.ahead_us += 2 * HOUR_US
+    assert [int((await reader.receive()).payload) for _ in range(11)] == list(range(11))
+
+
+async def test_a_key_keeps_its_order_when_its_due_time_passes_between_two_messages(
+    client: Client, reader: Reader, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    due = datetime.now(UTC) - timedelta(seconds=1)
+    async with client.producer("orders") as producer:
+        with monkeypatch.context() as earlier:
+            earlier.setattr(
+                "magnetar.client._producer.scheduled.wall_clock_us", lambda: int(due.timestamp() - 9) * 10**6
+            )
+            first = await producer.send(b"1", key="k", deliver_at=due)
+        second = await producer.send(b"2", key="k", deliver_at=due)
+        async with client.transaction() as tx:
+            tx.send(producer, b"3", key="k", deliver_at=due)
+    received = [await reader.receive() for _ in range(3)]
+    assert [one.payload for one in received] == [b"1", b"2", b"3"]
+    assert first.shard == second.shard == tx.ids[0].shard != received[0].id.shard
+
+
+@pytest.mark.parametrize("has_scheduled", [False, True])
+async def test_a_replaced_producer_cannot_schedule(broker: Broker, client: Client, has_scheduled: bool) -> None:
+    async with client.producer("orders", name="shop") as old:
+        if has_scheduled:
+            await old.send(b"old", deliver_after=3600)
+            await eventually(lambda: "public/default/orders.later" in broker.schedules._shards)
+        async with client.producer("orders", name="shop") as new:
+            for offset in range(2):
+                with pytest.raises(ProducerFenced):
+                    await old.send(b"late", deliver_after=3600)
+                assert (await new.send(b"new", deliver_after=3600)).offset == has_scheduled + offset

@@ -78,7 +78,8 @@ class World:
         for time_us, offsets in self.core.delays(times, self.now_us).items():
             assert time_us > self.now_us - SECOND_US
             self.table.redeliver("schedule", CursorRedelivery(offsets, due_us=time_us))
-        self.core.ready([message(offset, due_us) for offset, due_us in times.items() if due_us <= self.now_us])
+            wanted -= offsets
+        self.core.ready([message(offset, times[offset]) for offset in wanted])
 
     def publish(self, messages: list[ScheduledMessage]) -> None:
         assert all(one.due_us <= self.now_us for one in messages)
@@ -208,6 +209,29 @@ def test_a_hundred_thousand_messages_take_little_memory_and_none_is_early_late_o
         world.run(check=False)
     assert sorted(offset for offset, _ in world.published) == list(range(count))
     assert all(0 <= now_us - world.due[offset] <= 21 * SECOND_US for offset, now_us in world.published)
+
+
+@pytest.mark.parametrize("seed", range(10))
+def test_messages_that_arrive_around_their_due_time_keep_their_order(seed: int) -> None:
+    rng, world = random.Random(seed), World()
+    for _ in range(600):
+        world.now_us += rng.randrange(20_000)
+        if rng.random() < 0.4:
+            world.send((world.now_us // 130_000 + rng.randrange(-1, 3)) * 130_000 - world.now_us)
+        if rng.random() < 0.3:
+            world.table.stored(world.table.take())
+        match world.core.next_step(world.now_us):
+            case ReadAt(offset, _):
+                world.read(offset // world.entry * world.entry)
+            case PublishNext(messages):
+                world.publish(messages)
+        if waiting := [due_us for offset, due_us in enumerate(world.due) if not world.cursor.is_acked(offset)]:
+            assert world.core.none_due_before_us() <= min(waiting)
+    world.now_us += SECOND_US
+    world.table.stored(world.table.take())
+    world.run()
+    published, due_of = [offset for offset, _ in world.published], world.due.__getitem__
+    assert sorted(published, key=due_of) == sorted(range(len(world.due)), key=due_of)
 
 
 def test_a_message_far_from_others_is_read_alone() -> None:

@@ -43,6 +43,7 @@ from magnetar.client.errors import (
     ClusterUnavailable,
     MagnetarError,
     NotPrimary,
+    ProducerFenced,
     QueueFull,
     RetriableError,
 )
@@ -50,6 +51,9 @@ from magnetar.runtime.backoff import ExponentialBackoff
 from magnetar.v1 import broker_pb2, metadata_pb2
 from magnetar.wire.batch import FOR_SUBSCRIPTION
 from magnetar.wire.slots import SLOTS, slot_of
+
+NO_EPOCH = 1 << 63
+"""No name has this epoch, so a registration after it only returns the newest one."""
 
 RESPONSES_S_MAX = 0.3
 """How long to wait for a split or merged shard to respond to the batches that were sent to it.
@@ -131,6 +135,8 @@ class Router:
         self._row_of_slot: array[int] = array("H")
         self.keyless_slot = slot_of(identity) if identity else None
         self.is_at_standby = False
+        self.has_scheduled = False
+        """Whether an earlier producer with this name has opened the topic's schedule."""
         self._unlisten: Callable[[], None] | None = None
         self._fatal_error: MagnetarError | None = None
         self._has_ended = False
@@ -199,6 +205,14 @@ class Router:
         self.producer_id, self.epoch = registered.producer_id, registered.epoch
         self.keyless_slot = slot_of(self.producer_id)
         self.is_at_standby = registered.is_standby
+        self.has_scheduled = registered.has_scheduled
+
+    async def check_name(self) -> None:
+        """Raises ProducerFenced if a newer producer has registered the name."""
+        if self.name and (await self._take_epoch_after(NO_EPOCH)).epoch > self.epoch:
+            raise ProducerFenced(
+                f"a newer producer has the same name: stop this one (producer=`{self.name}` topic=`{self._topic}`)"
+            )
 
     async def _take_epoch_after(self, newest_known: int) -> broker_pb2.RegisterProducerResponse:
         request = broker_pb2.RegisterProducerRequest(topic=self._topic, name=self.name, newest_known=newest_known)

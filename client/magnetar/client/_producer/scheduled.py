@@ -11,7 +11,7 @@ from __future__ import annotations
 
 import asyncio
 import math
-from collections.abc import Callable, Mapping
+from collections.abc import Awaitable, Callable, Mapping
 from contextlib import suppress
 from datetime import datetime, timedelta
 from typing import Any, Protocol, Self
@@ -96,13 +96,22 @@ class ScheduledSends:
 
     Args:
         new_producer: Returns a producer for the schedule, with the same settings as the main producer.
+        check_name: Raises ProducerFenced if the main producer has been replaced.
     """
 
-    def __init__(self, topic: str, brokers: Brokers, new_producer: Callable[[], ScheduleProducer]) -> None:
+    def __init__(
+        self,
+        topic: str,
+        brokers: Brokers,
+        new_producer: Callable[[], ScheduleProducer],
+        check_name: Callable[[], Awaitable[None]],
+    ) -> None:
+        self._check_name = check_name
         self._topic = topic
         self._brokers = brokers
         self._new_producer = new_producer
         self._opening: asyncio.Task[ScheduleProducer] | None = None
+        self._first_due_us, self._last_due_us = math.inf, -math.inf
         self._waiting = 0
         """The number of calls that are waiting for the schedule to open, or have not resumed since it opened.
 
@@ -113,6 +122,18 @@ class ScheduledSends:
 
         It also tracks the messages that were never sent because the schedule's producer could not be opened.
         """
+
+    def takes(self, due_us: int, *, is_ordered: bool) -> bool:
+        """Returns whether a message goes to the schedule instead of directly to its topic, and notes its due time.
+
+        Args:
+            is_ordered: Whether the message has a key and a fixed due time. Even if it is due, it must then not overtake
+                this producer's scheduled messages with that time.
+        """
+        is_ahead = due_us > wall_clock_us()
+        if is_ahead and is_ordered:
+            self._first_due_us, self._last_due_us = min(self._first_due_us, due_us), max(self._last_due_us, due_us)
+        return is_ahead or (is_ordered and self._first_due_us <= due_us <= self._last_due_us)
 
     async def send(
         self,
@@ -251,7 +272,14 @@ class ScheduledSends:
                 f"shorter name (topic=`{self._topic}`)"
             )
         await check_delivery(self._brokers, "scheduled messages are not supported")
-        return await self._new_producer().__aenter__()
+        await self._check_name()  # A replaced producer must not take the name in the schedule from its successor.
+        producer = await self._new_producer().__aenter__()
+        try:
+            await self._check_name()  # A successor that opened meanwhile may have found nothing to fence here.
+        except BaseException:
+            await producer._stop()
+            raise
+        return producer
 
 
 def _opened_by(opening: asyncio.Task[ScheduleProducer]) -> ScheduleProducer | None:

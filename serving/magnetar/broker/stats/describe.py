@@ -103,6 +103,8 @@ def describe_subscription(description: admin_pb2.SubscriptionDescription, shard:
     shown.acked_above_floor = cursor.acked_above
     shown.backlog_messages = cursor.backlog(shown.end_offset)
     shown.unacked_messages = len(cursor.returned.leased(shard.log.time_us()))
+    if (scheduler := shard.work.find(SchedulerTask)) is not None:
+        shown.none_due_before_us = max(0, scheduler.none_due_before_us()) if shard.is_sealed else 0
     served = shard.subscriptions.get(name)
     blockers: Sequence[Blocker] = ()
     if served is not None:

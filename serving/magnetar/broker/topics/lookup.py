@@ -19,9 +19,10 @@ from magnetar.node.rpc import AddressFor, Context, RpcError, ServerStream, inval
 from magnetar.placement.ownership import Ownership
 from magnetar.shard.geo.producer_gate import refusal_of_topic
 from magnetar.shard.produce import COLUMN_BYTES_MAX
+from magnetar.shard.scheduling.scheduler_task import PRODUCER_PREFIX
 from magnetar.v1 import broker_pb2, common_pb2
 from magnetar.wire.framing import message_field
-from magnetar.wire.names import REDRIVE
+from magnetar.wire.names import REDRIVE, schedule_of
 from magnetar.wire.slots import SLOTS
 
 WATCHES_MAX = 10_000
@@ -56,6 +57,7 @@ class Resolver:
     Args:
         address: Returns the address of a shard's owner, or "" if it has none.
         brokers: Returns the addresses of all brokers.
+        is_schedule: Returns whether a schedule topic with this name exists.
     """
 
     def __init__(
@@ -65,7 +67,9 @@ class Resolver:
         address: Callable[[int], str],
         brokers: Callable[[], Sequence[str]],
         max_message_bytes: int,
+        is_schedule: Callable[[str], bool],
     ) -> None:
+        self._is_schedule = is_schedule
         self._max_message_bytes = max_message_bytes
         self._topics = topics
         self._ownership = ownership
@@ -135,7 +139,14 @@ class Resolver:
             epoch=registered.epoch,
             outdated=not registered.taken,
             is_standby=is_standby,
+            has_scheduled=registered.taken and await self._has_scheduled(topic, name),
         )
+
+    async def _has_scheduled(self, topic: str, name: str) -> bool:
+        """A scheduler has two separate producers with one name, which must not fence each other."""
+        if name.startswith(PRODUCER_PREFIX) or not self._is_schedule(schedule_of(topic)):
+            return False
+        return await self._topics.producers.epoch(schedule_of(topic), name) > 0
 
     @rpc("ClaimTopic", needs=Rule.PRODUCE, changes=Changes.REPORTED)
     async def claim_topic(

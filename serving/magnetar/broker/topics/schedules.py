@@ -17,7 +17,9 @@ from collections.abc import Awaitable, Callable, Iterator
 from contextlib import suppress
 from functools import partial
 
+from magnetar.catalog.errors import rpc_error_of
 from magnetar.catalog.geo_records import namespace_of
+from magnetar.catalog.layout import shard_of
 from magnetar.catalog.topics import TopicCatalog
 from magnetar.metadata.cluster.shards import ShardNotFound
 from magnetar.metadata.model.geo_records import GeoPhase
@@ -28,10 +30,12 @@ from magnetar.placement.cluster_view import ClusterView
 from magnetar.placement.ownership import Ownership
 from magnetar.placement.served_shards import ServedShards
 from magnetar.placement.shard_table import ServingState
-from magnetar.shard.scheduling.scheduler_task import Permit, SchedulerTask, ScheduleTarget
+from magnetar.runtime.bounded import bounded_map
+from magnetar.shard.scheduling.scheduler_task import EVER_US, Permit, SchedulerTask, ScheduleTarget
 from magnetar.shard.shard import ServedShard, ShardFeature
+from magnetar.shard.subscriptions.lineage import ancestors
 from magnetar.v1 import admin_pb2 as pb
-from magnetar.wire.names import LINK
+from magnetar.wire.names import LINK, SCHEDULE_SUBSCRIPTION
 
 TERM_S = 2.0
 """How long a scheduler waits for the peer's term before it starts without it."""
@@ -41,6 +45,9 @@ CLOSED = (ServingState.CLOSING, ServingState.IDLE)
 
 class Schedules(ShardFeature):
     """Starts a scheduler for each schedule shard that this broker serves.
+
+    Args:
+        describe: Asks the owner of a shard, and returns None if it does not respond.
 
     Attributes:
         target: Publishes the messages that are due. If None, this broker leaves schedules untouched.
@@ -54,6 +61,7 @@ class Schedules(ShardFeature):
         view: ClusterView,
         topics: TopicCatalog,
         now_us: Callable[[], int],
+        describe: Callable[[pb.DescribeShardRequest], Awaitable[pb.DescribeShardResponse | None]],
     ) -> None:
         self._topics = topics
         self._geo = topics.geo
@@ -63,6 +71,7 @@ class Schedules(ShardFeature):
         self._ownership = ownership
         self._view = view
         self._now_us = now_us
+        self._describe = describe
         self._idle: dict[int, int] = {}
         """The number of scheduled messages that are waiting in each idle shard."""
         self._shards: dict[str, tuple[int, ...]] = {}
@@ -76,10 +85,32 @@ class Schedules(ShardFeature):
                 self._now_us,
                 partial(self._permit, shard),
                 partial(self._prepare, shard),
+                partial(self._ask_ancestors, shard) if shard.log.record.parents else None,
             )
             shard.work.attach(task)
             shard.on_cursor.append(lambda _name: task.follow_permit())
             task.start()
+
+    async def _ask_ancestors(self, shard: ServedShard) -> int:
+        """Returns a time before which no message of an ancestor is due, which is 0 while one does not respond."""
+        try:
+            layout = await self._topics.layout_with(shard.topic, shard.shard_id)
+            if shard_of(layout, shard.shard_id) is None:
+                return 0
+            ids = [one.shard_id for one in ancestors(layout, shard.shard_id)]
+            return min(await bounded_map(partial(self._ask_due_time, shard.topic), ids), default=EVER_US)
+        except Exception as error:
+            if rpc_error_of(error) is None and not isinstance(error, ShardNotFound):
+                raise
+            return 0
+
+    async def _ask_due_time(self, topic: str, shard_id: int) -> int:
+        request = pb.DescribeShardRequest(topic=topic, shard_id=shard_id, subscriptions=[SCHEDULE_SUBSCRIPTION])
+        if (response := await self._describe(request)) is None:
+            return 0
+        # An older broker cannot tell, and waiting for it would stop the schedule until the upgrade is complete.
+        cursors = response.subscriptions[0].shards
+        return min((one.none_due_before_us for one in cursors if one.HasField("none_due_before_us")), default=EVER_US)
 
     def _permit(self, shard: ServedShard) -> Permit:
         stored = self._geo.namespaces.get(namespace_of(shard.topic))
@@ -129,6 +160,9 @@ class Schedules(ShardFeature):
             self._shards[topic] = tuple(shard.shard_id for shard in record.shards)
         else:
             self._shards.pop(topic, None)
+
+    def exists(self, schedule: str) -> bool:
+        return schedule in self._shards
 
     async def open_unowned(self) -> None:
         """Opens the unowned schedule shards for which this broker is preferred. The next sweep retries failures."""

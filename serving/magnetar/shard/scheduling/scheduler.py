@@ -22,6 +22,7 @@ Rules:
    were sent. Messages that become due during a pass over the log wait for the next pass. Otherwise newly due messages
    at low offsets could keep the pass from ever reaching the end of a long log.
 4. An outgoing list is sorted by slot, so that each shard of the target topic receives its part in one batch.
+5. A new message may be due already. It waits for the earlier messages that may have the same due time.
 
 Pure: this module does no I/O.
 """
@@ -167,7 +168,9 @@ class Scheduler:
         The caller must then delay them, pass them to `ready`, or acknowledge them.
         """
         taken = BitMap64()
-        for group in (self._due, self._new, *self._early.values()):
+        earlier = (self._due, first_offset), (self._new, first_offset), (self._due_next, end_offset)
+        new = BitMap64() if any(group and group.min() < end for group, end in earlier) else self._new
+        for group in (self._due, new, *self._early.values()):
             if among := within(group, first_offset, end_offset):
                 taken |= among
                 group -= among
@@ -177,11 +180,13 @@ class Scheduler:
         return taken - self._cursor.acked
 
     def delays(self, due_times: Mapping[int, int], now_us: int) -> dict[int, BitMap64]:
-        """Groups the messages that are not due yet by the time at which they must be checked again."""
+        """Groups the messages that have to wait by the time at which they must be checked again."""
         groups: dict[int, list[int]] = {}
         for offset, due_us in due_times.items():
-            if due_us > now_us:
-                groups.setdefault(look_at(now_us, due_us), []).append(offset)
+            time_us = look_at(now_us, due_us)
+            # Delays are rounded up, so an earlier message with this due time may be delayed although it is due.
+            if due_us > now_us or ((delayed := self._cursor.returned.delays.get(time_us)) and delayed.min() < offset):
+                groups.setdefault(time_us, []).append(offset)
         return {time_us: BitMap64(offsets) for time_us, offsets in groups.items()}
 
     def ready(self, messages: Sequence[ScheduledMessage]) -> None:
@@ -238,6 +243,13 @@ class Scheduler:
         due = [message.due_us for message in self._ready]
         due += [since for offsets, since in self._due_scans if offsets]
         return min(due, default=None)
+
+    def none_due_before_us(self) -> int | None:
+        """Returns a lower bound for the due times of the unlisted messages, or None if there are none."""
+        if self._new:
+            return 0
+        rounded = (self.first_due_us(), self.wakes_at(), *self._early)
+        return min((time_us - DUE_STEP_US + 1 for time_us in rounded if time_us is not None), default=None)
 
     @property
     def _due_scans(self) -> Sequence[tuple[BitMap64, int]]:

@@ -5,6 +5,9 @@ may still publish its outgoing list (the stored list of messages that it is abou
 new owner. Both use the same sequence numbers, so the target topic stores each message only once. The old owner is
 fenced, so it cannot store, and therefore cannot publish, any further list.
 
+After a split or merge, a key can have messages with one due time in several shards. A shard therefore publishes keyed
+messages only when its ancestors have published everything that is due by then.
+
 If the topic is replicated, both clusters have the scheduled messages, but only the primary publishes them.
 """
 
@@ -51,6 +54,9 @@ CLOCK_CHECKED_S = 1.0
 
 STORING_S = 0.01
 """How long to wait before rechecking a delay that is due but has not been stored yet."""
+
+ANCESTORS_S = 0.05
+"""The first pause before the ancestors are asked again. The pauses grow to RETRY_S."""
 
 RETRY_S = 1.0
 REFUSED_MAX = 1_000
@@ -127,6 +133,7 @@ class SchedulerTask(ShardWork):
     Args:
         prepare: Is awaited before the task starts or resumes. It returns a function for the offset below which messages
             are *held*: the topic is no longer replicated, and the former primary publishes them.
+        ask_ancestors: Returns the lowest `none_due_before_us` of the shard's ancestors.
 
     Attributes:
         source: The topic to which the messages are published.
@@ -140,9 +147,12 @@ class SchedulerTask(ShardWork):
         now_us: Callable[[], int],
         permit: Callable[[], Permit] = lambda: Permit.ALL,
         prepare: Callable[[], Awaitable[Callable[[], int]]] | None = None,
+        ask_ancestors: Callable[[], Awaitable[int]] | None = None,
     ) -> None:
         self._permit = permit
         self._prepare = prepare
+        self._ask_ancestors = ask_ancestors
+        self._ancestors_due_us = 0
         self._held_below: Callable[[], int] = lambda: 0
         self._is_paused = asyncio.Event()
         self.source = source
@@ -214,7 +224,7 @@ class SchedulerTask(ShardWork):
         """Whether a message is due soon."""
         if self._is_paused.is_set():
             return self._permit() is Permit.ALL
-        return self._core is None or self._core.is_busy(self._now_us(), AWAKE_US)
+        return self._core is None or bool(self._publishing) or self._core.is_busy(self._now_us(), AWAKE_US)
 
     @property
     def wakes_at(self) -> int:
@@ -237,6 +247,16 @@ class SchedulerTask(ShardWork):
             due.append(first)
         now_us = self._now_us()
         return max(0, now_us - min(due, default=now_us)) / 1e6
+
+    def none_due_before_us(self) -> int:
+        """Returns a time before which no waiting message is due. Rejected and held messages are due at their retry."""
+        if not self.messages:
+            return EVER_US
+        if self._core is None or self._log.stable_offset < self._log.end_offset:
+            return 0
+        self._core.extend(self._log.stable_offset)
+        times = (self._core.none_due_before_us(), *(message.due_us for message in self._publishing))
+        return min((time_us for time_us in times if time_us is not None), default=EVER_US)
 
     def refused(self) -> dict[int, str]:
         """Returns the reasons why messages could not be published, by offset. At most REFUSED_MAX reasons are kept."""
@@ -266,6 +286,7 @@ class SchedulerTask(ShardWork):
     async def _schedule(self) -> None:
         """Publishes messages for as long as the cluster's role allows that."""
         cursor = self._log.cursors[SCHEDULE_SUBSCRIPTION]
+        self._core, self._publishing = None, ()
         if cursor.outgoing.offsets:
             await self._publish_again(cursor.outgoing)
         core = self._core = Scheduler(cursor, self._log.stable_offset)
@@ -274,13 +295,27 @@ class SchedulerTask(ShardWork):
             core.extend(self._log.stable_offset)
             match core.next_step(self._now_us()):
                 case PublishNext(messages):
-                    await self._publish(messages)
+                    if not await self._follow_ancestors(messages):
+                        return
+                    await self._publish([one for one in messages if not cursor.is_acked(one.offset)])
                 case ReadAt(offset, alone):
                     await self._read(core, offset, alone=alone)
                     await asyncio.sleep(0)  # Let other tasks run, because a read from the cache does not suspend.
                 case None:
                     oldest = await self._oldest() if self._wastes_space() else []
                     await (self._publish(oldest, to_itself=True) if oldest else self._wait(core))
+
+    async def _follow_ancestors(self, messages: Sequence[ScheduledMessage]) -> bool:
+        """Waits until the messages cannot overtake those of an ancestor. Returns False if the role changes first."""
+        if self._ask_ancestors is None:
+            return True
+        self._publishing, pause_s = messages, 0.0
+        due_us = max((message.due_us for message in messages if message.key is not None), default=-1)
+        while due_us >= self._ancestors_due_us and self._permit() is Permit.ALL:
+            await asyncio.sleep(pause_s)
+            self._ancestors_due_us = await self._ask_ancestors()
+            pause_s = min(RETRY_S, max(ANCESTORS_S, 1.5 * pause_s))
+        return self._permit() is Permit.ALL
 
     async def _wait(self, core: Scheduler) -> None:
         wakes_at = core.wakes_at()
@@ -296,7 +331,7 @@ class SchedulerTask(ShardWork):
     async def _read(self, core: Scheduler, offset: int, *, alone: bool) -> None:
         """Reads messages from the offset onward, delays the ones that are not due, and marks the rest as ready."""
         now_us = self._now_us()
-        for batch in await self._batches(offset, alone=alone):
+        for batch in sorted(await self._batches(offset, alone=alone), key=lambda one: one.first_offset):
             wanted = core.take(batch.first_offset, batch.first_offset + batch.count)
             if not wanted:
                 continue
@@ -310,7 +345,8 @@ class SchedulerTask(ShardWork):
                 continue
             for time_us, offsets in core.delays(scheduled.due_times, now_us).items():
                 self._log.redeliver(SCHEDULE_SUBSCRIPTION, CursorRedelivery(offsets, due_us=time_us, time_us=now_us))
-            due, held_below = scheduled.messages(now_us), self._held_below()
+                wanted -= offsets
+            due, held_below = [one for one in scheduled.messages(now_us) if one.offset in wanted], self._held_below()
             if due and held_below and (batch.first_offset < held_below or is_replicated(batch.batch)):
                 self._delay(BitMap64(message.offset for message in due), HELD, HELD_AGAIN_US)
             else:
