@@ -115,6 +115,11 @@ def _has_new_field(fields: Column, type: ValueType) -> Column:
 
 
 def _is_rounded(text: Column, type: ValueType) -> Column:
-    if type == DOUBLE:  # Fewer digits are always exact, and more might not fit a BIGINT.
-        return F.when(text.rlike(r"^-?(\d{16,18}|[1-8]\d{18})$"), text.cast("double").cast("long") != text.cast("long"))
+    if type == DOUBLE:  # Fewer digits are always exact. Each cast gets only the numbers that fit its type.
+        double, wide = text.cast("double"), "decimal(38, 0)"
+        return (
+            F.when(text.rlike(r"^-?(\d{16,18}|[1-8]\d{18})$"), double.cast("long") != text.cast("long"))
+            .when(text.rlike(r"^-?\d{19,37}$"), double.cast(wide) != text.cast(wide))
+            .otherwise(text.rlike(r"^-?\d{38,}$"))
+        )
     return ~text.rlike(r"^-?\d+(\.0*)?$") if pa.types.is_decimal(type) else F.lit(False)

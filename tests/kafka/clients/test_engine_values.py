@@ -32,6 +32,13 @@ ITEMS = r"""
         '{"a": [1.50]}', '9 days'
     )"""
 
+INFERRED = {"id": 1, "at": "2025-05-01T12:00:00Z", "ok": True, "a": {"b c": 0.5, "s": "x"}, "items": [{"n": [1]}]}
+UNFIT = {
+    "fine": ({"id": 1e-19}, "1e-19"),
+    "listed": ({"items": [{}, {"n": [1, None, 1e-19]}]}, "1e-19"),
+    "long": ({"a": {"b c": 2**53 + 1}}, str(2**53 + 1)),
+}
+
 
 @pytest.fixture
 async def topics(native):
@@ -51,6 +58,7 @@ async def topics(native):
 async def test_spark_reads_the_values_of_a_local_query(broker, bootstrap, native, topics):
     early = {"id": 10**20, "a.b": 0.5, "items": [{"n": 10**20}]}
     unfit = [{"id": 1, "new": 1}, {"items": [{"new": 1}]}, {"id": 19.99}, {"items": [{"n": 0.5}]}, {"a.b": 2**53 + 1}]
+    unfit += [{"id": 1e-19}, {"a.b": 10**20 + 1}]
     await send(native, "early", [early])
     await send(native, "late", [early, {"id": 2, "new": None, "a.b": 2**60}, *unfit])
     python = fetching.python("spark", (SPARK, "pandas==2.3.*"))
@@ -70,27 +78,38 @@ async def test_flink_reads_the_values_of_a_local_query_or_fails(
     broker, bootstrap, schema_registry, native, topics, tmp_path
 ):
     await send(native, "declared", [{"id": 1}])
-    for topic in (*topics, "declared"):
+    for topic in ("inferred", *UNFIT):
+        await send(native, topic, [INFERRED, {"id": 2, "at": INFERRED["at"], "a": {}, "items": [{"n": []}, None]}])
+    topics = [*topics, "inferred"]
+    for topic in (*topics, "declared", *UNFIT):
         described = await describe_topic(native, topic, {"id": "BIGINT"} if topic == "declared" else None)
-        time = {"typed": "seen", "avro": "made"}.get(topic)
+        time = {"typed": "seen", "avro": "made", "inferred": "at"}.get(topic)
         (tmp_path / topic).write_text(flink_table(described, time, bootstrap, schema_registry))
     async with native.producer("declared") as producer:  # The id of this schema has a brace and is not UTF-8.
         await producer.send(b'\0\0\0{\xc3{"id": 19.99}')
     await send(native, "plain", [{"id": -3, "count": 0.25}])  # The table was defined before this fraction arrived.
+    for topic, (row, _) in UNFIT.items():
+        await send(native, topic, [row])
     for topic in ("plain", "avro", "typed"):
         async with native.producer(topic) as producer:
             await producer.delete("deleted")
     windows = "SELECT COUNT(*) AS n FROM TUMBLE(TABLE typed, DESCRIPTOR(seen), INTERVAL '1' DAY)"
     (tmp_path / "counted").write_text(f"CREATE VIEW counted AS {windows} GROUP BY window_start, window_end")
+    windows = "SELECT SUM(id) AS n FROM TUMBLE(TABLE inferred, DESCRIPTOR(`at`), INTERVAL '1' DAY)"
+    (tmp_path / "summed").write_text(f"CREATE VIEW summed AS {windows} GROUP BY window_start, window_end")
     jars = (
         f"{fetching.jars(*FLINK_SQL)}/*:{fetching.jars('org.apache.flink:flink-sql-avro-confluent-registry:2.2.0')}/*"
     )
     opened = [f"--add-opens=java.base/java.{package}=ALL-UNNAMED" for package in ("lang", "util")]
-    files = [tmp_path / topic for topic in (*topics, "counted", "declared")]
+    files = [tmp_path / topic for topic in (*topics, "counted", "summed", "declared", *UNFIT)]
     command = ("java", "-Xmx900m", *opened, "-cp", jars, PROGRAMS / "FlinkRows.java", *files)
     (tmp_path / "output").write_text(printed := await run(*command, timeout_s=RUN_S, **QUICK_START))
-    *found, counted, failure = map(json.loads, printed.splitlines())
+    outcomes = [*map(json.loads, printed.splitlines())]
+    *found, counted, summed, failure = outcomes[: -len(UNFIT)]
     for topic, rows in zip(topics, found, strict=True):
         check_rows(rows, await local_rows(broker.address, topic, by_key=topic == MIRRORED))
     assert counted == [{"n": "4"}]
     assert "value does not fit its column: 19.99" in failure
+    assert [float(row["n"]) for row in summed] == [3]
+    for (_, text), outcome in zip(UNFIT.values(), outcomes[-len(UNFIT) :], strict=True):
+        assert f"value does not fit its column: {text}" in outcome

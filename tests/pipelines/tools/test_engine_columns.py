@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import pickle
+import re
 
 import pyarrow as pa
 import pytest
@@ -60,14 +61,32 @@ def test_the_time_is_a_column_with_text_or_that_of_the_message():
 
 
 def test_flinks_json_format_gets_no_column_that_it_would_truncate_or_fail_on():
-    assert "`id` DECIMAL(38, 18)" in table_for(ROW)
+    assert "`id` STRING" in table_for(ROW)
+    assert "AS DECIMAL(38, 18)) END AS `id`" in table_for(ROW)
     assert "`id` AS CAST(" in table_for(ROW, id="BIGINT")
     assert "`at` TIMESTAMP_LTZ(3)" in table_for(ROW, "at")
     assert "`at` AS TO_TIMESTAMP_LTZ(" in table_for(ROW.replace(b"Z", b"+00:00"), "at")
 
 
+@pytest.mark.parametrize(
+    ("first", "fitting", "unfit"),
+    [
+        ("1", ["-19.99", "1e-05", "9" * 20, f"0.{'1' * 18}0"], ["1e-19", "9" * 21, f"0.{'1' * 19}"]),
+        ("0.5", ["7", "1746100800000000", "-1.5e+300", "NaN"], [str(2**53 + 1)]),
+        ("true", ["false"], ["1", "yes"]),
+    ],
+)
+def test_flink_checks_the_text_of_inferred_values_at_every_depth(first, fitting, unfit):
+    table = table_for(f'{{"n": {first}, "items": [{{"n": {first}}}]}}'.encode())
+    [alone] = re.findall(r"REGEXP_\w+\(`n`, '(.*?)'", table)
+    [nested] = re.findall(r"'lax \$\[\*\]\.n' .*?, '(.*?)'", table)
+    assert [one for one in fitting + unfit if re.search(alone, one)] == unfit
+    assert [one for one in fitting + unfit if re.search(nested, f'[null,"{one}","{first}"]')] == unfit
+
+
 def test_only_a_table_of_raw_payloads_needs_a_view_without_the_deletions():
-    assert "VIEW" not in table_for(ROW)
+    assert "VIEW" not in table_for(b'{"page": "/", "tags": ["a"], "empty": {}}')
+    assert "WHERE" not in table_for(ROW)
     assert ";\nCREATE VIEW `it's` AS SELECT * FROM `it's$messages` WHERE" in table_for(ROW, id="BIGINT")
 
 

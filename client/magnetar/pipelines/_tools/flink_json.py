@@ -1,8 +1,9 @@
 """Defines Flink's columns for a topic of JSON messages.
 
 Flink's format `json` cuts off fractions in integer columns, rounds decimals, reads only one spelling of a time, and
-fails on the id of a schema. It is therefore used only for inferred columns, with types that hold fractions. Otherwise,
-the table has the raw payload and computes each column from it, and a value that does not fit fails the job.
+fails on the id of a schema. It is therefore used only for inferred columns, and reads their numbers and booleans as
+text, which a view converts. Otherwise, the table has the raw payload and computes each column from it. In both cases, a
+value that does not fit fails the job.
 
 Pure: this module does no I/O.
 """
@@ -12,7 +13,7 @@ from __future__ import annotations
 import re
 from collections.abc import Iterator
 from contextlib import suppress
-from typing import Any
+from typing import Any, NamedTuple
 
 import pyarrow as pa
 
@@ -33,16 +34,31 @@ from magnetar.pipelines._model.value_types import (
     ValueType,
     arrow_type,
 )
-from magnetar.pipelines._tools.engine_columns import FLINK, PAYLOAD, literal, portable, quoted
+from magnetar.pipelines._tools.engine_columns import FLINK, PAYLOAD, literal, portable, quoted, with_scalars
 from magnetar.pipelines._tools.engine_topic import EngineTopic
 
 _DAY = r"\d{4}-\d\d-\d\d"
 _IN_UTC = rf"{_DAY}T\d\d:\d\d(:\d\d(\.\d{{1,9}})?)?Z"
 _TIME = rf"{_DAY}([T ]\d\d:\d\d:\d\d(\.\d{{1,9}})?(Z|[+-]\d\d(:?\d\d)?)?)?"
+_UNFIT = "value does not fit its column: "
+_READ_AS_TEXT = (FINE_DECIMAL, DOUBLE, BOOLEAN)
 
 
-def json_columns(topic: EngineTopic, time: str | None) -> tuple[list[str], dict[str, str]]:
-    """Returns the column definitions and the options of the format. Raises InvalidArgument."""
+class FlinkColumns(NamedTuple):
+    """The columns of a table.
+
+    Attributes:
+        format: The options of the table's format.
+        converted: The expressions with which a view must replace columns, by name.
+    """
+
+    definitions: list[str]
+    format: dict[str, str]
+    converted: dict[str, str]
+
+
+def json_columns(topic: EngineTopic, time: str | None) -> FlinkColumns:
+    """Returns the columns for a topic. Raises InvalidArgument."""
     columns, rows = topic.columns, list(_objects(topic))
     fields = list(columns.nested_fields(declared=False))
     types = with_types(
@@ -51,9 +67,7 @@ def json_columns(topic: EngineTopic, time: str | None) -> tuple[list[str], dict[
     times = [str(row[time]) for row in rows if time is not None and row.get(time) is not None]
     is_inferred = not (topic.schemas or columns.fixed or any(one.type == LONG_INTEGER for one in fields))
     if is_inferred and all(re.fullmatch(_IN_UTC, one) for one in times):
-        pairs = zip(types, FLINK.columns(types), strict=True)
-        found = [f"{quoted(name)} TIMESTAMP_LTZ(3)" if name == time else one for name, one in pairs]
-        return found, {"format": "json", "json.timestamp-format.standard": "ISO-8601"}
+        return _inferred_columns({name: arrow_type(type) for name, type in types.items()}, time)
     for one in (one for one in times if not re.fullmatch(_TIME, one)):
         raise InvalidArgument(f"times must be ISO 8601 text such as 2025-05-01T12:00:00Z (value=`{one[:60]}`)")
     found = []
@@ -65,7 +79,52 @@ def json_columns(topic: EngineTopic, time: str | None) -> tuple[list[str], dict[
         document, path = _document(topic, name), _path("lax $", name)
         value = event_time(in_utc(_text(document, path))) if name == time else _value(document, path, arrow_type(type))
         found.append(f"{quoted(name)} AS {value}")
-    return [*found, f"{quoted(PAYLOAD)} BYTES"], {"format": "raw"}
+    return FlinkColumns([*found, f"{quoted(PAYLOAD)} BYTES"], {"format": "raw"}, {})
+
+
+def _inferred_columns(types: dict[str, ValueType], time: str | None) -> FlinkColumns:
+    read = {name: "TIMESTAMP_LTZ(3)" if name == time else FLINK.name(_as_text(type)) for name, type in types.items()}
+    return FlinkColumns(
+        [f"{quoted(name)} {type}" for name, type in read.items()],
+        {"format": "json", "json.timestamp-format.standard": "ISO-8601"},
+        {name: _from_text(quoted(name), type) for name, type in types.items() if _as_text(type) != type},
+    )
+
+
+def _as_text(type: ValueType) -> ValueType:
+    return with_scalars(type, lambda one: VARCHAR if one in _READ_AS_TEXT else one)
+
+
+def _from_text(value: str, type: ValueType) -> str:
+    """Returns the expression that converts a value of the type `_as_text(type)` to `type`."""
+    if not pa.types.is_nested(type):
+        return _scalar(value, type)
+    checks = (
+        _all_fit(f"JSON_QUERY(JSON_STRING({value}), {literal(path)} WITH CONDITIONAL ARRAY WRAPPER)", one)
+        for path, one in _paths_read_as_text("lax $", type)
+    )
+    return f"CASE WHEN {' AND '.join(checks)} THEN CAST({value} AS {FLINK.name(type)}) END"
+
+
+def _paths_read_as_text(path: str, type: ValueType) -> Iterator[tuple[str, ValueType]]:
+    if pa.types.is_struct(type):
+        for one in (one for one in type if _as_text(one.type) != one.type):
+            yield from _paths_read_as_text(_path(path, one.name), one.type)
+    elif pa.types.is_list(type):
+        yield from _paths_read_as_text(f"{path}[*]", type.value_type)
+    else:
+        yield path, type
+
+
+def _all_fit(array: str, type: ValueType) -> str:
+    """Returns a condition that is true if all items in the text of a JSON array fit a type, and fails otherwise."""
+    unfit = rf"""REGEXP_EXTRACT({array}, '[\[,]"?+(?!(?:null|{_pattern(type)})"?[,\]])([^",\]]+)', 0)"""
+    return _fails_for(f"""REPLACE(SUBSTRING({unfit}, 2), '"', '')""")
+
+
+def _fails_for(unfit: str) -> str:
+    """Returns a condition that is true for NULL, and fails for any text with an error that quotes it."""
+    return f"CAST(COALESCE('{_UNFIT}' || {unfit}, 'true') AS BOOLEAN)"
 
 
 def in_utc(text: str) -> str:
@@ -141,16 +200,30 @@ def _value(document: str, path: str, type: ValueType) -> str:
     if pa.types.is_list(type):
         checked = _checked(text, r"[^.]*" if portable(type.value_type) == BIGINT else r"\[.*")
         items = f"JSON_QUERY({checked}, 'strict $' RETURNING ARRAY<STRING> ERROR ON ERROR)"
-        return f"CASE WHEN {text} IS NOT NULL THEN CAST({items} AS {FLINK.name(type)}) END"
+        fits = f" AND {_all_fit(text, DOUBLE)}" if type.value_type == DOUBLE else ""
+        return f"CASE WHEN {text} IS NOT NULL{fits} THEN CAST({items} AS {FLINK.name(type)}) END"
+    return _scalar(text, type)
+
+
+def _scalar(text: str, type: ValueType) -> str:
+    if not pa.types.is_decimal(type):
+        return f"CAST({_checked(text, _pattern(type))} AS {FLINK.name(type)})"
+    # The error of a cast to DECIMAL does not quote its text.
+    unfit = f"REGEXP_EXTRACT({text}, '(?s)^(?!{_pattern(type)}$).*', 0)"
+    return f"CASE WHEN {_fails_for(unfit)} THEN CAST({text} AS {FLINK.name(type)}) END"
+
+
+def _pattern(type: ValueType) -> str:
+    """Returns a regular expression for the text that a cast to a type either keeps unchanged or rejects."""
     if pa.types.is_decimal(type):
         whole = type.precision - type.scale
-        exponent = r"|\d(\.\d{1,9})?E[+-]?\d" if min(whole, type.scale) >= FINE_DECIMAL.scale else ""
-        text = _checked(text, rf"-?(0*\d{{0,{whole}}}(\.\d{{0,{type.scale}}}0*)?{exponent})")
-    elif type in (BIGINT, DATE):
-        text = _checked(text, _DAY if type == DATE else r"-?\d+(\.0*)?")
-    return f"CAST({text} AS {FLINK.name(type)})"
+        exponent = r"|\d(\.\d{1,9})?[Ee][+-]?0?\d" if min(whole, type.scale) >= FINE_DECIMAL.scale else ""
+        return rf"-?(0*\d{{0,{whole}}}(\.\d{{0,{type.scale}}}0*)?{exponent})"
+    if type == DOUBLE:  # Integers up to 2^53, which is just above 9e15, are exact.
+        return r"-?([0-8]?\d{1,15}|\d+[.Ee][\dEe+-]+|NaN|Infinity)"
+    return _DAY if type == DATE else r"-?\d+(\.0*)?" if type == BIGINT else "(true|false)" if type == BOOLEAN else ".*"
 
 
 def _checked(text: str, pattern: str) -> str:
     """Puts a message before text that does not match. Its cast then fails, where Flink would otherwise round it."""
-    return f"REGEXP_REPLACE({text}, '(?s)^(?!{pattern}$)', 'value does not fit its column: ')"
+    return f"REGEXP_REPLACE({text}, '(?s)^(?!{pattern}$)', '{_UNFIT}')"

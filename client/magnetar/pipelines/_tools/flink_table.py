@@ -12,11 +12,11 @@ from magnetar.pipelines._model.evolution.mirrored import TABLE
 from magnetar.pipelines._tools.engine_columns import KEY, PAYLOAD, TIME, literal, quoted
 from magnetar.pipelines._tools.engine_topic import EngineTopic
 from magnetar.pipelines._tools.flink_avro import AvroColumns
-from magnetar.pipelines._tools.flink_json import json_columns
+from magnetar.pipelines._tools.flink_json import FlinkColumns, json_columns
 
 
 def flink_table(topic: EngineTopic, time: str | None, kafka: str, registry: str = "", *, by_key: bool = False) -> str:
-    """Returns the statement for a topic, followed by that of a view if the table has rows for deletions.
+    """Returns the statement for a topic, followed by that of a view if the table's rows are not yet the final ones.
 
     Args:
         time: The column that holds the event time, or None to use the time of the message.
@@ -33,12 +33,14 @@ def flink_table(topic: EngineTopic, time: str | None, kafka: str, registry: str 
             f"the time must be a timestamp or a column with ISO 8601 text (column=`{time}` type=`{types.get(time)}` "
             f"columns=`{', '.join(types)}`)"
         )
-    columns, format = _columns_and_format(topic, time, registry)
+    names = [*types]
+    columns, format, converted = _columns_and_format(topic, time, registry)
     options = {"connector": "kafka", "topic": topic.name, "properties.bootstrap.servers": kafka}
     if time is None:
-        time = TIME
+        names.append(time := TIME)
         columns.append(f"{quoted(TIME)} TIMESTAMP_LTZ(3) METADATA FROM 'timestamp' VIRTUAL")
     if by_key or topic.columns.shape.source_type == TABLE:
+        names.append(KEY)
         columns += [f"{quoted(KEY)} STRING", f"PRIMARY KEY ({quoted(KEY)}) NOT ENFORCED"]
         options |= {"connector": "upsert-kafka", "key.format": "raw", "value.fields-include": "EXCEPT_KEY"}
         options |= {f"value.{name}": value for name, value in format.items()}
@@ -48,15 +50,18 @@ def flink_table(topic: EngineTopic, time: str | None, kafka: str, registry: str 
     options["properties.isolation.level"] = "read_committed"
     listed = ",\n".join(f"  {literal(name)} = {literal(value)}" for name, value in options.items())
     definition = "(\n  " + ",\n  ".join(columns) + f"\n) WITH (\n{listed}\n);"
-    if options.get("format") != "raw":
-        return f"CREATE TABLE {quoted(topic.name)} {definition}"
-    # Unlike the other formats, this one reads a deletion as a row of NULLs.
     messages = quoted(f"{topic.name}$messages")
-    rows = f"SELECT * FROM {messages} WHERE CAST({quoted(PAYLOAD)} AS STRING) NOT IN ('', 'null')"
+    if converted:
+        selected = (f"{converted[name]} AS {quoted(name)}" if name in converted else quoted(name) for name in names)
+        rows = "SELECT\n  " + ",\n  ".join(selected) + f"\nFROM {messages}"
+    elif options.get("format") == "raw":  # Unlike the other formats, this one reads a deletion as a row of NULLs.
+        rows = f"SELECT * FROM {messages} WHERE CAST({quoted(PAYLOAD)} AS STRING) NOT IN ('', 'null')"
+    else:
+        return f"CREATE TABLE {quoted(topic.name)} {definition}"
     return f"CREATE TABLE {messages} {definition}\nCREATE VIEW {quoted(topic.name)} AS {rows};"
 
 
-def _columns_and_format(topic: EngineTopic, time: str | None, registry: str) -> tuple[list[str], dict[str, str]]:
+def _columns_and_format(topic: EngineTopic, time: str | None, registry: str) -> FlinkColumns:
     formats = {schema.type for schema, _ in topic.schemas.values()} | {"JSON" for one in topic.rows if one.sent is None}
     if formats <= {"JSON"}:
         return json_columns(topic, time)
@@ -69,4 +74,5 @@ def _columns_and_format(topic: EngineTopic, time: str | None, registry: str) -> 
         raise InvalidArgument("an Avro schema determines all types in Flink: leave out --column, and cast in the query")
     columns, reader = AvroColumns(*[*topic.schemas.values()][-1]).columns(time)
     options = {"url": registry, "schema": json.dumps(reader, separators=(",", ":"))}
-    return columns, {"format": "avro-confluent"} | {f"avro-confluent.{name}": one for name, one in options.items()}
+    format = {"format": "avro-confluent"} | {f"avro-confluent.{name}": one for name, one in options.items()}
+    return FlinkColumns(columns, format, {})
