@@ -99,6 +99,7 @@ class PostgresMirror:
                     one.check_snapshot()
                 if found:
                     await database.publish([one.table for one in found.values()], dry_run=True)
+                    self._run.report_once(await database.guard_writes(dry_run=True))
                 return {one.table.name: topic for topic, one in found.items()}
 
     async def run(self, *, wait: bool = True, resnapshot: bool = False) -> int:
@@ -199,6 +200,7 @@ class PostgresMirror:
                     await database.drop_slot()
                 with suppress(TopicNotFound):
                     await run.client.admin.topics.delete(run.state_topic)
+                run.report_once(await database.drop_guard())
                 await database.drop_publication()
 
 

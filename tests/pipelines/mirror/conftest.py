@@ -39,3 +39,4 @@ async def shop(postgres, server, monkeypatch):
         yield shop
         await shop.released()
         shop.sql("SELECT pg_drop_replication_slot(slot_name) FROM pg_replication_slots")
+        shop.sql(f'DROP EVENT TRIGGER IF EXISTS "{shop.slot}-key"')

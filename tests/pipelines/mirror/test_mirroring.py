@@ -331,6 +331,7 @@ async def test_a_role_is_told_what_it_lacks_and_sees_no_filtered_snapshot(shop):
             await mirror.run(wait=False)
         shop.sql(remedy or str(raised.value).partition("superuser: ")[2])
     assert await mirror.run(wait=False) == 1
+    assert [line for line in shop.reports if "may not create an event trigger" in line]
     shop.sql(f"ALTER PUBLICATION {shop.slot} SET (publish = 'insert')")
     with pytest.raises(MagnetarError, match="does not send all changes"):
         await mirror.run(wait=False)

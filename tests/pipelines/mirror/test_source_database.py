@@ -15,6 +15,7 @@ from testing.mirrored_shop import ON_NEWEST, OPTIONS, create, eventually
 
 async def leftovers(shop):
     query = f"SELECT 1 FROM pg_publication WHERE pubname = '{shop.slot}' UNION SELECT 2 FROM pg_replication_slots"
+    query += f" UNION SELECT 3 FROM pg_namespace WHERE nspname = '{shop.slot}-key'"
     await shop.released()
     return shop.sql(query) + [one for one in await shop.client.admin.topics.list() if f"/{shop.name}." in one]
 
@@ -66,13 +67,37 @@ async def test_the_remedies_for_a_key_that_is_dropped_while_the_mirror_is_stoppe
     create(shop)
     shop.sql(f"ALTER TABLE t REPLICA IDENTITY {identity}")
     await shop.run()
-    shop.sql("ALTER TABLE t DROP CONSTRAINT t_pkey")
+    shop.sql(f'ALTER EVENT TRIGGER "{shop.slot}-key" DISABLE', "ALTER TABLE t DROP CONSTRAINT t_pkey")
     if identity == "DEFAULT":
         with pytest.raises(MagnetarError, match="no key"):
             await shop.run()
     shop.sql("UPDATE t SET n = 1", "DELETE FROM t WHERE id = 1", "ALTER TABLE t ADD PRIMARY KEY (id)")
     await shop.run()
     assert await shop.is_equal()
+
+
+@pytest.mark.parametrize(
+    ("migration", "repair"),
+    [
+        ("ALTER TABLE t DROP CONSTRAINT t_pkey", "ALTER TABLE t ADD PRIMARY KEY (id)"),
+        ("ALTER TABLE p REPLICA IDENTITY NOTHING", "ALTER TABLE p REPLICA IDENTITY DEFAULT"),
+        ("ALTER TABLE p REPLICA IDENTITY USING INDEX i; DROP INDEX i", "ALTER TABLE p REPLICA IDENTITY DEFAULT"),
+    ],
+)
+async def test_a_stopped_mirror_blocks_no_update_and_misses_none(shop, migration, repair):
+    as_owner = f"SET ROLE {shop.name}"
+    shop.sql(
+        f"CREATE ROLE {shop.name}; GRANT ALL ON SCHEMA {shop.name} TO {shop.name}; {as_owner}",
+        "CREATE TABLE t (id int PRIMARY KEY, n int) PARTITION BY RANGE (id); CREATE TABLE p PARTITION OF t DEFAULT",
+        "CREATE UNIQUE INDEX i ON p (id); INSERT INTO t VALUES (1), (2)",
+    )
+    await shop.run()
+    shop.sql(as_owner, migration, "UPDATE t SET n = 1", "DELETE FROM t WHERE id = 1", repair)
+    assert (await shop.run(), await shop.is_equal()) == (2, True)
+    await shop.released()
+    await eventually(lambda: not shop.sql("SELECT 1 FROM pg_locks WHERE locktype = 'advisory'"))
+    await shop.mirror().delete()
+    assert await leftovers(shop) == [f"public/default/{shop.topic}"]
 
 
 async def test_neither_a_dry_run_nor_a_failed_first_run_leaves_anything(shop):
@@ -173,7 +198,7 @@ async def test_a_generated_column_in_the_replica_identity_never_blocks_updates(s
     await assert_refused(shop, "twice is: run ALTER TABLE part REPLICA IDENTITY DEFAULT")
     shop.sql("ALTER TABLE part REPLICA IDENTITY DEFAULT")
     await shop.run()
-    shop.sql("ALTER TABLE part REPLICA IDENTITY FULL")
+    shop.sql("ALTER TABLE part REPLICA IDENTITY FULL", "UPDATE t SET id = 1")
     with pytest.raises(MagnetarError, match="generated column"):
         await shop.run()
     assert shop.sql("DELETE FROM t RETURNING twice") == [(2,)]

@@ -39,16 +39,19 @@ FROM pg_class c JOIN pg_namespace n ON n.oid = c.relnamespace WHERE c.oid = to_r
 """
 """Returns a table's id, schema, name, whether it is partitioned, its file and lineage, and then `TableFacts`."""
 
-PARTS = """
-SELECT c.oid::regclass::text, c.relpersistence = 'p', coalesce(logged.names, '{}'), coalesce(logged.computed, '{}')
-FROM pg_class c, LATERAL (
+IDENTITY = """LATERAL (
   SELECT array_agg(attname::text) AS names, array_agg(attname::text)
     FILTER (WHERE attgenerated <> '' AND current_setting('server_version_num')::int >= 180000) AS computed
   FROM pg_attribute WHERE attrelid = c.oid AND attnum > 0 AND NOT attisdropped AND (c.relreplident = 'f' OR attnum IN (
     SELECT k.number FROM pg_index i, unnest(i.indkey) WITH ORDINALITY k(number, place)
     WHERE i.indrelid = c.oid AND i.indimmediate AND i.indisvalid AND k.place <= i.indnkeyatts
       AND CASE c.relreplident WHEN 'i' THEN i.indisreplident WHEN 'd' THEN i.indisprimary END))
-) logged
+) logged"""
+"""The columns in the replica identity of the table `c`, and the generated ones to which PostgreSQL objects."""
+
+PARTS = f"""
+SELECT c.oid::regclass::text, c.relpersistence = 'p', coalesce(logged.names, '{{}}'), coalesce(logged.computed, '{{}}')
+FROM pg_class c, {IDENTITY}
 WHERE c.oid = ANY (%(oid)s::oid || ARRAY(SELECT relid::oid FROM pg_partition_tree(%(oid)s::oid)))
   AND (c.relkind <> 'p' OR (c.oid = %(oid)s AND c.relreplident = 'n'))
 """

@@ -48,6 +48,7 @@ async def _undo(run: MirrorRun, database: Database) -> None:
         await database.drop_slot()
     if created.publication:
         await database.drop_publication()
+    run.report_once(await database.drop_guard())
     created.slot = created.publication = False
     for name in created.topics:
         # A consumer may have read the rows of a table's topic. The next snapshot needs them to publish the differences.

@@ -11,7 +11,7 @@ from typing import Any, NamedTuple
 import psycopg
 from psycopg.conninfo import conninfo_to_dict
 
-from magnetar.pipelines._mirror import catalog
+from magnetar.pipelines._mirror import catalog, write_guard
 from magnetar.pipelines._mirror.pgoutput import TOKEN_PREFIX, Values, lsn_of
 from magnetar.pipelines._mirror.requirements import (
     SESSION,
@@ -150,6 +150,31 @@ class Database:
             for table in added:  # They may have changed since they were checked, and are locked now.
                 await self._table(table)
             await self.check_publication(tables)
+
+    async def guard_writes(self, *, dry_run: bool = False) -> list[str]:
+        """Creates the trigger of `write_guard.py` unless it exists. Returns a notice if the role may not do that."""
+        if not await self._has_guard():
+            try:
+                async with self._connection.transaction(force_rollback=dry_run):
+                    await self._rows(write_guard.create_statements(self.name, LOCK_TIMEOUT_MS))
+            except (psycopg.ProgrammingError, psycopg.NotSupportedError):  # Hosted servers refuse it in several ways.
+                return [write_guard.UNGUARDED]
+        return []
+
+    async def drop_guard(self) -> list[str]:
+        """Drops the trigger. Returns a notice if the role may not do that."""
+        if await self._has_guard():
+            try:
+                await self._rows(write_guard.drop_statements(self.name))
+            except psycopg.errors.InsufficientPrivilege:
+                return [
+                    f"an unused event trigger remains: run as a superuser: {write_guard.drop_statements(self.name)}"
+                ]
+        return []
+
+    async def _has_guard(self) -> bool:
+        name = write_guard.guard_name(self.name)
+        return bool(await self._rows("SELECT 1 FROM pg_namespace WHERE nspname = %(name)s", name=name))
 
     async def unblock_writes(self) -> AsyncIterator[str]:
         """Removes the tables whose updates the publication blocks. Yields a notice for each of them."""

@@ -173,6 +173,7 @@ class MirrorSession:
         """Updates the publication, and removes the tables that need a snapshot from the state."""
         run, known, tables = self._run, self._state.tables, [one.table for one in self._writers.values()]
         await self._database.publish(tables, {one.table.oid for one in known.values()} - self._writers.keys())
+        run.report_once(await self._database.guard_writes())
         self._state.tables = {}
         for writer in self._writers.values():
             topic = writer.topic
@@ -287,7 +288,15 @@ class MirrorSession:
 
     async def _check_tables(self, writers: Iterable[TableWriter] | None = None) -> None:
         """Adopts the current definitions of the tables. Raises Restart if a table needs a snapshot."""
-        for writer in writers or self._writers.values():
+        await self._adopt_definitions(writers or self._writers.values())
+        try:
+            await self._database.check_publication([one.table for one in self._writers.values()])
+        except MirrorFailed:
+            await self._adopt_definitions(self._writers.values())  # A table may have just lost its key.
+            raise
+
+    async def _adopt_definitions(self, writers: Iterable[TableWriter]) -> None:
+        for writer in writers:
             found = await self._database.table(writer.table.name)
             table, name = found.table, writer.topic.name
             self._run.report_once(found.facts.notices())
@@ -296,7 +305,6 @@ class MirrorSession:
             if table != writer.table:
                 await writer.define(table)
                 self._state.tables[name] = self._state.tables[name]._replace(table=table)
-        await self._database.check_publication([one.table for one in self._writers.values()])
 
     async def _confirm(self, stream: ChangeStream) -> None:
         for writer in self._writers.values():
