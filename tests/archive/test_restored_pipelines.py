@@ -14,6 +14,7 @@ from magnetar.client import EARLIEST
 from magnetar.pipelines import Pipeline
 from magnetar.pipelines._model.functions import StepFailed
 from magnetar.pipelines._runtime.runner import PipelineRun
+from magnetar.pipelines._runtime.steps import StepsOfRun
 from magnetar.pipelines._state.changelog import is_running
 from magnetar.pipelines._tools.admin import reset_pipeline
 from testing.geo_admin import until
@@ -81,9 +82,24 @@ async def test_a_pipeline_stops_at_a_new_row_with_an_offset_that_it_has_processe
     assert await process(cluster) == [0, 1, 2, 3, 4, 5]
 
 
-@pytest.mark.parametrize("loses_end", [True, False])
+@pytest.mark.parametrize("topics", [[], [INPUT]])
+async def test_a_position_without_a_time_is_checked_by_the_time_of_its_commit(
+    cluster: ArchivedCluster, monkeypatch: pytest.MonkeyPatch, topics: list[str]
+) -> None:
+    monkeypatch.setattr("magnetar.pipelines._runtime.restores.CLOCK_SKEW_US", 0)
+    with monkeypatch.context() as earlier_release:
+        earlier_release.setattr(StepsOfRun, "_processed_until", lambda *_: 0)
+        await restore_without_ends(cluster, topics)
+    if not topics:
+        assert await process(cluster, 3) == [0, 1, 2, 3]
+    for number in (3, 4) if topics else ():
+        with pytest.raises(StepFailed, match="reuse the offsets"):
+            await process(cluster, number, number, number)
+
+
+@pytest.mark.parametrize(("loses_end", "has_times"), [(True, True), (False, True), (True, False)])
 async def test_dlt_stops_only_if_new_rows_reuse_loaded_offsets(
-    cluster: ArchivedCluster, monkeypatch: pytest.MonkeyPatch, loses_end: bool
+    cluster: ArchivedCluster, monkeypatch: pytest.MonkeyPatch, loses_end: bool, has_times: bool
 ) -> None:
     from magnetar.pipelines.dlt import dlt, rows
 
@@ -106,6 +122,8 @@ async def test_dlt_stops_only_if_new_rows_reuse_loaded_offsets(
         [shard] = cluster.broker.served.of_topic(INPUT)
         shard.log._appender.end_segment()
     assert await load(1, 2) == [1, 2]
+    if not has_times:  # An earlier release has stored the position.
+        del state["published_us"], state["restores"]
     assert await load() == []
     await cluster.lose_metadata()
     await cluster.restore_metadata()

@@ -27,6 +27,7 @@ from magnetar.client import InvalidArgument, Message, MessageTooLarge, Schema
 from magnetar.client.message import from_microseconds
 from magnetar.client.positions import EARLIEST, LATEST, Start
 from magnetar.client.sync import Client, connect
+from magnetar.pipelines._runtime.restores import EPOCHS_SKIPPED
 from magnetar.pipelines._runtime.rows import row_of
 
 __all__ = ["rows", "topics"]
@@ -94,6 +95,9 @@ def rows(topic: str, *, name: str | None = None, start: Start | None = None, **c
             for shard in times.keys() & loaded.keys():
                 _check_not_reused(client, topic, shard, loaded[shard], times[shard])
             with client.reader(topic, start=begin, stop=LATEST, schema=Schema.any()) as reader:
+                restores = client.admin.topics.describe(topic).epoch // EPOCHS_SKIPPED
+                if start is None and restores > state.get("restores", 0):
+                    _check_has_times(topic, loaded, times)
                 while messages := reader.receive_batch(timeout=READ_S):
                     for batch in (message.batch for message in messages):
                         times[batch.shard] = max(times.get(batch.shard, 0), batch.publish_time_us)
@@ -101,11 +105,21 @@ def rows(topic: str, *, name: str | None = None, start: Start | None = None, **c
                 positions = reader.shards()
         # dlt stores the state together with the rows.
         state["next"] = {str(shard): position.next_offset for shard, position in positions.items()}
+        state["restores"] = restores
         state["published_us"] = {str(shard): times[shard] for shard in positions if shard in times}
 
     table = name or topic.rpartition("/")[2]
     types = {KEY: {"data_type": "text"}}
     return dlt.resource(new_rows, name=table, primary_key=[SHARD, OFFSET], write_disposition="merge", columns=types)
+
+
+def _check_has_times(topic: str, loaded: Mapping[int, int], times: Mapping[int, int]) -> None:
+    """Raises InvalidArgument if a position in a restored topic lacks the time that `_check_not_reused` needs."""
+    if any(offset and shard not in times for shard, offset in loaded.items()):
+        raise InvalidArgument(
+            "the cluster was restored from a backup, so new rows may reuse the offsets of loaded ones: run once with "
+            f"start=EARLIEST to load all rows again, or with start={loaded} if no loaded row was lost (topic=`{topic}`)"
+        )
 
 
 def _check_not_reused(client: Client, topic: str, shard: int, next_offset: int, loaded_us: int) -> None:

@@ -36,7 +36,7 @@ from magnetar.pipelines._runtime.removed_steps import (
     report_lost_state,
     report_needless_drops,
 )
-from magnetar.pipelines._runtime.restores import skip_used_numbers
+from magnetar.pipelines._runtime.restores import date_positions, skip_used_numbers
 from magnetar.pipelines._runtime.rows import by_batch
 from magnetar.pipelines._runtime.run_state import Role, RunOptions, RunStatistics
 from magnetar.pipelines._runtime.sources import PipelineSources
@@ -130,12 +130,14 @@ class PipelineInstance:
         with self._waiting.on("the pipeline's state is loaded"):
             await self._stack.enter_async_context(presence)
             await self._stack.enter_async_context(self._log)
+        state_epoch = max(one.layout_epoch for one in core_of(presence).by_topic)
+        date_positions(self._state, self._log.position_times, state_epoch)
         if self._pipeline.queries and not self._state.rows(COLUMNS):
             await self._check_queries()
         await self._begin(self._options.drop)
         tables = self._pipeline.tables
         streams = [topic for topic in self._pipeline.topics if topic not in tables]
-        if not await self._open(tables, streams, max(one.layout_epoch for one in core_of(presence).by_topic)):
+        if not await self._open(tables, streams, state_epoch):
             return
         if self._pipeline.queries and not await self._learn_columns():
             return

@@ -39,7 +39,7 @@ from magnetar.pipelines._state.checkpoint import (
     encode,
 )
 from magnetar.pipelines._state.cursors import describe_all_shards
-from magnetar.pipelines._state.store import PipelineState
+from magnetar.pipelines._state.store import POSITIONS, PipelineState
 from magnetar.pipelines._state.summary import StateSummary
 
 NAMESPACE = "public/pipelines"
@@ -105,6 +105,8 @@ class PipelineLog:
     def __init__(self, client: Client, pipeline: str, progressed: Callable[[], None] = lambda: None) -> None:
         self.topic = state_topic(pipeline)
         self.state = PipelineState()
+        self.position_times: dict[tuple[str, str], int] = {}
+        """See `StateReplay.position_times`."""
         self._client = client
         self._progressed = progressed
         self._mark = secrets.token_hex(8)
@@ -167,7 +169,7 @@ class PipelineLog:
                 self._progressed()
                 # Replay in a thread, so that a large state does not make connections unresponsive.
                 if await asyncio.to_thread(replay.add_until, self._mark, messages):
-                    self.state = replay.whole()
+                    self.state, self.position_times = replay.whole(), replay.position_times
                     return
         raise RetriableError(f"could not read the whole state within {READ_TIMEOUT_S:g} s (topic=`{self.topic}`)")
 
@@ -183,6 +185,8 @@ class StateReplay:
     def __init__(self, topic: str) -> None:
         self.topic = topic
         self._state = PipelineState()
+        self.position_times: dict[tuple[str, str], int] = {}
+        """The publish time, in microseconds, of the commit that holds each position, by space and key."""
         self._assembly = CommitAssembly()
         self._first: int | None = None
         self._oldest = 0
@@ -200,6 +204,8 @@ class StateReplay:
         self._size_bytes += len(message.payload)
         if part.kind != BEGIN and (changes := self._assembly.add(part)) is not None:
             self._state.replay(changes, self._start, self._size_bytes, is_reset=part.kind == RESET)
+            positions = ((space, key) for space, key, _ in changes if space.startswith(POSITIONS))
+            self.position_times.update(dict.fromkeys(positions, message.batch.publish_time_us))
             self._oldest = part.oldest
         return part
 
