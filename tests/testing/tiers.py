@@ -67,6 +67,7 @@ FILES = {
         "kafka/transactions/test_clients.py",
         "kafka/transactions/test_random_delays.py",
         "layout/test_extras.py",
+        "pipelines/runtime/test_debezium_rows.py",
         "pipelines/runtime/test_programs.py",
         "pipelines/runtime/test_results_in_tables.py",
         "pipelines/runtime/test_running.py",

@@ -10,10 +10,11 @@ import json
 from contextlib import ExitStack
 from pathlib import Path
 
+import pytest
 from aiokafka import AIOKafkaConsumer
 from docs.manual import ROOT, blocks_of
 
-from magnetar.client import LATEST
+from magnetar.client import LATEST, MagnetarError
 from magnetar.pipelines import Pipeline
 from magnetar.pipelines._runtime.runner import PipelineRun
 from testing.connect_worker import ConnectWorker, connect_worker, until
@@ -122,41 +123,53 @@ FULL_ROW = """INSERT INTO items VALUES (
 
 async def test_a_pipeline_sees_and_copies_the_rows_that_a_table_has_now(bootstrap, native, topic, tmp_path):
     """The connector and the copying pipeline are those of the manual."""
-    block = block_of_the_manual("ExtractNewRecordState")
+    block = block_of_the_manual("ExtractField")
     shown = json.loads(block[block.index("{") : block.rindex("}") + 1])
     port = free_port()
     items = f"{topic}.public.items"
 
-    def capture(database: PostgresServer) -> None:
-        database.execute(ITEMS, FULL_ROW.format(1), "INSERT INTO items VALUES (2, 'b')")
-        with connect_worker(bootstrap, topic, tmp_path / "worker", CONNECTOR, CONVERTER) as worker:
-            worker.put("items", SOURCE, shown | source(topic) | {"database.port": port})
-            until(lambda: stored() >= 2)
-            database.execute("UPDATE items SET name = 'c' WHERE id = 1", "DELETE FROM items WHERE id = 2")
-            database.execute(FULL_ROW.format(3), "INSERT INTO items (id) VALUES (4)")
-            until(lambda: stored() >= 6)
-            database.execute("UPDATE visits SET n = 2")  # This would fail if the table were published.
+    async def change(statement: str, key: str | None, text: bytes) -> None:
+        """Waits until the topic has a message with this key and text."""
+        await asyncio.to_thread(database.execute, statement)
+        async with asyncio.timeout(300), native.reader(items) as reader:
+            async for one in reader:
+                if one.key == key and text in one.payload:
+                    return
 
-    def stored() -> int:
-        async def count() -> int:
-            if f"public/default/{items}" not in await native.admin.topics.list():
-                return 0
-            return sum(shard.end_offset for shard in (await native.admin.topics.describe(items)).shards)
-
-        return asyncio.run_coroutine_threadsafe(count(), loop).result()
-
-    loop = asyncio.get_running_loop()
-    with postgres_server(port, "-c wal_level=logical") as database:
-        await asyncio.to_thread(capture, database)
-        await asyncio.to_thread(database.execute, "CREATE TABLE copies (LIKE items INCLUDING ALL)")
-        program = block_of_the_manual("copy-items").replace("shop.public.items", items)
-        program = program.replace("SELECT *", "SELECT * REPLACE (decode(unhex(size)) AS size)")
-        names = {}
-        exec(program.replace("dbname=reports", database.dsn), names)
+    async def check_copy() -> None:
         await PipelineRun(native, names["pipeline"], wait=False).run()
         copied = await asyncio.to_thread(database.execute, "SELECT * FROM copies ORDER BY id")
         assert copied == await asyncio.to_thread(database.execute, "SELECT * FROM items ORDER BY id")
         assert len(copied.splitlines()) == 3
+
+    await native.admin.topics.create(items, partitions=1)
+    once = {"exactly.once.source.support": "enabled"}
+    with postgres_server(port, "-c wal_level=logical") as database, ExitStack() as stack:
+        database.execute(ITEMS, FULL_ROW.format(1), "INSERT INTO items VALUES (2, 'b')")
+        database.execute("CREATE ROLE shop", "\n".join(block_of_the_manual("EVENT TRIGGER").splitlines()[1:-1]))
+        program = block_of_the_manual("copy-items").replace("shop.public.items", items)
+        program = program.replace("SELECT *", "SELECT * REPLACE (decode(unhex(size)) AS size)")
+        exec(program.replace("dbname=reports", database.dsn), names := {})
+        worker = stack.enter_context(connect_worker(bootstrap, topic, tmp_path / "worker", CONNECTOR, CONVERTER, once))
+        await asyncio.to_thread(worker.put, "items", SOURCE, shown | source(topic) | {"database.port": port})
+        await change("CREATE TABLE copies (LIKE items INCLUDING ALL)", '{"id":2}', b"")
+        database.execute("UPDATE visits SET n = 2")  # This would fail if the table were published.
+        database.execute("UPDATE items SET name = 'c' WHERE id = 1", "DELETE FROM items WHERE id = 2")
+        database.execute(FULL_ROW.format(3), "SELECT pg_logical_emit_message(true, 'other', 'program')")
+        await change("INSERT INTO items (id) VALUES (4)", '{"id":4}', b"")
+        await check_copy()
+        await change("ALTER TABLE items ADD stock int DEFAULT 7", '{"id":4}', b"stock")
+        await check_copy()
+        await check_join(native, topic, items)
+        await change("TRUNCATE items", None, b"null")
+        with pytest.raises(MagnetarError, match="was truncated"):
+            await check_copy()
+        database.execute("ALTER TABLE items DROP CONSTRAINT items_pkey", "INSERT INTO items VALUES (5)")
+        await change("UPDATE items SET name = 'keyless'", None, b"keyless")
+        worker.kill()
+
+
+async def check_join(native, topic: str, items: str) -> None:
     async with native.producer(f"{topic}-sales") as producer:
         await producer.send_many([b'{"id": 1}', b'{"id": 2}'])
     pipeline = Pipeline(topic)

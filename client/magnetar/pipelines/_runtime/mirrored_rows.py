@@ -1,4 +1,4 @@
-"""Watches the rows of mirrored tables for what their sinks must know: a changed key, JSON documents, and units."""
+"""Watches the rows of mirrored tables for what their sinks must know: a changed key, and JSON documents."""
 
 from __future__ import annotations
 
@@ -30,13 +30,6 @@ class MirroredRows:
     def use_schema(self, topic: str, shape: Shape) -> None:
         if shape.source_type == TABLE:
             self._documents[topic] = document_fields(shape.fields)
-
-    def note_source(self, message: Message) -> None:
-        """Tells the sinks if a message has the headers that Debezium adds."""
-        if self._pipeline.sinks and "__debezium.context.connectorName" in message.properties:
-            self._columns.from_debezium.update(
-                one.target for one in self._pipeline.steps if message.topic in one.topics
-            )
 
     def changed_key(self, topic: str, messages: Sequence[Message]) -> StepFailed | None:
         """Returns an error if the table's key has other columns in this batch, and a step relies on either key.

@@ -18,6 +18,7 @@ from magnetar.pipelines._model.event_time import SECOND_US, closed_at
 from magnetar.pipelines._model.functions import FunctionState, InputRow, StepFailed, StepResult, call
 from magnetar.pipelines._model.steps import EachStep
 from magnetar.pipelines._model.topic_schema import NO_RULES, Shape, TopicSchema
+from magnetar.pipelines._runtime.debezium_rows import DebeziumRows
 from magnetar.pipelines._runtime.mirrored_rows import MirroredRows
 from magnetar.pipelines._runtime.restores import offsets_reused
 from magnetar.pipelines._runtime.rows import ReceivedRows, of_one_batch, row_of
@@ -70,6 +71,7 @@ class StepsOfRun:
             topic: [step for step in pipeline.functions if step.topic == topic] for topic in pipeline.topics
         }
         self._mirrored = MirroredRows(pipeline, state, columns)
+        self._debezium = DebeziumRows(pipeline, state, columns)
         self._shapes: dict[str, Shape] = {}
         """The defaults and aliases of each topic's newest schema."""
         self._targets = {step.target for step in pipeline.steps}
@@ -226,7 +228,11 @@ class StepsOfRun:
             old = bisect_left(offsets, self.next_in(topic, shard))
             if old < len(some) and (failure := self._mirrored.changed_key(topic, some)):
                 break
-            self._mirrored.note_source(some[0])
+            if (count := self._debezium.unchanged(some, old)) < len(some):
+                # A change of the source table begins a group, so that the queries have seen all earlier rows.
+                if not count and (at > start or (failure := self._debezium.accept(some[0]))):
+                    break
+                some, offsets = some[: count or 1], offsets[: count or 1]
             if functions := self._functions[topic]:
                 done, failure = self._call_functions(functions, some, old, results)
                 some, offsets = some[:done], offsets[:done]
@@ -277,6 +283,8 @@ class StepsOfRun:
         found = self.queries.handle(topic, rows)
         for target, some in found.results:
             results.setdefault(target, []).extend(some)
+        if len(found.dead) > found.late:
+            self._debezium.check_dead_letter(topic, found.dead[0][1])
         self._count(LATE_ROWS, found.late)
         for index, reason in found.dead:
             letter = self._letter(topic, rows[index], reason)

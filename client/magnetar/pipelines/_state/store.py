@@ -41,6 +41,9 @@ COLUMNS, RESULT_COLUMNS, RESULT_KEYS = "columns", "result-columns", "result-keys
 SOURCE_KEYS = "source-keys"
 """The space with the key columns that the last row of each mirrored topic had."""
 
+DEBEZIUM_COLUMNS = "debezium-columns"
+"""The space with the key columns and the fields that the last row of each topic from Debezium had."""
+
 CLOSED = "closed"
 """Key of the end of the last closed window. The same space holds the first needed row of each shard."""
 
@@ -69,7 +72,7 @@ STATE_BYTES_MAX = 10 << 30
 LARGE = ("state/", TABLES, DELETED, VERSIONS, RUNNING)
 """Name prefixes of the spaces that grow with user data."""
 
-FORGOTTEN = (POSITIONS, "state/", WINDOWS, RUNNING, SOURCE_KEYS)
+FORGOTTEN = (POSITIONS, "state/", WINDOWS, RUNNING, SOURCE_KEYS, DEBEZIUM_COLUMNS)
 """The spaces that a reset empties. Tables are kept, because their topics may have deleted the rows."""
 
 

@@ -1,0 +1,143 @@
+"""Stops a pipeline before a message of Debezium that would make a copy or a table differ from its source.
+
+Debezium's messages have no schema, and it sends no deletions for a truncation or for a former key. However, each row
+has all columns of its table, and the manual's connector publishes a truncation as a deletion without a key.
+"""
+
+from __future__ import annotations
+
+import json
+import re
+from collections.abc import Sequence
+from contextlib import suppress
+from typing import Any
+
+from magnetar.client import Message
+from magnetar.pipelines._model.functions import StepFailed
+from magnetar.pipelines._model.json_values import DELETIONS, object_of
+from magnetar.pipelines._model.steps import EachStep, SqlStep
+from magnetar.pipelines._state.checkpoint import StateRow
+from magnetar.pipelines._state.result_columns import ResultColumns
+from magnetar.pipelines._state.store import DEBEZIUM_COLUMNS, PipelineState
+from magnetar.pipelines.pipeline import Pipeline
+
+_HEADER = "__debezium.context.connectorName"
+
+_KeyColumns = list[str]
+"""The columns of a message key, in their order. A name has quotes if its value is text."""
+
+
+class DebeziumRows:
+    """The checks for one instance of a pipeline. They ignore the messages of other producers."""
+
+    def __init__(self, pipeline: Pipeline, state: PipelineState, columns: ResultColumns) -> None:
+        self._pipeline, self._state, self._columns = pipeline, state, columns
+        self._topics: set[str] = set()
+
+    def unchanged(self, messages: Sequence[Message], old: int) -> int:
+        """Returns how many messages of a batch precede the next one that needs `accept`. The first `old` never do."""
+        if _HEADER not in messages[0].properties:
+            return len(messages)
+        topic, new = messages[0].topic, messages[old:]
+        steps = [one for one in self._pipeline.steps if topic in one.topics]
+        self._columns.from_debezium.update(one.target for one in steps)
+        if not new or not _is_from_table(new[0]) or not any(self._may_copy(one, topic) for one in steps):
+            return len(messages)
+        self._topics.add(topic)
+        if (known := self._known(topic)) is None:
+            return old
+
+        def differs(message: Message) -> bool:
+            return _is_truncation(message) or _columns_of(message, known[1]) != known
+
+        if new[-1].payload not in DELETIONS and not differs(new[-1]) and not any(map(_is_truncation, new)):
+            return len(messages)  # This saves parsing every row.
+        return next((at for at, one in enumerate(new, old) if differs(one)), len(messages))
+
+    def accept(self, message: Message) -> StepFailed | None:
+        """Returns an error, or records the columns of a message. All earlier messages must have been processed."""
+        topic = message.topic
+        former_key, former_fields = self._known(topic) or _columns_of(message, [])
+        key, fields = _columns_of(message, former_fields)
+        for step in self._copies(topic):
+            by_text = isinstance(step, SqlStep) and any(one.topic == topic and not one.key for one in step.tables)
+            if _is_truncation(message):
+                return self._stale(step, topic, "the source table was truncated, or has no key")
+            if former_key and (key != former_key if by_text else _names(key) != _names(former_key)):
+                change = f"from ({', '.join(former_key)}) to ({', '.join(key)})"
+                return self._stale(step, topic, f"the key of the source table has changed {change}")
+            gone, new = _named(step, {*former_fields} - {*fields}), {*fields} - {*former_fields}
+            if gone and new and not _named(step, new):
+                return StepFailed(
+                    f"the column {gone[0]} of the source table may have been renamed, and would be NULL: remove it "
+                    f"from the query, or declare {min(new)} in columns= and read coalesce({min(new)}, {gone[0]}) "
+                    f"(step=`{step.name}` topic=`{topic}`)"
+                )
+        self._state.put(DEBEZIUM_COLUMNS, topic, StateRow(json.dumps([key, fields]).encode()))
+        return None
+
+    def check_dead_letter(self, topic: str, reason: str) -> None:
+        """Raises StepFailed if a copy would keep the former values of a row that does not fit its columns."""
+        queries = [one for one in self._pipeline.queries if topic in one.topics] if topic in self._topics else []
+        if all(one.errors == "stop" for one in queries) and any(self._may_copy(one, topic) for one in queries):
+            raise StepFailed(
+                "a row of the source table does not fit: declare the column with its new type or as JSON in columns=, "
+                f'or skip the row with errors="dead-letter" (topic=`{topic}` reason=`{reason}`)'
+            )
+
+    def _known(self, topic: str) -> tuple[_KeyColumns, list[str]] | None:
+        if (stored := self._state.rows(DEBEZIUM_COLUMNS).get(topic)) is None:
+            return None
+        key, fields = json.loads(stored.value)
+        return key, fields
+
+    def _may_copy(self, step: EachStep | SqlStep, topic: str) -> bool:
+        if topic in self._pipeline.tables:
+            return True
+        combines_rows = isinstance(step, SqlStep) and (step.is_running or step.size is not None)
+        return not combines_rows and self._columns.compares_keys(step)
+
+    def _copies(self, topic: str) -> list[EachStep | SqlStep]:
+        """Returns the steps that apply the deletions of a topic."""
+        steps = (one for one in self._pipeline.steps if topic in one.topics)
+        return [one for one in steps if topic in self._pipeline.tables or self._columns.keeps_keys(one)]
+
+    def _stale(self, step: EachStep | SqlStep, topic: str, cause: str) -> StepFailed:
+        return StepFailed(
+            f"{cause}, so the step would keep rows that no longer exist: run `magnetar pipelines delete "
+            f"{self._pipeline.name}`, delete the topic, empty the target, and let Debezium take a new snapshot "
+            f"(step=`{step.name}` topic=`{topic}`)"
+        )
+
+
+def _is_from_table(message: Message) -> bool:
+    """Returns False for documents, and for the events of an outbox, whose keys are plain values. Their fields vary."""
+    has_row_key = message.key in (None, "null") or str(message.key).startswith("{")
+    return has_row_key and message.properties.get(_HEADER) != "mongodb"
+
+
+def _is_truncation(message: Message) -> bool:
+    return message.payload in DELETIONS and message.key in (None, "null")
+
+
+def _columns_of(message: Message, fields: list[str]) -> tuple[_KeyColumns, list[str]]:
+    """Returns the key columns and the fields of a message. A deletion has the given fields."""
+    key = _object(message.key.encode() if isinstance(message.key, str) else b"")
+    names = [f'"{name}"' if isinstance(value, str) else name for name, value in key.items()]
+    return names, [name.lower() for name in _object(message.payload)] or fields
+
+
+def _object(text: bytes) -> dict[str, Any]:
+    with suppress(ValueError):
+        return object_of(text)
+    return {}
+
+
+def _names(key: _KeyColumns) -> set[str]:
+    return {name.strip('"').lower() for name in key}
+
+
+def _named(step: EachStep | SqlStep, names: set[str]) -> list[str]:
+    """Returns the names that occur in the query of a step."""
+    query = step.query.lower() if isinstance(step, SqlStep) else ""
+    return sorted(name for name in names if re.search(rf"(?<!\w){re.escape(name)}(?!\w)", query))

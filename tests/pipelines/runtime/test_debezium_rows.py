@@ -1,0 +1,79 @@
+"""A copy of a table from Debezium stops before a change that it cannot follow."""
+
+from __future__ import annotations
+
+from itertools import count
+
+import duckdb
+import pytest
+
+from magnetar.client import connect
+from magnetar.pipelines import DuckDB, Pipeline
+from magnetar.pipelines._model.functions import StepFailed
+from magnetar.pipelines._runtime.runner import PipelineRun
+from testing.forked_standalone import standalone
+
+HEADERS = {"__debezium.context.connectorName": "postgresql"}
+ROW, RENAMED = b'{"id":1,"n":5}', b'{"id":1,"m":6}'
+_numbers = count()
+
+
+@pytest.fixture(scope="module")
+def address():
+    with standalone() as found:
+        yield found
+
+
+@pytest.fixture
+async def copy(address, tmp_path, monkeypatch):
+    monkeypatch.setattr("magnetar.pipelines._runtime.instance.IDLE_S", 0.05)
+    name = f"items{next(_numbers)}"
+
+    async def run(*messages, query="SELECT id, n FROM t", kind="stream", key="id", **columns):
+        async with client.producer(name) as producer:
+            for message_key, payload in messages:
+                await producer.send(payload, key=message_key, properties=HEADERS)
+        pipeline = Pipeline(name)
+        getattr(pipeline, kind)(name, name="t", columns=columns)
+        pipeline.sql(query, to=DuckDB(tmp_path / "copy.duckdb", "c", key=key))
+        await PipelineRun(client, pipeline, wait=False).run()
+        with duckdb.connect(tmp_path / "copy.duckdb") as database:
+            return database.sql("FROM c").fetchall()
+
+    async with connect(address) as client:
+        yield run
+
+
+@pytest.mark.parametrize(
+    ("kind", "message", "words"),
+    [
+        ("stream", (None, b"null"), "was truncated"),
+        ("table", (None, b"null"), "was truncated"),
+        ("stream", (None, ROW), r"from \(id\) to \(\)"),
+        ("stream", ('{"n":5}', ROW), r"from \(id\) to \(n\)"),
+        ("table", ('{"id":"1"}', ROW), "key of the source table has changed"),
+    ],
+)
+async def test_each_run_stops_where_former_rows_would_stay(copy, kind, message, words):
+    for messages in ([('{"id":1}', ROW), message], []):
+        with pytest.raises(StepFailed, match=words):
+            await copy(*messages, kind=kind)
+
+
+@pytest.mark.parametrize("key", [None, "n"])
+async def test_a_step_that_applies_no_deletions_passes_a_truncation(copy, key):
+    assert await copy(('{"id":1}', ROW), (None, b"null"), key=key) == [(1, 5)]
+
+
+async def test_a_renamed_column_does_not_become_null(copy):
+    await copy(('{"id":1}', ROW), ('{"id":2}', b"null"))
+    with pytest.raises(StepFailed, match=r"coalesce\(m, n\)"):
+        await copy(('{"id":1}', RENAMED))
+    assert await copy(query="SELECT id, coalesce(m, n) AS n FROM t", m="BIGINT") == [(1, 6)]
+
+
+async def test_a_value_of_a_new_type_does_not_become_a_dead_letter(copy):
+    await copy(('{"id":1}', ROW))
+    with pytest.raises(StepFailed, match=r"does not fit.*\bn\b"):
+        await copy(('{"id":1}', b'{"id":1,"n":"6"}'))
+    assert await copy(query="SELECT id, n::BIGINT AS n FROM t", n="VARCHAR") == [(1, 6)]
