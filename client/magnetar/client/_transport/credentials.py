@@ -115,6 +115,41 @@ def _checked(token: object, source: str) -> str:
     return token.strip()
 
 
+class TlsFiles:
+    """Supplies the CAs and the certificate for each call, so that they can be replaced while the client runs."""
+
+    def __init__(self, ca: NamedFile | None, folder: NamedFile | None) -> None:
+        """Raises InvalidArgument if the files cannot be used. Without `ca`, the system's CAs are trusted."""
+        self._ca, self._folder = ca, folder
+        self._paths = [] if ca is None else [ca.path.absolute()]
+        self._paths += [] if folder is None else [folder.path.absolute() / name for name in ("tls.crt", "tls.key")]
+        self._seen: list[tuple[int, int, int]] = []
+        self._paths = [path for path in self._paths if os.path.isfile(path)]  # A pipe can be read only once.
+        self._has_changed()
+        self._tls = self._read()
+        # The program may change its working directory.
+        self._ca, self._folder = (
+            None if one is None else NamedFile(one.path.absolute(), one.source) for one in (ca, folder)
+        )
+
+    def current(self) -> ChannelTls:
+        """Returns the last usable contents of the files."""
+        if self._has_changed():
+            with suppress(InvalidArgument):  # The files are being replaced.
+                self._tls = self._read()
+        return self._tls
+
+    def _has_changed(self) -> bool:
+        before = self._seen
+        with suppress(OSError):
+            self._seen = [(one.st_ino, one.st_size, one.st_ctime_ns) for one in map(Path.stat, self._paths)]
+        return self._seen != before
+
+    def _read(self) -> ChannelTls:
+        roots = system_roots() if self._ca is None else read_roots(self._ca)
+        return ChannelTls(roots) if self._folder is None else ChannelTls(roots, *_read_pair(self._folder))
+
+
 @dataclass(frozen=True, slots=True)
 class Credentials:
     """The TLS settings and token of a client.
@@ -122,11 +157,13 @@ class Credentials:
     Attributes:
         tls: None for plaintext connections, in which case there is no token.
         certificate: The directory with the client's own certificate.
+        files: The source of newer values for `tls`.
     """
 
     tls: ChannelTls | None = None
     token: TokenSource | None = field(default=None, repr=False)
     certificate: Path | None = None
+    files: TlsFiles | None = field(default=None, repr=False, compare=False)
 
 
 def credentials(
@@ -152,10 +189,8 @@ def credentials(
         return Credentials()
     if ca_file is None and folder is not None and (folder.path / "ca.crt").is_file():
         ca_file = NamedFile(folder.path / "ca.crt", folder.source)
-    roots = system_roots() if ca_file is None else read_roots(ca_file)
-    if folder is None:
-        return Credentials(ChannelTls(roots), source)
-    return Credentials(ChannelTls(roots, *_read_pair(folder)), source, folder.path)
+    files = TlsFiles(ca_file, folder)
+    return Credentials(files.current(), source, None if folder is None else folder.path, files)
 
 
 def _read_pair(folder: NamedFile) -> tuple[bytes, bytes]:

@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import asyncio
+from collections import deque
 from collections.abc import Awaitable, Callable
 from contextlib import AsyncExitStack, nullcontext, suppress
+from dataclasses import replace
 from typing import Any, Protocol, TypeAlias
 
 import grpc
@@ -33,6 +35,9 @@ CLOSE_S_MAX = 1.0
 
 PROBE_S = 2.0
 """The timeout for probing whether a server is a broker."""
+
+REPLACED_CHANNELS_MAX = 256
+"""How many channels with replaced certificates are remembered for closing. Older ones disconnect when they are idle."""
 
 HUNG_UP = ("socket closed", "handshake failed", "reset by peer", "verification check failed")
 """Phrases in gRPC errors for a connection that closed before use, which happens if only one side uses TLS."""
@@ -87,6 +92,7 @@ class GrpcRpc:
         forks.check()
         self._credentials = credentials
         self._channels: dict[str, Channel] = {}
+        self._replaced: deque[Channel] = deque(maxlen=REPLACED_CHANNELS_MAX)
         self._is_closed = False
 
     async def call(self, address: str, method: str, request: bytes, timeout_s: float) -> bytes:
@@ -160,15 +166,21 @@ class GrpcRpc:
 
     async def close(self) -> None:
         self._is_closed = True
-        channels, self._channels = self._channels, {}
+        channels, self._channels = [*self._channels.values(), *self._replaced], {}
+        self._replaced.clear()
         async with AsyncExitStack() as closing:
             closing.callback(forks.disconnected, self)
-            for channel in channels.values():
+            for channel in channels:
                 closing.push_async_callback(channel.close)
 
     def _channel(self, address: str) -> Channel:
         if self._is_closed:
             raise ClientEnded
+        own = self._credentials
+        if own.files is not None and (tls := own.files.current()) != own.tls:
+            # A gRPC channel cannot change its certificates. The old channels stay open for their streams.
+            self._replaced.extend(self._channels.values())
+            self._credentials, self._channels = replace(own, tls=tls), {}
         channel = self._channels.get(address)
         if channel is None:
             forks.connects(self)
