@@ -30,6 +30,7 @@ from magnetar.bookie.storage.cookies import (
     GAPS_KNOWN_BELOW,
     BookieStartError,
     Identity,
+    check_metadata_age,
     establish_identity,
     replace_directory,
 )
@@ -180,6 +181,7 @@ class Bookie:
         open_store: OpenStore | None = None,
         lock: Callable[[Path], Lock] = DirectoryLock,
         replaces_lost: bool = False,
+        refuses_old_metadata: bool = False,
     ) -> Bookie:
         """Starts a bookie and returns it once it is registered.
 
@@ -198,8 +200,10 @@ class Bookie:
         try:
             store = await _open(settings, stack, open_store, lock)
             if replaces_lost:
-                await replace_directory(store, metadata, keyspace, settings.id)
+                await replace_directory(store, metadata, keyspace, settings.id, settings.lease_s)
             identity = await establish_identity(store, metadata, keyspace, settings.id)
+            if refuses_old_metadata:
+                await check_metadata_age(store, metadata, keyspace)
             await check_rack(store, metadata, keyspace, settings.id, settings.rack)
             bookie = cls(
                 settings,

@@ -93,6 +93,7 @@ async def _start(settings: BookieSettings, repair_bookie: str | None, parts: Sta
         authorizer=authorizer,
         die=die if failure_file is None else noting(failure_file, die),
         replaces_lost=repair_bookie is not None,
+        refuses_old_metadata=True,
     )
     parts.push("bookie", bookie.stop)
     started.append(bookie)

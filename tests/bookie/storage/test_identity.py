@@ -11,13 +11,20 @@ from typing import Any
 
 import pytest
 
-from magnetar.bookie.storage.cookies import BookieStartError, Identity, establish_identity, repair_identity
+from magnetar.bookie.storage.cookies import (
+    BookieStartError,
+    Identity,
+    check_metadata_age,
+    establish_identity,
+    repair_identity,
+    replace_directory,
+)
 from magnetar.bookie.storage.directory import DirectoryInUse, DirectoryLock
-from magnetar.bookie.storage.entry_store import GroupWrites, StoreFailed
+from magnetar.bookie.storage.entry_store import GroupWrites, LedgerMark, StoreFailed
 from magnetar.ledger.transport.bookie_rpc import AddStatus, EntryOutcome
 from magnetar.metadata.model.codec import decode_bookie, decode_cookie, encode_cookie, encode_counter
 from magnetar.metadata.model.keyspace import COUNTER_LEDGER, Keyspace
-from magnetar.metadata.model.records import JOINED_LATER
+from magnetar.metadata.model.records import IDS_SKIPPED, JOINED_LATER
 from magnetar.metadata.store import Delete, MetadataStore, MetadataUnavailable, Put
 from testing.faulty_store import Fault, FaultyStore, deliver, lose_reply, lose_request
 from testing.memory_entry_store import MemoryEntryStore
@@ -315,3 +322,27 @@ async def test_a_lost_store_under_its_side_file_is_refused(bookies: Any, tmp_pat
     shutil.rmtree(tmp_path / "bookie0" / "store" / "rocksdb")
     with pytest.raises(BookieStartError, match="without a cookie"):
         await bookies.start(rocksdb=True)
+
+
+async def test_the_directory_of_a_running_bookie_is_not_declared_lost(
+    metadata: MetadataStore, keyspace: Keyspace, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("magnetar.bookie.storage.cookies.EXPIRY_S", 0)
+    identity = await establish(store := MemoryEntryStore(), metadata)
+    await metadata.txn([], [Put(keyspace.bookie("b0"), b"")])
+    with pytest.raises(BookieStartError, match="is running"):
+        await replace_directory(MemoryEntryStore(), metadata, keyspace, "b0", 0)
+    assert await establish(store.crash(), metadata) == identity
+
+
+async def test_metadata_that_would_reuse_a_stored_ledger_id_is_refused(
+    metadata: MetadataStore, keyspace: Keyspace
+) -> None:
+    store = MemoryEntryStore()
+    await store.commit(GroupWrites(marks=dict.fromkeys((201, 9 * IDS_SKIPPED), LedgerMark(b"token", 1, stored=True))))
+    for counter in (202, IDS_SKIPPED + 201):
+        await set_ledger_counter(metadata, keyspace, counter)
+        await check_metadata_age(store, metadata, keyspace)
+    await set_ledger_counter(metadata, keyspace, 201)
+    with pytest.raises(BookieStartError, match="metadata is older"):
+        await check_metadata_age(store, metadata, keyspace)

@@ -33,16 +33,18 @@ to copy it from another bookie.
 
 from __future__ import annotations
 
+import asyncio
 import uuid
 from dataclasses import dataclass
 
-from magnetar.bookie.storage.entry_store import EntryStore, GroupWrites
+from magnetar.bookie.storage.entry_store import EntryStore, GroupWrites, StoreDamaged
 from magnetar.metadata.cluster.instance import cluster_instance
 from magnetar.metadata.cluster.linearizable import compare_with_present
 from magnetar.metadata.model.codec import DamagedRecord, decode_cookie, decode_counter, encode_cookie, encode_counter
 from magnetar.metadata.model.keyspace import COUNTER_LEDGER, Keyspace
-from magnetar.metadata.model.records import JOINED_LATER, REPAIRED, Cookie
+from magnetar.metadata.model.records import IDS_SKIPPED, JOINED_LATER, REPAIRED, Cookie
 from magnetar.metadata.store import KeyValue, MetadataStore, Put, absent, unchanged
+from magnetar.node.registration import EXPIRY_S, RETRY_S
 
 _COOKIE = "cookie"
 _STAMPED = "stamped"
@@ -186,17 +188,47 @@ async def _stamp_metadata(metadata: MetadataStore, keyspace: Keyspace, cookie: C
             )
 
 
-async def replace_directory(entries: EntryStore, metadata: MetadataStore, keyspace: Keyspace, bookie_id: str) -> None:
+async def check_metadata_age(entries: EntryStore, metadata: MetadataStore, keyspace: Keyspace) -> None:
+    """Raises BookieStartError if the store has a ledger whose id the metadata has not allocated yet.
+
+    The metadata then comes from an older snapshot. The bookie would delete the newer ledgers, and reject the ledgers
+    that get their ids again. Ids that an earlier restore has moved into a higher range do no harm.
+    """
+    try:
+        marks = await entries.marks()
+        counter = await _ledger_counter(metadata, keyspace)
+    except (StoreDamaged, DamagedRecord):
+        return  # The garbage collector reports the damage, and deletes nothing.
+    if any(one >= counter and one // IDS_SKIPPED == counter // IDS_SKIPPED for one, _ in marks):
+        raise BookieStartError(
+            "the metadata is older than this bookie's data, as after a return to a snapshot: stop all brokers and "
+            "bookies, run `magnetar cluster backup`, and restore that file into an empty store with `magnetar cluster "
+            f"restore` (next_ledger=`{counter}`)"
+        )
+
+
+async def replace_directory(
+    entries: EntryStore, metadata: MetadataStore, keyspace: Keyspace, bookie_id: str, lease_s: float
+) -> None:
     """Declares the bookie's former directory lost, so that this one can replace it.
 
-    Raises BookieStartError if this directory was used before. It may hold the only copies of messages, and the
-    declaration cannot be undone.
+    Raises BookieStartError if this directory was used before, or if the bookie is running with another one. Either
+    directory may hold the only copies of messages, and the declaration cannot be undone.
     """
     if _STAMPED in entries.meta:
         raise BookieStartError(
             "--repair-bookie needs an empty data directory, and has changed nothing: start without the option, or "
             f"move the directory away if its data is lost (id=`{bookie_id}`)"
         )
+    # The session of a killed bookie lasts until its lease expires, and a store may grant a longer lease than requested.
+    now = asyncio.get_running_loop().time
+    deadline = now() + 2 * (lease_s + EXPIRY_S)
+    while await metadata.get(keyspace.bookie(bookie_id)) is not None:
+        if now() >= deadline:
+            raise BookieStartError(
+                f"the bookie is running, so its disk is not lost: stop it first, or correct the id (id=`{bookie_id}`)"
+            )
+        await asyncio.sleep(RETRY_S)
     await repair_identity(metadata, keyspace, bookie_id)
 
 
