@@ -15,12 +15,14 @@ from cryptography.x509.oid import ExtendedKeyUsageOID as Usage
 from prometheus_client import CollectorRegistry
 
 from magnetar.console.http import certificate_renewal
+from magnetar.node.authorization import certificates_only
 from magnetar.node.lifecycle import Stack
-from magnetar.node.server import serve
+from magnetar.node.server import InternalPort, serve
 from magnetar.node.settings import BrokerSettings
 from magnetar.node.tls import ServerCertificate
 from magnetar.roles.own_certificate import own_certificate
 from magnetar.roles.process import RoleError
+from magnetar.rpc.channel import open_channel
 
 
 def signed(name, issuer=None, *, is_ca=False, key=None, days=(-9, 30), usages=(Usage.SERVER_AUTH, Usage.CLIENT_AUTH)):
@@ -128,4 +130,34 @@ async def test_a_server_that_trusts_an_intermediate_ca_rejects_its_siblings(tmp_
             return await channel.unary_unary("/grpc.health.v1.Health/Check")(b"", timeout=30).code()
 
     assert await asyncio.gather(status(own), status(sibling)) == [grpc.StatusCode.OK, grpc.StatusCode.UNAVAILABLE]
+    await server.stop(0)
+
+
+@pytest.mark.parametrize("is_intermediate", [False, True])
+def test_a_ca_that_expires_before_the_certificate_is_reported(tmp_path, is_intermediate):
+    ca, registry = signed("ending", ROOT, is_ca=True, days=(-90, 2)), CollectorRegistry()
+    certificate = ServerCertificate(install(tmp_path, [signed("b", ca), ca], ROOT if is_intermediate else ca), registry)
+    assert registry.get_sample_value("magnetar_certificate_expires_seconds") <= 2 * 86400
+    assert "CA expires" in certificate.notices()[0]
+    (tmp_path / "ca.crt").write_bytes(pem(ca, signed("ending", ROOT, is_ca=True, key=ca[1])))
+    certificate.reload()
+    assert certificate.notices() == []
+
+
+@pytest.mark.parametrize("issuers", [[ROOT], [INTERMEDIATE, ROOT]])
+async def test_an_open_connection_is_refused_once_its_ca_is_removed(tmp_path, issuers):
+    own = ServerCertificate(install(tmp_path, [signed("b", issuers[0]), *issuers[:-1]], ROOT), CollectorRegistry())
+    server, address = await InternalPort("127.0.0.1:0", "127.0.0.1", own).serve([], certificates_only("magnetar"))
+    async with open_channel(address, tls=own.channel_tls()) as channel:
+        check = channel.unary_unary("/grpc.health.v1.Health/Check")
+        stream = channel.unary_stream("/grpc.health.v1.Health/Watch")(b"", timeout=60, wait_for_ready=True)
+        await stream.read()
+        (tmp_path / "ca.crt").write_bytes(pem(OTHER, ROOT))
+        own.reload()
+        assert await check(b"", timeout=60).code() is grpc.StatusCode.OK
+        same_name = signed("root", is_ca=True)
+        install(tmp_path, [signed("b", same_name)], same_name)
+        own.reload()
+        for call in (check(b"", timeout=60), stream):
+            assert "no longer in ca.crt" in await call.details()
     await server.stop(0)

@@ -26,7 +26,7 @@ from testing.certificate_files import write_certificate
 
 @pytest.fixture(scope="module")
 def authority() -> KeyPair:
-    return new_authority("test", days=1)
+    return new_authority("test", days=3650)
 
 
 @pytest.fixture
@@ -177,3 +177,8 @@ async def test_a_very_slow_request_is_cut_off_also_if_it_is_encrypted(
 
     with pytest.raises(OSError):  # noqa: PT011  a broken pipe, a reset, or what ssl makes of it
         await asyncio.to_thread(drip)
+
+
+def test_a_certificate_is_issued_while_two_authorities_are_trusted(authority: KeyPair) -> None:
+    both = KeyPair(new_authority("old", days=1).certificate + authority.certificate, authority.key)
+    assert facts_of(issue(both, "spiffe://test/broker", ["a"], 1).certificate).issuer == "CN=CA of test"

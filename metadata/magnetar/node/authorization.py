@@ -43,6 +43,7 @@ class Caller:
         method: The method being called.
         token_id: The id of the token, if it can be revoked.
         ends_us: When the token expires; 0 means never.
+        certificates: At `internal_listen`, the PEM certificate of the connection, followed by its intermediate CAs.
     """
 
     principal: str = ANONYMOUS
@@ -51,6 +52,7 @@ class Caller:
     method: str = ""
     token_id: str = ""
     ends_us: int = 0
+    certificates: bytes = field(default=b"", repr=False, compare=False)
 
 
 class Rule(Enum):
@@ -185,6 +187,7 @@ class Authorizer:
         cluster: The cluster name that the certificates of other servers must have.
         streams: The open streams, tracked so that they can be ended when their token expires or is revoked.
         check_current: Raises RpcError(UNAVAILABLE) if the known tokens and grants are too old to admit any client.
+        certificate_problem: Returns why the certificate of an open connection is no longer accepted, or "".
     """
 
     cluster: str
@@ -194,11 +197,18 @@ class Authorizer:
     administered: Administered = lambda *_: None
     streams: set[OpenStream] = field(default_factory=set)
     check_current: Callable[[], None] = lambda: None
+    certificate_problem: Callable[[Caller], str] = lambda _: ""
 
     def check_streams(self) -> None:
         """Rechecks the permissions of all open streams, after a change that affects all callers."""
         for stream in list(self.streams):
             stream.check_permissions()
+
+    def check_certificates(self) -> None:
+        """Ends the streams whose certificate is no longer accepted. Callers that have a newer one reconnect."""
+        for stream in list(self.streams):
+            if stream.caller.port is PortKind.SERVERS and (problem := self.certificate_problem(stream.caller)):
+                stream.start_over(problem)
 
 
 def is_asked_again(rule: Rule, resource: Resource | None) -> bool:

@@ -3,17 +3,20 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
 from ipaddress import ip_address
 
 from cryptography import x509
+from cryptography.exceptions import InvalidSignature, UnsupportedAlgorithm
 from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec, rsa
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
 BACKDATED = timedelta(minutes=5)
 """How far the start of validity is backdated, for hosts whose clock is behind."""
+CHAIN_LENGTH_MAX = 10
 
 
 @dataclass(frozen=True, slots=True)
@@ -48,7 +51,10 @@ class KeyPair:
 
 def facts_of(pem: bytes) -> Facts:
     """Returns the contents of the first certificate in a PEM file. Raises ValueError."""
-    certificate = x509.load_pem_x509_certificate(pem)
+    return _facts(x509.load_pem_x509_certificate(pem))
+
+
+def _facts(certificate: x509.Certificate) -> Facts:
     hosts: list[str] = []
     identities: list[str] = []
     try:
@@ -70,6 +76,33 @@ def facts_of(pem: bytes) -> Facts:
         certificate.not_valid_after_utc,
         is_supported_curve or isinstance(key, rsa.RSAPublicKey),
     )
+
+
+def trust_path(chain: bytes, trusted: bytes) -> list[Facts]:
+    """Returns the certificates from the first one in `chain` up to a trusted CA, or nothing if it finds no such path.
+
+    Only names and signatures are checked, so this does not replace a handshake. If a CA was renewed with the same key,
+    the certificate that expires last counts.
+    """
+    try:
+        first, *others = x509.load_pem_x509_certificates(chain)
+        path, authorities = [first], x509.load_pem_x509_certificates(trusted)
+        while path[-1] not in authorities:
+            issuer = _issuer(path[-1], authorities) or _issuer(path[-1], others)
+            if issuer is None or len(path) == CHAIN_LENGTH_MAX:
+                return []
+            path.append(issuer)
+        return [_facts(one) for one in path]
+    except ValueError:
+        return []
+
+
+def _issuer(certificate: x509.Certificate, candidates: Iterable[x509.Certificate]) -> x509.Certificate | None:
+    for candidate in sorted(candidates, key=lambda one: one.not_valid_after_utc, reverse=True):
+        with suppress(ValueError, TypeError, InvalidSignature, UnsupportedAlgorithm):
+            certificate.verify_directly_issued_by(candidate)
+            return candidate
+    return None
 
 
 def names(facts: Facts, host: str) -> bool:
@@ -98,11 +131,12 @@ def new_authority(cluster: str, days: int) -> KeyPair:
 
 def issue(authority: KeyPair, identity: str, hosts: Sequence[str], days: int) -> KeyPair:
     """Issues a certificate for the server or operator identified by the URI `identity`. Raises ValueError."""
-    ca = x509.load_pem_x509_certificate(authority.certificate)
+    trusted = x509.load_pem_x509_certificates(authority.certificate)  # There are two while the CA is being replaced.
     ca_key = serialization.load_pem_private_key(authority.key, password=None)
     if not isinstance(ca_key, ec.EllipticCurvePrivateKey):
         raise ValueError("the key of the CA is not an elliptic curve key")
-    if ca_key.public_key() != ca.public_key():
+    ca = next((one for one in trusted if one.public_key() == ca_key.public_key()), None)
+    if ca is None:
         raise ValueError("the CA's certificate and key do not belong together")
     key = ec.generate_private_key(ec.SECP256R1())
     alternatives = [*_alternatives(hosts), x509.UniformResourceIdentifier(identity)]

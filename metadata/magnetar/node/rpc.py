@@ -468,14 +468,19 @@ async def _read_in_time(context: GrpcContext) -> Any:
 
 async def _identified(caller: Caller, authorizer: Authorizer, context: GrpcContext) -> Caller:
     if caller.port is PortKind.SERVERS:
-        uris = context.auth_context().get("peer_spiffe_id", [])
+        handshake = context.auth_context()
+        uris = handshake.get("peer_spiffe_id", [])
         principal = principal_of_certificate(uris[0].decode() if uris else "", authorizer.cluster)
         if not principal:
             raise RpcError(
                 common_pb2.ERROR_REASON_UNAUTHENTICATED,
                 f"the certificate names no server or operator of this cluster: cluster=`{authorizer.cluster}`",
             )
-        return replace(caller, principal=principal)
+        chain = b"".join([*handshake.get("x509_pem_cert", ()), *handshake.get("x509_pem_cert_chain", ())])
+        caller = replace(caller, principal=principal, certificates=chain)
+        if problem := authorizer.certificate_problem(caller):
+            raise unavailable(problem)  # The caller may already have a newer certificate for its next connection.
+        return caller
     authorizer.check_current()
     token = bearer_token(context.invocation_metadata() or ())
     return await authorizer.authenticate(token, caller) if token else caller

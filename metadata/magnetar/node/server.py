@@ -7,7 +7,7 @@ import errno
 import resource
 import socket
 from collections.abc import AsyncIterator, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any, Protocol
 
 import grpc
@@ -15,7 +15,7 @@ import grpc.aio
 from grpc_health.v1 import health_pb2
 from grpc_reflection.v1alpha import reflection, reflection_pb2
 
-from magnetar.node.authorization import Authorizer, PortKind, Rule
+from magnetar.node.authorization import Authorizer, Caller, PortKind, Rule
 from magnetar.node.host_limit import HostLimit
 from magnetar.node.rpc import (
     AddressFor,
@@ -40,6 +40,7 @@ CONNECTIONS_MAX = 10_000
 """The connection limit. It is also capped at half of the open file limit, to leave descriptors for the storage."""
 HEALTH_WATCHES_MAX = 1000
 """The limit on concurrent health watches per port. It is needed because callers without a token may watch."""
+CERTIFICATES_CHECKED_S = 1.0
 
 SERVER_OPTIONS: tuple[tuple[str, int], ...] = (
     ("grpc.so_reuseport", 0),
@@ -63,13 +64,13 @@ class RunningServer:
     server: grpc.aio.Server
     port: int
     _health: Health
-    _limiting: asyncio.Task[None] | None = None
+    _tasks: Sequence[asyncio.Task[None]] = ()
 
     async def stop(self, grace_s: float) -> None:
         """Rejects new calls, and cancels running calls after `grace_s` seconds."""
         self._health.stopping.set()
-        if self._limiting is not None:
-            self._limiting.cancel()
+        for task in self._tasks:
+            task.cancel()
         await self.server.stop(grace_s)
 
 
@@ -81,6 +82,9 @@ class PortCertificate(Protocol):
 
     def channel_tls(self) -> ChannelTls:
         """Returns the current TLS configuration for connections to other servers."""
+
+    def caller_problem(self, caller: Caller) -> str:
+        """Returns why the certificate with which a caller has connected is no longer accepted, or ""."""
 
     def notices(self) -> list[str]:
         """Returns the actions that an operator should take about the certificate."""
@@ -102,6 +106,7 @@ class InternalPort:
         `options` are passed to the module's `serve` function. Raises ListenError.
         """
         credentials = self.certificate.credentials(for_servers=True)
+        authorizer = replace(authorizer, certificate_problem=self.certificate.caller_problem)
         server = await serve(
             services, self.listen, authorizer=authorizer, port_kind=PortKind.SERVERS, credentials=credentials, **options
         )
@@ -146,8 +151,16 @@ async def serve(
     except RuntimeError:
         raise _cannot_listen(listen) from None
     await server.start()
-    limiting = asyncio.create_task(HostLimit(port, per_host_max).run(), name="host limit") if per_host_max else None
-    return RunningServer(server, port, health, limiting)
+    tasks = [asyncio.create_task(HostLimit(port, per_host_max).run(), name="host limit")] if per_host_max else []
+    if port_kind is PortKind.SERVERS and authorizer is not None:
+        tasks.append(asyncio.create_task(_check_certificates(authorizer), name="check certificates"))
+    return RunningServer(server, port, health, tasks)
+
+
+async def _check_certificates(authorizer: Authorizer) -> None:
+    while True:
+        await asyncio.sleep(CERTIFICATES_CHECKED_S)
+        authorizer.check_certificates()
 
 
 class Health:

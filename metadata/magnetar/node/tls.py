@@ -4,6 +4,9 @@
 certificate, and open connections are unaffected. The old certificate stays in use if the files are unusable or only
 partly written. It also stays in use if the new certificate fails a check that the old one passed, such as being signed
 by the CA in `ca.crt`.
+
+TLS verifies a caller only when it connects, and a connection can stay open forever. `caller_problem` therefore decides
+whether a caller that has connected is still trusted.
 """
 
 from __future__ import annotations
@@ -16,6 +19,7 @@ from collections.abc import Callable
 from copy import copy
 from dataclasses import dataclass, field
 from datetime import UTC, datetime, timedelta
+from functools import lru_cache
 from pathlib import Path
 from typing import TypeVar
 
@@ -23,8 +27,8 @@ import grpc
 import structlog
 from prometheus_client import CollectorRegistry, Gauge
 
-from magnetar.node.authorization import principal_of_certificate
-from magnetar.node.certificates import Facts, facts_of, names
+from magnetar.node.authorization import SERVER_ROLES, Caller, principal_of_certificate
+from magnetar.node.certificates import Facts, facts_of, names, trust_path
 from magnetar.rpc.certificate_check import certificate_problems
 from magnetar.rpc.channel import ChannelTls
 
@@ -33,6 +37,7 @@ KEY_FILE = "tls.key"
 CA_FILE = "ca.crt"
 RELOAD_S = 10.0
 FILE_BYTES_MAX = 1 << 20
+CALLERS_CACHED_MAX = 1024
 NOTICE_MAX = timedelta(days=30)
 """Operators are warned when a certificate's remaining validity is below both this and a tenth of its lifetime."""
 
@@ -55,6 +60,8 @@ class _Loaded:
     channel_tls: ChannelTls
     problems: dict[str, str]
     """The reasons why peers would reject the certificate, by the name of the check that failed."""
+    expires_first: Facts
+    """The certificate itself, or one of its CAs if that expires earlier."""
 
 
 class ServerCertificate:
@@ -70,11 +77,12 @@ class ServerCertificate:
         self._folder = folder = folder.expanduser()
         self._loaded = _load(folder)
         self._problem = ""
+        self._has_changed_trust = False
         Gauge(
             "magnetar_certificate_expires_seconds",
-            "Time until the certificate in tls_dir expires",
+            "Time until the certificate in tls_dir or its CA expires",
             registry=registry,
-        ).set_function(lambda: (self._loaded.facts.ends - _now()).total_seconds())
+        ).set_function(lambda: (self._loaded.expires_first.ends - _now()).total_seconds())
         Gauge(
             "magnetar_certificate_unusable",
             "1 if the files in tls_dir cannot be used, so the previous certificate is still in use",
@@ -108,6 +116,18 @@ class ServerCertificate:
         return grpc.dynamic_ssl_server_credentials(
             given.configuration, newer, require_client_authentication=for_servers
         )
+
+    def caller_problem(self, caller: Caller) -> str:
+        """Returns why the certificate with which a caller has connected is no longer accepted, or "".
+
+        Expiry ends only an operator's access. If it ended the connections between servers, a late renewal would stop
+        the whole cluster at once.
+        """
+        if self._has_changed_trust and not _is_trusted(caller.certificates, self._loaded.channel_tls.roots):
+            return "the CA of this connection's certificate is no longer in ca.crt: connect with a new certificate"
+        if caller.principal not in SERVER_ROLES and _expiry(caller.certificates) < _now():
+            return "the certificate of this connection has expired: connect with a new certificate"
+        return ""
 
     def cluster_of(self, role: str) -> str:
         """Returns the cluster for which the certificate has this role. Raises TlsError if there is none."""
@@ -163,11 +183,16 @@ class ServerCertificate:
 
     def notices(self) -> list[str]:
         """Returns the actions that an operator should take about the certificate, and their deadlines."""
-        facts = self._loaded.facts
+        facts, first = self._loaded.facts, self._loaded.expires_first
         found = []
-        if facts.ends - _now() < min(NOTICE_MAX, (facts.ends - facts.begins) / 10):
+        if _expires_soon(facts):
             found.append(
                 f"the certificate expires {facts.ends:%Y-%m-%d %H:%M} UTC: replace the files in {self._folder}"
+            )
+        elif _expires_soon(first):
+            found.append(
+                f"the certificate's CA expires {first.ends:%Y-%m-%d %H:%M} UTC: renew or replace the CA, and update "
+                f"{CA_FILE} on all servers and clients (ca=`{first.subject}`)"
             )
         if self._problem:
             found.append(f"the new certificate is not used: {self._problem}")
@@ -188,6 +213,7 @@ class ServerCertificate:
                 new._loaded = _load(self._folder)
                 self.check(new)
                 self._check_not_worse(new._loaded)
+                self._has_changed_trust |= new.channel_tls().roots != self.channel_tls().roots
                 self._loaded = new._loaded
                 log.info("new certificate", ends=self._loaded.facts.ends.isoformat())
             self._problem = ""
@@ -216,6 +242,20 @@ def _now() -> datetime:
     return datetime.now(UTC)
 
 
+def _expires_soon(facts: Facts) -> bool:
+    return facts.ends - _now() < min(NOTICE_MAX, (facts.ends - facts.begins) / 10)
+
+
+@lru_cache(CALLERS_CACHED_MAX)
+def _is_trusted(chain: bytes, trusted: bytes) -> bool:
+    return bool(trust_path(chain, trusted))
+
+
+@lru_cache(CALLERS_CACHED_MAX)
+def _expiry(chain: bytes) -> datetime:
+    return facts_of(chain).ends
+
+
 def _load(folder: Path) -> _Loaded:
     files = _read(folder)
     certificate, key, ca = files
@@ -240,7 +280,8 @@ def _load(folder: Path) -> _Loaded:
         raise TlsError(f"the certificate files changed while they were being read (tls_dir=`{folder}`)")
     # gRPC aborts the process if it gets no root certificates.
     configuration = grpc.ssl_server_certificate_configuration([(key, certificate)], ca or certificate)
-    return _Loaded(files, facts, context, configuration, ChannelTls(ca, certificate, key), problems)
+    expires_first = min([facts, *trust_path(certificate, ca)], key=lambda one: one.ends)
+    return _Loaded(files, facts, context, configuration, ChannelTls(ca, certificate, key), problems, expires_first)
 
 
 def _check_authority(file: Path, ca: bytes) -> None:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from datetime import timedelta
+from datetime import UTC, datetime, timedelta
 from pathlib import Path
 
 import pytest
@@ -12,6 +12,10 @@ from prometheus_client import CollectorRegistry
 from magnetar.broker.broker import Broker
 from magnetar.client import EARLIEST, connect
 from magnetar.client._transport.broker_error import BrokerError
+from magnetar.client._transport.contexts import ClientContext
+from magnetar.client._transport.credentials import credentials
+from magnetar.client._transport.rpc import GrpcRpc
+from magnetar.node import tls
 from magnetar.node.certificates import KeyPair, new_authority
 from magnetar.node.rpc import RpcError
 from magnetar.node.tls import ServerCertificate
@@ -188,3 +192,26 @@ async def test_a_broker_that_was_away_is_reached_by_tls_when_it_is_back(
             except RpcError:
                 await asyncio.sleep(0.1)
     await peers.close()
+
+
+async def test_a_connected_operator_is_refused_after_expiry_until_its_files_are_renewed(
+    cluster: Cluster,
+    certificate: ServerCertificate,
+    authority: KeyPair,
+    tmp_path: Path,
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    broker = await start(cluster, "broker0", certificate)
+    folder = write_certificate(tmp_path / "ann", authority, days=1, role="operator/ann")
+    rpc = GrpcRpc(credentials(None, None, None, folder, ClientContext()))
+    request = broker.ports.internal_address, ADMIN_SERVICE + "ListTopics", b"", 60
+    try:
+        await rpc.call(*request)
+        monkeypatch.setattr(tls, "_now", lambda: datetime.now(UTC) + timedelta(days=2))
+        (folder / "tls.key").write_text("half written")
+        with pytest.raises(BrokerError, match="has expired"):
+            await rpc.call(*request)
+        write_certificate(folder, authority, role="operator/ann")
+        await rpc.call(*request)
+    finally:
+        await rpc.close()

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Sequence
+from dataclasses import replace
 from functools import partial
 
 from magnetar.metadata.model.access_records import AccessMode
@@ -93,6 +94,7 @@ class Listeners:
         if kind is not PortKind.PLAIN:
             assert self._certificate is not None, "a TLS port needs a certificate"
             credentials = self._certificate.credentials(for_servers=kind is PortKind.SERVERS)
+            authorizer = replace(authorizer, certificate_problem=self._certificate.caller_problem)
         server = await self._serve(
             services,
             listen,
