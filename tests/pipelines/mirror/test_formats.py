@@ -7,7 +7,7 @@ import pytest
 from magnetar.pipelines._mirror.pgoutput import UNCHANGED, Change, parse
 from magnetar.pipelines._mirror.requirements import is_synchronous
 from magnetar.pipelines._mirror.state import Landmark, MirrorFailed, MirrorState, Position, TableState
-from magnetar.pipelines._mirror.tables import Column, RowFormat, Table
+from magnetar.pipelines._mirror.tables import Column, History, RowFormat, Table
 
 ID, TEXT = Column("id", 23, -1, 23, -1, False, 1, False, "7", ""), Column("t", 25, -1, 25, -1, False, 2, False, "8", "")
 TABLE = Table(9, "public.t", False, ("id",), (ID,), 10, "9 1")
@@ -24,6 +24,9 @@ def test_the_stored_forms_are_fixed():
     state.note(Landmark(5, 6, "x"))
     marked = STORED[:-1] + b',"landmark":[5,6,"x"]}'
     assert (state.encode(), MirrorState.decode(marked)) == (marked, state)
+    state.tables["a"] = TableState(TABLE._replace(history=History(1, " 0")), 200, 3, 4)
+    traced = marked[:-1] + b',"histories":{"a":[1," 0"]}}'
+    assert (state.encode(), MirrorState.decode(traced)) == (traced, state)
     position = Position(0x16_0000_00AB, 2, 1)
     assert (position.text, Position.parse("16/AB:2:1")) == ("16/AB:2:1", position)
     with pytest.raises(MirrorFailed, match="newer version"):

@@ -167,6 +167,7 @@ async def test_a_table_that_was_left_out_for_a_while_is_brought_up_to_date(shop)
         ("DROP TABLE t; CREATE TABLE t (id int PRIMARY KEY); INSERT INTO t VALUES (1)", 2),
         ("ALTER PUBLICATION {0} DROP TABLE t; DELETE FROM t; ALTER PUBLICATION {0} ADD TABLE t", 2),
         ("DROP PUBLICATION {0}; DELETE FROM t", 2),
+        ("ALTER TABLE t ADD v int; UPDATE t SET v = 1; ALTER TABLE t DROP v; ALTER TABLE t ADD v int", 0),
         ("VACUUM FULL t", 0),
     ],
 )
@@ -175,6 +176,31 @@ async def test_the_topic_equals_the_table_after_ddl(shop, statement, messages):
     await shop.run()
     shop.sql(statement.format(shop.slot))
     assert (await shop.run(), await shop.is_equal()) == (messages, True)
+
+
+@pytest.mark.parametrize(
+    ("statement", "snapshots"),
+    [
+        ("ALTER TABLE t DETACH PARTITION rest; UPDATE rest SET n = 2; ALTER TABLE t ATTACH PARTITION rest DEFAULT", 2),
+        ("CREATE TABLE p PARTITION OF t FOR VALUES IN (2); INSERT INTO t VALUES (2); DROP TABLE p", 2),
+        ("UPDATE t SET n = 2; ALTER TABLE t ADD v int; UPDATE t SET v = 3", 1),
+    ],
+    ids=["reattached", "short-lived", "unchanged"],
+)
+async def test_a_partition_that_came_and_went_leads_to_a_snapshot(shop, statement, snapshots):
+    shop.sql("CREATE TABLE t (id int PRIMARY KEY, n int) PARTITION BY LIST (id)")
+    shop.sql("CREATE TABLE rest PARTITION OF t DEFAULT; INSERT INTO t VALUES (1, 1)")
+    await shop.run()
+    shop.sql(*statement.split(";"))
+    await shop.run()
+    assert (await shop.is_equal(), sum(": copied " in line for line in shop.reports)) == (True, snapshots)
+
+
+async def test_a_column_that_is_no_longer_generated_arrives_with_its_values(shop):
+    shop.sql("CREATE TABLE t (id int PRIMARY KEY, n int GENERATED ALWAYS AS (2 * id) STORED); INSERT INTO t VALUES (1)")
+    await shop.run()
+    shop.sql("ALTER TABLE t ALTER n DROP EXPRESSION")
+    assert (await shop.run(), await shop.is_equal()) == (1, True)
 
 
 async def test_a_running_mirror_notices_new_columns_and_outlasts_a_restart_of_the_server(shop, postgres):

@@ -57,6 +57,16 @@ WHERE c.oid = ANY (%(oid)s::oid || ARRAY(SELECT relid::oid FROM pg_partition_tre
 """
 """Returns the fields of each `StoredPart` of a table."""
 
+HISTORY = """
+SELECT relnatts, concat(attachments, ' ', (SELECT count(*) FROM pg_attribute WHERE attrelid = c.oid AND attisdropped)),
+  coalesce(partitions, '{}')
+FROM pg_class c, LATERAL (
+  SELECT md5(string_agg(i.xmin::text, ' ' ORDER BY inhrelid)) AS attachments, array_agg(inhrelid::int8) AS partitions
+  FROM pg_partition_tree(c.oid) t JOIN pg_inherits i ON inhrelid = t.relid WHERE t.level > 0
+) tree WHERE c.oid = %(oid)s
+"""
+"""Returns the fields of a table's `History`, and the ids of its partitions."""
+
 COLUMNS = """
 WITH RECURSIVE resolved(number, depth, type, modifier, is_array) AS (
   SELECT attnum, 0, atttypid, atttypmod, false FROM pg_attribute

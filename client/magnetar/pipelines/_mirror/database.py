@@ -22,7 +22,7 @@ from magnetar.pipelines._mirror.requirements import (
     TableFacts,
 )
 from magnetar.pipelines._mirror.state import Landmark, MirrorFailed
-from magnetar.pipelines._mirror.tables import Column, Table
+from magnetar.pipelines._mirror.tables import Column, History, Table
 from magnetar.pipelines._model.value_types import quoted
 
 LOCK_TIMEOUT_MS = 500
@@ -123,6 +123,8 @@ class Database:
         _refuse(facts.problems(await self._parts(oid)), facts.name)
         columns = tuple(Column(*row) for row in await self._rows(catalog.COLUMNS, oid=oid))
         table = Table(oid, facts.name, is_partitioned, tuple(facts.key), columns, file, lineage)
+        [[count, changes, partitions]] = await self._rows(catalog.HISTORY, oid=oid)
+        table = table._replace(history=History(count, changes), partitions=frozenset(partitions))
         return FoundTable(table, (schema, plain), facts)
 
     async def _parts(self, oid: int) -> list[StoredPart]:

@@ -58,6 +58,8 @@ class MirrorSession:
         self._writers: dict[int, TableWriter] = {}
         self._relations: dict[int, Relation] = {}
         """The columns that the server has announced for each table, and that have not been checked yet."""
+        self._announced: int | None = None
+        """The table that the previous event has described. A partition is described right before its first change."""
         self._transaction: Begin | None = None
         self._time = EPOCH
         self._changes: Counter[int] = Counter()
@@ -243,9 +245,12 @@ class MirrorSession:
         await self._check_tables()
 
     async def _handle(self, event: Event | None) -> None:
+        announced, self._announced = self._announced, event.oid if isinstance(event, Relation) else None
         match event:
             case Change() if writer := self._writer_for(event.oid):
                 try:
+                    if announced not in (None, event.oid) and announced not in writer.table.partitions:
+                        raise NeedsSnapshot("its partitions have changed")
                     if event.oid in self._relations:
                         await self._check_columns(writer, self._relations.pop(event.oid))
                     await writer.change(event, self._position(event.oid), self._time)

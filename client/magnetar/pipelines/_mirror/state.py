@@ -114,6 +114,8 @@ class MirrorState:
         stored = {"database": self.database, "confirmed_lsn": self.confirmed_lsn, "tables": tables}
         stored |= {"landmark": self.landmark} if self.landmark else {}
         stored |= {"slot_lsns": self.slot_lsns} if self.slot_lsns else {}
+        if histories := {topic: one.table.history for topic, one in self.tables.items() if one.table.history}:
+            stored["histories"] = histories  # Earlier versions ignore a new key, but not a longer table.
         return json.dumps({"format": FORMAT, **stored}, separators=(",", ":")).encode()
 
     @classmethod
@@ -124,6 +126,10 @@ class MirrorState:
         found = json.loads(stored)
         if found["format"] != FORMAT:
             raise MirrorFailed("a newer version of Magnetar has run this mirror: upgrade this installation")
-        tables = {topic: TableState(Table.from_stored(one), *rest) for topic, (one, *rest) in found["tables"].items()}
+        histories = found.get("histories", {})
+        tables = {
+            topic: TableState(Table.from_stored(one, histories.get(topic)), *rest)
+            for topic, (one, *rest) in found["tables"].items()
+        }
         landmark = Landmark(*found["landmark"]) if "landmark" in found else None
         return cls(found["database"], found["confirmed_lsn"], tables, landmark, found.get("slot_lsns", []))

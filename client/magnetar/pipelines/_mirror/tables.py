@@ -41,6 +41,18 @@ class Column(NamedTuple):
     type_name: str = ""
 
 
+class History(NamedTuple):
+    """The traces of migrations that the current columns and partitions do not show.
+
+    Attributes:
+        column_count: The number of columns, including generated and dropped ones.
+        changes: Differs after a column was dropped or a partition was attached.
+    """
+
+    column_count: int
+    changes: str
+
+
 class Table(NamedTuple):
     """The definition of a table.
 
@@ -50,6 +62,8 @@ class Table(NamedTuple):
         lineage: Changes when rows may have been added or removed without any change being sent: when the table is
             created again, when the publication is altered or gets the table again, and when partitions change or are
             truncated.
+        history: None if an earlier version stored the table. It is not part of `to_stored`.
+        partitions: The ids of its partitions. They are not stored.
     """
 
     oid: int
@@ -59,15 +73,17 @@ class Table(NamedTuple):
     columns: tuple[Column, ...]
     file: int
     lineage: str
+    history: History | None = None
+    partitions: frozenset[int] = frozenset()
 
     @classmethod
-    def from_stored(cls, stored: Sequence[Any]) -> Table:
+    def from_stored(cls, stored: Sequence[Any], history: Sequence[Any] | None = None) -> Table:
         """Restores a table from its JSON form, which is an array."""
-        table = cls(*stored)
+        table = cls(*stored)._replace(history=History(*history) if history else None)
         return table._replace(key=tuple(table.key), columns=tuple(Column(*one) for one in table.columns))
 
     def to_stored(self) -> list[Any]:
-        return list((self._asdict() | {"columns": self._stored_columns}).values())
+        return [self.oid, self.name, self.is_partitioned, self.key, self._stored_columns, self.file, self.lineage]
 
     @property
     def _stored_columns(self) -> list[tuple[Any, ...]]:
@@ -87,6 +103,10 @@ class Table(NamedTuple):
             return False
         if list(map(_meaning, kept)) != list(map(_meaning, former.columns)):
             return False
+        if self.history and former.history:
+            was_generated = any(one.number <= former.history.column_count for one in added)
+            if was_generated or self.history.changes != former.history.changes:
+                return False
         # A rewrite that comes with an altered or added column may have computed new values.
         return self.file == former.file or self._stored_columns == former._stored_columns
 
