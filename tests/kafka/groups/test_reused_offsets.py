@@ -2,9 +2,12 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
+
 import pytest
 
 from magnetar.kafka.protocol.errors import ErrorCode
+from magnetar.metadata.model.records import LostTail
 from testing.broker_world import eventually
 from testing.kafka_reader import KafkaReader
 from testing.log_world import come_back
@@ -49,3 +52,16 @@ async def test_a_member_that_kept_running_has_to_rejoin_once(reader, client):
     client.member_id = ""
     await client.enter()
     assert await client.commit(2) == ErrorCode.NONE
+
+
+async def test_one_rebalance_covers_all_partitions_of_a_topic(broker, client):
+    topic = await broker.topics.create("public/default/wide", 2)
+    await client.join(session_timeout_ms=600_000)
+    await client.sync()
+    assert [await client.commit(0, "wide", number) for number in range(2)] == [ErrorCode.NONE] * 2
+    tails = tuple(LostTail(shard.shard_id, 1, 0) for shard in topic.shards)
+    broker.topics.written(await broker.topics.change(topic.topic, lambda record: replace(record, lost_tails=tails)))
+    assert await client.commit(0, "wide", 0) == ErrorCode.UNKNOWN_MEMBER_ID
+    client.member_id = ""
+    await client.enter()
+    assert await client.commit(0, "wide", 1) == ErrorCode.NONE

@@ -102,6 +102,7 @@ class ServedGroup:
         callers: The requests that are waiting for a response.
         writing: The latest write of an incremental group.
         rewound: By shard id, the history for which the members were last removed (see `reused_offsets.py`).
+        inherited: The members that were loaded from the log. All others have joined since the last restore.
     """
 
     core: ConsumerGroup | IncrementalGroup
@@ -111,6 +112,7 @@ class ServedGroup:
     timer: asyncio.TimerHandle | None = None
     writing: asyncio.Future[None] | None = None
     rewound: dict[int, tuple[int, int]] = field(default_factory=dict)
+    inherited: tuple[str, ...] = ()
 
 
 class GroupShard:
@@ -196,6 +198,7 @@ class GroupShard:
         self._served_before_us = max(self._served_before_us, *(group.used_us for group in self.groups.values()), 0)
         self._note_use()
         async for group in in_slices(list(self.groups), LOADED_AT_ONCE):
+            self.groups[group].inherited = tuple(self.groups[group].core.members)
             self._follow(group)
         self._forget()
 

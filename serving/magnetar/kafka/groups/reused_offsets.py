@@ -3,7 +3,8 @@
 1. An offset is stored with the restores and losses that preceded it (`metadata/model/restored_ends.py`). When it is
    read, it is lowered to the ends that the later ones left.
 2. A member that kept running has its position in memory. At its next commit, the group's members are removed, so that
-   they rejoin and read the lowered offsets. This is skipped if the member's connection has read that offset already.
+   they rejoin and read the lowered offsets. This is skipped if the member's connection has read that offset already,
+   and for a restore if the member has joined since. A transactional producer commits on a connection of its own.
 """
 
 from __future__ import annotations
@@ -62,7 +63,12 @@ class ReusedOffsets:
         return dict(offsets) | dict(await bounded_map(lowered, older))
 
     def doubtful(
-        self, connection: KafkaConnection, groups: GroupShard, group: str, offsets: Mapping[int, GroupOffset]
+        self,
+        connection: KafkaConnection,
+        groups: GroupShard,
+        group: str,
+        member_id: str,
+        offsets: Mapping[int, GroupOffset],
     ) -> dict[int, GroupOffset]:
         """Returns those offsets of a commit that may continue a position from before a restore or a loss."""
         known, read = groups.groups.get(group), self._read.get(connection, {})
@@ -73,17 +79,25 @@ class ReusedOffsets:
             for shard_id, new in offsets.items()
             if known.offsets.get(shard_id, new).history < new.history
             and new.history not in (read.get((group, shard_id)), known.rewound.get(shard_id))
+            and (known.offsets[shard_id].loss_epoch < new.loss_epoch or member_id in known.inherited)
         }
 
     async def rewind(self, groups: GroupShard, group: str, member_id: str, doubtful: Mapping[int, GroupOffset]) -> None:
         """Removes the group's members if this one commits in a shard that reuses offsets."""
         known = groups.groups[group]
         stored = {shard_id: known.offsets[shard_id]._replace(offset=_BEYOND_ANY_END) for shard_id in doubtful}
+        topics: dict[str, TopicRecord] = {}
 
         async def is_reused(shard_id: int) -> bool:
             topic = await self._broker.topics.get(stored[shard_id].topic)
+            topics[topic.topic] = topic
             return await surviving(self._broker, topic, shard_id, stored[shard_id]) < _BEYOND_ANY_END
 
         if any(await bounded_map(is_reused, stored)) and member_id in known.core.members:
-            known.rewound |= {shard_id: new.history for shard_id, new in doubtful.items()}
+            known.inherited = ()
+            known.rewound |= {
+                shard_id: stamped(topics[one.topic], shard_id, one).history
+                for shard_id, one in known.offsets.items()
+                if one.topic in topics
+            }
             groups.leave(group, [(one, None) for one in known.core.members])

@@ -133,7 +133,7 @@ class OffsetHandler:
 
     async def _rewind(self, request: KafkaRequest, groups: GroupShard, offsets: Mapping[int, GroupOffset]) -> None:
         group, member_id = request.body["group_id"], request.body.get("member_id")
-        if member_id and (doubtful := self._reused.doubtful(request.connection, groups, group, offsets)):
+        if member_id and (doubtful := self._reused.doubtful(request.connection, groups, group, member_id, offsets)):
             async with loading(groups.shard.shard_id):
                 await self._reused.rewind(groups, group, member_id, doubtful)
             groups.shard.check_served()
