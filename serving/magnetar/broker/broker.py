@@ -72,7 +72,15 @@ from magnetar.metadata.cluster.ids import IdBlocks
 from magnetar.metadata.cluster.shards import ShardNotFound
 from magnetar.metadata.model.access_records import AccessMode
 from magnetar.metadata.model.keyspace import Keyspace
-from magnetar.metadata.model.levels import CLOCK_CHECKPOINT, DELIVERY, ELASTIC, FEATURES, OLDER_VALUES, TIMESTAMP_BOUNDS
+from magnetar.metadata.model.levels import (
+    CLOCK_CHECKPOINT,
+    DELIVERY,
+    ELASTIC,
+    FEATURES,
+    IDENTITY,
+    OLDER_VALUES,
+    TIMESTAMP_BOUNDS,
+)
 from magnetar.metadata.model.records import BrokerRegistration, Owner
 from magnetar.metadata.store import MetadataStore
 from magnetar.node.audit import AuditLog
@@ -327,6 +335,7 @@ class Broker:
             self.tier.parts,
             self._compaction.parts,
             self.tasks.group(),
+            lambda: IDENTITY in self.features,
         )
 
     def _served_shards(self) -> ServedShards:

@@ -98,7 +98,8 @@ class CompactionParts:
 class LogParts:
     """The dependencies that all logs of a broker share.
 
-    `stores_returned` returns whether all brokers can store delivery counts and delays.
+    `stores_returned` returns whether all brokers can store delivery counts and delays. `counts_restores` returns
+    whether all brokers store a Kafka offset with the restores that preceded it.
     """
 
     ledgers: LedgerClient
@@ -112,6 +113,7 @@ class LogParts:
     tier: TierParts | None = None
     compaction: CompactionParts | None = None
     tasks: Supervisor = field(default_factory=lambda: Supervisor(log))
+    counts_restores: Callable[[], bool] = lambda: True
 
 
 class Retry:
@@ -148,6 +150,7 @@ class OwnedShard:
         self.trusts_clock = parts.trusts_clock
         self.stores_timestamps = parts.stores_timestamps
         self.stores_returned = parts.stores_returned
+        self.counts_restores = parts.counts_restores
         self.released: Released | None = None
         self.closed_cursor: LedgerRecord | None = None
         """The CLOSED record of the cursor ledger, as the takeover found it or closed it."""
