@@ -102,6 +102,20 @@ async def test_references_and_deletion(ask):
         assert await ask(request) == expected, request
 
 
+@pytest.mark.parametrize("symbols", [["PAID", "OPEN"], ["OPEN", "PAID"]])
+async def test_an_id_is_not_served_with_a_reference_that_has_another_meaning(ask, symbols):
+    state = {"type": "enum", "name": "State", "symbols": ["PAID", "OPEN"]}
+    await ask("POST /subjects/part/versions", schema=json.dumps(state))
+    references = [{"name": "State", "subject": "part", "version": 1}]
+    await ask("POST /subjects/whole/versions", schema='{"type": "array", "items": "State"}', references=references)
+    before = await ask("GET /schemas/ids/2")
+    for path in ("whole", "whole?permanent=true", "part", "part?permanent=true"):
+        assert await ask(f"DELETE /subjects/{path}") == [1]
+    await ask("POST /subjects/part/versions", schema=json.dumps(state | {"symbols": symbols}))
+    for path in ("ids/2", f"guids/{before['guid']}"):
+        assert await ask(f"GET /schemas/{path}") == (before if symbols == state["symbols"] else 40403)
+
+
 async def test_a_configuration_keeps_what_a_request_omits(ask):
     async def id_of(text, query=""):
         return (await ask(f"POST /subjects/notes/versions{query}", schemaType="JSON", schema=text))["id"]

@@ -122,6 +122,7 @@ async def _list_schemas(call: Call) -> Any:
 async def _get_schema(call: Call) -> Any:
     schema_id = call.request.schema_id
     schema = await call.registry.schema(call.context, schema_id)
+    await call.registry.check_references(schema)
     return schema_json(schema_id, schema, await _text(call, schema_id, schema))
 
 
@@ -155,6 +156,7 @@ async def _by_guid(call: Call) -> tuple[int, SchemaRecord]:
 @_route("GET", "/schemas/guids/{guid}")
 async def _get_schema_by_guid(call: Call) -> Any:
     schema_id, schema = await _by_guid(call)
+    await call.registry.check_references(schema)
     return schema_json(schema_id, schema, await _text(call, schema_id, schema))
 
 

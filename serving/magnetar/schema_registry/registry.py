@@ -25,6 +25,7 @@ from magnetar.metadata.model.schema_records import (
     RegistryMode,
     SchemaRecord,
     SchemaReference,
+    SchemaType,
     SubjectSettings,
     SubjectVersion,
 )
@@ -288,6 +289,24 @@ class SchemaRegistry:
         if record is None or guid_of(schema_id, record) != str(guid):
             raise SchemaProblem(RegistryCode.NO_SCHEMA, f"there is no schema with this GUID (guid=`{guid}`)")
         return schema_id, record
+
+    async def check_references(self, schema: SchemaRecord) -> None:
+        """Refuses an Avro schema if a version that it references has since been replaced by another schema.
+
+        Numbers are reused after a permanent deletion. Clients of the REST API resolve references by number, and would
+        decode other values than were written.
+        """
+        for reference in schema.references if schema.type is SchemaType.AVRO else ():
+            version = (await self._store.versions(reference.subject)).get(reference.version)
+            if version is None or version.schema_id == reference.schema_id:
+                continue
+            meant, found = await self._store.record(reference.schema_id), await self._store.record(version.schema_id)
+            if (meant.text, meant.references) != (found.text, found.references):
+                raise SchemaProblem(
+                    RegistryCode.NO_SCHEMA,
+                    "the schema references a version that was replaced: read its messages with Magnetar's client "
+                    f"(subject=`{reference.subject}` version=`{reference.version}`)",
+                )
 
     async def descriptor(self, schema_id: int) -> bytes:
         """Returns the descriptor of a Protobuf schema that the caller has already read."""
