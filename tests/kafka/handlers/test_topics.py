@@ -19,7 +19,7 @@ from confluent_kafka.admin import (
 )
 from structlog.testing import capture_logs
 
-from magnetar.catalog.policy import rules_of
+from magnetar.catalog.policy import TIME_MAX_US, rules_of
 from magnetar.client import connect
 from magnetar.kafka.protocol.apis import ApiKey
 from magnetar.kafka.protocol.errors import ErrorCode
@@ -260,3 +260,19 @@ async def test_a_slow_topic_does_not_delay_the_other_topics_of_its_request(broke
         topics = [{"name": name, **fields} for name in names]
         response = await client.ask(key, topics=topics, timeout_ms=20_000, validate_only=False)
     assert [(one["name"], one["error_code"]) for one in response[results]] == [(name, 0) for name in names]
+
+
+@pytest.mark.parametrize(
+    ("name", "values", "size_bytes"),
+    [("retention.bytes", [str(2 << 30)], 2 << 30), ("cleanup.policy", ["compact", "delete"], 1 << 30)],
+)
+async def test_a_topic_that_is_limited_only_by_size_gets_no_age_limit(broker, native, admin, name, values, size_bytes):
+    await native.admin.topics.create("a")
+    await native.admin.topics.policy("a", retention_bytes=1 << 30)
+    shown = (await configs(admin, ResourceType.TOPIC, "a"))["retention.ms"].value
+    for value in values:
+        change = ConfigEntry(name, value, incremental_operation=AlterConfigOpType.SET)
+        resource = ConfigResource(ResourceType.TOPIC, "a", incremental_configs=[change])
+        assert await outcome(admin.incremental_alter_configs([resource])) is None
+    rules = rules_of((await broker.topics.read("public/default/a")).record, {})
+    assert (rules.retention_us, rules.retention_bytes, shown) == (TIME_MAX_US, size_bytes, "-1")

@@ -37,13 +37,17 @@ def old(bootstrap) -> KafkaUser:
 
 
 @pytest.fixture
-async def new(tmp_path):
+async def new_broker(tmp_path):
     (tmp_path / "new").mkdir()
     async with Cluster(tmp_path / "new") as cluster:
         for number in range(3):
             await cluster.start_bookie(f"bookie{number}")
-        broker = await cluster.start_broker(kafka_listen="127.0.0.1:0", max_message_bytes=1 << 20)
-        yield KafkaUser(f"127.0.0.1:{broker._kafka.port}")
+        yield await cluster.start_broker(kafka_listen="127.0.0.1:0", max_message_bytes=1 << 20)
+
+
+@pytest.fixture
+def new(new_broker) -> KafkaUser:
+    return KafkaUser(f"127.0.0.1:{new_broker._kafka.port}")
 
 
 @pytest.fixture
@@ -319,3 +323,12 @@ async def test_the_certificate_in_a_key_store_is_presented(tmp_path, store):
 def test_a_file_for_java_may_have_surrogate_pairs_and_settings_for_brokers(tmp_path):
     (file := tmp_path / "client.properties").write_text("ssl.client.auth=required\nssl.key.password=\\ud83d\\ude00")
     assert read_endpoint("old", "", file).settings == {"ssl.key.password": "\U0001f600"}
+
+
+async def test_a_native_topic_without_retention_does_not_pass_for_one_with_seven_days(old, new, new_broker, compare):
+    await asyncio.to_thread(old.create, "orders")
+    await new_broker.topics.create("public/default/orders", 1)
+    assert (await compare())[0] == 10
+    assert (await compare("--print", "topics"))[1]["lines"][-1].endswith("'retention.ms=[604800000]'")
+    await asyncio.to_thread(new.alter, "orders", "retention.ms", "604800000")
+    assert (await compare())[0] == 0

@@ -154,6 +154,8 @@ class KafkaCluster:
             for source in (admin.ConfigSource.DYNAMIC_TOPIC_CONFIG, admin.ConfigSource.DEFAULT_CONFIG)
         )
         settings = {one.name: one.value for one in entries if one.value is not None}
+        if self.endpoint.name == "new" and client_ids.NO_RETENTION in settings:
+            settings["retention.ms"] = "0"
         return Topic(name, self.partitions[name], settings, own, defaults)
 
     def bounds(self, topic: str, partition: int) -> Bounds:

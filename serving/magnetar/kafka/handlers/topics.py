@@ -15,16 +15,19 @@ from typing import TYPE_CHECKING
 from magnetar.catalog.compaction import CLEANUP, check_lags, compaction_after, with_kafka_settings
 from magnetar.catalog.errors import rpc_error_of, topic_not_found
 from magnetar.catalog.partitions import PARTITIONS_MAX, Partitions, partition_shards, with_partitions
-from magnetar.catalog.policy import InvalidPolicy, policy_of
+from magnetar.catalog.policy import TIME_MAX_US, InvalidPolicy, policy_of, rules_of
 from magnetar.kafka.handlers.metadata import MetadataHandler
 from magnetar.kafka.partitions.configs import (
     TIERING_SETTINGS,
     InvalidSetting,
     SettingChange,
+    SettingSource,
     ShownSetting,
+    ValueType,
     altered,
     checked,
     forbids_deletion,
+    limits_only_size,
     overridden_retention,
     retention_after,
     retention_of,
@@ -43,6 +46,7 @@ from magnetar.node.authorization import Rule
 from magnetar.node.rpc import RpcError
 from magnetar.runtime.bounded import bounded_map
 from magnetar.v1 import common_pb2
+from magnetar.wire.kafka import client_ids
 from magnetar.wire.names import InvalidName, check_name
 
 if TYPE_CHECKING:
@@ -178,7 +182,11 @@ class TopicRequests:
     async def _shown(self, request: KafkaRequest, asked: Message) -> list[ShownSetting]:
         kind, name = asked["resource_type"], asked["resource_name"]
         if kind == TOPIC_RESOURCE:
-            return self._shown_topic(await self._visible(self._named(request, name)))
+            record = await self._visible(self._named(request, name))
+            shown, rules = self._shown_topic(record), rules_of(record, self._topics.policies.known)
+            if request.client_id == client_ids.COMPARE and not rules.keeps_acknowledged:
+                shown.append(ShownSetting(client_ids.NO_RETENTION, "true", ValueType.BOOLEAN, SettingSource.BROKER))
+            return shown
         if kind == GROUP_RESOURCE:
             return []  # The broker has no group settings, because members send theirs when they join.
         if kind != BROKER_RESOURCE:
@@ -220,6 +228,9 @@ class TopicRequests:
 
             async def altered_record(before: TopicRecord) -> TopicRecord:
                 after, named = change(before, asked["configs"]), {one["name"] for one in asked["configs"]}
+                applied = policy_of(before, self._topics.policies.known).keeping
+                if after.policy != before.policy and limits_only_size(applied):
+                    after = change(_without_age_limit(before), asked["configs"])
                 await self._topics.check_kafka_allowed(before.topic)
                 named |= dict(before.kafka_settings).keys() - dict(after.kafka_settings).keys()
                 compacted = self._compacted(after, named)
@@ -395,6 +406,12 @@ def _altered(record: TopicRecord, changes: Sequence[tuple[str, int, str | None]]
     if keeping == record.policy.keeping:
         return after
     return replace(after, policy=replace(record.policy, keeping=keeping), exact_retention=True)
+
+
+def _without_age_limit(record: TopicRecord) -> TopicRecord:
+    """Stores that age is unlimited, because a client's change of the policy makes 7 days the topic's default."""
+    keeping = replace(record.policy.keeping, retention_us=TIME_MAX_US)
+    return replace(record, policy=replace(record.policy, keeping=keeping))
 
 
 def _tiered(record: TopicRecord, changed: Collection[str]) -> TopicRecord:

@@ -220,6 +220,11 @@ def overridden_retention(settings: Mapping[str, str], policy: RetentionPolicy) -
     return found
 
 
+def limits_only_size(applied: RetentionPolicy) -> bool:
+    """Returns whether an effective policy keeps messages of any age, up to a size."""
+    return applied.retention_us == 0 and bool(applied.retention_bytes)
+
+
 def tiering_after(policy: TieringPolicy, settings: Mapping[str, str], changed: Collection[str]) -> TieringPolicy:
     """Returns the topic's policy after a client has changed these settings. A negative limit means no local limit."""
     given = {name: value.strip().lower() for name, value in settings.items()}
@@ -346,6 +351,8 @@ def _decided_by_policy(wanted: RetentionPolicy, applied: RetentionPolicy) -> dic
     """Returns the retention settings for which the topic's policy overrides the client's value or the default."""
     found = {}
     kept_us, kept_bytes = applied.retention_us or KAFKA_RETENTION_US, applied.retention_bytes or 0
+    if limits_only_size(applied):
+        kept_us = TIME_MAX_US
     if kept_us != (wanted.retention_us or KAFKA_RETENTION_US):
         found[RETENTION_MS] = UNLIMITED if kept_us >= TIME_MAX_US else str(kept_us // 1_000)
     if kept_bytes != (wanted.retention_bytes or 0):
