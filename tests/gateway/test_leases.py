@@ -271,6 +271,18 @@ async def test_the_messages_of_a_new_call_lose_no_attempts_while_the_caller_work
     assert await site.dead_letters() == []
 
 
+async def test_a_heartbeat_uses_up_no_attempt_of_a_message_that_its_caller_leaves(site):
+    await site.publish(0, 1)
+    call = await site.gateways[0].subscribe(max_deliveries=1, visibility_timeout_seconds=600)
+    done, buffered = await received(call, 2)
+    await call.write(Request(extend={"receipts": [buffered.receipt], "visibility_timeout_seconds": 3600}))
+    await call.write(Request(ack={"receipts": [done.receipt]}))
+    await finish(call)
+    async with worker(site) as queue:
+        again = await queue.receive(PATIENCE_S)
+        assert (again.redelivery_count, again.batch.failed_attempts(again.index)) == (1, 0)
+
+
 async def test_only_the_message_that_crashes_its_caller_becomes_a_dead_letter(site):
     await site.publish(*range(6))
     done, crashes = set(), 0

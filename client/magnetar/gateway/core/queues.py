@@ -38,12 +38,13 @@ class Watcher(Protocol):
     def extended(self, receipts: Collection[Receipt], visibility_s: float) -> None: ...
 
 
-class Call(Protocol):
+class Call(Watcher, Protocol):
     """A gRPC call with a consumer of its own. It learns which requests came from its caller."""
 
     queue: LeasedQueue
 
     def requested(self, receipts: Collection[Receipt], *, is_finished: bool) -> None: ...
+    async def extend(self, receipts: Collection[Receipt], visibility_s: float) -> list[Receipt]: ...
 
 
 class Queues:
@@ -171,14 +172,18 @@ class Queues:
             return []
         if via is not None:
             via.requested(receipts, is_finished=action != LEASE_ACTION_EXTEND)
-            refused = await via.queue.settle(action, receipts, seconds)
+            if action == LEASE_ACTION_EXTEND:
+                refused = await via.extend(receipts, seconds or 0.0)
+            else:
+                refused = await via.queue.settle(action, receipts, seconds)
         else:
             options = self._options_for(subscription, next(iter(last or receipts)), needs_dead_letters=bool(last))
             refused = await self._pooled(subscription, options, None, settle)
         for watcher in self._watchers.get(subscription[1:], ()):
             if action == LEASE_ACTION_EXTEND:
                 watcher.settled(refused)
-                watcher.extended(receipts, seconds or 0.0)
+                if watcher is not via:
+                    watcher.extended(receipts, seconds or 0.0)
             else:
                 watcher.settled(receipts)
         return [receipts[receipt] for receipt in refused]

@@ -71,6 +71,9 @@ class InFlight:
     def __len__(self) -> int:
         return len(self._started) + len(self._unread)
 
+    def __contains__(self, receipt: Receipt) -> bool:
+        return receipt in self._started or receipt in self._unread
+
     @property
     def receipts(self) -> list[Receipt]:
         return [*self._started, *self._unread]

@@ -17,7 +17,13 @@ from magnetar.gateway.core.receipts import Receipt
 from magnetar.gateway.grpc_api.in_flight import InFlight
 from magnetar.gateway.settings import RECEIVED_MAX
 from magnetar.runtime.tasks import TaskSet
-from magnetar.v1.broker_pb2 import LEASE_ACTION_CHECK, LEASE_ACTION_COUNT, LEASE_ACTION_NACK, LEASE_ACTION_RENEW
+from magnetar.v1.broker_pb2 import (
+    LEASE_ACTION_CHECK,
+    LEASE_ACTION_COUNT,
+    LEASE_ACTION_EXTEND,
+    LEASE_ACTION_NACK,
+    LEASE_ACTION_RENEW,
+)
 
 CHECK_S_MAX = 0.25
 """The longest interval between two checks for timeouts while messages are in flight."""
@@ -74,6 +80,21 @@ class InFlightTask:
 
     def extended(self, receipts: Collection[Receipt], visibility_s: float) -> None:
         self._core.extended(receipts, self._loop.time(), visibility_s)
+
+    async def extend(self, receipts: Collection[Receipt], visibility_s: float) -> list[Receipt]:
+        """Carries out the caller's `extend`, and returns the receipts for which it had no effect.
+
+        A caller may extend messages that only wait in its buffer, so the leases of this call stay uncounted. The broker
+        counts and times all other leases, and those that are shorter than the grace period.
+        """
+        if visibility_s >= GRACE_S and (own := {receipt: None for receipt in receipts if receipt in self._core}):
+            self.extended(own, visibility_s)  # First, because the old timeout would end a renewed lease.
+            rest = [receipt for receipt in receipts if receipt not in own]
+            self.queue.send(LEASE_ACTION_EXTEND, rest, visibility_s)  # These leases could expire during the wait.
+            receipts = rest + await self.queue.settle(LEASE_ACTION_RENEW, own, visibility_s + GRACE_S)
+        refused = await self.queue.settle(LEASE_ACTION_EXTEND, receipts, visibility_s)
+        self.extended(receipts, visibility_s)
+        return refused
 
     def caller_left(self, *, is_orderly: bool) -> None:
         """Returns all messages to the queue at once."""
