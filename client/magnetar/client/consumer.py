@@ -47,6 +47,7 @@ from magnetar.client._transport.connection import ConsumeStream, ProduceStream
 from magnetar.client._transport.lookup import Layout
 from magnetar.client._transport.reconnect import LinkContext
 from magnetar.client.errors import (
+    ClientClosed,
     ClusterUnavailable,
     ConsumerStopped,
     EndOfTopic,
@@ -539,17 +540,25 @@ class QueueConsumer(Consumer[ValueT_co]):
             InvalidArgument: An argument is invalid.
             OrderRefused: The cluster's feature level does not allow delays yet.
         """
-        delay_s = None if delay is None else delay_in_s(delay)
-        if self._core.failure is not None or self._lifetime.over is not None or get_ident() != self._time_slice.thread:
-            self._core.check_usable(outages=False)
-        if not isinstance(messages, Message | MessageBatch):
-            raise InvalidArgument(f"nack() takes a Message or a MessageBatch (type=`{type(messages).__name__}`)")
-        if isinstance(messages, Message):
-            nacked = self._source(messages.batch).nack(messages.batch, messages.index, delay_s, NACKED)
-            messages.batch._note_returned(messages.index)
-        else:
-            nacked = self._queue_source(messages).nack_batch(messages, delay_s, NACKED)
-            messages._note_returned()
+        try:
+            delay_s = None if delay is None else delay_in_s(delay)
+            if (
+                self._core.failure is not None
+                or self._lifetime.over is not None
+                or get_ident() != self._time_slice.thread
+            ):
+                self._core.check_usable(outages=False)
+            if not isinstance(messages, Message | MessageBatch):
+                raise InvalidArgument(f"nack() takes a Message or a MessageBatch (type=`{type(messages).__name__}`)")
+            if isinstance(messages, Message):
+                nacked = self._source(messages.batch).nack(messages.batch, messages.index, delay_s, NACKED)
+                messages.batch._note_returned(messages.index)
+            else:
+                nacked = self._queue_source(messages).nack_batch(messages, delay_s, NACKED)
+                messages._note_returned()
+        except MagnetarError as error:
+            self._nack_if_unseen(messages, error)
+            raise
         return Acknowledgement(nacked)
 
     def postpone(self, messages: Message | MessageBatch, delay: Duration) -> Acknowledgement:
@@ -569,13 +578,21 @@ class QueueConsumer(Consumer[ValueT_co]):
             InvalidArgument: An argument is invalid.
             OrderRefused: The cluster's feature level does not allow delays yet.
         """
-        delay_s = delay_in_s(delay)
-        self._core.check_usable(outages=False)
-        if not isinstance(messages, Message | MessageBatch):
-            raise InvalidArgument(f"postpone() takes a Message or a MessageBatch (type=`{type(messages).__name__}`)")
-        batch = messages.batch.part(messages.index, messages.index + 1) if isinstance(messages, Message) else messages
-        postponed = self._queue_source(batch).postpone(batch, delay_s)
-        batch._note_returned()
+        try:
+            delay_s = delay_in_s(delay)
+            self._core.check_usable(outages=False)
+            if not isinstance(messages, Message | MessageBatch):
+                raise InvalidArgument(
+                    f"postpone() takes a Message or a MessageBatch (type=`{type(messages).__name__}`)"
+                )
+            batch = (
+                messages.batch.part(messages.index, messages.index + 1) if isinstance(messages, Message) else messages
+            )
+            postponed = self._queue_source(batch).postpone(batch, delay_s)
+            batch._note_returned()
+        except MagnetarError as error:
+            self._nack_if_unseen(messages, error)
+            raise
         return Acknowledgement(postponed)
 
     def dead_letter(self, message: Message, reason: str | BaseException = "") -> Acknowledgement:
@@ -591,19 +608,38 @@ class QueueConsumer(Consumer[ValueT_co]):
         Raises:
             InvalidArgument: The consumer was created without `dead_letter`.
         """
-        self._core.check_usable(outages=False)
-        if not isinstance(message, Message):
-            raise InvalidArgument(f"dead_letter() takes a Message (type=`{type(message).__name__}`)")
-        if not isinstance(reason, str | BaseException):
-            raise InvalidArgument(f"the reason must be a str or an exception (type=`{type(reason).__name__}`)")
-        source = self._queue_source(message.batch)
-        letters = source.letters
-        if letters is None:
-            raise InvalidArgument("this consumer has no dead letter topic: create it with dead_letter=DeadLetter()")
-        text = reason_of(reason) if isinstance(reason, BaseException) else reason
-        _, stored = letters.give_up_one(source, message.batch, message.index, text)
-        message.batch._note_returned(message.index)
+        try:
+            self._core.check_usable(outages=False)
+            if not isinstance(message, Message):
+                raise InvalidArgument(f"dead_letter() takes a Message (type=`{type(message).__name__}`)")
+            if not isinstance(reason, str | BaseException):
+                raise InvalidArgument(f"the reason must be a str or an exception (type=`{type(reason).__name__}`)")
+            source = self._queue_source(message.batch)
+            letters = source.letters
+            if letters is None:
+                raise InvalidArgument("this consumer has no dead letter topic: create it with dead_letter=DeadLetter()")
+            text = reason_of(reason) if isinstance(reason, BaseException) else reason
+            _, stored = letters.give_up_one(source, message.batch, message.index, text)
+            message.batch._note_returned(message.index)
+        except MagnetarError as error:
+            self._nack_if_unseen(message, error)
+            raise
         return Acknowledgement(stored)
+
+    def _nack_if_unseen(self, messages: object, error: MagnetarError) -> None:
+        """Nacks the messages of a refused call if that call was a callback of the event loop.
+
+        A handler in a thread makes such calls with `call_soon_threadsafe`. It never sees the error, so it would return
+        and acknowledge a message that it meant to give back.
+        """
+        try:
+            self._lifetime.check_loop()
+        except ClientClosed:
+            return  # The call came directly from another thread, which sees the error.
+        if self._lifetime.is_open and asyncio.current_task() is None:
+            for message in messages.messages(0, len(messages)) if isinstance(messages, MessageBatch) else (messages,):
+                if isinstance(message, Message) and message.batch.source.belongs_to(self._core):
+                    message._finish(error)
 
     def _queue_source(self, batch: MessageBatch) -> QueueFetcher:
         source = self._source(batch)

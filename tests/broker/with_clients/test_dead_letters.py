@@ -298,3 +298,19 @@ async def test_a_dead_letter_whose_consumer_has_failed_does_not_keep_it_from_clo
         async with asyncio.timeout(5):
             with pytest.raises(ClusterUnavailable):
                 await given_up
+
+
+@pytest.mark.parametrize("method", ["nack", "postpone", "dead_letter"])
+async def test_a_refusal_that_the_handler_cannot_see_keeps_the_message(client, monkeypatch, method) -> None:
+    await publish(client, b"job")
+    loop, reported = asyncio.get_running_loop(), []
+    monkeypatch.setattr(loop, "call_exception_handler", lambda context: reported.append(type(context.get("exception"))))
+
+    def handle(message: Message) -> None:
+        loop.call_soon_threadsafe(queue.stop)
+        loop.call_soon_threadsafe(getattr(queue, method), message, "2d")
+
+    async with client.queue_consumer("jobs", subscription="q", start=EARLIEST) as queue:
+        await queue.run(handle, stop_on=())
+    assert InvalidArgument in reported
+    assert await backlog(client, "jobs", "q") == 1

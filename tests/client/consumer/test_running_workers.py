@@ -431,3 +431,54 @@ async def yields_later(message: Message) -> AsyncIterator[None]:
 async def test_impossible_arguments_are_refused(queue: QueueConsumer, arguments: dict[str, object]) -> None:
     with pytest.raises(InvalidArgument):
         await queue.run(**{"handle": print, "stop_on": (), **arguments})  # type: ignore[arg-type]
+
+
+async def forgets_to_await(message: Message) -> object:
+    return asyncio.sleep(0)
+
+
+def reports_lazily(message: Message) -> Iterator[str]:
+    return (str(byte) for byte in message.payload)
+
+
+@pytest.mark.parametrize(
+    ("handle", "acknowledged"),
+    [
+        (yields, 0),
+        (yields_later, 0),
+        (forgets_to_await, 0),
+        (lambda message: (print(byte) for byte in message.payload), 0),
+        (reports_lazily, 1),
+    ],
+)
+async def test_work_that_never_started_is_not_acknowledged(client, queue, shard, caplog, handle, acknowledged) -> None:
+    await send(client, b"0")
+    loop = asyncio.get_running_loop()
+
+    def wrapper(message: Message) -> object:
+        loop.call_soon_threadsafe(queue.stop)
+        return handle(message)
+
+    await queue.run(wrapper, stop_on=())
+    assert len(shard.subscriptions["w"].acked) == acknowledged
+    assert ("whose code has not run" in caplog.text) == (not acknowledged)
+
+
+async def test_a_nack_from_a_thread_precedes_the_handlers_return(client, queue, shard, monkeypatch) -> None:
+    """In newer versions of Python, `run_in_executor` returns a finished future if the thread is fast enough."""
+    await send(client, b"0")
+    loop = asyncio.get_running_loop()
+
+    def already_finished(executor, function, *arguments):
+        future = loop.create_future()
+        future.set_result(function(*arguments))
+        return future
+
+    def handle(message: Message) -> None:
+        loop.call_soon_threadsafe(queue.stop)
+        loop.call_soon_threadsafe(queue.nack, message, 0)
+
+    with monkeypatch.context() as patch:
+        patch.setattr(loop, "run_in_executor", already_finished)
+        await queue.run(handle, stop_on=())
+    assert not shard.subscriptions["w"].acked

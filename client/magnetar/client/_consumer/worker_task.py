@@ -14,11 +14,15 @@ from contextlib import suppress
 from contextvars import copy_context
 from inspect import (
     CORO_CREATED,
+    GEN_CREATED,
     getcoroutinestate,
+    getgeneratorstate,
+    isasyncgen,
     isasyncgenfunction,
     isawaitable,
     iscoroutine,
     iscoroutinefunction,
+    isgenerator,
     isgeneratorfunction,
 )
 from typing import Any
@@ -242,14 +246,19 @@ class WorkerTask:
         else:
             result = await self._call_in_thread(message)
         if isawaitable(result):
-            await result
+            result = await result
+        if result is not None:
+            _check_started(result)
 
     async def _call_in_thread(self, message: Message) -> object:
         """Calls a plain function. It may return a coroutine, as `lambda message: handle(message, db)` does."""
         loop, task = asyncio.get_running_loop(), asyncio.current_task()
         self._in_threads.add(task)
         try:
-            result = await loop.run_in_executor(self._threads, copy_context().run, self._handle_in_thread, message)
+            running = loop.run_in_executor(self._threads, copy_context().run, self._handle_in_thread, message)
+            if running.done():
+                await asyncio.sleep(0)  # A nack that the handler has passed to the loop must precede the ack.
+            result = await running
         finally:
             self._in_threads.discard(task)
         if task in self._overdue and iscoroutine(result):
@@ -334,3 +343,17 @@ class WorkerTask:
             self._core.release([message for message, _ in self._tasks.values()])
         if self._threads is not None:
             self._threads.shutdown(wait=False, cancel_futures=True)
+
+
+def _check_started(result: object) -> None:
+    """Raises TypeError if a handler has returned its work instead of doing it, as a wrapped generator function does."""
+    if iscoroutine(result) and getcoroutinestate(result) == CORO_CREATED:
+        result.close()
+        raise TypeError("the handler returned a coroutine whose code has not run: add `await`")
+    if isgenerator(result) and getgeneratorstate(result) == GEN_CREATED:
+        # Unlike a lambda, a function can do its work and then return a generator expression.
+        is_work = result.__name__ != "<genexpr>" or result.__qualname__.endswith("<lambda>.<locals>.<genexpr>")
+    else:
+        is_work = isasyncgen(result) and getattr(result, "ag_frame", None) is not None
+    if is_work:
+        raise TypeError("the handler returned a generator whose code has not run: iterate over it, or return None")
