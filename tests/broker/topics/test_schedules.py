@@ -332,6 +332,32 @@ async def test_a_message_due_in_a_year_does_not_keep_all_that_were_published_mea
     assert (last.payload, last.key, last.properties) == (b"far", "k", {})
 
 
+@pytest.mark.parametrize("case", ["moved", "too many", "split"])
+async def test_a_sparse_schedule_keeps_the_order_of_a_key(
+    cluster: Cluster, broker: Broker, client: Client, reader: Reader, monkeypatch: pytest.MonkeyPatch, case: str
+) -> None:
+    monkeypatch.setattr(scheduler_task, "LIST_MESSAGES_MAX", 1)
+    if case == "too many":
+        monkeypatch.setattr("magnetar.shard.scheduling.order_groups.LIST_MESSAGES_MAX", 1)
+    due = datetime.now(UTC) + timedelta(days=1)
+    async with client.producer("orders") as producer:
+        first = await producer.send(b"1", key="k", deliver_at=due)
+        await asyncio.gather(*(producer.send(b"near", deliver_after="1h") for _ in range(30)))
+        if case == "split":
+            await client.admin.topics.split("orders.later")
+        await producer.send(b"2", key="k", deliver_at=due)
+    monkeypatch.setattr(scheduler_task, "SPARSE_BYTES_MIN", 0)
+    cluster.ahead_us += 2 * HOUR_US
+    assert [(await reader.receive()).payload for _ in range(30)] == [b"near"] * 30
+    shard = await broker.shard("public/default/orders.later", first.shard)
+    cursor, task = shard.log.cursors[SCHEDULE_SUBSCRIPTION], shard.work.find(SchedulerTask)
+    await eventually(lambda: not cursor.outgoing.offsets and not task._wastes_space())
+    floor = cursor.floor
+    cluster.ahead_us += 24 * HOUR_US
+    assert [(await reader.receive()).payload for _ in range(2)] == [b"1", b"2"]
+    assert floor == (32 if case == "moved" else 0)
+
+
 async def test_metrics_count_scheduled_messages_and_show_how_late_they_are(
     cluster: Cluster, broker: Broker, client: Client, reader: Reader, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -17,6 +17,7 @@ import asyncio
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from contextlib import suppress
 from enum import Enum
+from itertools import takewhile
 from typing import Protocol
 
 import structlog
@@ -30,8 +31,10 @@ from magnetar.managed_log.cursors.schedule_outbox import LIST_MESSAGES_MAX, Outg
 from magnetar.managed_log.errors import LogReleased, OffsetTrimmed, ReadFailed
 from magnetar.managed_log.log import ManagedLog
 from magnetar.managed_log.segments.gaps import gaps_in
+from magnetar.metadata.model.records import ShardState
 from magnetar.metadata.store import MetadataUnavailable
 from magnetar.runtime.shielding import shield
+from magnetar.shard.scheduling.order_groups import OrderGroups
 from magnetar.shard.scheduling.scheduled_batch import ScheduledBatch, copy_for, still_scheduled
 from magnetar.shard.scheduling.scheduler import (
     LIST_BYTES_MAX,
@@ -69,7 +72,7 @@ SPARSE_BYTES_MIN = 1 << 30
 
 Compaction starts if the log from that message onward exceeds SPARSE_BYTES_MIN, and fewer than one in SPARSE of its
 messages are still scheduled. The oldest scheduled messages are then moved to the end of the log. They get new IDs but
-keep their original IDs, and messages with the same due time may change order.
+keep their original IDs. `order_groups.py` chooses them.
 """
 
 EVER_US = 1 << 63
@@ -161,6 +164,9 @@ class SchedulerTask(ShardWork):
         self._now_us = now_us
         self._producer = f"{PRODUCER_PREFIX}{shard_log.shard_id}"
         self._core: Scheduler | None = None
+        self._groups = OrderGroups()
+        self._immovable = -1
+        """The offset of the oldest waiting message, if it has to stay there."""
         self._refused: dict[int, str] = {}
         self._publishing: Sequence[ScheduledMessage] = ()
         self._woken = asyncio.Event()
@@ -301,9 +307,11 @@ class SchedulerTask(ShardWork):
                 case ReadAt(offset, alone):
                     await self._read(core, offset, alone=alone)
                     await asyncio.sleep(0)  # Let other tasks run, because a read from the cache does not suspend.
+                case None if self._wastes_space():
+                    await self._reclaim()
+                    await asyncio.sleep(0)
                 case None:
-                    oldest = await self._oldest() if self._wastes_space() else []
-                    await (self._publish(oldest, to_itself=True) if oldest else self._wait(core))
+                    await self._wait(core)
 
     async def _follow_ancestors(self, messages: Sequence[ScheduledMessage]) -> bool:
         """Waits until the messages cannot overtake those of an ancestor. Returns False if the role changes first."""
@@ -380,15 +388,32 @@ class SchedulerTask(ShardWork):
         """Returns whether the log is large but sparse, so that its oldest scheduled message prevents much trimming."""
         floor = self._log.cursors[SCHEDULE_SUBSCRIPTION].floor
         is_sparse = 0 < self.messages * SPARSE < self._log.end_offset - floor
-        return is_sparse and floor >= self._held_below() and self._log.backlog_bytes(floor) > SPARSE_BYTES_MIN
+        may_move = floor != self._immovable and self._held_below() <= floor < self._log.stable_offset
+        return is_sparse and may_move and self._log.backlog_bytes(floor) > SPARSE_BYTES_MIN
 
-    async def _oldest(self) -> list[ScheduledMessage]:
-        """Returns the oldest messages that are still scheduled, about as many as fit into one outgoing list."""
+    async def _reclaim(self) -> None:
+        """Takes one step towards moving the oldest messages. Steps are short, so that due messages are not delayed."""
+        cursor, groups = self._log.cursors[SCHEDULE_SUBSCRIPTION], self._groups
+        floor, end = cursor.floor, self._log.stable_offset
+        groups.add(newer := await self._waiting_from(groups.end_offset))
+        if newer and cursor.next_unacked(groups.end_offset) < end:
+            return
+        oldest = await self._waiting_from(floor)
+        if self._log.record.state is not ShardState.OPEN:  # A group may continue in a descendant.
+            oldest = list(takewhile(lambda message: message.key is None, oldest))
+        found = await self._find(groups.movable(oldest, cursor), EVER_US)
+        if not found:
+            self._immovable = floor
+        await self._publish([found[at] for at in sorted(found) if not cursor.is_acked(at)], to_itself=True)
+
+    async def _waiting_from(self, offset: int) -> list[ScheduledMessage]:
+        """Returns the next messages that are still scheduled, about as many as fit into one outgoing list."""
         cursor, scheduled = self._log.cursors[SCHEDULE_SUBSCRIPTION], BitMap64()
-        scheduled.add_range(cursor.floor, max(cursor.floor, self._log.stable_offset))
+        first = max(offset, cursor.floor)
+        scheduled.add_range(first, max(first, self._log.stable_offset))
         scheduled -= cursor.acked
-        found = await self._find(scheduled[:LIST_MESSAGES_MAX], LIST_BYTES_MAX)
-        return [found[offset] for offset in sorted(found)]
+        found = await self._find(scheduled[:LIST_MESSAGES_MAX], LIST_BYTES_MAX) if scheduled else {}
+        return [found[at] for at in sorted(found)]
 
     async def _find(self, offsets: BitMap64, bytes_max: int) -> dict[int, ScheduledMessage]:
         """Returns the readable messages among `offsets`, lowest first, stopping once they reach `bytes_max`."""
