@@ -5,6 +5,7 @@
    With `to`, it is published to that topic instead.
 3. A named producer uses the dead letters' offsets as sequence numbers. Brokers discard a sequence number that they have
    already stored, so each dead letter is stored once in each target, even if the redrive is interrupted and restarted.
+   The name changes after a restore or an accepted loss, because new dead letters then reuse the offsets of lost ones.
 4. A dead letter is acknowledged once it is stored in the target. The first failure stops the redrive, and no later dead
    letter is acknowledged.
 """
@@ -77,7 +78,7 @@ class Redriving:
         self._to = None if to is None else full_topic(to)
         self._left = count
         self._dry_run = dry_run
-        self._producers: dict[tuple[_Target, int], Producer] = {}
+        self._producers: dict[tuple[_Target, str], Producer] = {}
         self._sent: Counter[_Target] = Counter()
         if self._to == self._topic:
             raise InvalidArgument(
@@ -161,10 +162,11 @@ class Redriving:
         """Publishes and acknowledges the messages. Raises the first failure."""
         sent: list[tuple[Message, _Target, Receipt | None]] = []
         failure: MagnetarError | None = None
+        lost_ends = {one.shard_id: one.lost_ends for one in topic_consumer_of(consumer).subscription_fetchers}
         for message in messages:
             try:
                 target = self._target_of(message)
-                producer = await self._producer(target, message.id.shard)
+                producer = await self._producer(target, message.id.shard, lost_ends.get(message.id.shard, 0))
                 sent.append((message, target, None if self._dry_run else _send(producer, message)))
             except MagnetarError as error:
                 failure = _explained(message, error)
@@ -199,9 +201,10 @@ class Redriving:
             )
         return _Target(topic, subscription)
 
-    async def _producer(self, target: _Target, shard: int) -> Producer:
+    async def _producer(self, target: _Target, shard: int, lost_ends: int) -> Producer:
         """Returns the producer for this source shard and target. Raises TopicNotFound or SubscriptionNotFound."""
-        producer = self._producers.get((target, shard))
+        source = f"{shard}-{lost_ends}" if lost_ends else str(shard)
+        producer = self._producers.get((target, source))
         if producer is None:
             try:
                 if target.subscription is not None:
@@ -209,10 +212,10 @@ class Redriving:
             except (TopicNotFound, SubscriptionNotFound) as error:
                 raise type(error)(f"{error}; name another topic with to=, or --to") from None
             digest = blake2b((target.subscription or "").encode(), digest_size=8).hexdigest()
-            producer = self._client._redriver(target.topic, f"redrive.{shard}.{digest}", target.subscription)
+            producer = self._client._redriver(target.topic, f"redrive.{source}.{digest}", target.subscription)
             if not self._dry_run:
                 await producer.__aenter__()
-            self._producers[target, shard] = producer
+            self._producers[target, source] = producer
         return producer
 
 
