@@ -161,3 +161,15 @@ async def test_an_open_connection_is_refused_once_its_ca_is_removed(tmp_path, is
         for call in (check(b"", timeout=60), stream):
             assert "no longer in ca.crt" in await call.details()
     await server.stop(0)
+
+
+async def test_a_ca_that_is_renewed_with_another_spelling_of_its_name_stays_trusted(tmp_path):
+    own = ServerCertificate(install(tmp_path, [signed("b", ROOT)], ROOT), CollectorRegistry())
+    server, address = await InternalPort("127.0.0.1:0", "127.0.0.1", own).serve([], certificates_only("magnetar"))
+    (tmp_path / "ca.crt").write_bytes(renewed := pem(signed("Root", is_ca=True, key=ROOT[1])))
+    own.reload()
+    async with open_channel(address, tls=own.channel_tls()) as channel:
+        call = channel.unary_unary("/grpc.health.v1.Health/Check")(b"", timeout=60, wait_for_ready=True)
+        problem = await call.details()
+    await server.stop(0)
+    assert (own.channel_tls().roots, problem) == (renewed, "")

@@ -97,6 +97,15 @@ def trust_path(chain: bytes, trusted: bytes) -> list[Facts]:
         return []
 
 
+def keeps_authorities(before: bytes, after: bytes) -> bool:
+    """Returns whether a new CA file still has the key of every CA in the old one, as when a CA is added or renewed."""
+    try:
+        old, new = ([one.public_key() for one in x509.load_pem_x509_certificates(pem)] for pem in (before, after))
+    except (ValueError, UnsupportedAlgorithm):
+        return before.strip() in after
+    return all(key in new for key in old)
+
+
 def _issuer(certificate: x509.Certificate, candidates: Iterable[x509.Certificate]) -> x509.Certificate | None:
     for candidate in sorted(candidates, key=lambda one: one.not_valid_after_utc, reverse=True):
         with suppress(ValueError, TypeError, InvalidSignature, UnsupportedAlgorithm):

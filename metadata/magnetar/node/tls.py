@@ -28,7 +28,7 @@ import structlog
 from prometheus_client import CollectorRegistry, Gauge
 
 from magnetar.node.authorization import SERVER_ROLES, Caller, principal_of_certificate
-from magnetar.node.certificates import Facts, facts_of, names, trust_path
+from magnetar.node.certificates import Facts, facts_of, keeps_authorities, names, trust_path
 from magnetar.rpc.certificate_check import certificate_problems
 from magnetar.rpc.channel import ChannelTls
 
@@ -77,7 +77,7 @@ class ServerCertificate:
         self._folder = folder = folder.expanduser()
         self._loaded = _load(folder)
         self._problem = ""
-        self._has_changed_trust = False
+        self._has_removed_ca = False
         Gauge(
             "magnetar_certificate_expires_seconds",
             "Time until the certificate in tls_dir or its CA expires",
@@ -123,7 +123,8 @@ class ServerCertificate:
         Expiry ends only an operator's access. If it ended the connections between servers, a late renewal would stop
         the whole cluster at once.
         """
-        if self._has_changed_trust and not _is_trusted(caller.certificates, self._loaded.channel_tls.roots):
+        # `trust_path` compares names more strictly than TLS does, so it is asked only if it has to be.
+        if self._has_removed_ca and not _is_trusted(caller.certificates, self._loaded.channel_tls.roots):
             return "the CA of this connection's certificate is no longer in ca.crt: connect with a new certificate"
         if caller.principal not in SERVER_ROLES and _expiry(caller.certificates) < _now():
             return "the certificate of this connection has expired: connect with a new certificate"
@@ -213,7 +214,7 @@ class ServerCertificate:
                 new._loaded = _load(self._folder)
                 self.check(new)
                 self._check_not_worse(new._loaded)
-                self._has_changed_trust |= new.channel_tls().roots != self.channel_tls().roots
+                self._has_removed_ca |= not keeps_authorities(self.channel_tls().roots, new.channel_tls().roots)
                 self._loaded = new._loaded
                 log.info("new certificate", ends=self._loaded.facts.ends.isoformat())
             self._problem = ""
