@@ -9,7 +9,9 @@ from archive.archived_cluster import ArchivedCluster, flip, payloads
 from prometheus_client import CollectorRegistry
 
 from magnetar.client import EARLIEST, ArchiveDamaged, OrderRefused
-from magnetar.metadata.cluster.backup_task import BackupError
+from magnetar.metadata.cluster.backup import SKIP_AGAIN_US
+from magnetar.metadata.cluster.backup_task import BackupError, restore
+from magnetar.metadata.model.records import IDS_SKIPPED
 from magnetar.metadata.server.server import MetadataServer
 from magnetar.tier.objects import decode_head
 from magnetar.v1.tier_pb2 import TierLocation
@@ -203,3 +205,18 @@ async def test_an_empty_mount_point_is_not_taken_for_an_empty_archive(archived: 
     assert not (await archived.store.range(archived.keyspace.root)).items
     await archived.restore_metadata(skip_archives=True)
     assert (await archived.admin.tier.status()).state == "restored"
+
+
+async def test_a_second_restore_can_pass_the_numbers_of_an_earlier_one(archived: ArchivedCluster) -> None:
+    await archived.publish(1)
+    await archived.back_up()
+    await archived.lose_metadata()
+    await restore(archived.store, archived.folder / "backup", now_us=archived.now_us() + 100 * SKIP_AGAIN_US)
+    await archived.__aenter__()
+    assert payloads(await archived.rows()) == archived.sent
+    generation = (await archived.broker.topics.read("public/default/orders")).record.restore_skips + 1
+    await archived.lose_metadata()
+    await archived.restore_metadata(generation=generation)
+    await archived.publish(1)
+    assert payloads(await archived.rows()) == archived.sent
+    assert max(one.ledger for one in await archived.admin.ledgers.list("orders")) // IDS_SKIPPED == generation

@@ -54,6 +54,7 @@ def restore(
     location: TierLocation | None = None,
     skip_archives: bool = False,
     accept_loss: bool = False,
+    generation: int = 0,
 ) -> Backup:
     """Restores a backup into an empty store.
 
@@ -70,6 +71,7 @@ def restore(
             location=location,
             skip_archives=skip_archives,
             accept_loss=accept_loss,
+            generation=generation,
         )
 
     for name in joined:

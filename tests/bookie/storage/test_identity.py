@@ -22,9 +22,9 @@ from magnetar.bookie.storage.cookies import (
 from magnetar.bookie.storage.directory import DirectoryInUse, DirectoryLock
 from magnetar.bookie.storage.entry_store import GroupWrites, LedgerMark, StoreFailed
 from magnetar.ledger.transport.bookie_rpc import AddStatus, EntryOutcome
-from magnetar.metadata.model.codec import decode_bookie, decode_cookie, encode_cookie, encode_counter
+from magnetar.metadata.model.codec import decode_bookie, decode_cookie, encode_cookie, encode_counter, encode_restored
 from magnetar.metadata.model.keyspace import COUNTER_LEDGER, Keyspace
-from magnetar.metadata.model.records import IDS_SKIPPED, JOINED_LATER
+from magnetar.metadata.model.records import EPOCHS_SKIPPED, IDS_SKIPPED, JOINED_LATER, Restored
 from magnetar.metadata.store import Delete, MetadataStore, MetadataUnavailable, Put
 from testing.faulty_store import Fault, FaultyStore, deliver, lose_reply, lose_request
 from testing.memory_entry_store import MemoryEntryStore
@@ -346,3 +346,22 @@ async def test_metadata_that_would_reuse_a_stored_ledger_id_is_refused(
     await set_ledger_counter(metadata, keyspace, 201)
     with pytest.raises(BookieStartError, match="metadata is older"):
         await check_metadata_age(store, metadata, keyspace)
+
+
+@pytest.mark.parametrize(("ledger_id", "epoch", "ids_used"), [(9 * IDS_SKIPPED, 1, 100), (7, 9 * EPOCHS_SKIPPED, 0)])
+async def test_a_restore_below_the_numbers_of_an_earlier_one_is_refused(
+    metadata: MetadataStore, keyspace: Keyspace, ledger_id: int, epoch: int, ids_used: int
+) -> None:
+    store = MemoryEntryStore()
+    await store.commit(GroupWrites(marks={ledger_id: LedgerMark(b"token", epoch, stored=True)}))
+
+    async def check(generation: int) -> None:
+        first = generation * IDS_SKIPPED + 101
+        await metadata.txn([], [Put(keyspace.restored(), encode_restored(Restored(1, 2, first)))])
+        await set_ledger_counter(metadata, keyspace, first + ids_used)
+        await check_metadata_age(store, metadata, keyspace)
+
+    with pytest.raises(BookieStartError, match="--generation 10`"):
+        await check(8)
+    await check(9)  # The bookie restarts after the first restore.
+    await check(10)

@@ -35,14 +35,22 @@ from __future__ import annotations
 
 import asyncio
 import uuid
+from collections.abc import Sequence
 from dataclasses import dataclass
 
-from magnetar.bookie.storage.entry_store import EntryStore, GroupWrites, StoreDamaged
+from magnetar.bookie.storage.entry_store import EntryStore, GroupWrites, LedgerMark, StoreDamaged
 from magnetar.metadata.cluster.instance import cluster_instance
 from magnetar.metadata.cluster.linearizable import compare_with_present
-from magnetar.metadata.model.codec import DamagedRecord, decode_cookie, decode_counter, encode_cookie, encode_counter
+from magnetar.metadata.model.codec import (
+    DamagedRecord,
+    decode_cookie,
+    decode_counter,
+    decode_restored,
+    encode_cookie,
+    encode_counter,
+)
 from magnetar.metadata.model.keyspace import COUNTER_LEDGER, Keyspace
-from magnetar.metadata.model.records import IDS_SKIPPED, JOINED_LATER, REPAIRED, Cookie
+from magnetar.metadata.model.records import EPOCHS_SKIPPED, IDS_SKIPPED, JOINED_LATER, REPAIRED, Cookie
 from magnetar.metadata.store import KeyValue, MetadataStore, Put, absent, unchanged
 from magnetar.node.registration import EXPIRY_S, RETRY_S
 
@@ -192,11 +200,13 @@ async def check_metadata_age(entries: EntryStore, metadata: MetadataStore, keysp
     """Raises BookieStartError if the store has a ledger whose id the metadata has not allocated yet.
 
     The metadata then comes from an older snapshot. The bookie would delete the newer ledgers, and reject the ledgers
-    that get their ids again. Ids that an earlier restore has moved into a higher range do no harm.
+    that get their ids again. A restore that has chosen lower numbers than an earlier restore is refused too.
     """
     try:
         marks = await entries.marks()
         counter = await _ledger_counter(metadata, keyspace)
+        if (restored := await metadata.get(keyspace.restored())) is not None:
+            _check_generation(marks, counter, is_in_use=counter != decode_restored(restored.value).ledgers_below)
     except (StoreDamaged, DamagedRecord):
         return  # The garbage collector reports the damage, and deletes nothing.
     if any(one >= counter and one // IDS_SKIPPED == counter // IDS_SKIPPED for one, _ in marks):
@@ -204,6 +214,22 @@ async def check_metadata_age(entries: EntryStore, metadata: MetadataStore, keysp
             "the metadata is older than this bookie's data, as after a return to a snapshot: stop all brokers and "
             "bookies, run `magnetar cluster backup`, and restore that file into an empty store with `magnetar cluster "
             f"restore` (next_ledger=`{counter}`)"
+        )
+
+
+def _check_generation(marks: Sequence[tuple[int, LedgerMark]], counter: int, *, is_in_use: bool) -> None:
+    """Raises BookieStartError if an earlier restore has used higher ids or epochs than the restored metadata has.
+
+    The bookie would delete the ledgers with those ids, and brokers could never recover the ledgers with those epochs.
+    A cluster that has created ledgers since the restore may be working, so it is stopped only to prevent deletions.
+    """
+    own = counter // IDS_SKIPPED
+    seen = max((max(one // IDS_SKIPPED, mark.epoch // EPOCHS_SKIPPED) for one, mark in marks), default=0)
+    if seen > own and (not is_in_use or any(mark.stored and one // IDS_SKIPPED > own for one, mark in marks)):
+        raise BookieStartError(
+            "an earlier restore has used higher ids than the last one: stop all brokers and bookies, run `magnetar "
+            "cluster backup`, and restore that file into an empty store with `magnetar cluster restore --generation "
+            f"{seen + 1}` (generation=`{own}`)"
         )
 
 

@@ -30,6 +30,8 @@ KEEP_DELETED_S_MIN = 60
 
 The setting must exceed the interval between backups, which is rarely shorter than this.
 """
+GENERATION_MAX = 2_000_000
+"""Keeps the restored ids below 2**53, so that JSON readers do not round them."""
 DEFAULT_METADATA = "etcd://127.0.0.1:2379"
 
 
@@ -84,6 +86,12 @@ def restore(
     accept_loss: Annotated[
         bool, typer.Option("--accept-loss", help="Confirm that compacted topics can lose keys of any age.")
     ] = False,
+    generation: Annotated[
+        int,
+        typer.Option(
+            "--generation", min=0, max=GENERATION_MAX, help="The number that a bookie asks for after a second restore."
+        ),
+    ] = 0,
 ) -> None:
     """Restores a backup into an empty metadata store. Stop all brokers and bookies first."""
     with needs_server():
@@ -107,6 +115,7 @@ def restore(
                 location=location,
                 skip_archives=skip_archives,
                 accept_loss=accept_loss,
+                generation=generation,
             )
     except copies.BackupFailed as failed:
         fail(str(failed), EXIT_ERROR)

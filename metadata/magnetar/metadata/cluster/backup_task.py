@@ -51,7 +51,7 @@ from magnetar.metadata.model.codec import (
     parse_record,
 )
 from magnetar.metadata.model.keyspace import CLUSTERS_PREFIX, COUNTER_LEDGER, Keyspace, cluster_of
-from magnetar.metadata.model.records import JOINED_LATER, Cookie, Restored
+from magnetar.metadata.model.records import IDS_SKIPPED, JOINED_LATER, Cookie, Restored
 from magnetar.metadata.store import (
     OPERATIONS_MAX,
     TXN_BYTES_MAX,
@@ -212,6 +212,7 @@ async def restore(
     location: TierLocation | None = None,
     skip_archives: bool = False,
     accept_loss: bool = False,
+    generation: int = 0,
 ) -> Backup:
     """Restores a backup, and returns once the store has all records.
 
@@ -225,8 +226,11 @@ async def restore(
         skip_archives: Whether to restore without reading the object store.
         accept_loss: Whether to restore a backup that has compacted topics. Compaction may have moved their messages to
             ledgers that the backup does not know, so even keys that were written long before the backup can be lost.
+        generation: The lowest generation that the restored cluster may have (see `backup.py`).
     """
     contents = _read(file, now_us)
+    if (more_skips := generation - contents.next_ledger // IDS_SKIPPED) > 0:
+        contents = _read(file, now_us, more_skips)
     _check_loss(contents.compacted, is_accepted=accept_loss)
     interrupted = await _check_empty(store, Keyspace(contents.backup.header.cluster))
     if not skip_archives:
@@ -256,8 +260,7 @@ async def _fill(
     cookies = _cookies(keyspace, decode_text(contents.early[instance]), later)
     bookies = *contents.bookies, *later
     result = replace(contents.backup, tier_url=tier.location.url)
-    ledgers_below = decode_counter(contents.early[keyspace.counter(COUNTER_LEDGER)])
-    mark = encode_restored(Restored(header.copied_us, now_us, ledgers_below))
+    mark = encode_restored(Restored(header.copied_us, now_us, contents.next_ledger))
     begun = await store.txn(
         [unchanged(keyspace.restored(), interrupted), absent(keyspace.instance())], [Put(keyspace.restored(), mark)]
     )
@@ -269,7 +272,7 @@ async def _fill(
     with _opened(file) as lines:
         parse_header(next(lines))
         for record in parse_records(keyspace, lines):
-            key, value = restored(keyspace, record, bookies, skips(header, now_us))
+            key, value = restored(keyspace, record, bookies, contents.skips)
             if key not in contents.early and key not in (keyspace.restored(), keyspace.tier()):
                 await filling.add(Put(key, value))
     for key, value in (contents.early | cookies).items():
@@ -426,6 +429,7 @@ class _Contents:
         tier: The record of the object store, which is empty if the backup has none.
         topics: The name and the creation time of each topic.
         compacted: The names of the compacted topics.
+        skips: The multiplier for the amounts that the restore adds to ids and epochs.
     """
 
     backup: Backup
@@ -434,13 +438,18 @@ class _Contents:
     tier: TierRecord
     topics: set[tuple[str, int]]
     compacted: set[str]
+    skips: int
+
+    @property
+    def next_ledger(self) -> int:
+        return decode_counter(self.early[Keyspace(self.backup.header.cluster).counter(COUNTER_LEDGER)])
 
 
-def _read(file: Path, now_us: int = 0) -> _Contents:
+def _read(file: Path, now_us: int = 0, more_skips: int = 0) -> _Contents:
     with _opened(file) as lines:
         header = parse_header(next(lines, b""))
         keyspace = Keyspace(header.cluster)
-        skipped = skips(header, now_us)
+        skipped = skips(header, now_us) + more_skips
         early, count = first_records(keyspace, skipped), 0
         bookies: list[str] = []
         tier, topics, compacted = TierRecord(), set[tuple[str, int]](), set[str]()
@@ -460,7 +469,7 @@ def _read(file: Path, now_us: int = 0) -> _Contents:
                 tier = parse_record(TierRecord, value)
     if keyspace.instance() not in early:
         raise BackupUnusable("the backup lacks the id of its cluster: use another backup")
-    return _Contents(Backup(header, count, _size_bytes(file)), early, tuple(bookies), tier, topics, compacted)
+    return _Contents(Backup(header, count, _size_bytes(file)), early, tuple(bookies), tier, topics, compacted, skipped)
 
 
 @contextmanager
