@@ -76,7 +76,9 @@ soak: $(VENV)/.dev etcd ## Run one cluster for an hour, then repeat the cluster 
 	$(MAKE) suite-soak
 	for round in $$(seq $(ROUNDS)); do $(BIN)/python -m pytest tests/cluster -s || exit 1; done
 	$(BIN)/python tests/simulation/run.py --seeds 10000 --brief
+	$(BIN)/python tests/simulation/run.py --with races --seeds 1000 --brief
 	$(BIN)/python tests/simulation/run.py --plant all --seeds 500
+	$(BIN)/python tests/simulation/run.py --with pipelines --plant all --seeds 500
 
 bench: bench-$(or $(NAME),goals) ## Run the benchmark NAME=x; NAME=list lists them
 

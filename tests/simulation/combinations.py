@@ -8,7 +8,7 @@ from collections.abc import Collection, Iterable, Sequence
 from itertools import combinations
 
 from simulation.feature import Feature
-from simulation.features import cluster, core, detection_drills, geo_drills, tier_drills
+from simulation.features import cluster, core, detection_drills, geo_drills, races, tier_drills
 from simulation.features.balancing import Balancing
 from simulation.features.compaction import Compaction
 from simulation.features.compaction_drills import CompactionDrills
@@ -40,6 +40,7 @@ FEATURES: dict[str, type[Feature]] = {
         GeoDrills,
         Balancing,
         detection_drills.DetectionDrills,
+        races.Races,
         Shared,
         Geo,
         Switch,
@@ -81,6 +82,7 @@ PARTS = {
     **dict.fromkeys(tier_drills.PARTS, "tier-drills"),
     **dict.fromkeys(geo_drills.PARTS, "geo-drills"),
     **dict.fromkeys(detection_drills.PARTS, "detection-drills"),
+    **dict.fromkeys(races.PARTS, "races"),
     "resting": "shared",
     "drop-oldest": "quotas",
     "standby": "restore",
@@ -91,7 +93,16 @@ PARTS = {
 NAMES = (ANY, *FEATURES, *PARTS)
 DRAWN = [name for name, kind in FEATURES.items() if kind.share]
 
-WORKLOADS = ("shared", "core", "compaction-drills", "transaction-drills", "geo-drills", "balancing", "detection-drills")
+WORKLOADS = (
+    "shared",
+    "core",
+    "compaction-drills",
+    "transaction-drills",
+    "geo-drills",
+    "balancing",
+    "detection-drills",
+    "races",
+)
 TRANSITIONS = [name for name, kind in FEATURES.items() if issubclass(kind, Transition)]
 REFUSED = {
     ("compaction", "tiers"): "a compacted topic is not offloaded",
@@ -102,7 +113,7 @@ EXCLUDED = {
     **REFUSED,
     **dict.fromkeys(combinations(WORKLOADS, 2), "a run has one workload"),
     **dict.fromkeys(
-        [("cluster", "shared"), ("cluster", "geo-drills"), ("cluster", "balancing"), ("cluster", "detection-drills")],
+        [("cluster", name) for name in ("shared", "geo-drills", "balancing", "detection-drills", "races")],
         "this workload has a cluster of its own",
     ),
     **dict.fromkeys(combinations(TRANSITIONS, 2), "a run has one transition"),

@@ -32,6 +32,7 @@ from simulation.entropy import EPOCH_S
 from simulation.faults import Faults
 from simulation.loop import PROCESS, Process
 from simulation.pipeline_checks import AHEAD_S, EVERY_US, Expected, Results, Row, Window, microseconds_of, stale_join
+from simulation.pipeline_races import MACHINES, RACES, PipelineRace
 from simulation.pipeline_steps import Strikes
 from simulation.pipeline_table import SimulatedTable
 from simulation.world import Shape, World
@@ -54,7 +55,6 @@ VERSIONS = "versions"
 """A table. Before rows of a key are published, the key may get a new version."""
 STATE = state_topic(NAME)
 DEAD = f"{ROWS}.{NAME}.dead"
-MACHINES = ("machine0", "machine1")
 KEYS = 6
 LAST_KEYS = 30
 """Keys of the last rows: each shard gets some."""
@@ -80,7 +80,8 @@ class PipelineSimulation(Simulation):
 
     CALLS = 25
 
-    def __init__(self, seed: int, calls: int) -> None:
+    def __init__(self, seed: int, calls: int, race: str = "") -> None:
+        self._race = race
         self.seed, self._bursts = seed, calls or self.CALLS
         rng = self._rng = random.Random(f"pipeline {seed}")
         shape = Shape(bookies=1, brokers=rng.choice([1, 2]), write_quorum=1, ack_quorum=1, segment_s=3600.0)
@@ -124,24 +125,47 @@ class PipelineSimulation(Simulation):
                 await client.admin.topics.create(topic, shards=rng.choice([1, 2, 3]))
                 # Else its messages would be deleted before they are checked.
                 await client.admin.subscriptions.create(topic, "kept", type="stream", start=EARLIEST)
-            self._may_run.set()
-            machines = [world.spawn(Process("init"), self._keep_running(name), name) for name in MACHINES]
-            if self._faults.kinds:
-                self._faults.start()
-            producer = await client.producer(ROWS).__aenter__()
-            self._versions_producer = await client.producer(VERSIONS).__aenter__()
-            operations = [partial(self._cut, topic=topic) for topic in (ROWS, VERSIONS)]
-            operations += [self._seek, self._reset, self._lose]
-            work = [self._publish(producer), *(one(client) for one in operations if rng.random() < 0.5)]
-            publishing, *operating = [world.spawn(outside, one, "operator") for one in work]
-            await publishing
-            self._is_over = True
-            await asyncio.gather(*operating)
-            await self._heal()
-            await self._send(producer, [f"last{number}" for number in range(LAST_KEYS)])
-            await self._check(client)
-            for machine in machines:
-                machine.cancel()
+            await (self._run_race(client) if self._race else self._run_under_faults(client, outside))
+
+    async def _run_under_faults(self, client: Client, outside: Process) -> None:
+        world, rng = self.world, self._rng
+        self._may_run.set()
+        machines = [world.spawn(Process("init"), self._keep_running(name), name) for name in MACHINES]
+        if self._faults.kinds:
+            self._faults.start()
+        producer = await client.producer(ROWS).__aenter__()
+        self._versions_producer = await client.producer(VERSIONS).__aenter__()
+        operations = [partial(self._cut, topic=topic) for topic in (ROWS, VERSIONS)]
+        operations += [self._seek, self._reset, self._lose]
+        work = [self._publish(producer), *(one(client) for one in operations if rng.random() < 0.5)]
+        publishing, *operating = [world.spawn(outside, one, "operator") for one in work]
+        await publishing
+        self._is_over = True
+        await asyncio.gather(*operating)
+        await self._heal()
+        await self._send(producer, [f"last{number}" for number in range(LAST_KEYS)])
+        await self._check(client)
+        for machine in machines:
+            machine.cancel()
+
+    async def _run_race(self, client: Client) -> None:
+        def start(name: str) -> None:
+            process = self.world.client_process(name)
+            self.world.spawn(process, self._run(name, process), name)
+
+        async def reset() -> None:
+            self._resets += 1
+            await reset_pipeline(client, NAME, EARLIEST)
+
+        await self._heal()
+        self._changes = 1.0
+        async with client.producer(ROWS) as producer, client.producer(VERSIONS) as self._versions_producer:
+            send = partial(self._send, producer, list(self._lags_s))
+            await RACES[self._race](
+                PipelineRace(self.world, partial(_read, client, COUNTS), start, send, reset, self.fail)
+            )
+            await send()
+        await self._check(client)
 
     async def _heal(self) -> None:
         if self._faults.kinds:
@@ -346,4 +370,4 @@ def _row(message: Message) -> Row:
 
 
 if __name__ == "__main__":
-    sys.exit(main(PipelineSimulation, planted_pipelines.PLANTS))
+    sys.exit(main(PipelineSimulation, planted_pipelines.PLANTS, RACES))

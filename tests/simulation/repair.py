@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import asyncio
 import random
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 
 from prometheus_client import CollectorRegistry
 from simulation.bookies import SimulatedBookie
@@ -43,40 +43,14 @@ STILL_S_MAX = 8.0
 AUDITOR = "auditor"
 
 
-class Repair:
-    """Works until it is stopped, and leaves no task and no claim behind."""
+class Workers:
+    """Runs the replicators of the named bookies, and the auditor if AUDITOR is among the names."""
 
-    def __init__(self, world: World, shards: set[int], seed: int) -> None:
+    def __init__(self, world: World, names: Iterable[str]) -> None:
         self._world = world
-        self._shards = shards
-        """Those whose ledgers are never deleted: of others a move may end by a trim."""
-        self._rng = random.Random(f"repair {seed}")
-        self._stopping = False
-        self._metadata = SimulatedMetadata(world.metadata, Process("repair"))
         self._workers: dict[str, Process] = {}
-        self._made: dict[tuple[int, str], CopyTask] = {}
-        self._left: dict[int, str] = {}
-        """Ledger -> the bookie that its last move left."""
-        self._taken: dict[int, str] = {}
-        """Ledger -> the bookie that took it over last."""
-        self.moved = 0
-        for name in (*world.bookies(), AUDITOR):
+        for name in names:
             self._start(name)
-        self.task = world.spawn(self._metadata._process, self._run(), "repair")
-
-    async def stop(self) -> None:
-        """The orders end; what they have begun is given up."""
-        self._stopping = True
-        await self.task
-        for name in list(self._workers):
-            self._kill(name)
-        for work in (self._give_all_up, self._check_moved):
-            left: object = True
-            while left:
-                await asyncio.sleep(PAUSE_S)
-                left = await self._unanswered(work)
-
-    # --- workers ---
 
     def _start(self, name: str) -> None:
         process = self._workers[name] = Process(f"repair {name}")
@@ -108,6 +82,39 @@ class Repair:
         process = self._workers.pop(name)
         self._world._dead.append((process, None, self._world.loop.kill(process)))
         self._world.network.died(process)
+
+
+class Repair(Workers):
+    """Works until it is stopped, and leaves no task and no claim behind."""
+
+    def __init__(self, world: World, shards: set[int], seed: int) -> None:
+        super().__init__(world, (*world.bookies(), AUDITOR))
+        self._shards = shards
+        """Those whose ledgers are never deleted: of others a move may end by a trim."""
+        self._rng = random.Random(f"repair {seed}")
+        self._stopping = False
+        self._metadata = SimulatedMetadata(world.metadata, Process("repair"))
+        self._made: dict[tuple[int, str], CopyTask] = {}
+        self._left: dict[int, str] = {}
+        """Ledger -> the bookie that its last move left."""
+        self._taken: dict[int, str] = {}
+        """Ledger -> the bookie that took it over last."""
+        self.moved = 0
+        self.task = world.spawn(self._metadata._process, self._run(), "repair")
+
+    async def stop(self) -> None:
+        """The orders end; what they have begun is given up."""
+        self._stopping = True
+        await self.task
+        for name in list(self._workers):
+            self._kill(name)
+        for work in (self._give_all_up, self._check_moved):
+            left: object = True
+            while left:
+                await asyncio.sleep(PAUSE_S)
+                left = await self._unanswered(work)
+
+    # --- workers ---
 
     def _fail_some(self) -> None:
         name = self._rng.choice(sorted(self._workers))

@@ -17,7 +17,7 @@ import signal
 import sys
 import time
 import traceback
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from dataclasses import dataclass, replace
 from itertools import chain
 from pathlib import Path
@@ -60,7 +60,9 @@ class Outcome:
 
 
 def features_of(seed: int, arguments: argparse.Namespace) -> list[str]:
-    return combinations.draw(seed, arguments.features) if arguments.simulation is Simulation else [PIPELINES]
+    if arguments.simulation is Simulation:
+        return combinations.draw(seed, arguments.features)
+    return list(dict.fromkeys([PIPELINES, *arguments.features]))
 
 
 def run_seed(seed: int, arguments: argparse.Namespace, digest: bool) -> Outcome:
@@ -69,7 +71,7 @@ def run_seed(seed: int, arguments: argparse.Namespace, digest: bool) -> Outcome:
     if arguments.simulation is Simulation:
         simulation = Simulation(seed, arguments.calls, *combinations.resolve(features_of(seed, arguments)))
     else:
-        simulation = arguments.simulation(seed, arguments.calls)
+        simulation = arguments.simulation(seed, arguments.calls, *features_of(seed, arguments)[1:])
     plant, verbose = arguments.plant, arguments.verbose
     logging.disable(logging.WARNING)  # Clients warn about what the workload does on purpose,
     logging.getLogger("magnetar.client").addFilter(lambda record: record.funcName != "_failed")  # and workers.
@@ -183,15 +185,23 @@ def parser_of_options() -> argparse.ArgumentParser:
     return parser
 
 
-def main(simulation: type[Simulation] = Simulation, plants: Mapping[str, Callable[[], None]] = planted.PLANTS) -> int:
+def main(
+    simulation: type[Simulation] = Simulation,
+    plants: Mapping[str, Callable[[], None]] = planted.PLANTS,
+    races: Collection[str] = (),
+) -> int:
     parser = parser_of_options()
     arguments = parser.parse_args()
     arguments.simulation, arguments.plants = simulation, plants
     if simulation is Simulation:
-        if arguments.features == [PIPELINES]:
+        if PIPELINES in arguments.features:
             os.execv(sys.executable, [sys.executable, str(FOLDER / "pipelines.py"), *sys.argv[1:]])
         if problem := combinations.problem_with(arguments.features):
             parser.error(problem)
+    else:
+        arguments.features = [name for name in arguments.features if name != PIPELINES]
+        if arguments.features not in ([], *([name] for name in races)):
+            parser.error(f"{PIPELINES} combines only with one of its races: {', '.join(races)}")
     if arguments.seeds < 1:
         parser.error("--seeds must be at least 1")
     if arguments.plant not in ("", ALL_PLANTS, *plants):

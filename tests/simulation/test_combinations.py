@@ -6,6 +6,7 @@ import json
 import os
 import subprocess
 import sys
+from collections import Counter
 from pathlib import Path
 
 import pytest
@@ -63,9 +64,19 @@ def test_the_fixed_steps_find_each_bug_that_shows_where_features_meet() -> None:
 
 
 def test_each_planted_bug_has_features_that_can_run() -> None:
-    recorded = {plant: one for plant, one in finders.load().items() if one.features != ["pipelines"]}
+    recorded = {plant: one for plant, one in finders.load().items() if "pipelines" not in one.features}
     assert recorded.keys() == planted.PLANTS.keys()
     assert {combinations.problem_with(one.features) for one in recorded.values()} == {""}
+
+
+def test_each_planted_bug_has_a_recorded_seed() -> None:
+    assert [plant for plant, one in finders.load().items() if not one.seed] == []
+
+
+def test_no_part_is_hidden_by_another_with_its_name() -> None:
+    modules = {sys.modules[kind.__module__] for kind in combinations.FEATURES.values()}
+    names = Counter(name for module in modules for name in getattr(module, "PARTS", ()))
+    assert [name for name, count in names.items() if count > 1 or name in combinations.FEATURES] == []
 
 
 def test_seeds_draw_every_supported_pair_and_no_other() -> None:

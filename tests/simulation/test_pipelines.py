@@ -17,6 +17,7 @@ from simulation import pipelines, run
 def violations(plant, seeds):
     kind, plants = pipelines.PipelineSimulation, pipelines.planted_pipelines.PLANTS
     chosen = Namespace(simulation=kind, plants=plants, plant=plant, seed=0, calls=4, jobs=1, twice=0, verbose=0)
+    chosen.features = []
     return (outcome.violation for outcome in run.outcomes(seeds, chosen))
 
 print([*violations("", range(1, 3))])

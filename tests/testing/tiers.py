@@ -78,6 +78,7 @@ FILES = {
         "simulation/test_combinations.py",
         "simulation/test_geo.py",
         "simulation/test_pipelines.py",
+        "simulation/test_races.py",
         "simulation/test_seeds.py",
     ),
 }

@@ -333,21 +333,24 @@ class CompactionDrills(Feature):
             self._check_table("reconnected view", view.snapshot())
 
     async def _check_fetch(self, client: Client, converted: ConvertedBatches) -> None:
-        """Reads the topic as the Kafka port does, and decodes the records with a Kafka client's parser."""
-        if self.reshards:  # Kafka clients cannot use such a topic.
-            return
-        table: dict[str, bytes | None] = {}
+        if not self.reshards:  # Kafka clients cannot use a topic that was split or merged.
+            self._check_table("fetch", await fetch_table(self.world, client, KEPT, converted))
 
-        async def fetch(shard: Any) -> None:
-            read = PartitionRead(0, shard, shard.log.start_offset, 1 << 30)
-            while read.has_more:
-                await read.read(1 << 30, converted, needs_one=True)
-            records = MemoryRecords(b"".join(read.build_response()["records"]))
-            while (batch := records.next_batch()) is not None:
-                table.update({} if batch.is_control_batch else {one.key.decode(): one.value for one in batch})
 
-        async with client.reader(KEPT, start=LATEST, create=False):  # This opens idle shards.
-            for host in [self.world.hosts[name] for name in self.world.brokers()]:
-                for shard in list(host.running.served.of_topic(KEPT)):
-                    await self.world.spawn(host.process, fetch(shard), "fetch")
-        self._check_table("fetch", {key: value for key, value in table.items() if value is not None})
+async def fetch_table(world: worlds.World, client: Client, topic: str, converted: ConvertedBatches) -> Table:
+    """Reads the topic as the Kafka port does, and decodes the records with a Kafka client's parser."""
+    table: dict[str, bytes | None] = {}
+
+    async def fetch(shard: Any) -> None:
+        read = PartitionRead(0, shard, shard.log.start_offset, 1 << 30)
+        while read.has_more:
+            await read.read(1 << 30, converted, needs_one=True)
+        records = MemoryRecords(b"".join(read.build_response()["records"]))
+        while (batch := records.next_batch()) is not None:
+            table.update({} if batch.is_control_batch else {one.key.decode(): one.value for one in batch})
+
+    async with client.reader(topic, start=LATEST, create=False):  # This opens idle shards.
+        for host in [world.hosts[name] for name in world.brokers()]:
+            for shard in list(host.running.served.of_topic(topic)):
+                await world.spawn(host.process, fetch(shard), "fetch")
+    return {key: value for key, value in table.items() if value is not None}

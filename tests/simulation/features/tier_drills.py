@@ -33,7 +33,7 @@ from magnetar.tier.store import StoreError
 HISTORY = "public/default/history"
 """The topic of the drills. It retains all of its messages."""
 MESSAGES = [b"%d" % number for number in range(6)]
-PARTS = ("overtake", "depose", "freeze", "hide-object", "jump-clocks", "old-metadata", "copy", "damage-object")
+PARTS = ("overtake", "depose", "freeze-store", "hide-object", "jump-clocks", "old-metadata", "copy", "damage-object")
 """The drills, each of which is a method of `TierDrills`."""
 SWEPT_S = 25.0
 """Enough time to mark an object and to delete it."""
@@ -127,7 +127,7 @@ class TierDrills(Feature):
                 self.fail(f"skipped: a reader from {start} got {len(found)} of {len(expected)} archived messages")
             start = found[min(skipped, len(found) - 1)].publish_time
 
-    async def _freeze(self, client: Client) -> None:
+    async def _freeze_store(self, client: Client) -> None:
         self.bucket.is_frozen = True
         await self.run.site.restart_brokers()
         began = self.world.loop.time()
@@ -211,8 +211,10 @@ class TierDrills(Feature):
         self.has_copy, keyspace, metadata = True, self.world.keyspace, self.world.metadata.store.snapshot()
         await metadata.txn([], [DeletePrefix(keyspace.shards_prefix()), DeletePrefix(keyspace.topics_prefix())])
         access = TierAccess(metadata, keyspace, self.bucket.settings(Process(COPY)), CollectorRegistry())
+        # The original only makes its claims. Its sweeps would remove the copy's markers before they are old enough.
+        sweep, Sweeper.sweep = Sweeper.sweep, lambda _: asyncio.sleep(0)
         for _round in range(int(SWEPT_S / 2)):
             with suppress(StoreError):
                 await claim(access, self.rng)
-                await Sweeper(access, metadata, keyspace).sweep()
+                await sweep(Sweeper(access, metadata, keyspace))
             await asyncio.sleep(2)

@@ -1,0 +1,17 @@
+"""Runs each race of `make sim WITH=races` once, and again with each planted bug that it finds."""
+
+from __future__ import annotations
+
+import pytest
+from simulation import finders
+from simulation.features.races import PARTS
+from simulation.test_combinations import outcomes
+
+
+@pytest.mark.timeout(600)
+def test_each_race_passes_and_fails_with_its_planted_bugs() -> None:
+    recorded = {(one.features[0], plant): one.rule for plant, one in finders.load().items() if one.features[0] in PARTS}
+    assert {race for race, _ in recorded} == PARTS.keys()
+    rules = {(race, ""): "" for race in PARTS} | recorded
+    found = zip(rules, outcomes(list(rules)), strict=True)
+    assert {run: violation for run, (violation, _) in found if violation.partition(":")[0] != rules[run]} == {}
