@@ -505,3 +505,33 @@ async def test_small_live_entries_keep_no_file_of_deleted_ledgers(tmp_path: Path
     assert len(read.values) == 60
     await store.close()
     assert sum(path.stat().st_size for path in (directory / "rocksdb").glob("*.blob")) == 0
+
+
+@pytest.mark.parametrize("harm", ["none", "first log", "middle log", "manifest"])
+async def test_a_gap_before_the_last_log_is_detected(tmp_path: Path, writer: Any, harm: str) -> None:
+    """The last log has the newest group number, so the side file alone does not show the loss."""
+    store = await open_store(tmp_path / "store")
+    manifest_bytes = only(tmp_path / "store", "MANIFEST-*").stat().st_size
+    for part in range(3):
+        if part:
+            store._ledgers.flush(True)  # This starts a new log.
+        await committed(store, [(7, n, writer(7).entry(n, PAYLOAD)) for n in range(part, GROUPS, 3)])
+    if harm == "manifest":
+        store._entries.flush(True)
+        await store.commit(GroupWrites())
+    crashed = crash_copy(tmp_path / "store", tmp_path / "crashed")
+    await store.close()
+    logs = sorted((crashed / "rocksdb").glob("*.log"))
+    for log in {"none": [], "first log": logs[:1], "middle log": logs[1:2], "manifest": logs[:-1]}[harm]:
+        log.unlink()
+    if harm == "manifest":
+        os.truncate(only(crashed, "MANIFEST-*"), manifest_bytes)
+    for _ in range(2):
+        assert await opens_as(crashed) == ("whole" if harm == "none" else "incomplete")
+    store = await open_store(crashed)
+    await store.commit(GroupWrites())
+    again = crash_copy(crashed, tmp_path / "again")
+    await store.close()
+    store = await open_store(again)
+    await store.close()
+    assert not store.incomplete

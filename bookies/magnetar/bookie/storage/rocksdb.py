@@ -15,7 +15,8 @@ Groups are numbered to detect lost writes. No ledger has the id 0, so that key h
 both `entries` and `ledgers`. After the fsync, the number is also written to a 16-byte side file, which is synced once a
 second. Both column families store the number because one family can reach the disk ahead of the other. If the smaller
 of the two numbers is below the number in the side file, durable groups are missing and the store is `incomplete`. This
-check does not detect a disk that loses writes that it synced in the last second before a power failure.
+check does not detect a disk that loses writes that it synced in the last second before a power failure. Groups that are
+missing between the tables and the end of the log are found by reading the log before RocksDB replays it.
 
 RocksDB calls run in four threads: one thread runs writes and fsyncs, two run reads, and a fourth runs compactions.
 Small groups are committed on the event loop while the disk is fast.
@@ -57,7 +58,7 @@ from magnetar.bookie.storage.entry_store import (
 )
 from magnetar.bookie.storage.io_priority import Flushes
 from magnetar.bookie.storage.unchecked_blobs import ENTRY_BYTES_MIN, UncheckedBlobs
-from magnetar.bookie.storage.wal_directory import WalDirectory, log_bytes
+from magnetar.bookie.storage.wal_directory import WalDirectory, last_group_after_gap, log_bytes
 from magnetar.runtime.files import sync_directory
 from magnetar.wire.envelope import verify
 
@@ -240,6 +241,7 @@ class RocksEntryStore:
                 directory.mkdir(parents=True, exist_ok=True)
                 wal = on_failure.enter_context(closing(WalDirectory(path, wal_dir)))
                 side_file = on_failure.enter_context(closing(_SideFile.open(wal.side_file)))
+                _record_gap(path, side_file)
                 wal.prepare(
                     lambda old: _open_database(path, old, memory_bytes, None).db.close(),
                     lambda: _flushed_group(path),
@@ -272,7 +274,7 @@ class RocksEntryStore:
             self._commit(writes, number)
         else:
             await self._run(self._committer, self._commit, writes, number)
-        if self._wal.is_separate and (writes.meta or self.incomplete):
+        if self.incomplete or (self._wal.is_separate and writes.meta):
             # The check for gaps in the log does not cover `meta`, and the group numbers jump after a loss.
             numbered = (self._entries, self._ledgers) if self.incomplete else ()
             await self._run(self._committer, _flush, self._records, *numbered)
@@ -495,7 +497,7 @@ class _SideFile:
 
     def __init__(self, descriptor: int, number: int | None) -> None:
         self.number = number
-        """The number at the time the file was opened, or None if the file was missing or damaged."""
+        """The number at the time the store was opened, or None if the file was missing or damaged."""
         self._descriptor = descriptor
         self._synced_at = 0.0
 
@@ -552,7 +554,7 @@ def _open_database(path: Path, wal_dir: Path, memory_bytes: int, side_number: in
         records = _records(opened["meta"])
         known = (entries_number, ledgers_number, side_number or 0)
         incomplete = _why_incomplete(entries_number, ledgers_number, side_number)
-        if wal_dir != path and entries_number != ledgers_number and not incomplete:
+        if entries_number != ledgers_number and not incomplete:
             # Only one family has flushed a group that was never confirmed. That must not look like a gap in the log.
             opened["entries"][_ENTRIES_NUMBER_KEY] = opened["ledgers"][_LEDGERS_NUMBER_KEY] = _NUMBER.pack(max(known))
             _flush(*opened.values())
@@ -561,12 +563,27 @@ def _open_database(path: Path, wal_dir: Path, memory_bytes: int, side_number: in
     return _Opened(db, opened["entries"], opened["ledgers"], opened["meta"], max(known), incomplete, records)
 
 
+def _record_gap(path: Path, side_file: _SideFile) -> None:
+    """Makes the store incomplete if a log beside the tables does not continue them.
+
+    RocksDB notices neither a missing log file nor a truncated manifest, and the replay deletes the evidence. The side
+    file therefore first gets the number of a group that the store does not have.
+    """
+    if not log_bytes(path) or not (path / "CURRENT").exists():
+        return
+    with suppress(StoreDamaged):  # Opening the database, or reading the damaged table, reports it.
+        if last := last_group_after_gap(path, _flushed_group(path)):
+            side_file.number = max(last + 1, side_file.number or 0)
+            side_file.write(side_file.number)
+
+
 def _flushed_group(path: Path) -> int:
-    """Returns the last group that is in the tables of both numbered families. It does not replay a separate log."""
+    """Returns the last group that is in the tables of both numbered families. It does not replay the log."""
     if not (path / "CURRENT").exists():
         return 0
     options = rocksdict.Options(raw_mode=True)
     options.set_max_open_files(OPEN_FILES_MAX)
+    options.set_wal_dir(str(path.parent))  # This directory has no log files.
     keys = {"entries": _ENTRIES_NUMBER_KEY, "ledgers": _LEDGERS_NUMBER_KEY}
     try:
         if not keys.keys() <= set(rocksdict.Rdict.list_cf(str(path))):

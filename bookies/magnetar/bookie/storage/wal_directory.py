@@ -223,6 +223,15 @@ def log_bytes(directory: Path) -> int:
     return size_bytes
 
 
+def last_group_after_gap(directory: Path, flushed: int) -> int:
+    """Returns the last group in the directory's log if an earlier one after `flushed` is missing, and otherwise 0."""
+    last, has_gap = flushed, False
+    for number in _group_numbers(directory):
+        has_gap |= number > last + 1
+        last = max(last, number)
+    return last if has_gap else 0
+
+
 def _logs(directory: Path) -> list[Path]:
     return [file for file in directory.glob("*.log") if file.stem.isdigit()]
 
