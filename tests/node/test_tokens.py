@@ -224,7 +224,7 @@ async def test_a_token_ends_with_its_key(provider: JwtTokens, source: Path) -> N
 
 
 async def test_keys_stay_if_they_cannot_be_read_again(provider: JwtTokens, source: Path) -> None:
-    for content in (b"", b"{}", b'{"keys": []}', b"[" * 60_000, b" " * 70_000):
+    for content in (b"", b"{}", b'{"keys": ""}', b"[" * 60_000, b" " * 70_000):
         write(source, content)
         with pytest.raises(KeysUnreadable):
             await provider.read()
@@ -403,3 +403,17 @@ async def test_keys_come_from_a_server_with_a_private_ca_that_requires_a_token(a
 def test_a_backdated_token_that_lasts_a_day_is_accepted_by_default():
     rules = JwtRules(RULES.issuer, RULES.audience, BrokerSettings(id="b").jwt_life_max_s)
     assert claims_of(signed(iat=NOW_S - 300, exp=NOW_S + 86_400), rules, NOW_S).subject == "ann"
+
+
+@pytest.mark.parametrize("content", [b'{"keys": []}', b'{"keys": [{"kty": "EC", "crv": "P-521"}]}'])
+async def test_a_set_without_usable_keys_withdraws_all_keys(provider: JwtTokens, source: Path, content: bytes) -> None:
+    token = signed()
+    await provider.identified(token, CALLER)
+    write(source, content)
+    with pytest.raises(KeysUnreadable, match="none of the keys"):
+        await provider.read()
+    with pytest.raises(RpcError):
+        await provider.identified(token, CALLER)
+    write(source, jwks(ec=EC))
+    await provider.read()
+    assert (await provider.identified(token, CALLER)).principal == "user:ann"

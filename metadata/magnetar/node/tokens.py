@@ -68,9 +68,11 @@ class JwtClaims:
 
 
 def read_keys(document: bytes) -> dict[str, VerificationKey]:
-    """Returns the usable keys of a JWKS document by id. Raises ValueError if there are none."""
+    """Returns the usable keys of a JWKS document by id. Raises ValueError if it is not such a document."""
     try:
         found = json.loads(document)["keys"]
+        if not isinstance(found, list):
+            raise TypeError
         keys = [(str(one.get("kid", "")), _key(one)) for one in found[:KEYS_MAX]]
     except (ValueError, KeyError, TypeError, AttributeError, RecursionError):
         raise ValueError('this is not a JWKS document, which is JSON with a list "keys"') from None
@@ -78,8 +80,6 @@ def read_keys(document: bytes) -> dict[str, VerificationKey]:
     for key_id, key in keys:
         if key is not None:
             usable.setdefault(key_id, []).append(key)
-    if not usable:
-        raise ValueError("none of the keys can be used: they must be for ES256, EdDSA, RS256 or PS256")
     return {key_id: replace(same[-1], others=tuple(same[-KEYS_OF_ID_MAX:-1])) for key_id, same in usable.items()}
 
 

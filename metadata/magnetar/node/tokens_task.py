@@ -2,7 +2,7 @@
 
 No call waits for the provider. A token with an unknown key is rejected with a retryable error, and the keys are
 reloaded. Because anyone can send a token with a made-up key id, such a reload happens at most once every UNKNOWN_KEY_S.
-If the keys cannot be read, the old keys stay in use.
+If the keys cannot be read, the old keys stay in use. A valid document replaces them, even if it has no usable key.
 """
 
 from __future__ import annotations
@@ -185,6 +185,8 @@ class JwtTokens:
         begun_s = self._now_us() / 1e6
         try:
             self._keys = read_keys(await asyncio.to_thread(_content, self._source, self._access))
+            if not self._keys:
+                raise ValueError("none of the keys can be used: they must be for ES256, EdDSA, RS256 or PS256")
             self._is_read, self._known_at_s = True, begun_s
         except ValueError as problem:
             raise KeysUnreadable(f"{problem} (jwt_keys=`{self._source}`)") from None
