@@ -101,3 +101,14 @@ def test_zones_of_other_libraries_give_the_same_times_as_their_name(expression: 
     for zone in (berlin, change.astimezone(berlin).tzinfo, tz.gettz("Europe/Berlin")):
         assert in_zone(zone) == in_zone("Europe/Berlin"), zone
     assert in_zone(pytz.FixedOffset(60)) == in_zone("Etc/GMT-1")
+
+
+@pytest.mark.parametrize("hours", [(0, 6, 12, 18), (2,), (3,), (9,)])
+@pytest.mark.parametrize("day", ["2025-04-04", "2025-09-05", "2025-09-26", "2025-10-03"])
+def test_an_interval_matches_what_the_clocks_show_after_unusual_changes(day: str, hours: tuple[int, ...]) -> None:
+    """The clocks in these zones change by half an hour, at a quarter to three, and at midnight."""
+    start = datetime.fromisoformat(f"{day}T00Z")
+    quarters = [start + number * HOUR / 4 for number in range(1, 300)]
+    for zone in map(ZoneInfo, ["Australia/Lord_Howe", "Pacific/Chatham", "America/Santiago"]):
+        cron = Cron(f"*/15 {','.join(map(str, hours))} * * *", zone)
+        assert times(cron, start, quarters[-1]) == [time for time in quarters if time.astimezone(zone).hour in hours]

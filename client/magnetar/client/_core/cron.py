@@ -5,12 +5,14 @@ Pure: this module does no I/O, apart from loading the time zone.
 
 from __future__ import annotations
 
-from datetime import UTC, datetime, timedelta, tzinfo
+from bisect import bisect_left
+from datetime import UTC, datetime, timedelta, timezone, tzinfo
 from zoneinfo import ZoneInfo
 
 from magnetar.client.errors import InvalidArgument, MagnetarError
 
 _SECOND = timedelta(seconds=1)
+_DAY = timedelta(days=1)
 _NICKNAMES = {
     "@hourly": "0 * * * *",
     "@daily": "0 0 * * *",
@@ -34,6 +36,8 @@ class Cron:
         self._iterate = CronSim
         self._expression = _NICKNAMES.get(expression.strip().lower(), expression) if isinstance(expression, str) else ""
         self._zone = _zone_of(timezone)
+        fields = self._expression.split()
+        self._is_fixed_time = len(fields) == 5 and not any(field.startswith("*") for field in fields[:2])
         try:
             CronSim(self._expression, datetime.now(UTC))
         except CronSimError as error:
@@ -44,8 +48,34 @@ class Cron:
 
     def after(self, time: datetime) -> datetime | None:
         """Returns the first matching time after `time`, or None if there is none in the next 50 years."""
+        if self._is_fixed_time:
+            return self._first_match(time, self._zone)
+        # cronsim advances by whole hours, and misses matches after a clock change that is not by or on a whole hour. So
+        # search each period with its own fixed offset.
+        start = time.astimezone(UTC).replace(microsecond=0) + _SECOND
+        while start.year <= time.year + 50:
+            match = self._first_match(start - _SECOND, timezone(self._offset(start)))
+            if match is None or (change := self._clock_change(start, match)) is None:
+                return match
+            start = change
+        return None
+
+    def _offset(self, time: datetime) -> timedelta:
+        return time.astimezone(self._zone).utcoffset() or timedelta()
+
+    def _clock_change(self, start: datetime, end: datetime) -> datetime | None:
+        """Returns the first second up to `end` that has another UTC offset than `start`, or None."""
+        offset = self._offset(start)
+        while self._offset(later := min(start + _DAY, end)) == offset:
+            if later == end:
+                return None
+            start = later
+        seconds = range((later - start) // _SECOND)
+        return start + _SECOND * bisect_left(seconds, True, key=lambda n: self._offset(start + n * _SECOND) != offset)
+
+    def _first_match(self, time: datetime, zone: tzinfo) -> datetime | None:
         # When the clocks have just gone back, cronsim may begin with a match from before the change.
-        matches = (match.astimezone(UTC) for match in self._iterate(self._expression, time.astimezone(self._zone)))
+        matches = (match.astimezone(UTC) for match in self._iterate(self._expression, time.astimezone(zone)))
         return next((match for match in matches if match > time), None)
 
     def last_between(self, start: datetime, end: datetime) -> datetime | None:
