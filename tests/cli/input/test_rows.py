@@ -12,7 +12,7 @@ from hypothesis import strategies as st
 
 from magnetar.cli.input.errors import MalformedInput, NoSuchColumn
 from magnetar.cli.input.rows import ROW_BYTES_MAX, Format
-from magnetar.cli.input.table import Dialect
+from magnetar.cli.input.table import Dialect, HeaderSearch
 from magnetar.cli.input.text_input import Reading, TextInput
 
 
@@ -214,3 +214,22 @@ def test_a_backslash_is_a_plain_character() -> None:
     rows = [b'1,"C:\\"', b'2,"{""a"":""x \\""y\\"" z""}"', b'3,"a \\"b\\" c"']
     assert payloads(b"id,text\n" + b"\n".join(rows), Format.csv) == rows
     assert keys(b"id,text\n" + b"\n".join(rows[:2]), Format.csv, "text") == [b"C:\\", b'{"a":"x \\"y\\" z"}']
+
+
+@pytest.mark.parametrize("data", [b",value\n0,a\n1,b\n", b",0\nann,-1.5\n", b",,value\na,b,1\n"])
+def test_the_first_row_of_a_series_does_not_become_the_header(data: bytes) -> None:
+    with pytest.raises(MalformedInput, match="--header 1"):
+        payloads(data, Format.csv)
+    assert payloads(b",Report\nname,value\na,1\n", Format.csv) == [b"a,1"]
+
+
+@pytest.mark.parametrize(("row", "separator"), [(b"a;b, net", b";"), (b"a\tb, net", b"\t"), (b"a, b; net", b",")])
+def test_a_comma_in_a_name_is_not_the_separator(row: bytes, separator: bytes) -> None:
+    assert HeaderSearch(None).offer(1, row).dialect.separators == separator
+
+
+def test_a_long_number_in_a_key_is_not_rounded() -> None:
+    long = b"1700000000.123456789"
+    assert keys(b'{"k": %s}\n{"k": 1.50, "v": %s}' % (long, long), Format.jsonl, "k") == [long, b"1.5"]
+    with pytest.raises(MalformedInput, match="would be rounded"):
+        keys(b'{"k": [%s]}' % long, Format.jsonl, "k")

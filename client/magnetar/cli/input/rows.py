@@ -19,6 +19,7 @@ import codecs
 import enum
 import json
 from collections.abc import Iterable, Iterator
+from decimal import Decimal
 
 from magnetar.cli.input.errors import MalformedInput
 from magnetar.cli.input.table import FENCE, IS_FENCE, UNKNOWN, Header, HeaderSearch
@@ -261,9 +262,22 @@ class Rows:
             return None
         text = key if isinstance(key, str) else json.dumps(key, ensure_ascii=False, separators=(",", ":"))
         try:
+            if isinstance(key, float | list | dict) and _is_rounded(text, row, self._key_column):
+                if not isinstance(key, float):
+                    raise MalformedInput(f"line {number}: a number in the key would be rounded: write it as a string")
+                text = json.loads(row, parse_float=str, parse_constant=str)[self._key_column]
             return text.encode()
         except UnicodeEncodeError:
             raise MalformedInput(f"line {number}: the key is not valid Unicode: {text!r}") from None
+
+
+def _is_rounded(key: str, row: bytes, column: str) -> bool:
+    """Returns whether the JSON text of a key has other numbers than its field in the row."""
+    try:
+        sent, written = (json.loads(text, parse_float=Decimal, parse_constant=str) for text in (key.encode(), row))
+    except ArithmeticError:  # An exponent is too large even for a Decimal.
+        return True
+    return bool(sent != written[column])
 
 
 def _why_no_json(row: bytes, error: Exception) -> str:

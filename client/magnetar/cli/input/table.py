@@ -32,6 +32,7 @@ _SEPARATED = re.compile(rb",|[;\t|](?! )")
 A semicolon, tab or bar that is followed by a space does not count, because that is common in prose but rare between
 columns.
 """
+_NUMBER = re.compile(r"-?[0-9]+(?:[.,][0-9]+)?(?:e[-+][0-9]+)?")
 _SEPARATOR_LINE = re.compile(rb'"?sep=(.)"?', re.IGNORECASE)
 
 
@@ -185,6 +186,7 @@ class HeaderSearch:
         separator: The column separator, or None to detect it.
         line: The line on which the header begins, or None to detect it.
         first_title: The first line that was skipped as a title.
+        _title: The last row that was skipped as a title, with its line.
         _may_be: The first line that contains the key column's name, but was rejected as the header because an earlier
             line has at least as many columns. The error message suggests this line for `--header`.
     """
@@ -194,6 +196,7 @@ class HeaderSearch:
     line: int | None = None
     first_title: int | None = None
     _seen: list[tuple[int, bytes]] = field(default_factory=list)
+    _title: tuple[int, bytes] | None = None
     _may_be: int | None = None
 
     def offer(self, line: int, row: bytes) -> Header | None:
@@ -214,7 +217,8 @@ class HeaderSearch:
                 return self._header(line, row, _separator_of(row))
         elif self.key_column is None:
             if not self._is_title(row):
-                return self._header(line, row, _separator_of(row))
+                return self._checked(self._header(line, row, _separator_of(row)))
+            self._title = line, row
             self.first_title = self.first_title or line
             return None
         self._seen.append((line, row))
@@ -222,6 +226,18 @@ class HeaderSearch:
         if found is None and (self.line is not None or len(self._seen) >= HEADER_SEARCH_ROWS):
             raise self.missing()
         return found
+
+    def _checked(self, header: Header) -> Header:
+        """Raises MalformedInput if the last title may be a data frame's header, which does not name the index."""
+        if self._title is not None and any(map(_NUMBER.fullmatch, header.names)):
+            line, row = self._title
+            names = header.dialect.split(row)
+            if len(names) == len(header.names) and names[-1] and not names[0]:
+                raise MalformedInput(
+                    f"line {line} names only its last column, and line {header.line} looks like data: use --header "
+                    f"{line} or --header {header.line} to select the line with the names"
+                )
+        return header
 
     def check_first_row(self, header: Header, line: int, row: bytes) -> None:
         """Raises MalformedInput if the first row has more columns than the header, which may then be a title."""
@@ -278,7 +294,9 @@ class HeaderSearch:
 def _separator_of(row: bytes) -> bytes:
     """Returns the separator that occurs most often outside quotes, or a comma if there is none."""
     plain = _QUOTED.sub(b"", row)
-    return max(SEPARATORS, key=plain.count)
+    # In a tie, the comma in `name;price, net` is part of a name.
+    is_prose = b", " in plain and re.search(rb",(?! )|[;\t] ", plain) is None
+    return max((b";", b"\t", b",", b"|") if is_prose else SEPARATORS, key=plain.count)
 
 
 def _names(values: Sequence[bytes]) -> list[str]:
