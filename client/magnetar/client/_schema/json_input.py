@@ -8,6 +8,7 @@ from decimal import Decimal
 from typing import Any
 
 from magnetar.client._schema.codecs import AvroValues, JsonValues
+from magnetar.client._schema.differences import BadValue
 from magnetar.client.errors import InvalidArgument, SchemaMismatch
 from magnetar.client.schema import Schema
 
@@ -52,6 +53,7 @@ def _protobuf_converter(schema: Schema, named: Mapping[str, Schema]) -> Callable
     from google.protobuf.message import EncodeError
     from google.protobuf.message_factory import GetMessageClass
 
+    from magnetar.client._schema.protobuf_json import check_message
     from magnetar.client._schema.protobuf_values import descriptor_of
 
     try:
@@ -62,8 +64,10 @@ def _protobuf_converter(schema: Schema, named: Mapping[str, Schema]) -> Callable
 
     def convert(text: bytes) -> bytes:
         try:
-            return b"\0" + json_format.Parse(text, generated(), descriptor_pool=file.pool).SerializeToString()
-        except (json_format.Error, EncodeError, ValueError) as error:
+            message = json_format.Parse(text, generated(), descriptor_pool=file.pool)
+            check_message(json.loads(text, parse_float=Decimal), message.DESCRIPTOR, file.pool)
+            return b"\0" + message.SerializeToString()
+        except (json_format.Error, EncodeError, ValueError, ArithmeticError, BadValue) as error:
             raise SchemaMismatch(f"a value does not fit the schema: {error}") from None
 
     return convert
