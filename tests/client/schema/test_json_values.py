@@ -80,3 +80,26 @@ def test_generated_values_are_accepted_exactly_if_they_are_valid_json_for_the_sc
         else:
             with pytest.raises(SchemaMismatch):
                 codec.write(value)
+
+
+@pytest.mark.parametrize(
+    ("pattern", "valid", "invalid"),
+    [
+        (r"^\p{L}+$", "é中", "a1"),
+        (r"^[\p{Lu}\p{gc=Nd} -]+$", "É-9", "é"),
+        (r"^[^\P{Letter}x]\P{N}$", "é!", "x!"),
+        (r"^[\p{Nd}-x]\[\p{Sc}$", "-[€", "a[€"),
+        (r"^\\p{L}$", r"\p{L}", "a"),
+    ],
+)
+def test_a_pattern_can_name_unicode_categories(pattern, valid, invalid):
+    named = {"default": {"pattern": pattern}, "0": {"const": {"pattern": pattern}}}
+    values = Codec(Schema.json(json.dumps({"properties": named})))
+    values.write({"default": valid, "0": {"pattern": pattern}})
+    with pytest.raises(SchemaMismatch) as refused:
+        values.write({"default": invalid})
+    assert repr(pattern) in str(refused.value)
+    names = Codec(Schema.json(json.dumps({"patternProperties": {pattern: {}}, "additionalProperties": False})))
+    names.write({valid: 1})
+    with pytest.raises(SchemaMismatch):
+        names.write({invalid: 1})

@@ -20,6 +20,7 @@ from magnetar.client._schema.avro_limits import is_deep, with_limits
 from magnetar.client._schema.avro_resolution import ParsedAvro, resolved
 from magnetar.client._schema.differences import BadValue, check_unchanged, is_equal, shown
 from magnetar.client._schema.json_numbers import SchemaNumber, may_be_rounded, rounded_numbers, with_exact_decimals
+from magnetar.client._schema.json_patterns import with_python_patterns
 from magnetar.client.errors import InvalidArgument, SchemaMismatch
 from magnetar.client.message import Message
 from magnetar.client.schema import (
@@ -267,10 +268,10 @@ class JsonValues(Values):
         super().__init__(schema)
         jsonschema, drafts = _library("jsonschema"), _library("referencing.jsonschema")
         try:
-            parsed = json.loads(schema.text, parse_float=SchemaNumber)
+            parsed = _parsed_json_schema(schema)
             kind = jsonschema.validators.validator_for(parsed, default=jsonschema.Draft202012Validator)
             kind.check_schema(parsed)
-            documents = {name: json.loads(one.text, parse_float=SchemaNumber) for name, one in (named or {}).items()}
+            documents = {name: _parsed_json_schema(one) for name, one in (named or {}).items()}
             used = [(name, drafts.DRAFT202012.detect(one).create_resource(one)) for name, one in documents.items()]
         except (ValueError, TypeError, jsonschema.SchemaError) as error:
             raise InvalidArgument(f"this is not a valid JSON Schema: {_short(error)}") from None
@@ -291,6 +292,10 @@ class JsonValues(Values):
         if found is not None:
             raise _mismatch("a value does not fit the schema", f"{found.json_path}: {found.message}")
         return data
+
+
+def _parsed_json_schema(schema: Schema) -> Any:
+    return with_python_patterns(json.loads(schema.text, parse_float=SchemaNumber))
 
 
 _encode_json = json.JSONEncoder(ensure_ascii=False, separators=(",", ":"), allow_nan=False).encode
