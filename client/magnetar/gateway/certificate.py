@@ -3,13 +3,19 @@
 from __future__ import annotations
 
 import logging
+import math
 import ssl
+import time
 from pathlib import Path
 from typing import Any
 
 import grpc
 
 from magnetar.console.http.certificate_renewal import certificate_files, checked_certificate, load_renewed
+from magnetar.rpc.channel import plain_pem
+
+RETRY_S = 10.0
+"""The time after which rejected files are tried again, because a certificate may have become valid."""
 
 log = logging.getLogger("magnetar.gateway")
 
@@ -21,6 +27,7 @@ class Certificate:
         checked_certificate(folder)
         self._folder = folder
         self._seen = self._served = self._read()
+        self._retry_at = -math.inf
         self._context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
         self._context.load_cert_chain(*certificate_files(folder))
 
@@ -38,12 +45,14 @@ class Certificate:
 
     def _read(self) -> tuple[bytes, bytes]:
         certificate, key = certificate_files(self._folder)
-        return key.read_bytes(), certificate.read_bytes()
+        return plain_pem(key.read_bytes()), plain_pem(certificate.read_bytes())
 
     def _renew(self) -> None:
         """Loads the files if they have changed. The old certificate stays in use while they are not a valid pair."""
         try:
-            if (found := self._read()) != self._seen:
+            found = self._read()
+            if found != self._served and (found != self._seen or time.monotonic() >= self._retry_at):
+                self._retry_at = time.monotonic() + RETRY_S
                 self._seen, context = found, ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
                 load_renewed(context, self._folder)
                 self._context, self._served = context, found

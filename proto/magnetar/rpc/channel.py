@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from codecs import BOM_UTF8
 from dataclasses import dataclass, field
 from typing import Any, Protocol, TypeAlias
 
@@ -79,7 +80,13 @@ class ChannelTls:
     key: bytes = field(default=b"", repr=False)
 
     def credentials(self) -> grpc.ChannelCredentials:
-        return grpc.ssl_channel_credentials(self.roots, self.key or None, self.certificate or None)
+        roots, key, certificate = map(plain_pem, (self.roots, self.key, self.certificate))
+        return grpc.ssl_channel_credentials(roots, key or None, certificate or None)
+
+
+def plain_pem(pem: bytes) -> bytes:
+    """Removes byte order marks, which Python's `ssl` accepts but which hide a certificate or key from gRPC."""
+    return pem.replace(BOM_UTF8, b"")
 
 
 def open_channel(address: str, options: Options = CHANNEL_OPTIONS, tls: ChannelTls | None = None) -> grpc.aio.Channel:
