@@ -11,8 +11,8 @@ from ipaddress import ip_address
 from cryptography import x509
 from cryptography.exceptions import InvalidSignature, UnsupportedAlgorithm
 from cryptography.hazmat.primitives import hashes, serialization
-from cryptography.hazmat.primitives.asymmetric import ec, rsa
-from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
+from cryptography.hazmat.primitives.asymmetric import ec
+from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID, PublicKeyAlgorithmOID
 
 BACKDATED = timedelta(minutes=5)
 """How far the start of validity is backdated, for hosts whose clock is behind."""
@@ -26,7 +26,7 @@ class Facts:
     Attributes:
         hosts: The names and IP addresses by which clients may connect, such as `*.brokers.example`.
         identities: The URIs, such as `spiffe://magnetar/broker`.
-        works_with_grpc: Whether gRPC can use the key. It supports RSA, P-256 and P-384, but not P-521 or EdDSA.
+        works_with_grpc: Whether gRPC can use the key. It supports RSA, P-256 and P-384, not RSA-PSS, P-521 or EdDSA.
     """
 
     subject: str
@@ -74,7 +74,7 @@ def _facts(certificate: x509.Certificate) -> Facts:
         tuple(identities),
         certificate.not_valid_before_utc,
         certificate.not_valid_after_utc,
-        is_supported_curve or isinstance(key, rsa.RSAPublicKey),
+        is_supported_curve or certificate.public_key_algorithm_oid == PublicKeyAlgorithmOID.RSAES_PKCS1_v1_5,
     )
 
 

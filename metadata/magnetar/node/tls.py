@@ -30,7 +30,7 @@ from prometheus_client import CollectorRegistry, Gauge
 from magnetar.node.authorization import SERVER_ROLES, Caller, principal_of_certificate
 from magnetar.node.certificates import Facts, facts_of, keeps_authorities, names, trust_path
 from magnetar.rpc.certificate_check import certificate_problems
-from magnetar.rpc.channel import ChannelTls
+from magnetar.rpc.channel import ChannelTls, plain_pem
 
 CERTIFICATE_FILE = "tls.crt"
 KEY_FILE = "tls.key"
@@ -305,7 +305,7 @@ def _read(folder: Path) -> tuple[bytes, bytes, bytes]:
 
 
 def _content(file: Path) -> bytes:
-    return _reading(file, lambda: file.read_bytes()[:FILE_BYTES_MAX])
+    return _reading(file, lambda: plain_pem(file.read_bytes()[:FILE_BYTES_MAX]))
 
 
 def _check_private(file: Path) -> None:
