@@ -47,6 +47,7 @@ from magnetar.metadata.cluster.shards import ShardMetadata
 from magnetar.metadata.model.records import CopyClaim, OperationState
 from magnetar.metadata.store import Compare, MetadataUnavailable, Put
 from magnetar.metadata.txns import copies
+from magnetar.metadata.txns import shards as shard_txns
 from magnetar.metadata.txns.copies import CopyTxn, StoredLedger, StoredTask
 from magnetar.placement import served_shards
 from magnetar.placement.balancing.moves_task import ShardMovesTask
@@ -102,6 +103,9 @@ def ack_before_fsync() -> None:
 
 
 def owner_goes_on_after_a_lost_claim() -> None:
+    """It retries its change on the new owner's record. The check that refuses an old epoch is removed too."""
+    shard_txns._check_change = lambda snapshot, change: None
+
     def planted(self: ShardMetadata, snapshot: Any) -> None:
         self._outcome_unknown = False
         if snapshot is not None:
