@@ -24,8 +24,8 @@ def test_the_stored_forms_are_fixed():
     state.note(Landmark(5, 6, "x"))
     marked = STORED[:-1] + b',"landmark":[5,6,"x"]}'
     assert (state.encode(), MirrorState.decode(marked)) == (marked, state)
-    state.tables["a"] = TableState(TABLE._replace(history=History(1, " 0")), 200, 3, 4)
-    traced = marked[:-1] + b',"histories":{"a":[1," 0"]}}'
+    state.tables["a"] = TableState(TABLE._replace(history=History(1, " 0", "e")), 200, 3, 4)
+    traced = marked[:-1] + b',"histories":{"a":[1," 0","e"]}}'
     assert (state.encode(), MirrorState.decode(traced)) == (traced, state)
     position = Position(0x16_0000_00AB, 2, 1)
     assert (position.text, Position.parse("16/AB:2:1")) == ("16/AB:2:1", position)

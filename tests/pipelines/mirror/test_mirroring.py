@@ -196,6 +196,14 @@ async def test_a_partition_that_came_and_went_leads_to_a_snapshot(shop, statemen
     assert (await shop.is_equal(), sum(": copied " in line for line in shop.reports)) == (True, snapshots)
 
 
+async def test_a_label_that_was_renamed_and_renamed_back_leads_to_a_snapshot(shop):
+    shop.sql("CREATE TYPE e AS ENUM ('a'); CREATE TABLE t (id int PRIMARY KEY, v e)")
+    await shop.run()
+    rename = "ALTER TYPE e RENAME VALUE '{}' TO '{}'"
+    shop.sql(rename.format("a", "z"), "INSERT INTO t VALUES (1, 'z')", rename.format("z", "a"))
+    assert (await shop.run(), await shop.is_equal()) == (1, True)
+
+
 async def test_a_column_that_is_no_longer_generated_arrives_with_its_values(shop):
     shop.sql("CREATE TABLE t (id int PRIMARY KEY, n int GENERATED ALWAYS AS (2 * id) STORED); INSERT INTO t VALUES (1)")
     await shop.run()

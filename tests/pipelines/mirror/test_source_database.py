@@ -7,6 +7,7 @@ import shutil
 import subprocess
 
 import pytest
+from docs.manual import ROOT, blocks_of
 
 from magnetar.client import MagnetarError
 from magnetar.pipelines._mirror import topics
@@ -14,7 +15,8 @@ from testing.mirrored_shop import ON_NEWEST, OPTIONS, create, eventually
 
 
 async def leftovers(shop):
-    query = f"SELECT 1 FROM pg_publication WHERE pubname = '{shop.slot}' UNION SELECT 2 FROM pg_replication_slots"
+    query = f"SELECT 1 FROM pg_publication WHERE pubname IN ('{shop.slot}', '{shop.slot}-key')"
+    query += " UNION SELECT 2 FROM pg_replication_slots"
     query += f" UNION SELECT 3 FROM pg_namespace WHERE nspname = '{shop.slot}-key'"
     await shop.released()
     return shop.sql(query) + [one for one in await shop.client.admin.topics.list() if f"/{shop.name}." in one]
@@ -98,6 +100,18 @@ async def test_a_stopped_mirror_blocks_no_update_and_misses_none(shop, migration
     await eventually(lambda: not shop.sql("SELECT 1 FROM pg_locks WHERE locktype = 'advisory'"))
     await shop.mirror().delete()
     assert await leftovers(shop) == [f"public/default/{shop.topic}"]
+
+
+async def test_an_ordinary_role_keeps_mirroring_a_table_whose_key_was_replaced(shop):
+    create(shop)
+    shop.sql(f"CREATE ROLE {shop.name} LOGIN REPLICATION IN ROLE pg_read_all_data")
+    shop.sql(f'CREATE SCHEMA "{shop.slot}-key"')  # A restore has left the trigger out.
+    await shop.run()
+    shop.sql(
+        "SET session_replication_role = replica",
+        "ALTER TABLE t DROP CONSTRAINT t_pkey; UPDATE t SET n = 1; ALTER TABLE t ADD PRIMARY KEY (id)",
+    )
+    assert (await shop.mirror(dsn=f"user={shop.name}").run(wait=False), await shop.is_equal()) == (2, True)
 
 
 async def test_neither_a_dry_run_nor_a_failed_first_run_leaves_anything(shop):
@@ -217,3 +231,30 @@ async def test_a_snapshot_outlasts_the_transaction_timeout(shop, monkeypatch):
     mirror = shop.mirror(dsn=f"options='-csearch_path={shop.name} -ctransaction_timeout=500ms'")
     assert await mirror.run(wait=False) == 2
     assert not [line for line in shop.reports if "unavailable" in line]
+
+
+@ON_NEWEST
+def test_the_trigger_for_debezium_does_not_harm_the_owner_of_the_database(postgres):
+    def run(role, statements):
+        return postgres.run("psql", f"{postgres.dsn} dbname=shop user={role}", "-AtqXc", statements)
+
+    [recipe] = [one.text for one in blocks_of(ROOT / "docs/pipelines/debezium.md") if "EVENT TRIGGER" in one.text]
+    postgres.execute("CREATE ROLE shop LOGIN", "CREATE ROLE ann LOGIN", "CREATE DATABASE shop OWNER ann")
+    run("ann", "CREATE TABLE items (id int PRIMARY KEY, n int) PARTITION BY RANGE (id)")
+    run("ann", "CREATE TABLE part PARTITION OF items DEFAULT; INSERT INTO items VALUES (1)")
+    run("postgres", "\n".join(recipe.splitlines()[1:-1]))
+    postgres.run("pg_dump", f"{postgres.dsn} dbname=shop user=ann")
+    assert run("ann", "CREATE TYPE e AS ENUM (); ALTER TYPE e ADD VALUE 'a'; TABLE debezium.signals") == ""
+    for migration in (
+        "ALTER TABLE items DROP CONSTRAINT items_pkey",
+        "ALTER TABLE items ADD PRIMARY KEY (id)",
+        "CREATE UNIQUE INDEX i ON part (id); ALTER TABLE part REPLICA IDENTITY USING INDEX i; DROP INDEX i",
+        "ALTER TABLE items ADD twice int GENERATED ALWAYS AS (2 * n) STORED",
+        "ALTER TABLE items DROP CONSTRAINT items_pkey; ALTER TABLE items ADD PRIMARY KEY (id)",
+    ):
+        run("ann", f"{migration}; UPDATE items SET n = 1")
+    assert run("ann", "TABLE debezium.signals").count('["public.items"]') == 5
+    with pytest.raises(AssertionError, match="must be owner"):  # Its replacement would run as a superuser.
+        run("ann", "DROP FUNCTION debezium.snapshot")
+    run("postgres", "DROP TABLE debezium.signals")
+    assert "may miss" in run("ann", "ALTER TABLE items ADD more int")

@@ -57,18 +57,7 @@ WHERE c.oid = ANY (%(oid)s::oid || ARRAY(SELECT relid::oid FROM pg_partition_tre
 """
 """Returns the fields of each `StoredPart` of a table."""
 
-HISTORY = """
-SELECT relnatts, concat(attachments, ' ', (SELECT count(*) FROM pg_attribute WHERE attrelid = c.oid AND attisdropped)),
-  coalesce(partitions, '{}')
-FROM pg_class c, LATERAL (
-  SELECT md5(string_agg(i.xmin::text, ' ' ORDER BY inhrelid)) AS attachments, array_agg(inhrelid::int8) AS partitions
-  FROM pg_partition_tree(c.oid) t JOIN pg_inherits i ON inhrelid = t.relid WHERE t.level > 0
-) tree WHERE c.oid = %(oid)s
-"""
-"""Returns the fields of a table's `History`, and the ids of its partitions."""
-
-COLUMNS = """
-WITH RECURSIVE resolved(number, depth, type, modifier, is_array) AS (
+_TYPES = """WITH RECURSIVE resolved(number, depth, type, modifier, is_array) AS (
   SELECT attnum, 0, atttypid, atttypmod, false FROM pg_attribute
   WHERE attrelid = %(oid)s AND attnum > 0 AND NOT attisdropped AND attgenerated = ''
   UNION ALL
@@ -84,7 +73,25 @@ WITH RECURSIVE resolved(number, depth, type, modifier, is_array) AS (
     UNION ALL SELECT atttypid FROM pg_attribute WHERE attrelid = t.typrelid AND attnum > 0
     UNION ALL SELECT rngsubtype FROM pg_range WHERE t.oid IN (rngtypid, rngmultitypid)
   ) parts(part) WHERE part >= 16384
-), digests AS (
+)"""
+"""The base type of each column, and the user's types at any depth of it."""
+
+HISTORY = f"""
+{_TYPES}
+SELECT relnatts, concat(attachments, ' ', (SELECT count(*) FROM pg_attribute WHERE attrelid = c.oid AND attisdropped)),
+  array_to_string(ARRAY(
+    SELECT left(md5(string_agg(e.xmin::text, ' ' ORDER BY e.oid)), 16) FROM tree JOIN pg_enum e ON enumtypid = type
+    GROUP BY number ORDER BY number), ' '),
+  coalesce(partitions, '{{}}')
+FROM pg_class c, LATERAL (
+  SELECT md5(string_agg(i.xmin::text, ' ' ORDER BY inhrelid)) AS attachments, array_agg(inhrelid::int8) AS partitions
+  FROM pg_partition_tree(c.oid) t JOIN pg_inherits i ON inhrelid = t.relid WHERE t.level > 0
+) attached WHERE c.oid = %(oid)s
+"""
+"""Returns the fields of a table's `History`, and the ids of its partitions."""
+
+COLUMNS = f"""
+{_TYPES}, digests AS (
   SELECT number, md5(string_agg(coalesce(
     (SELECT string_agg(enumlabel, ',' ORDER BY oid) FROM pg_enum WHERE enumtypid = type),
     (SELECT string_agg(concat_ws(':', attnum, atttypid, atttypmod), ',' ORDER BY attnum) FROM pg_attribute

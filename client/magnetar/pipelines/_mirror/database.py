@@ -123,8 +123,8 @@ class Database:
         _refuse(facts.problems(await self._parts(oid)), facts.name)
         columns = tuple(Column(*row) for row in await self._rows(catalog.COLUMNS, oid=oid))
         table = Table(oid, facts.name, is_partitioned, tuple(facts.key), columns, file, lineage)
-        [[count, changes, partitions]] = await self._rows(catalog.HISTORY, oid=oid)
-        table = table._replace(history=History(count, changes), partitions=frozenset(partitions))
+        [[*history, partitions]] = await self._rows(catalog.HISTORY, oid=oid)
+        table = table._replace(history=History(*history), partitions=frozenset(partitions))
         return FoundTable(table, (schema, plain), facts)
 
     async def _parts(self, oid: int) -> list[StoredPart]:
@@ -146,37 +146,34 @@ class Database:
                 await self._alter(f"CREATE PUBLICATION {name} FOR TABLE {listed} WITH (publish_via_partition_root)")
             elif added:
                 await self._alter(f"ALTER PUBLICATION {name} ADD TABLE {listed}")
-            for oid, table, may_remove in await self._rows(catalog.MEMBERS, name=self.name):
-                if oid in removed and may_remove:
-                    await self._alter(f"ALTER PUBLICATION {name} DROP TABLE ONLY {table}")
+            for publication in (self.name, write_guard.guard_name(self.name)):
+                for oid, table, may_remove in await self._rows(catalog.MEMBERS, name=publication):
+                    if oid in removed and may_remove:
+                        await self._alter(f"ALTER PUBLICATION {quoted(publication)} DROP TABLE ONLY {table}")
             for table in added:  # They may have changed since they were checked, and are locked now.
                 await self._table(table)
             await self.check_publication(tables)
 
     async def guard_writes(self, *, dry_run: bool = False) -> list[str]:
         """Creates the trigger of `write_guard.py` unless it exists. Returns a notice if the role may not do that."""
-        if not await self._has_guard():
+        name = write_guard.guard_name(self.name)
+        # A restore by an ordinary role brings back the schema without the trigger.
+        if not await self._rows("SELECT 1 FROM pg_event_trigger WHERE evtname = %(name)s", name=name):
             try:
                 async with self._connection.transaction(force_rollback=dry_run):
                     await self._rows(write_guard.create_statements(self.name, LOCK_TIMEOUT_MS))
-            except (psycopg.ProgrammingError, psycopg.NotSupportedError):  # Hosted servers refuse it in several ways.
-                return [write_guard.UNGUARDED]
+            except (psycopg.ProgrammingError, psycopg.NotSupportedError, psycopg.InternalError):
+                return [write_guard.UNGUARDED]  # Hosted servers refuse it in several ways.
         return []
 
     async def drop_guard(self) -> list[str]:
         """Drops the trigger. Returns a notice if the role may not do that."""
-        if await self._has_guard():
-            try:
-                await self._rows(write_guard.drop_statements(self.name))
-            except psycopg.errors.InsufficientPrivilege:
-                return [
-                    f"an unused event trigger remains: run as a superuser: {write_guard.drop_statements(self.name)}"
-                ]
+        statements = write_guard.drop_statements(self.name)
+        try:
+            await self._rows(statements)
+        except (psycopg.errors.InsufficientPrivilege, psycopg.errors.DependentObjectsStillExist):
+            return [f"an unused event trigger remains: run as a superuser: {statements}"]
         return []
-
-    async def _has_guard(self) -> bool:
-        name = write_guard.guard_name(self.name)
-        return bool(await self._rows("SELECT 1 FROM pg_namespace WHERE nspname = %(name)s", name=name))
 
     async def unblock_writes(self) -> AsyncIterator[str]:
         """Removes the tables whose updates the publication blocks. Yields a notice for each of them."""

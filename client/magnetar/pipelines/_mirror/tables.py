@@ -47,10 +47,12 @@ class History(NamedTuple):
     Attributes:
         column_count: The number of columns, including generated and dropped ones.
         changes: Differs after a column was dropped or a partition was attached.
+        enums: A digest for each column with enums, which differs even after a label got its former name back.
     """
 
     column_count: int
     changes: str
+    enums: str = ""
 
 
 class Table(NamedTuple):
@@ -105,7 +107,8 @@ class Table(NamedTuple):
             return False
         if self.history and former.history:
             was_generated = any(one.number <= former.history.column_count for one in added)
-            if was_generated or self.history.changes != former.history.changes:
+            was_renamed = not self.history.enums.startswith(former.history.enums)
+            if was_generated or was_renamed or self.history.changes != former.history.changes:
                 return False
         # A rewrite that comes with an altered or added column may have computed new values.
         return self.file == former.file or self._stored_columns == former._stored_columns

@@ -1,8 +1,9 @@
 """The event trigger that keeps a publication from blocking updates, even while its mirror is stopped.
 
-PostgreSQL rejects UPDATE and DELETE on a published table without a replica identity. The trigger removes such a table
-from the publication, in the statement that takes the identity away. That changes `Table.lineage`, so the mirror takes a
-snapshot once the table has a key again.
+PostgreSQL rejects UPDATE and DELETE on a published table without a replica identity. The trigger moves such a table
+to a second publication that sends nothing, in the statement that takes the identity away. It moves the table back when
+the identity returns, which the mirror's role may not be allowed to do. That changes `Table.lineage`, so the mirror
+takes a snapshot.
 
 The alternatives harm the source more. An object that depends on the key would make valid migrations fail, and REPLICA
 IDENTITY FULL would log every former row.
@@ -21,22 +22,34 @@ UNGUARDED = (
 
 # This reads pg_inherits because pg_partition_tree would wait for the locks of unrelated migrations.
 _BODY = f"""
-DECLARE blocked regclass;
+DECLARE moved regclass; is_blocked bool; is_sent bool; is_parked bool; is_whole bool;
 BEGIN
-  FOR blocked IN
-    WITH RECURSIVE parts(root, part) AS (
-      SELECT prrelid, prrelid FROM pg_publication_rel r JOIN pg_publication p ON p.oid = r.prpubid
-      WHERE pubname = '%(publication)s' AND (tg_tag <> 'CREATE TABLE' OR EXISTS (
+  FOR moved, is_blocked, is_sent, is_parked, is_whole IN
+    WITH RECURSIVE parts(root, part, sent, whole) AS (
+      SELECT prrelid, prrelid, pubname = '%(publication)s', prqual IS NULL AND prattrs IS NULL
+      FROM pg_publication_rel r JOIN pg_publication p ON p.oid = r.prpubid
+      WHERE pubname IN ('%(publication)s', '%(guard)s') AND (tg_tag <> 'CREATE TABLE' OR EXISTS (
         SELECT FROM pg_event_trigger_ddl_commands() JOIN pg_inherits ON inhrelid = objid))
       UNION ALL
-      SELECT root, inhrelid FROM parts JOIN pg_inherits ON inhparent = part JOIN pg_class c ON c.oid = inhrelid
-      WHERE relispartition
+      SELECT root, inhrelid, sent, whole
+      FROM parts JOIN pg_inherits ON inhparent = part JOIN pg_class c ON c.oid = inhrelid WHERE relispartition
     )
-    SELECT DISTINCT root FROM parts JOIN pg_class c ON c.oid = part, {IDENTITY}
-    WHERE c.relkind = 'r' AND (logged.names IS NULL OR logged.computed IS NOT NULL)
+    SELECT root, bool_or(c.relkind = 'r' AND (logged.names IS NULL OR logged.computed IS NOT NULL)),
+      bool_or(sent), bool_or(NOT sent), bool_and(whole)
+    FROM parts JOIN pg_class c ON c.oid = part, {IDENTITY} GROUP BY root
   LOOP
-    EXECUTE 'ALTER PUBLICATION %(publication)s DROP TABLE ONLY ' || blocked::text;
-    RAISE WARNING '%% has no usable replica identity, so it was removed from the publication %(publication)s', blocked;
+    IF is_blocked AND is_sent THEN
+      EXECUTE 'ALTER PUBLICATION %(publication)s DROP TABLE ONLY ' || moved::text;
+      IF is_whole AND NOT is_parked AND EXISTS (SELECT FROM pg_publication WHERE pubname = '%(guard)s') THEN
+        EXECUTE 'ALTER PUBLICATION "%(guard)s" ADD TABLE ONLY ' || moved::text;
+      END IF;
+      RAISE WARNING '%% has no usable replica identity, so it was removed from the publication %(publication)s', moved;
+    ELSIF is_parked AND NOT is_blocked THEN
+      EXECUTE 'ALTER PUBLICATION "%(guard)s" DROP TABLE ONLY ' || moved::text;
+      IF NOT is_sent THEN
+        EXECUTE 'ALTER PUBLICATION %(publication)s ADD TABLE ONLY ' || moved::text;
+      END IF;
+    END IF;
   END LOOP;
 EXCEPTION WHEN OTHERS THEN
   RAISE WARNING 'the publication %(publication)s may block updates until its mirror runs: %%', SQLERRM;
@@ -45,22 +58,30 @@ END
 
 
 def guard_name(publication: str) -> str:
-    """Returns the name of the trigger, and of the schema of its function."""
+    """Returns the name of the trigger, of the schema of its function, and of the second publication."""
     return f"{publication}-key"
 
 
 def create_statements(publication: str, lock_timeout_ms: int) -> str:
     """Returns the SQL that creates the trigger. The name of a mirror's publication needs no quoting."""
-    name, body = guard_name(publication), _BODY % {"publication": publication}
+    name = guard_name(publication)
+    body = _BODY % {"publication": publication, "guard": name}
     return f"""
+        {drop_statements(publication)};
         CREATE SCHEMA "{name}";
+        CREATE PUBLICATION "{name}" WITH (publish = '');
         CREATE FUNCTION "{name}".unblock_writes() RETURNS event_trigger LANGUAGE plpgsql SECURITY DEFINER
           SET search_path = pg_catalog, pg_temp SET jit = off SET lock_timeout = {lock_timeout_ms} AS $${body}$$;
         CREATE EVENT TRIGGER "{name}" ON ddl_command_end
-          WHEN TAG IN ('ALTER TABLE', 'CREATE TABLE', 'DROP INDEX', 'DROP TYPE', 'DROP DOMAIN', 'DROP EXTENSION')
-          EXECUTE FUNCTION "{name}".unblock_writes()"""
+          WHEN TAG IN ('ALTER TABLE', 'CREATE TABLE', 'DROP INDEX', 'DROP TYPE', 'DROP DOMAIN', 'DROP EXTENSION',
+            'DROP SCHEMA', 'DROP OWNED', 'DROP COLLATION')
+          EXECUTE FUNCTION "{name}".unblock_writes();
+        ALTER EVENT TRIGGER "{name}" ENABLE ALWAYS"""
 
 
 def drop_statements(publication: str) -> str:
     name = guard_name(publication)
-    return f'DROP FUNCTION IF EXISTS "{name}".unblock_writes() CASCADE; DROP SCHEMA "{name}"'
+    return (
+        f'DROP FUNCTION IF EXISTS "{name}".unblock_writes() CASCADE; DROP SCHEMA IF EXISTS "{name}"; '
+        f'DROP PUBLICATION IF EXISTS "{name}"'
+    )
