@@ -171,7 +171,7 @@ def test_each_run_loads_what_is_new(server, dlt, tmp_path):
     first = [(0, "k", 7, None), (1, "k", None, "no JSON")]
     assert load(b'{"id": 7}', b"no JSON") == first
     # dlt has no type for these values, and one such message would end each run.
-    odd = ['{"id": 9223372036854775808}', '{"id": "\\ud800"}', '{"id": ' + "[" * 10_000]
+    odd = ['{"id": 1e400}', '{"id": 9223372036854775808}', '{"id": "\\ud800"}', '{"id": ' + "[" * 10_000]
     texts = [(offset, "k", None, text) for offset, text in enumerate(odd, 4)]
     assert load(b'{"id": 8}', b"", *map(str.encode, odd)) == [*first, (2, "k", 8, None), (3, "k", None, None), *texts]
 

@@ -27,6 +27,7 @@ from magnetar.client import InvalidArgument, Message, MessageTooLarge, Schema
 from magnetar.client.message import from_microseconds
 from magnetar.client.positions import EARLIEST, LATEST, Start
 from magnetar.client.sync import Client, connect
+from magnetar.pipelines._model.json_values import nearest_float
 from magnetar.pipelines._runtime.restores import EPOCHS_SKIPPED
 from magnetar.pipelines._runtime.rows import row_of
 
@@ -208,7 +209,7 @@ def _row(message: Message) -> dict[str, Any]:
     place = {SHARD: message.id.shard, OFFSET: message.id.offset, KEY: message.key}
     payload = row_of(message).payload
     try:
-        row = json.loads(payload, parse_int=_integer)
+        row = json.loads(payload, parse_int=_integer, parse_float=_float)
         dlt_json.typed_dumps(row)  # Rejects lone surrogates and values that are nested too deeply.
     except (TypeError, ValueError, RecursionError):
         row = None
@@ -221,6 +222,13 @@ def _integer(text: str) -> int:
     """Parses an integer. Raises ValueError if it does not fit the signed 64-bit type of databases."""
     number = int(text)
     if not -(1 << 63) <= number < 1 << 63:
+        raise ValueError
+    return number
+
+
+def _float(text: str) -> float:
+    """Parses a number with a fraction. Raises ValueError if it is beyond the range of a float."""
+    if not isinstance(number := nearest_float(text), float):
         raise ValueError
     return number
 

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from magnetar.client import MagnetarError
-from magnetar.pipelines import Pipeline, Postgres
+from magnetar.client import LATEST, MagnetarError, Schema
+from magnetar.pipelines import Deletion, Pipeline, Postgres
 from magnetar.pipelines._mirror.topics import TableTopic
 from magnetar.pipelines._runtime.runner import PipelineRun
 
@@ -105,3 +105,46 @@ async def test_a_function_passes_bytes_on_to_a_binary_column(shop):
     pipeline.each(shop.topic, to=Postgres(shop.dsn, "c", key="id"), name="copy")(lambda row: row)
     await PipelineRun(shop.client, pipeline, wait=False).run()
     assert shop.sql("TABLE c ORDER BY 1") == shop.sql("TABLE t ORDER BY 1")
+
+
+async def test_a_function_deletes_a_binary_key(shop):
+    shop.sql("CREATE TABLE t (id bytea PRIMARY KEY); CREATE TABLE c (LIKE t INCLUDING ALL)")
+    shop.sql("INSERT INTO t VALUES ('a'); INSERT INTO c VALUES ('a'), ('61')")
+    await shop.run()
+    pipeline = Pipeline(shop.name)
+    pipeline.each(shop.topic, to=Postgres(shop.dsn, "c", key="id"), name="purge")(lambda row: Deletion(row["id"]))
+    await PipelineRun(shop.client, pipeline, wait=False).run()
+    assert shop.sql("TABLE c") == [(b"61",)]
+
+
+async def test_a_function_keeps_numbers_beyond_the_range_of_a_float(shop):
+    row = b'{"large":1E+400,"small":1E-400,"zero":0.0}'
+    async with shop.client.producer(f"{shop.name}-typed", schema=Schema.json('{"type": "object"}')) as producer:
+        await producer.send({})
+    async with shop.client.reader(f"{shop.name}-typed", stop=LATEST) as reader:
+        [prefix] = [one.payload[:5] async for one in reader]
+    async with shop.client.producer(shop.name) as producer:
+        await producer.send_many([row, prefix + row])
+    pipeline = Pipeline(shop.name)
+    pipeline.each(shop.name, to=shop.topic, name="copy")(lambda row: row)
+    await PipelineRun(shop.client, pipeline, wait=False).run()
+    async with shop.client.reader(shop.topic, stop=LATEST) as reader:
+        assert [one.payload async for one in reader] == [row, row]
+
+
+@pytest.mark.parametrize("action", ["NO ACTION", "CASCADE"])
+async def test_a_copy_stops_if_a_policy_ignores_its_deletions(shop, action):
+    shop.sql(
+        f"CREATE ROLE {shop.name} LOGIN; GRANT ALL ON SCHEMA {shop.name} TO {shop.name}",
+        "CREATE TABLE t (id int PRIMARY KEY); CREATE TABLE c (LIKE t INCLUDING ALL); INSERT INTO t VALUES (1)",
+        "GRANT ALL ON c TO PUBLIC; ALTER TABLE c ENABLE ROW LEVEL SECURITY; CREATE POLICY anyone ON c USING (true)",
+        "CREATE POLICY keep ON c AS RESTRICTIVE FOR DELETE USING (false)",
+        f"CREATE TABLE child (id int REFERENCES c ON DELETE {action})",
+    )
+    await shop.copy(sink := Postgres(f"{shop.dsn} user={shop.name}", "c", key="id"))
+    shop.sql("INSERT INTO t VALUES (2); DELETE FROM t; INSERT INTO t VALUES (2)")
+    with pytest.raises(MagnetarError, match="row-level security"):
+        await shop.copy(sink)
+    shop.sql("DROP POLICY keep ON c")
+    await shop.copy(sink)
+    assert shop.sql("TABLE c") == [(2,)]

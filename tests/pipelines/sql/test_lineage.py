@@ -84,3 +84,27 @@ def test_only_the_opaque_field_is_refused(check, query):
 )
 def test_a_query_that_does_not_depend_on_the_text_is_accepted(check, query):
     check(query)
+
+
+@pytest.mark.parametrize(
+    ("result", "refused"),
+    [
+        ("upper(v) = 'X'", ["x  "]),
+        ("lower(substr(v, 2)) IN ('y', 'yz')", ["xy "]),
+        ("left(v, 2) = 'xy'", []),
+        ("left(v, 2) = v", ["x  ", "xy "]),
+        ("upper(v) = v", []),
+        ("length(left(v, 2))", ["x  "]),
+        ("replace(v, ' ', '') = 'x'", []),
+        ("split_part(v, 'x', 2) = 'y'", ["xy "]),
+        ("upper(v) LIKE '%Y'", ["xy "]),
+        ("upper(v) LIKE 'X%' OR v LIKE 'x' OR trim(upper(v)) = 'X'", []),
+        ("v || 'a'", ["x  ", "xy "]),
+    ],
+)
+def test_padding_is_followed_through_text_functions(result, refused):
+    types, shape = {"v": "VARCHAR"}, Shape({"v": Shape(source_type="character(3)")})
+    padded = QueryInput("t", "t", TopicColumns(types, shape=shape), types)
+    with duckdb.connect(config={"threads": 1}) as connection:
+        guards = checked_guards(connection, f"SELECT {result} FROM t", [padded])["t"]
+    assert [v for v in ("x  ", "xy ", "xyz") if not all(one.required.accepts(v, ()) for one in guards)] == refused

@@ -17,8 +17,18 @@ from uuid import UUID
 from magnetar.client._producer.validation import MESSAGE_BYTES_MAX
 from magnetar.client._schema.codecs import as_json
 from magnetar.client.errors import InvalidArgument, MagnetarError
+from magnetar.client.schema import PREFIX_BYTES
 from magnetar.pipelines._model.deletions import Deletion
-from magnetar.pipelines._model.json_values import DELETIONS, DecimalFromText, key_text, object_of, text_of, to_json
+from magnetar.pipelines._model.json_values import (
+    DELETIONS,
+    DecimalFromText,
+    LongNumber,
+    key_text,
+    object_of,
+    text_of,
+    to_json,
+    with_floats,
+)
 from magnetar.pipelines._model.state_values import decode_value, encode_value
 from magnetar.pipelines._model.steps import EachStep, SqlStep
 from magnetar.pipelines._model.topic_schema import NO_RULES, Shape, completed, typed, with_decimals
@@ -85,6 +95,7 @@ class Targets(Protocol):
 
     def check(self, target: str, results: Sequence[Mapping[str, Any]]) -> None: ...
     def binary_columns(self, target: str) -> Collection[str]: ...
+    def key_columns(self, step: EachStep | SqlStep) -> tuple[str, ...]: ...
     def note_keys(self, step: EachStep | SqlStep, key: str | bytes | None, results: Sequence[Any]) -> None: ...
     def deletion(self, step: EachStep | SqlStep, key: Any, row: InputRow) -> StepResult: ...
     def passed_on(self, step: EachStep | SqlStep, row: InputRow) -> list[StepResult]: ...
@@ -190,7 +201,7 @@ def call(
     if row.payload in DELETIONS:
         return targets.passed_on(step, row), {}
     try:
-        columns = object_of(row.payload, json.loads) if row.value is None else _decoded(step, row.value, shape)
+        columns = object_of(row.payload, with_floats) if row.value is None else _decoded(step, row, shape)
     except (ValueError, RecursionError) as error:
         remedy = '; pass errors="dead-letter" to each() to skip such rows' if step.errors == "stop" else ""
         raise _failed(f"a row cannot be read: {error}{remedy}", step, row) from None
@@ -201,7 +212,7 @@ def call(
         raise _failed(f"the function raised {type(error).__name__}: {error}", step, row) from error
     try:
         if row.value is not None and (binary := targets.binary_columns(step.target or "")):
-            returned = _with_bytes(returned, binary, {*_hex_texts(row.value, shape)})
+            returned = _with_bytes(returned, binary, {*_hex_texts(row.value, shape)}, targets.key_columns(step))
         return _results(step, row, returned, targets), state.take_changes()
     except (ArithmeticError, TypeError, ValueError, RecursionError) as error:
         state.undo()
@@ -222,10 +233,12 @@ def _hex_texts(value: Any, shape: Shape) -> Iterator[str]:
         yield value
 
 
-def _with_bytes(value: Any, columns: Collection[str], texts: Collection[str]) -> Any:
+def _with_bytes(value: Any, columns: Collection[str], texts: Collection[str], key: Sequence[str] = ()) -> Any:
     """Restores the bytes that a function passes on to binary columns, which would store the digits of their text."""
     if isinstance(value, list):
-        return [_with_bytes(one, columns, texts) for one in value]
+        return [_with_bytes(one, columns, texts, key) for one in value]
+    if isinstance(value, Deletion) and key:
+        return Deletion(_with_bytes(value.key if isinstance(value.key, dict) else {key[0]: value.key}, columns, texts))
     if isinstance(value, dict):
         return value | {name: _with_bytes(value[name], (), texts) for name in value if str(name).lower() in columns}
     return bytes.fromhex(value) if isinstance(value, str) and value in texts else value
@@ -235,9 +248,10 @@ def _failed(reason: str, step: EachStep, row: InputRow) -> StepFailed:
     return StepFailed(f"{reason}: step=`{step.name}` {row.described}")
 
 
-def _decoded(step: EachStep, value: dict[str, Any], shape: Shape) -> dict[str, Any]:
+def _decoded(step: EachStep, given: InputRow, shape: Shape) -> dict[str, Any]:
     """Returns a copy of a row that has a schema, because functions may change their row."""
-    row = completed(_copied(value), shape)
+    is_json = given.sent is not None and given.sent[PREFIX_BYTES:] == given.payload
+    row = completed(object_of(given.payload, with_floats) if is_json else _copied(given.value), shape)
     found: dict[str, Any] = typed(row, shape) if step.typed else _as_text(with_decimals(row, shape))
     return found
 
@@ -257,7 +271,7 @@ def _as_text(value: Any) -> Any:
         return {key: _as_text(one) for key, one in value.items()}
     if isinstance(value, list):
         return list(map(_as_text, value))
-    if value is None or isinstance(value, str | int | float | DecimalFromText):
+    if value is None or isinstance(value, str | int | float | DecimalFromText | LongNumber):
         return value
     if isinstance(value, Decimal):
         found = DecimalFromText(value)

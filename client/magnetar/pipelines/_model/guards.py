@@ -11,6 +11,7 @@ from decimal import Context, Decimal
 from typing import Any, NamedTuple
 
 from magnetar.pipelines._model.json_values import LongNumber, json_text
+from magnetar.pipelines._model.sql.padding import TextCall, applied
 
 _INTEGER_DIGITS_MAX = 400
 
@@ -26,14 +27,20 @@ class RequiredText(NamedTuple):
         refusal: The error with which any other value stops the query.
         is_json: Whether the query reads the value as JSON.
         has_items: Whether the query may read the items of a list instead of the list.
+        calls: The functions that the query applies to a padded value before the operation.
     """
 
     pattern: str
     refusal: str
     is_json: bool
     has_items: bool
+    calls: tuple[TextCall, ...] = ()
 
     def accepts(self, value: Any, keys: Sequence[str | None]) -> bool:
+        if self.calls:
+            value, unpadded = applied(self.calls, value), applied(self.calls, value.rstrip(" "))
+            if value == unpadded:
+                return True
         texts = map(json_text, self._parts(value, keys)) if self.is_json else [value]
         return all(re.fullmatch(self.pattern, one, re.DOTALL) for one in texts)
 

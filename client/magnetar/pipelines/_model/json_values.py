@@ -52,6 +52,15 @@ def _number(text: str) -> float | LongNumber:
     return value if Decimal(repr(value)) == exact else exact
 
 
+def nearest_float(text: str) -> float | LongNumber:
+    """Parses a number as a float, unless that would turn it into infinity or zero."""
+    value = float(text)
+    return value if value and not math.isinf(value) else _number(text)
+
+
+with_floats: Callable[[str], Any] = json.JSONDecoder(parse_float=nearest_float).decode
+"""Parses JSON for a function."""
+
 _DECODER = json.JSONDecoder(parse_float=_number)
 _scan: Callable[[str, int], tuple[Any, int]] = _DECODER.scan_once  # type: ignore[attr-defined]
 

@@ -43,7 +43,8 @@ _ONE_SPELLING = {
 _PADDED = re.compile(r"character(\(\d+\))?|bpchar")
 """The original types whose text ends in spaces that are not part of the value."""
 
-_READS_END = re.compile(r"len|(char(acter)?_)?length|right|reverse|ends_with|suffix|\|\|")
+_READS_END = re.compile(r"len|(char(acter)?_)?length|right|reverse|ends_with|suffix|\|\||md5|lpad|repeat|string_agg")
+_LIKE = re.compile(r"!?~~\*?")
 
 _DIGESTS = re.compile(r"md5\w*|sha\d+|hash")
 
@@ -87,7 +88,7 @@ def checked_guards(
             refusal = f"{_explained(one, use, fault, is_step=step is not None)} ({details})"
             if (pattern := _harmless_text(one, use, fields)) is None:
                 raise InvalidArgument(refusal)
-            required = RequiredText(pattern, refusal, use.origin.is_json, use.origin.is_part)
+            required = RequiredText(pattern, refusal, use.origin.is_json, use.origin.is_part, use.origin.calls or ())
             found[one.input.topic].add(Guard(path_text(one.field.path), use.origin.keys, required=required))
         elif use.origin.is_json and (places := _places(use)) is not None:
             bounds = use.bounds if one.is_declared or use.origin.is_part else ()
@@ -141,9 +142,7 @@ def _text_fault(one: _Opaque, use: Use, fields: Sequence[_Opaque]) -> str | None
     """Returns what is wrong with a use of a value's text. Text functions are allowed, because they can parse it."""
     type = one.field.shape.source_type
     if _PADDED.fullmatch(type):
-        is_compared = use.texts or (use.kind == "equality" and not _is_alike(one, use, fields))
-        is_read = use.kind == "call" and _READS_END.fullmatch(use.detail)
-        return "take the spaces that pad its values for text" if is_compared or is_read else None
+        return "take the spaces that pad its values for text" if _reads_padding(one, use, fields) else None
     if use.kind == "order":
         return "order its values as text, in which 9 is above 100"
     if use.kind == "equality" and (_SPELLED.match(type) or (_NUMBERS.match(type) and not _is_alike(one, use, fields))):
@@ -151,6 +150,23 @@ def _text_fault(one: _Opaque, use: Use, fields: Sequence[_Opaque]) -> str | None
     if use.kind == "literal" and type in ("json", "jsonb") and not _is_unambiguous(one, use):
         return f"compare its JSON text with {use.detail[:60]!r}"
     return "round its values" if _places(use) is not None and not type.endswith(",0)") else None
+
+
+def _reads_padding(one: _Opaque, use: Use, fields: Sequence[_Opaque]) -> bool:
+    if use.kind != "call":
+        return bool(use.texts) or (use.kind == "equality" and not _is_alike(one, use, fields))
+    # PostgreSQL's LIKE sees the padding of a column too, but the result of a function has none there.
+    is_anchored = _LIKE.fullmatch(use.detail) and not all(text.endswith("%") for text in use.texts)
+    return bool(_READS_END.fullmatch(use.detail) or (use.origin.calls and is_anchored))
+
+
+def _harmless_padding(use: Use) -> str:
+    """Returns a pattern for the values whose padding does not change the result of a use."""
+    texts = "|".join(map(re.escape, use.texts))
+    if use.kind == "call" and _LIKE.fullmatch(use.detail):
+        like = f"(?{'i' * use.detail.endswith('*')}:{texts.replace('%', '.*').replace('_', '.')})"
+        return rf".*(?<! )|(?!{like} *\Z).*"
+    return rf"(?!({texts}) +\Z).*" if use.texts and use.kind != "call" else r".*(?<! )"
 
 
 def _is_alike(one: _Opaque, use: Use, fields: Sequence[_Opaque]) -> bool:
@@ -162,7 +178,7 @@ def _is_alike(one: _Opaque, use: Use, fields: Sequence[_Opaque]) -> bool:
 def _harmless_text(one: _Opaque, use: Use, fields: Sequence[_Opaque]) -> str | None:
     """Returns a pattern for the values with which a refused use is right, or None if there are no such values."""
     if _PADDED.fullmatch(one.field.shape.source_type) and not use.origin.is_json:
-        return rf"(?!({'|'.join(map(re.escape, use.texts))}) +\Z).*" if use.texts else r".*(?<! )"
+        return _harmless_padding(use)
     if one.field.is_inferred or one.may_be_decimal or None in use.origin.keys or not _is_alike(one, use, fields):
         return None
     if use.origin.is_json:  # Only a string has a text of its own, which differs from its JSON text.
@@ -225,7 +241,8 @@ def _traced(
     tables: dict[str, dict[str, Value]] = {one.name: defaultdict(frozenset) for one in inputs}
     for at, (input, field) in enumerate(fields):
         place = tuple(name.lower() for name in field.path[1:] if name)
-        tables[input.name][field.path[0]] |= {Origin(at, place, field.type == JSON)}
+        calls = () if _PADDED.fullmatch(field.shape.source_type) else None
+        tables[input.name][field.path[0]] |= {Origin(at, place, field.type == JSON, calls=calls)}
     with connection.cursor() as cursor:
         for one in inputs:
             nulls = ", ".join(f"NULL::{type} AS {quoted(name)}" for name, type in one.types.items())

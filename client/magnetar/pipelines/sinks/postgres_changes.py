@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any
 
 import pyarrow as pa
 
-from magnetar.pipelines.sinks import RowsRejected
+from magnetar.pipelines.sinks import RowsRejected, SinkRejected
 from magnetar.pipelines.sinks.column_types import Column
 from magnetar.pipelines.sinks.fitting import Changes, problem_with
 from magnetar.pipelines.sinks.ordering import Order
@@ -53,9 +53,15 @@ SELECT
 """
 """Returns whether a change can have side effects, through a trigger, a rule, a view or the action of a foreign key."""
 
+_MAY_IGNORE_DELETIONS = """
+SELECT 1 FROM pg_class c WHERE oid = to_regclass($1) AND row_security_active(oid) AND NOT relhasrules
+    AND NOT EXISTS (SELECT FROM pg_trigger WHERE tgrelid = c.oid AND tgtype & 11 = 11)
+"""
+"""Returns a row if policies apply, unless a rule or a BEFORE DELETE trigger (11) may keep deleted rows on purpose."""
+
 
 class TableChanges:
-    """The statements for one table. They raise psycopg.Error or RowsRejected.
+    """The statements for one table. They raise psycopg.Error, RowsRejected or SinkRejected.
 
     Args:
         target: The name of the sink, for errors.
@@ -90,6 +96,12 @@ class TableChanges:
         self._database.execute("SET CONSTRAINTS ALL DEFERRED")
         if order is not Order.NET_EFFECT:
             self._apply_in_steps(changes, order)
+            if len(changes.deleted) and self._database.execute(_MAY_IGNORE_DELETIONS, (self._table,)).fetchall():
+                keys = self._staged("_magnetar_absent", changes.deleted)
+                if len(changes.rows):
+                    present = self._staged("_magnetar_present", changes.rows.select(changes.key))
+                    self._database.execute(delete_keys(keys, present, changes.key))
+                self._check_deleted(keys, changes.key)
         else:
             self._apply_net_effect(changes)
         self._database.execute("SET CONSTRAINTS ALL IMMEDIATE")  # Otherwise deferred constraints fail at the commit.
@@ -98,8 +110,16 @@ class TableChanges:
         if len(changes.deleted):
             keys = self._staged("_magnetar_keys", changes.deleted)
             self._database.execute(delete_keys(self._table, keys, changes.key))
+            if self._database.execute(_MAY_IGNORE_DELETIONS, (self._table,)).fetchall():
+                self._check_deleted(keys, changes.key)
         if len(changes.rows):
             self._insert(changes)
+
+    def _check_deleted(self, keys: str, key: Sequence[str]) -> None:
+        """Raises SinkRejected if one of these keys remains. A policy makes DELETE skip a row without an error."""
+        query = f"SELECT 1 FROM {self._table} JOIN {keys} USING ({quoted_list(key)}) LIMIT 1"
+        if self._database.execute(query).fetchall():
+            raise SinkRejected(f"{self._target}: row-level security prevents a deletion: add a policy FOR DELETE")
 
     def _apply_in_steps(self, changes: Changes, order: Order) -> None:
         """Runs a statement for each step. The loop runs in the server, which saves a round trip for each."""

@@ -15,6 +15,7 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from decimal import Decimal
 from typing import Any, Literal, NamedTuple, TypeAlias
 
+from magnetar.pipelines._model.sql.padding import TextCall, have_one_width, text_call
 from magnetar.pipelines._model.sql.syntax import Node, column_path, expression, named, nodes
 
 ORDERED_STRING = r'"[^\x00-"\\]*"'
@@ -54,6 +55,7 @@ class Origin(NamedTuple):
         keys: The keys that were extracted from it as JSON. None stands for a key that is not constant.
         is_json: Whether DuckDB has it as JSON, as opposed to VARCHAR.
         is_part: Whether it was extracted as JSON, by keys or by positions in lists.
+        calls: The functions that were applied to a padded field. None for a field without padding.
     """
 
     field: int
@@ -61,6 +63,7 @@ class Origin(NamedTuple):
     is_json: bool
     keys: tuple[str | None, ...] = ()
     is_part: bool = False
+    calls: tuple[TextCall, ...] | None = None
 
 
 Value: TypeAlias = frozenset[Origin]
@@ -81,7 +84,7 @@ class Use(NamedTuple):
         others: The fields in all operands of an equality, with None for an operand that has no field. An ordering has
             only that None, for which a constant JSON string does not count.
         bounds: The constant numbers that the result of a cast is compared with.
-        texts: The other operands of an equality or ordering, if all of them are constant text.
+        texts: The other operands of an equality, an ordering or a call, if all of them are constant text.
     """
 
     origin: Origin
@@ -232,6 +235,11 @@ class _Tracer:
         if node["type"] == "CASE_EXPR":
             return self._case(node, row)
         children = node.get("children") or ([node["child"]] if "child" in node else [])
+        if _name(node) in ("array_extract", "list_extract") and _name(children[0]) == "string_split":
+            operands = [*children[0]["children"], children[1]]  # The macro split_part expands to this.
+            values = [self._value(one, row) for one in operands]
+            self._apply("string_split", operands, values)
+            return _with_call(values[0], "split_part", operands[1:])
         others = [one for one in children if _number(one) is None]
         if _COMPARING.fullmatch(_name(node)) and [*map(_name, others)] == ["__cast"] and len(children) > 1:
             bounds = tuple(number for one in children if (number := _number(one)) is not None)
@@ -254,7 +262,9 @@ class _Tracer:
             found = self._value(operand, row)
             if node["return_type"]["id"] != "VARCHAR" == operand["return_type"]["id"]:  # This takes a document apart.
                 found = _extracted(found, None)
-            return frozenset(one._replace(is_json=True) for one in found if _has_json(node["return_type"]))
+            return frozenset(
+                one._replace(is_json=True) for one in found if _has_json(node["return_type"]) and not one.calls
+            )
         for one in checks:
             self._value(one["when_expr"], row)
         return self._merged([self._value(one, row) for one in (*(c["then_expr"] for c in checks), node["else_expr"])])
@@ -311,8 +321,8 @@ class _Tracer:
             for text in filter(None, map(_literal, children)):
                 self._use(merged, "literal", text)
         elif not (_PASSING.fullmatch(name) or (name in _OF_LISTS and type == "LIST")):
-            self._use(merged, "call", name)
-            return _NONE
+            self._use(merged, "call", name, texts=texts)
+            return _with_call(values[0], name, children[1:])
         return _anywhere(merged) if re.search("^struct_|^row$|entries|zip", name) else merged
 
     def _merged(self, values: Iterable[Value]) -> Value:
@@ -323,6 +333,8 @@ class _Tracer:
     def _equate(self, values: Sequence[Value], texts: tuple[str, ...] = ()) -> None:
         fields: set[int | None] = set() if all(value - {_PARSED} for value in values) else {None}
         merged = _NONE.union(*values) - {_PARSED}
+        if not have_one_width([one.calls or () for one in merged]):
+            fields.add(None)
         self._use(merged, "equality", others=frozenset(fields.union(one.field for one in merged)), texts=texts)
 
     def _use(
@@ -335,6 +347,20 @@ class _Tracer:
         texts: tuple[str, ...] = (),
     ) -> None:
         self.uses += [Use(one, kind, detail, others, bounds, texts) for one in sorted(value - {_PARSED}, key=str)]
+
+
+def _with_call(value: Value, name: str, arguments: Sequence[Node]) -> Value:
+    """Returns the padded fields whose padding may remain in the result of a function."""
+    padded = [one for one in value if one.calls is not None and not one.is_json]
+    if not padded or (call := text_call(name, list(map(_constant, arguments)))) is None:
+        return _NONE
+    return frozenset(one._replace(calls=(*(one.calls or ()), call)) for one in padded)
+
+
+def _constant(node: Node) -> str | int | None:
+    if (number := _number(node)) is not None:
+        return int(number)
+    return _literal(node) if _has_text(node.get("return_type") or node.get("value")) else None
 
 
 def _column(row: Sequence[Value], index: int) -> Value:
@@ -352,7 +378,9 @@ def _anywhere(value: Value) -> Value:
 
 def _extracted(value: Value, path: str | None) -> Value:
     return frozenset(
-        Origin(one.field, (), True, (*one.keys, *_keys_in(path)), is_part=True) for one in value - {_PARSED}
+        Origin(one.field, (), True, (*one.keys, *_keys_in(path)), is_part=True)
+        for one in value - {_PARSED}
+        if not one.calls
     )
 
 
