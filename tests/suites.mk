@@ -74,5 +74,5 @@ $(VENV)/debian/etc/pip.conf: | $(VENV)/bin/python
 # The Debian system has no network access in the tests, so download all wheels that the installation needs in advance.
 $(VENV)/debian/.ready: pyproject.toml $(VENV)/debian/etc/pip.conf
 	$(BIN)/python -m pip download --quiet --disable-pip-version-check --python-version 3.11 --only-binary :all: \
-		--dest $(VENV)/debian/srv/wheels '.[server]' hatchling
+		--dest $(VENV)/debian/srv/wheels ".[$$(sed -n 's/^ARG EXTRAS=//p' deploy/Dockerfile)]" hatchling
 	@touch $@
