@@ -9,7 +9,7 @@ import subprocess
 import sys
 import time
 from collections.abc import AsyncIterator, Callable, Iterator
-from contextlib import suppress
+from contextlib import aclosing, suppress
 from pathlib import Path
 
 import pytest
@@ -18,7 +18,7 @@ from taskiq.exceptions import NoResultError, SendTaskError
 from taskiq.kicker import AsyncKicker
 from taskiq.receiver import Receiver
 
-from magnetar.client import LATEST, Client, connect
+from magnetar.client import LATEST, Client, ProducerFenced, connect
 from magnetar.client.testing import wait_until_empty
 from magnetar.integrations.taskiq import MagnetarBroker
 from magnetar.wire.names import DUE_PROPERTY
@@ -219,3 +219,16 @@ async def test_a_task_does_not_time_out_in_the_prefetch_buffer_of_taskiq(
         finished.set()
         await worker
         await broker.shutdown()
+
+
+async def test_a_task_that_fails_to_requeue_itself_is_delivered_again(app: App) -> None:
+    await app.send("gated", 1)
+    async with aclosing(app.broker.listen()) as tasks, asyncio.timeout(3 * PATIENCE_S):
+        task = await anext(tasks)
+        async with app.client.producer(app.topic, access="exclusive"):
+            with pytest.raises(ProducerFenced):
+                await Context(app.broker.formatter.loads(task.data), app.broker).requeue()
+        await task.ack()
+        assert (await app.client.admin.subscriptions.describe(app.topic, "workers")).backlog_messages == 1
+        await (await anext(tasks)).ack()
+    await app.drained()

@@ -14,7 +14,7 @@ Start the workers with `taskiq worker MODULE:broker`.
 from __future__ import annotations
 
 import logging
-from collections.abc import AsyncGenerator, Callable, Mapping
+from collections.abc import AsyncGenerator, Awaitable, Callable, Mapping
 from contextlib import AsyncExitStack, suppress
 from functools import partial
 from typing import Any
@@ -35,6 +35,9 @@ except ImportError as error:
     raise ImportError("MagnetarBroker needs the package taskiq: install magnetar[taskiq]") from error
 
 __all__ = ["MagnetarBroker"]
+
+FAILED_REQUEUES_MAX = 10_000
+"""Limit on remembered failures. Those of tasks that were acknowledged before they ran are never looked up."""
 
 log = logging.getLogger("magnetar.client")
 
@@ -72,6 +75,8 @@ class MagnetarBroker(AsyncBroker):
         self._dead_letter = dead_letter
         self._ack_timeout = ack_timeout
         self._open: tuple[Client, Producer] | None = None
+        self._failed_requeues: dict[str, None] = {}
+        """The ids of the tasks that `Context.requeue` could not store. Taskiq acknowledges them regardless."""
 
     async def startup(self) -> None:
         """Connects to the cluster, and then runs Taskiq's startup handlers, which may already send tasks.
@@ -110,7 +115,15 @@ class MagnetarBroker(AsyncBroker):
             MagnetarError: Any error that `Producer.send` raises.
         """
         _, producer = self._opened()
-        await producer.send(message.message, deliver_after=self._delay_s(message))
+        try:
+            await producer.send(message.message, deliver_after=self._delay_s(message))
+        except BaseException:
+            if "X-Taskiq-requeue" in message.labels:
+                if len(self._failed_requeues) >= FAILED_REQUEUES_MAX:
+                    del self._failed_requeues[next(iter(self._failed_requeues))]
+                self._failed_requeues[message.task_id] = None
+            raise
+        self._failed_requeues.pop(message.task_id, None)
 
     def _delay_s(self, message: BrokerMessage) -> float | None:
         """Returns how long to postpone this run of a task.
@@ -145,9 +158,21 @@ class MagnetarBroker(AsyncBroker):
         ).__aenter__()
         try:
             async for message in queue:
-                yield _task_of(queue, message)
+                yield _task_of(message, partial(self._finish, queue, message))
         finally:
             queue.stop()
+
+    async def _finish(self, queue: QueueConsumer, message: Message) -> None:
+        """Acknowledges a task, or nacks it if it has failed to requeue itself."""
+        is_kept = False
+        if self._failed_requeues:
+            with suppress(Exception):  # The id is not listed, or Taskiq has already logged that it cannot parse this.
+                del self._failed_requeues[self.formatter.loads(message.payload).task_id]
+                is_kept = True
+        try:
+            await (queue.nack(message) if is_kept else queue.ack(message))
+        except RetriableError as error:  # Taskiq would only leave the exception in a task that nothing awaits.
+            log.warning("a task may run again: %s", error)
 
     def _opened(self) -> tuple[Client, Producer]:
         if self._open is None:
@@ -169,19 +194,12 @@ class _TimedTask(AckableMessage):
         return super().__getattribute__(name)
 
 
-def _task_of(queue: QueueConsumer, message: Message) -> AckableMessage:
-    source, ack = message.batch.source, partial(_ack, queue, message)
+def _task_of(message: Message, ack: Callable[[], Awaitable[None]]) -> AckableMessage:
+    source = message.batch.source
     if not isinstance(source, AckTimeoutFetcher):
         return AckableMessage(data=message.payload, ack=ack)
     source.pause(message.batch, message.index)
     return _TimedTask(data=message.payload, ack=ack, start=partial(source.restart, message.batch, message.index))
-
-
-async def _ack(queue: QueueConsumer, message: Message) -> None:
-    try:
-        await queue.ack(message)
-    except RetriableError as error:  # Taskiq would only leave the exception in a task that nothing awaits.
-        log.warning("a task may run again: %s", error)
 
 
 def _seconds(labels: Mapping[str, Any], name: str) -> float | None:
