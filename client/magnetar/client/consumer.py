@@ -353,8 +353,11 @@ class Consumer(Receiver[ValueT_co]):
             for message in self._core.created_messages()
         ):
             return nothing_to_do()  # The message was received before a seek and will be redelivered.
-        if isinstance(fetcher, StreamFetcher) and not cursor_version_of(id):
-            fetcher.warn_if_ambiguous(id.offset)
+        if isinstance(fetcher, StreamFetcher):
+            if fetcher.precedes_restart(id):
+                return nothing_to_do()
+            if not cursor_version_of(id):
+                fetcher.warn_if_ambiguous(id.offset)
         return fetcher.ack_up_to(id.offset)
 
     def stop(self) -> None:

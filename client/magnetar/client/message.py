@@ -207,7 +207,7 @@ class Message(Generic[ValueT_co]):
     def id(self) -> MessageId:
         batch = self._batch
         if batch.cursor_version and batch.hold is None:  # A queue cannot acknowledge by id.
-            return received_id(batch.shard, batch.offsets[self._index], batch.cursor_version)
+            return received_id(batch.shard, batch.offsets[self._index], batch.cursor_version, batch.generation)
         return MessageId(batch.shard, batch.offsets[self._index])
 
     @property
@@ -306,11 +306,12 @@ class Message(Generic[ValueT_co]):
         batch = self._batch
         if batch.returned and batch.indices[self._index] in batch.returned:
             return
-        if error is None:
+        if error is None and not (batch.committing and batch.indices[self._index] in batch.committing):
             batch.source.ack(batch, self._index)
             return
-        if isinstance(error, KeyboardInterrupt | GeneratorExit):
-            # The program is exiting or the enclosing generator is closing. This is not a failed attempt.
+        if error is None or isinstance(error, KeyboardInterrupt | GeneratorExit):
+            # The application has stopped waiting for a commit that may still fail, the program is exiting, or the
+            # enclosing generator is closing. This is not a failed attempt.
             batch.source.interrupted(batch, self._index)
         else:
             batch.source.nack(batch, self._index, reason=reason_of(error))
@@ -382,6 +383,8 @@ class MessageBatch(Generic[ValueT_co]):
     All parts and copies of the delivery share the set. The redelivery count cannot replace it: a postponed message
     comes back with the same count, and a delivery that has timed out can otherwise still be acknowledged.
     """
+    committing: set[int] | None = None
+    """Like `returned`, for the messages of transactions whose commit has begun and has not succeeded."""
 
     def __copy__(self) -> Self:
         return self
@@ -624,7 +627,7 @@ class MessageBatch(Generic[ValueT_co]):
     def _inherit(self, whole: MessageBatch) -> None:
         self.decode, self.cursor_version = whole.decode, whole.cursor_version
         self.is_key_ordered, self.excused = whole.is_key_ordered, whole.excused
-        self.returned = whole.returned
+        self.returned, self.committing = whole.returned, whole.committing
 
     def _note_returned(self, index: int | None = None) -> None:
         """Records that the application has given back the message at this index, or all messages."""

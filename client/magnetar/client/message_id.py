@@ -22,7 +22,7 @@ class _Received:
     The version is not a field of the id, so it takes no part in comparisons, hashes or text.
     """
 
-    __slots__ = ("_cursor_version",)
+    __slots__ = ("_cursor_version", "_generation")
 
 
 @dataclass(frozen=True, slots=True)
@@ -83,11 +83,17 @@ class MessageId(_Received):
         return None, None
 
 
-def received_id(shard: int, offset: int, cursor_version: int) -> MessageId:
+def received_id(shard: int, offset: int, cursor_version: int, generation: int | None = None) -> MessageId:
     """Returns the id of a message that a cursor with this version has delivered."""
     id = MessageId(shard, offset)
     object.__setattr__(id, "_cursor_version", cursor_version)
+    object.__setattr__(id, "_generation", generation)
     return id
+
+
+def generation_of(id: MessageId) -> int | None:
+    """Returns the generation of the fetcher that delivered the message. Text, copies and pickles do not keep it."""
+    return getattr(id, "_generation", None)
 
 
 def cursor_version_of(id: MessageId) -> int:

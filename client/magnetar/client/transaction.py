@@ -249,6 +249,7 @@ class Transaction(OnlyAsync):
         if not self._calls and not self._acks:
             self._phase = _Phase.COMMITTED
             return
+        self._acks.note_committing()
         commit = self._coordinator.tasks.spawn(self._commit(), name="commit a transaction")
         commit.add_done_callback(self._commit_ended)
         try:

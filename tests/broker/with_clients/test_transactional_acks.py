@@ -278,3 +278,30 @@ async def test_neither_its_block_nor_its_batch_acknowledges_a_returned_message(c
         [cursor] = (await client.admin.subscriptions.describe(TOPIC, "s")).shards
         assert cursor.backlog_messages == backlog
         await consumer.ack(again)
+
+
+async def test_an_id_from_before_a_failed_transaction_acknowledges_nothing(client, consume):
+    consumer = await consume("stream")
+    first, _, old = await take(consumer, 3)
+    await fail_with(client, first)
+    *_, new = await take(consumer, 3)
+    for message, left in ((old, 3), (new, 0)):
+        await consumer.ack(message.id)
+        assert await backlog(client) == left
+
+
+@pytest.mark.parametrize("commits", [False, True])
+async def test_a_block_that_ends_during_the_commit_leaves_its_message_to_the_transaction(client, consume, commits):
+    consumer = await consume("queue")
+    message, *others = await take(consumer, 3)
+    async with message:
+        waiting = await hold(client, message)
+    for other in others:
+        await consumer.ack(other)
+    if commits:
+        await waiting.commit()
+        assert await backlog(client) == 0
+        await assert_silent(consumer)
+    else:
+        await waiting.abort()
+        assert await payloads(consumer, 1) == [b"0"]

@@ -482,3 +482,15 @@ async def test_a_nack_from_a_thread_precedes_the_handlers_return(client, queue, 
         patch.setattr(loop, "run_in_executor", already_finished)
         await queue.run(handle, stop_on=())
     assert not shard.subscriptions["w"].acked
+
+
+async def test_a_handler_may_return_an_async_generator_that_it_has_started(client, queue, shard) -> None:
+    await send(client, b"0")
+
+    async def handle(message: Message) -> object:
+        queue.stop()
+        await anext(pages := yields_later(message))
+        return pages
+
+    await queue.run(handle, stop_on=())
+    assert len(shard.subscriptions["w"].acked) == 1

@@ -8,10 +8,11 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Callable, Coroutine, Hashable
+from collections.abc import Awaitable, Callable, Coroutine, Hashable
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from contextvars import copy_context
+from dis import opname
 from inspect import (
     CORO_CREATED,
     GEN_CREATED,
@@ -246,7 +247,7 @@ class WorkerTask:
         else:
             result = await self._call_in_thread(message)
         if isawaitable(result):
-            result = await result
+            result = await (result if self._core.run_in_loop is None else _with_posted_calls(result))
         if result is not None:
             _check_started(result)
 
@@ -345,6 +346,26 @@ class WorkerTask:
             self._threads.shutdown(wait=False, cancel_futures=True)
 
 
+async def _with_posted_calls(handling: Awaitable[object]) -> object:
+    """Awaits a handler of the blocking client, and then lets the loop run the acks and nacks that it has posted."""
+    try:
+        result = await handling
+    except Exception:
+        await asyncio.sleep(0)
+        raise
+    await asyncio.sleep(0)
+    return result
+
+
+def _is_unstarted(generator: Any) -> bool:
+    """Returns whether no code of an async generator has run. Python 3.11 has no `ag_suspended`."""
+    if (frame := generator.ag_frame) is None or generator.ag_running:
+        return False
+    if hasattr(generator, "ag_suspended"):
+        return not generator.ag_suspended
+    return bool(opname[frame.f_code.co_code[frame.f_lasti]] != "YIELD_VALUE")
+
+
 def _check_started(result: object) -> None:
     """Raises TypeError if a handler has returned its work instead of doing it, as a wrapped generator function does."""
     if iscoroutine(result) and getcoroutinestate(result) == CORO_CREATED:
@@ -354,6 +375,6 @@ def _check_started(result: object) -> None:
         # Unlike a lambda, a function can do its work and then return a generator expression.
         is_work = result.__name__ != "<genexpr>" or result.__qualname__.endswith("<lambda>.<locals>.<genexpr>")
     else:
-        is_work = isasyncgen(result) and getattr(result, "ag_frame", None) is not None
+        is_work = isasyncgen(result) and _is_unstarted(result)
     if is_work:
         raise TypeError("the handler returned a generator whose code has not run: iterate over it, or return None")

@@ -301,7 +301,7 @@ class QueueFetcher(SubscriptionFetcher):
             self._progress.release_batch(batch)
 
     def _arrived(self, batch: MessageBatch, delivery: broker_pb2.Delivery) -> None:
-        batch.is_key_ordered, batch.returned = self._is_key_ordered, set()
+        batch.is_key_ordered, batch.returned, batch.committing = self._is_key_ordered, set(), set()
         if excused := delivery.excused:
             batch.excused = dict(zip(excused[::2], excused[1::2], strict=False))
         self._buffer(batch, delivery)

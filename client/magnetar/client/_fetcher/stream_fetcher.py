@@ -20,6 +20,7 @@ from magnetar.client._transport.lookup import ShardLocation
 from magnetar.client._transport.reconnect import LinkContext
 from magnetar.client.errors import InvalidArgument, TransactionAborted
 from magnetar.client.message import MessageBatch
+from magnetar.client.message_id import MessageId, cursor_version_of, generation_of
 from magnetar.v1 import broker_pb2
 
 log = logging.getLogger("magnetar.client")
@@ -47,6 +48,8 @@ class StreamFetcher(SubscriptionFetcher):
         """The deadline timer for releasing the shard, set while another consumer waits for it."""
         self._ambiguous_end = 0
         """The end of the offsets that the application received before the last seek, or 0 after the warning."""
+        self._restart_generation = 0
+        """The generation that began when a transaction last failed."""
 
     def _set_positions(self, positions: int) -> None:
         before = self.cursor_version
@@ -165,10 +168,17 @@ class StreamFetcher(SubscriptionFetcher):
         else:
             deferred.end(TransactionAborted("an earlier transaction failed, so the messages are delivered again"))
 
+    def precedes_restart(self, id: MessageId) -> bool:
+        """Returns whether the id is known to come from a delivery that a failed transaction has made void."""
+        if not self._restart_generation or (generation := generation_of(id)) is None:
+            return False
+        return generation < self._restart_generation and cursor_version_of(id) == self.cursor_version
+
     def start_over(self) -> None:
         """Delivers again everything that is not acknowledged, because a transaction has failed."""
         if not self._dead and self._finish is None and not self._progress.is_moving:
             self._forget(self._progress.start_over())
+            self._restart_generation = self.generation
             self._open_again("a transaction has failed")
 
     # --- handing a shard over to another consumer ---

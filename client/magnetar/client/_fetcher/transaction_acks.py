@@ -116,8 +116,15 @@ class QueueClaim(ShardClaim[QueueFetcher]):
         """Stops the ack timeouts of the messages, because the commit has a timeout of its own."""
         self.fetcher.pause_all(self._each())
 
+    def note_committing(self) -> None:
+        for batch, indices in self._messages:
+            if batch.committing is not None:
+                batch.committing.update(batch.indices[indices.start : indices.stop])
+
     def committed(self) -> None:
         for batch, indices in self._messages:
+            if batch.committing:
+                batch.committing.difference_update(batch.indices[indices.start : indices.stop])
             if len(indices) == len(batch):
                 self.fetcher.ack_batch(batch)
             else:
@@ -211,6 +218,12 @@ class TransactionAcks:
             claim = QueueClaim(fetcher) if isinstance(fetcher, QueueFetcher) else StreamClaim(fetcher)
             self.claims[fetcher] = claim
         return claim
+
+    def note_committing(self) -> None:
+        """Keeps a handler that returns before the commit has ended from acknowledging the messages."""
+        for claim in self.claims.values():
+            if isinstance(claim, QueueClaim):
+                claim.note_committing()
 
     def begin_commit(self) -> None:
         """Raises TransactionConflict or MessageTooLarge if the acknowledgements cannot succeed."""
