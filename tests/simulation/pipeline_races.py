@@ -7,6 +7,7 @@ from collections.abc import Awaitable, Callable, Sized
 from typing import Any, NamedTuple
 
 from simulation.gates import Gate
+from simulation.pipeline_table import SimulatedTable
 from simulation.races.race import replaced
 from simulation.rpc import ClientCall
 from simulation.world import World
@@ -14,6 +15,7 @@ from simulation.world import World
 from magnetar.pipelines._runtime.instance import PipelineInstance
 from magnetar.pipelines._state import checkpoint
 from magnetar.pipelines._state.changelog import PipelineLog
+from magnetar.pipelines.sinks import SinkUnavailable
 
 MACHINES = FIRST, SECOND = "machine0", "machine1"
 SETTLE_S = 4.0
@@ -109,7 +111,28 @@ async def silent_connection(race: PipelineRace) -> None:
     deliveries.open()
 
 
+async def unanswered_write(race: PipelineRace) -> None:
+    """The table stores its first write, but the response is lost."""
+    write = SimulatedTable.write
+
+    def losing(table: SimulatedTable, *arguments: Any) -> None:
+        is_first = not table.rows
+        write(table, *arguments)
+        if is_first:
+            raise SinkUnavailable("the response was lost")
+
+    with replaced(SimulatedTable, "write", losing):
+        await race.begin()
+
+
 RACES = {
     steps.__name__.replace("_", "-"): steps
-    for steps in (crash_before_commit, crash_in_commit, start_together, reset_after_results, silent_connection)
+    for steps in (
+        crash_before_commit,
+        crash_in_commit,
+        start_together,
+        reset_after_results,
+        silent_connection,
+        unanswered_write,
+    )
 }

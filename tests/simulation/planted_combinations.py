@@ -1,6 +1,6 @@
 """Planted bugs that show only where features meet. See `planted.py`.
 
-The fixed steps of a run's second stage find each of them, so `test_combinations.py` needs no lucky seed.
+The fixed steps of a run's second stage, or a race, find each of them, so `test_combinations.py` needs no lucky seed.
 """
 
 from __future__ import annotations

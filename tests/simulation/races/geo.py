@@ -5,12 +5,14 @@ from __future__ import annotations
 import asyncio
 from dataclasses import replace
 
+from simulation.gates import Gate
 from simulation.geo_history import SITES
-from simulation.geo_scenarios import REPORTED_S, TOPIC, Drill
+from simulation.geo_scenarios import NAME, REPORTED_S, TOPIC, Drill
 from simulation.geo_sites import NAMESPACE, REPLICATED
-from simulation.races.race import SMALL, Race
+from simulation.races.race import SMALL, Race, received
 
-from magnetar.client import LATEST, Client
+from magnetar.broker.geo.topic_subscriptions import TopicSubscriptions
+from magnetar.client import EARLIEST, LATEST, Client, Schema
 from magnetar.metadata.model.geo_records import GeoMode
 
 SHAPE = replace(SMALL, has_peer=True)
@@ -64,4 +66,59 @@ async def switch_with_unsent_message(race: Race, _client: Client) -> None:
     drill.expect("switch", await drill.read(sites.primary), drill.published)
 
 
-RACES = (child_overtakes_on_link, subscribe_before_failover, switch_with_unsent_message)
+async def child_report_overtakes(race: Race, client: Client) -> None:
+    """A parent's report of acknowledgements is still on its way at a failover. Its child's report could be faster."""
+    drill = await _replicated_topic(race)
+    await drill.consume(0)
+    parents = [one.shard for one in (await client.admin.topics.describe(TOPIC)).shards]
+    for parent in parents:
+        await client.admin.topics.split(TOPIC, parent)
+    await drill.publish(1)
+    await drill.copied()
+    await asyncio.sleep(REPORTED_S)
+    Gate(TopicSubscriptions, "send", only=lambda _, shard, *__: shard in parents)
+    await drill.consume(2)
+    await asyncio.sleep(2 * REPORTED_S)
+    await drill.lose_primary()
+    drill.expect("key order", await drill.consume(), drill.published)
+
+
+async def message_overtakes_schema(race: Race, client: Client) -> None:
+    """The link keeps losing a new schema, but would carry the message that follows it."""
+    drill, sites = await _replicated_topic(race), race.sites
+    sites.link.loses_request = lambda call: b"Unsent" in call.request
+    await client.admin.schemas.register("new", Schema.avro('{"type": "record", "name": "Unsent", "fields": []}'))
+    (message,) = await drill.publish(1)
+    await asyncio.sleep(REPORTED_S)
+    if message in await drill.read(sites.standby):
+        race.fail("schema: the standby has a message, but not the schema that was registered before it")
+    sites.link.mend()
+    await drill.copied()
+
+
+async def expire_at_standby(race: Race, client: Client) -> None:
+    """A consumer at the primary holds a message for longer than the TTL. The TTL is removed, and a failover follows."""
+
+    async def receive(new_primary: Client) -> list[bytes]:
+        async with new_primary.queue_consumer(TOPIC, subscription=NAME) as consumer:
+            return await received(consumer)
+
+    drill = await _replicated_topic(race)
+    async with client.queue_consumer(TOPIC, subscription=NAME, start=EARLIEST) as consumer:
+        await consumer.receive()
+        await client.admin.topics.policy(TOPIC, ttl=REPORTED_S)
+        await asyncio.sleep(REPORTED_S + 2 * SHAPE.trim_interval_s)
+        await client.admin.topics.policy(TOPIC, unset=["ttl"])
+        await asyncio.sleep(REPORTED_S + SHAPE.trim_interval_s)
+        await drill.lose_primary()
+    drill.expect("lost", await race.sites.at(race.sites.primary, receive), drill.published)
+
+
+RACES = (
+    child_overtakes_on_link,
+    subscribe_before_failover,
+    switch_with_unsent_message,
+    child_report_overtakes,
+    message_overtakes_schema,
+    expire_at_standby,
+)
