@@ -258,7 +258,6 @@ class OpenConsumer:
                 start_offset=attached.start_offset,
                 compacted_to=attached.compacted_to,
                 merged_at=attached.merged_at,
-                lost_ends=attached.lost_ends,
                 key_ordered=attached.key_ordered,
             )
         )

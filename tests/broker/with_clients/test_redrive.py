@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import AsyncIterator
+from unittest.mock import patch
 
 import pytest
 
@@ -10,6 +11,7 @@ from magnetar.broker.broker import Broker
 from magnetar.broker.stats.shard_owners import ShardOwners
 from magnetar.client import (
     EARLIEST,
+    LATEST,
     Client,
     ClusterUnavailable,
     DeadLetter,
@@ -85,10 +87,20 @@ async def test_only_the_subscription_that_failed_gets_them_as_they_were(client: 
 @pytest.mark.slow
 async def test_one_that_was_published_before_the_call_was_interrupted_is_stored_once(client: Client) -> None:
     await fail(client, b"1", b"2")
-    await client.admin.topics.redrive(DEAD)
-    await client.admin.subscriptions.seek(DEAD, "redrive", EARLIEST)
+    with patch.object(redrive.StreamConsumer, "ack", side_effect=InterruptedError), pytest.raises(InterruptedError):
+        await client.admin.topics.redrive(DEAD)
     assert (await client.admin.topics.redrive(DEAD)).messages == 2
     await received(client, "q", 2)
+
+
+async def test_a_skipped_one_is_published_after_a_seek_back(client: Client) -> None:
+    await fail(client, b"1", b"2")
+    await client.admin.subscriptions.skip(DEAD, "redrive", count=1)
+    await client.admin.topics.redrive(DEAD)
+    await client.admin.subscriptions.seek(DEAD, "redrive", EARLIEST)
+    assert (await client.admin.topics.redrive(DEAD, count=1)).messages == 1
+    async with client.reader("jobs", start=EARLIEST, stop=LATEST) as reader:
+        assert [message.payload async for message in reader] == [b"1", b"2", b"2", b"1"]
 
 
 @pytest.mark.slow

@@ -82,8 +82,6 @@ class SubscriptionFetcher(ShardFetcher):
         self._subscription_id = 0
         self._positions = 0
         """The number of seeks that the shard's cursor has had."""
-        self.lost_ends = 0
-        """A counter that grows when the shard may have lost its last messages, and so may reuse their offsets."""
         self._followed: int | None = None
         """The subscription's seek count when the application finished all ancestor shards, or None if it has not."""
         self._sent_first = 0
@@ -154,7 +152,6 @@ class SubscriptionFetcher(ShardFetcher):
 
     def opened(self, opened: broker_pb2.SubscriptionOpened) -> None:
         self._acks.start_over()
-        self.lost_ends = opened.lost_ends
         if opened.subscription_id:
             is_another = opened.subscription_id != self._subscription_id
             if self._subscription_id and (is_another or opened.positions > self._positions):

@@ -107,7 +107,6 @@ class Attached:
     compacted_to: int = 0
     key_ordered: bool = False
     merged_at: int = 0
-    lost_ends: int = 0
 
 
 class Subscription(ABC):
@@ -223,7 +222,6 @@ class Subscription(ABC):
             seeks=self._cursor.seeks,
             subscription_id=self.subscription_id,
             positions=self.positions,
-            lost_ends=self._log.record.lost_ends,
             is_new=self.is_new,
             start_offset=self._log.start_offset,
             key_ordered=self.has_ordered_keys,
