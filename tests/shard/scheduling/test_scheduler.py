@@ -234,6 +234,23 @@ def test_messages_that_arrive_around_their_due_time_keep_their_order(seed: int) 
     assert sorted(published, key=due_of) == sorted(range(len(world.due)), key=due_of)
 
 
+@pytest.mark.parametrize("stall_s", [0, 3])
+def test_a_recheck_that_is_read_after_the_due_time_overtakes_no_earlier_message(stall_s: int) -> None:
+    """Message 0 has had its last recheck, and message 1 has not. The pass that reads it begins just before the time."""
+    world = World(entry=1)
+    due_us = NOW_US + (10_000 + stall_s) * SECOND_US
+    for now_us in (NOW_US, due_us - 700 * SECOND_US):
+        world.now_us = now_us
+        world.send(due_us - world.now_us)
+        world.run()
+    world.now_us = due_us - 100 * SECOND_US
+    world.run()
+    world.core.next_step(due_us - 1)
+    world.now_us = due_us + stall_s * SECOND_US
+    world.run()
+    assert [offset for offset, _ in world.published] == [0, 1]
+
+
 def test_a_message_far_from_others_is_read_alone() -> None:
     world = World()
     world.send(SECOND_US, *[DAY_US] * NEAR_MESSAGES, SECOND_US, SECOND_US)

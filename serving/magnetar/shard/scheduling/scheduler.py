@@ -23,6 +23,8 @@ Rules:
    at low offsets could keep the pass from ever reaching the end of a long log.
 4. An outgoing list is sorted by slot, so that each shard of the target topic receives its part in one batch.
 5. A new message may be due already. It waits for the earlier messages that may have the same due time.
+6. A message that is read for a recheck may have become due during the pass. It then waits for the next pass, if that
+   has earlier messages.
 
 Pure: this module does no I/O.
 """
@@ -64,6 +66,7 @@ class ScheduledMessage(NamedTuple):
     event_time_us: int | None
     original_id: str = ""
     """The id that the sender received, if the message was scheduled in another cluster."""
+    is_replicated: bool = False
 
 
 class ReadAt(NamedTuple):
@@ -138,6 +141,7 @@ class Scheduler:
         _due: The due messages that are currently being read.
         _due_next: The due messages to read after `_due`.
         _due_since: Roughly when the first message of `_due` became due. `_next_since` is the same for `_due_next`.
+        _pass_us: When the pass over `_due` began.
         _early: The messages to recheck, keyed by a time before which none of them is due.
     """
 
@@ -150,6 +154,7 @@ class Scheduler:
         self._due = BitMap64()
         self._due_next = BitMap64()
         self._due_since = self._next_since = 0
+        self._pass_us = 0
         self._early: dict[int, BitMap64] = {}
         self._ready: list[ScheduledMessage] = []
         self._ready_bytes = 0
@@ -191,6 +196,12 @@ class Scheduler:
 
     def ready(self, messages: Sequence[ScheduledMessage]) -> None:
         """Adds messages that have been read and are due."""
+        if self._due_next:
+            first, due_us = self._due_next.min(), self._pass_us // DUE_STEP_US * DUE_STEP_US
+            if later := {one.offset: one.due_us for one in messages if one.offset > first and one.due_us > due_us}:
+                self._due_next |= BitMap64(list(later))
+                self._next_since = min(self._next_since, *later.values())
+                messages = [one for one in messages if one.offset not in later]
         self._ready += messages
         self._ready_bytes += sum(message.size_bytes for message in messages)
 
@@ -201,6 +212,7 @@ class Scheduler:
         self._wake(now_us)
         if not self._due:
             self._due, self._due_next, self._due_since = self._due_next, BitMap64(), self._next_since
+            self._pass_us = now_us
         if self._due and not self._is_full:
             return _read_first(self._due)
         if self._ready:
