@@ -36,8 +36,10 @@ from magnetar.client._producer.router import Router
 from magnetar.client._producer.scheduled import ScheduledSends
 from magnetar.client._transport.broker_error import BrokerError
 from magnetar.metadata.store import Delete
+from magnetar.placement.resharding import reshard_task
 from magnetar.placement.shard_table import ServingState
 from magnetar.roles.schedule_client import schedule_client
+from magnetar.shard.produce import ProduceSession
 from magnetar.shard.scheduling import scheduler_task
 from magnetar.shard.scheduling.scheduler import ScheduledMessage
 from magnetar.shard.scheduling.scheduler_task import SchedulerTask
@@ -356,6 +358,48 @@ async def test_a_sparse_schedule_keeps_the_order_of_a_key(
     cluster.ahead_us += 24 * HOUR_US
     assert [(await reader.receive()).payload for _ in range(2)] == [b"1", b"2"]
     assert floor == (32 if case == "moved" else 0)
+
+
+@pytest.mark.parametrize("case", ["same task", "restarted task", "split"])
+async def test_a_message_that_is_sent_during_a_move_does_not_overtake_its_group(
+    cluster: Cluster, broker: Broker, client: Client, reader: Reader, monkeypatch: pytest.MonkeyPatch, case: str
+) -> None:
+    """The move is halted until the broker has responded to the competing request."""
+    send, halted, resumed = SchedulerTask._send, asyncio.Event(), asyncio.Event()
+
+    async def halting(task: SchedulerTask, topic: str, numbered: Any) -> Any:
+        if topic != task.source:
+            halted.set()
+            await resumed.wait()
+        return await send(task, topic, numbered)
+
+    def resume_at(owner: Any, name: str) -> None:
+        refuse = getattr(owner, name)
+        monkeypatch.setattr(owner, name, lambda *arguments: resumed.set() or refuse(*arguments))
+
+    monkeypatch.setattr(SchedulerTask, "_send", halting)
+    monkeypatch.setattr(scheduler_task, "SPARSE_BYTES_MIN", 0)
+    monkeypatch.setattr("magnetar.shard.produce.QUOTA_RETRY_MS", 10)
+    due = datetime.now(UTC) + timedelta(days=1)
+    async with client.producer("orders") as producer:
+        first = await producer.send(b"1", key="k", deliver_at=due)
+        await asyncio.gather(*(producer.send(b"near", deliver_after="1h") for _ in range(20)))
+        cluster.ahead_us += 2 * HOUR_US
+        await halted.wait()
+        await producer.send(b"of another group", key="k", deliver_after="9d")
+        resume_at(ProduceSession, "_refuse")
+        resume_at(reshard_task, "_try_again")
+        if case == "restarted task":
+            task = broker.served.get(first.shard).work.find(SchedulerTask)
+            task.stop()
+            task.start()
+        elif case == "split":
+            await client.admin.topics.split("orders.later")
+        await producer.send(b"2", key="k", deliver_at=due)
+    resumed.set()
+    await eventually(lambda: broker.metrics.published_messages.value >= 44)
+    cluster.ahead_us += 24 * HOUR_US
+    assert [(await reader.receive()).payload for _ in range(22)][20:] == [b"1", b"2"]
 
 
 async def test_metrics_count_scheduled_messages_and_show_how_late_they_are(

@@ -22,7 +22,7 @@ from magnetar.catalog.geo_records import namespace_of
 from magnetar.catalog.layout import shard_of
 from magnetar.catalog.topics import TopicCatalog
 from magnetar.metadata.cluster.shards import ShardNotFound
-from magnetar.metadata.model.geo_records import GeoPhase
+from magnetar.metadata.model.geo_records import GeoMode, GeoPhase
 from magnetar.metadata.model.records import TopicPurpose, TopicRecord
 from magnetar.metadata.store import MetadataError, MetadataUnavailable
 from magnetar.node.rpc import RpcError
@@ -31,6 +31,7 @@ from magnetar.placement.ownership import Ownership
 from magnetar.placement.served_shards import ServedShards
 from magnetar.placement.shard_table import ServingState
 from magnetar.runtime.bounded import bounded_map
+from magnetar.shard.scheduling.scheduler import ScheduledMessage
 from magnetar.shard.scheduling.scheduler_task import EVER_US, Permit, SchedulerTask, ScheduleTarget
 from magnetar.shard.shard import ServedShard, ShardFeature
 from magnetar.shard.subscriptions.lineage import ancestors
@@ -86,10 +87,18 @@ class Schedules(ShardFeature):
                 partial(self._permit, shard),
                 partial(self._prepare, shard),
                 partial(self._ask_ancestors, shard) if shard.log.record.parents else None,
+                may_move=partial(self._may_move, shard),
+                wait_for_pending=shard.wait_for_pending,
             )
             shard.work.attach(task)
             shard.on_cursor.append(lambda _name: task.follow_permit())
             task.start()
+
+    def _may_move(self, shard: ServedShard, message: ScheduledMessage) -> bool:
+        """Returns false if a descendant or the peer can accept a later message with the same key and due time."""
+        role = self._geo.of_topic(shard.topic) if message.is_replicated else None
+        is_from_active_peer = role is not None and role.mode is GeoMode.ACTIVE_ACTIVE
+        return message.key is None or not (shard.is_sealed or shard.is_resharding or is_from_active_peer)
 
     async def _ask_ancestors(self, shard: ServedShard) -> int:
         """Returns a time before which no message of an ancestor is due, which is 0 while one does not respond."""

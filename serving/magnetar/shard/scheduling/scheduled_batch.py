@@ -16,7 +16,7 @@ from magnetar.wire.batch import BatchBody, parse_header, slots
 from magnetar.wire.entry import EntryBatch
 from magnetar.wire.names import DUE_PROPERTY
 from magnetar.wire.original_id import original_id_in, with_original_id
-from magnetar.wire.replicated import original_ids
+from magnetar.wire.replicated import is_replicated, original_ids
 
 BODY_BYTES_MAX = 16 << 20
 """Maximum size of a batch body. Clients send batches of 1 MiB, or a single message of up to 4 MiB."""
@@ -57,6 +57,7 @@ class ScheduledBatch:
     def messages(self, now_us: int) -> list[ScheduledMessage]:
         """The messages that are due."""
         body, batch_slots = self._body, slots(self._data, self._body.header)
+        is_copy = is_replicated(self._data)
         return [
             _message(
                 offset,
@@ -67,6 +68,7 @@ class ScheduledBatch:
                 _at(body.properties, at),
                 _at(body.event_times, at),
                 f"{self._originals[0]}:{self._originals[1][body.indices[at]]}" if self._originals else "",
+                is_copy,
             )
             for at, (offset, due_us) in enumerate(self.due_times.items())
             if due_us <= now_us
@@ -106,6 +108,7 @@ def _message(
     properties: Mapping[str, str] | None,
     event_time_us: int | None,
     original_id: str,
+    is_copy: bool,
 ) -> ScheduledMessage:
     own = {name: value for name, value in (properties or {}).items() if name != DUE_PROPERTY}
     size_bytes = len(payload) + len(key or b"") + sum(len(name) + len(value) for name, value in own.items())
@@ -119,6 +122,7 @@ def _message(
         own or None,
         event_time_us,
         original_id,
+        is_copy,
     )
 
 
