@@ -3,6 +3,8 @@
 No message may enter the topic before its due time, apart from differences between brokers' clocks. At the end all
 brokers shut down cleanly, so that no shard has an owner. The remaining messages must then be delivered although no
 client uses the topic that holds them.
+
+Messages with the same key and due time must keep their order. `WITH=ordered-reminders` sends many of those.
 """
 
 from __future__ import annotations
@@ -11,15 +13,16 @@ import asyncio
 import random
 import time
 from collections import Counter
-from datetime import timedelta
+from datetime import UTC, datetime, timedelta
 
 from simulation.loop import Process
 from simulation.world import World
 
-from magnetar.client import EARLIEST, LATEST, MagnetarError, Message
+from magnetar.client import EARLIEST, LATEST, MagnetarError, Message, Producer
 from magnetar.client.client import Client
 from magnetar.metadata.cluster.feature_level import raise_level
 from magnetar.metadata.model.levels import NEWEST_LEVEL
+from magnetar.shard.scheduling import scheduler_task
 
 REMINDERS = "public/default/reminders"
 PAUSE_S = 0.3
@@ -51,14 +54,17 @@ class Scheduling:
                     async with client.producer(REMINDERS) as producer:
                         while not self._stopping:
                             payload = str(len(self._due)).encode()
-                            ahead = timedelta(seconds=self._rng.choice(self._ahead_s))
-                            self._due[payload] = time.time() + ahead.total_seconds()
-                            await producer.send(payload, key=f"k{self._rng.randrange(5)}", deliver_after=ahead)
+                            await self._send(client, producer, payload)
                             self._confirmed.add(payload)
                             await asyncio.sleep(self._rng.expovariate(1 / PAUSE_S))
                 except MagnetarError as error:
                     self._world.transcript.note("scheduling failed:", type(error).__name__, str(error))
                     await asyncio.sleep(PAUSE_S)
+
+    async def _send(self, client: Client, producer: Producer, payload: bytes) -> None:
+        ahead = timedelta(seconds=self._rng.choice(self._ahead_s))
+        self._due[payload] = time.time() + ahead.total_seconds()
+        await producer.send(payload, key=f"k{self._rng.randrange(5)}", deliver_after=ahead)
 
     async def finish(self, healed_s: float) -> str:
         """What is wrong when faults are over; "" if each message is there once."""
@@ -98,8 +104,33 @@ class Scheduling:
             if (early_s := self._due[message.payload] - message.publish_time.timestamp()) > spread_s + ROUNDING_S:
                 return f"schedule: published {early_s:.3f} s before its time: {message.payload!r}"
         twice = sorted(payload for payload, times in Counter(one.payload for one in found).items() if times > 1)
-        return f"schedule: published more than once: {twice}" if twice else ""
+        return f"schedule: published more than once: {twice}" if twice else self._reordered(found)
+
+    def _reordered(self, found: list[Message]) -> str:
+        last: dict[tuple[object, float], int] = {}
+        for message in (one for one in found if one.payload in self._confirmed):
+            group, number = (message.key, self._due[message.payload]), int(message.payload)
+            if number < last.get(group, 0):
+                return f"schedule: message {last[group]} overtook message {number}, which has its key and due time"
+            last[group] = number
+        return ""
 
     async def _all(self, client: Client) -> list[Message]:
         async with client.reader(REMINDERS, start=EARLIEST, stop=LATEST) as reader:
             return [message async for message in reader]
+
+
+class OrderedScheduling(Scheduling):
+    """Gives many messages the same key and due time, while the schedule moves messages and is split."""
+
+    def __init__(self, world: World, seed: int) -> None:
+        scheduler_task.SPARSE, scheduler_task.SPARSE_BYTES_MIN, scheduler_task.MOVE_AGAIN_US = 1, 0, 1_000_000
+        super().__init__(world, seed)
+
+    async def _send(self, client: Client, producer: Producer, payload: bytes) -> None:
+        step_s = self._rng.choice([1, 16])
+        due_s = self._due[payload] = (time.time() // step_s + 1) * step_s
+        await producer.send(payload, key=f"k{self._rng.randrange(2)}", deliver_at=datetime.fromtimestamp(due_s, UTC))
+        if self._rng.random() < 0.03:
+            shards = (await client.admin.topics.describe(f"{REMINDERS}.later", open_only=True)).shards
+            await client.admin.topics.split(f"{REMINDERS}.later", self._rng.choice(shards).shard)

@@ -12,12 +12,23 @@ from simulation.cuts import Cuts
 from simulation.feature import Feature
 from simulation.features.cluster import Cluster
 from simulation.moments import OF_CUTS
-from simulation.scheduling import Scheduling
+from simulation.scheduling import OrderedScheduling, Scheduling
 from simulation.workload import CALLS
 
 from magnetar.client import InvalidArgument
 
-PARTS = ("cuts", "calm", "reminders", "letters", "patterns", "partitions", "exclusive", "workers", "expiring")
+PARTS = (
+    "cuts",
+    "calm",
+    "reminders",
+    "letters",
+    "patterns",
+    "partitions",
+    "exclusive",
+    "workers",
+    "expiring",
+    "ordered-reminders",
+)
 CUT_SEEDS = float(os.environ.get("CUTS") or 0.4)
 """The share of the seeds in which an operator splits and merges shards."""
 CALM_SEEDS = 0.4
@@ -52,6 +63,8 @@ class Core(Feature):
         if self._beginnings is not None:
             self._cuts = Cuts(site.workload, self._cluster.shards, self._beginnings, seed, is_calm=not site.has_faults)
         self._scheduling = Scheduling(site.world, seed) if self._cluster.draws("reminders", SCHEDULED_SEEDS) else None
+        if self._scheduling is None and self._cluster.draws("ordered-reminders", 0):
+            self._scheduling = OrderedScheduling(site.world, seed)
 
     async def stop(self) -> None:
         if self._cuts is not None:
