@@ -172,6 +172,18 @@ async def test_deleted_messages_diverge_only_if_a_subscription_needs_them(linked
     assert "divergence acknowledgements: unacknowledged messages that west has" in (await findings(east))[0]
 
 
+async def test_a_key_that_the_standby_deleted_before_compaction_was_turned_on_is_found(linked: Regions) -> None:
+    east, west = linked.east, linked.west
+    await (await east.client()).admin.topics.policy(TOPIC, geo_subscriptions=[BILLING])
+    await send(east, "old")
+    await verify(east)
+    await (await west.client()).admin.subscriptions.create(TOPIC, "local")
+    await trim(*open_shards(west))
+    await (await east.client()).admin.topics.policy(TOPIC, cleanup="compact")
+    found = await findings(east)
+    assert any(one.startswith("divergence keys") for one in found), found
+
+
 async def test_only_waiting_scheduled_messages_are_compared(linked: Regions) -> None:
     east = linked.east
     [first] = await schedule(east, 0)
