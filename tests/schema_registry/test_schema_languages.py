@@ -375,3 +375,11 @@ def test_branches_of_a_union_may_differ_only_in_their_namespace() -> None:
 
     assert problems(BACKWARD, events(orders="long", users="string"), events(orders="int", users="string")) == []
     assert problems(BACKWARD, events(orders="int", users="string"), events(orders="int", users="int"))
+
+
+@pytest.mark.slow
+def test_a_list_of_a_type_that_is_named_like_a_map_entry_stays_a_list() -> None:
+    body = "map<int32, string> tags = 1; repeated .p.TagsEntry others = 2;"
+    file = compile_text(f'syntax = "proto3"; package p; message TagsEntry {{}} message M {{ {body} }}', [])
+    printed = canonical(SchemaText(PROTOBUF, base64.b64encode(file.SerializeToString()).decode())).text
+    assert body in " ".join(printed.split())

@@ -35,7 +35,7 @@ def _file(file: FileDescriptorProto) -> Iterator[str]:
         yield f"import {kind}{_quoted(name)};"
     yield from _option_lines(file.options)
     for message in file.message_type:
-        yield from _message(message, file.syntax)
+        yield from _message(message, file.syntax, f".{file.package}" if file.package else "")
     for enum in file.enum_type:
         yield from _enum(enum)
     yield from _extensions(file.extension, file.syntax)
@@ -50,11 +50,11 @@ def _block(head: str, lines: Iterable[str]) -> Iterator[str]:
     yield "}"
 
 
-def _message(message: DescriptorProto, syntax: str) -> Iterator[str]:
-    return _block(f"message {message.name}", _in_message(message, syntax))
+def _message(message: DescriptorProto, syntax: str, scope: str) -> Iterator[str]:
+    return _block(f"message {message.name}", _in_message(message, syntax, f"{scope}.{message.name}"))
 
 
-def _in_message(message: DescriptorProto, syntax: str) -> Iterator[str]:
+def _in_message(message: DescriptorProto, syntax: str, full_name: str) -> Iterator[str]:
     """Yields a message's body, in an order that keeps the index of each nested type.
 
     Payloads identify their message type by these indexes. Each `map<>` field implies a nested entry type. protoc counts
@@ -63,8 +63,11 @@ def _in_message(message: DescriptorProto, syntax: str) -> Iterator[str]:
     """
     is_entry = [nested.options.map_entry for nested in message.nested_type]
     has_maps_last = is_entry == sorted(is_entry)
-    entries = {nested.name: nested for nested in message.nested_type if has_maps_last and nested.options.map_entry}
-    nested_types = [line for one in message.nested_type if one.name not in entries for line in _message(one, syntax)]
+    types = {f"{full_name}.{nested.name}": nested for nested in message.nested_type}
+    entries = {name: nested for name, nested in types.items() if has_maps_last and nested.options.map_entry}
+    nested_types = [
+        line for name, one in types.items() if name not in entries for line in _message(one, syntax, full_name)
+    ]
     yield from _option_lines(message.options)
     yield from nested_types if entries else ()
     written: set[int] = set()
@@ -103,7 +106,7 @@ def _is_list(field: FieldDescriptorProto) -> bool:
 
 def _entry(field: FieldDescriptorProto, entries: Mapping[str, DescriptorProto]) -> DescriptorProto | None:
     """Returns the entry type of a map field, or None if the field is not a map."""
-    return entries.get(field.type_name.rpartition(".")[2]) if _is_list(field) else None
+    return entries.get(field.type_name) if _is_list(field) else None
 
 
 def _field(field: FieldDescriptorProto, entries: Mapping[str, DescriptorProto]) -> str:
