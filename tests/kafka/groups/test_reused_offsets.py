@@ -6,9 +6,11 @@ from dataclasses import replace
 
 import pytest
 
+from magnetar.kafka.protocol.apis import ApiKey
 from magnetar.kafka.protocol.errors import ErrorCode
 from magnetar.metadata.model.records import LostTail
 from testing.broker_world import eventually
+from testing.kafka_client import GROUP
 from testing.kafka_reader import KafkaReader
 from testing.log_world import come_back
 
@@ -42,12 +44,18 @@ async def test_a_lost_message_is_not_served_in_place_of_the_new_one(reader):
 
 
 async def test_a_group_resumes_at_the_remaining_end_until_it_commits_again(reader, client):
+    await client.ask(ApiKey.LEAVE_GROUP, group_id=GROUP, members=[{"member_id": client.member_id}])
+    client.member_id = ""
+    await client.enter()
     assert await client.committed() == 1
     assert await client.commit(2) == ErrorCode.NONE
     assert await client.committed() == 2
 
 
-async def test_a_member_that_kept_running_has_to_rejoin_once(reader, client):
+@pytest.mark.parametrize("reports_offset", [False, True])
+async def test_a_member_that_kept_running_has_to_rejoin_once(reader, client, reports_offset):
+    if reports_offset:
+        assert await client.committed() == 1
     assert await client.commit(2) == ErrorCode.UNKNOWN_MEMBER_ID
     client.member_id = ""
     await client.enter()

@@ -103,6 +103,7 @@ class ServedGroup:
         writing: The latest write of an incremental group.
         rewound: By shard id, the history for which the members were last removed (see `reused_offsets.py`).
         inherited: The members that were loaded from the log. All others have joined since the last restore.
+        committers: By shard id, the member whose commit this owner stored last, outside of transactions.
     """
 
     core: ConsumerGroup | IncrementalGroup
@@ -113,6 +114,7 @@ class ServedGroup:
     writing: asyncio.Future[None] | None = None
     rewound: dict[int, tuple[int, int]] = field(default_factory=dict)
     inherited: tuple[str, ...] = ()
+    committers: dict[int, str] = field(default_factory=dict)
 
 
 class GroupShard:
@@ -451,7 +453,10 @@ class GroupShard:
         error = core.commit(member_id, instance_id, generation, self._loop.time())
         if error is not ErrorCode.NONE or not offsets:
             return error
-        return await self._wait_durable(self._store_offsets(group, offsets))
+        error = await self._wait_durable(self._store_offsets(group, offsets))
+        if member_id and error is ErrorCode.NONE and group in self.groups:
+            self.groups[group].committers |= dict.fromkeys(offsets, member_id)
+        return error
 
     def _store_offsets(self, group: str, offsets: Mapping[int, GroupOffset]) -> asyncio.Future[None]:
         offsets = {shard_id: offset._replace(time_us=self._now_us()) for shard_id, offset in offsets.items()}
@@ -558,6 +563,7 @@ class GroupShard:
     def _delete_offsets(self, group: str, known: ServedGroup, shard_ids: Iterable[int]) -> asyncio.Future[None]:
         stored = self._state.put({offset_key(group, shard_id): None for shard_id in shard_ids})
         for shard_id in shard_ids:
+            known.committers.pop(shard_id, None)
             self._offset_changed(group, shard_id, known.offsets.pop(shard_id))
         stored.add_done_callback(lambda _: self._offsets_deleted(group))
         return stored

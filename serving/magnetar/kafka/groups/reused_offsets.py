@@ -5,6 +5,8 @@
 2. A member that kept running has its position in memory. At its next commit, the group's members are removed, so that
    they rejoin and read the lowered offsets. This is skipped if the member's connection has read that offset already,
    and for a restore if the member has joined since. A transactional producer commits on a connection of its own.
+   A read does not count for a member that made the stored commit or was loaded from the log, because programs also
+   read their offsets just to report them.
 """
 
 from __future__ import annotations
@@ -78,7 +80,11 @@ class ReusedOffsets:
             shard_id: new
             for shard_id, new in offsets.items()
             if known.offsets.get(shard_id, new).history < new.history
-            and new.history not in (read.get((group, shard_id)), known.rewound.get(shard_id))
+            and new.history != known.rewound.get(shard_id)
+            and (
+                new.history != read.get((group, shard_id))
+                or member_id in (known.committers.get(shard_id), *known.inherited)
+            )
             and (known.offsets[shard_id].loss_epoch < new.loss_epoch or member_id in known.inherited)
         }
 
