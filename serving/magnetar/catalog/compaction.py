@@ -25,6 +25,9 @@ DURATIONS = {
 }
 """The policy field of each Kafka setting that is a duration."""
 
+_FIELDS = {RATIO: "compaction_ratio", **DURATIONS}
+_LIMITS = {"retention.ms": "retention_us", "retention.bytes": "retention_bytes"}
+
 CLEANUP_NAMES = {Cleanup.DELETE: "delete", Cleanup.COMPACT: "compact", Cleanup.COMPACT_DELETE: "compact,delete"}
 
 
@@ -70,13 +73,14 @@ def compaction_after(policy: RetentionPolicy, settings: Mapping[str, str], chang
     """Returns the topic's policy after a Kafka client has changed these validated settings.
 
     Settings other than `cleanup.policy` are copied into the policy only while the topic is compacted, because many
-    programs also set them on topics that are not compacted.
+    programs also set them on topics that are not compacted. A field that the policy already has always follows its
+    setting, because it takes effect again with compaction.
     """
     if CLEANUP in changed:
         was_compacted, policy = policy.compacts, replace(policy, cleanup=requested_cleanup(settings))
         changed = changed if was_compacted else {*changed, *settings}
     if not policy.compacts:
-        return policy
+        changed = [name for name, field in _FIELDS.items() if name in changed and getattr(policy, field) is not None]
     if RATIO in changed:
         policy = replace(policy, compaction_ratio=float(settings[RATIO]) if RATIO in settings else None)
     for name in DURATIONS.keys() & set(changed):
@@ -91,3 +95,21 @@ def with_kafka_settings(record: TopicRecord, changed: Collection[str]) -> TopicR
     after = replace(record, policy=replace(record.policy, keeping=keeping))
     check_compactable(after)
     return after
+
+
+def with_operator_values(record: TopicRecord, values: RetentionPolicy, unset: Collection[str]) -> TopicRecord:
+    """Returns the record with Kafka settings that agree with the policy fields that an operator has set or unset.
+
+    A client's change of `cleanup.policy` derives the policy from the settings again, so an outdated one would return.
+    Without `delete`, the policy has no limits, and only the settings can say which limits are meant for later.
+    """
+    settings = dict(record.kafka_settings)
+    suspended = () if "delete" in settings.get(CLEANUP, "delete") else _LIMITS
+    for name, field in (_FIELDS | _LIMITS).items():
+        value = getattr(values, field)
+        if field.removesuffix("_us") in unset or (value == 0 and field in ("retention_us", "compaction_max_lag_us")):
+            settings.pop(name, None)
+        elif value is not None and (name in settings or name in suspended):
+            is_unlimited = (field, value) in (("retention_us", TIME_MAX_US), ("retention_bytes", 0))
+            settings[name] = str(-1 if is_unlimited else -(-value // 1_000) if field.endswith("_us") else value)
+    return replace(record, kafka_settings=tuple(sorted(settings.items())))

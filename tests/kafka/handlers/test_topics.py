@@ -276,3 +276,12 @@ async def test_a_topic_that_is_limited_only_by_size_gets_no_age_limit(broker, na
         assert await outcome(admin.incremental_alter_configs([resource])) is None
     rules = rules_of((await broker.topics.read("public/default/a")).record, {})
     assert (rules.retention_us, rules.retention_bytes, shown) == (TIME_MAX_US, size_bytes, "-1")
+
+
+async def test_what_an_operator_sets_during_compaction_outlasts_it(broker, native, admin):
+    await outcome(admin.create_topics([NewTopic("a", 1, config={"cleanup.policy": "compact", "retention.ms": "5"})]))
+    await native.admin.topics.policy("a", retention=TIME_MAX_US // 1_000_000)
+    change = ConfigEntry("cleanup.policy", "delete", incremental_operation=AlterConfigOpType.APPEND)
+    resource = ConfigResource(ResourceType.TOPIC, "a", incremental_configs=[change])
+    assert await outcome(admin.incremental_alter_configs([resource])) is None
+    assert rules_of((await broker.topics.read("public/default/a")).record, {}).retention_us == TIME_MAX_US

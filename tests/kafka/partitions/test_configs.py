@@ -156,6 +156,8 @@ COMPACTED = ((CLEANUP, "compact"),)
         ((), Cleanup.COMPACT_DELETE, None, [(CLEANUP, SUBTRACT, "delete")], True, TIME_MAX_US),
         ((), Cleanup.COMPACT, TIME_MAX_US, [(CLEANUP, SET, "delete")], False, TIME_MAX_US),
         ((), None, YEAR_US, [(CLEANUP, SET, "compact"), (CLEANUP, APPEND, "delete")], True, YEAR_US),
+        ((), Cleanup.COMPACT, None, [(CLEANUP, SUBTRACT, "compact")], False, TIME_MAX_US),
+        ((("retention.ms", "5"),), None, None, [(CLEANUP, SET, ""), (CLEANUP, SET, "delete")], False, 7 * DAY_US),
         (COMPACTED, Cleanup.COMPACT, YEAR_US, [(CLEANUP, SET, "delete")], False, YEAR_US),
         (COMPACTED, Cleanup.COMPACT, TIME_MAX_US, [(CLEANUP, SET, "delete")], False, 7 * DAY_US),
         (COMPACTED, Cleanup.DELETE, TIME_MAX_US, [("segment.ms", SET, "5")], False, TIME_MAX_US),
@@ -167,5 +169,14 @@ def test_a_client_changes_what_an_operator_has_set(stored, cleanup, before_us, c
     record = TopicRecord("a/b/c", 1, (), policy=policy, partitions=1, kafka_settings=stored, exact_retention=True)
     for name, operation, value in changes:
         asked = {"name": name, "config_operation": operation, "value": value}
-        record = with_kafka_settings(with_changes(record, [asked]), {name})
+        record = with_kafka_settings(with_changes(record, [asked], {}), {name})
     assert (record.policy.keeping.compacts, rules_of(record, {}).retention_us) == (compacts, after_us)
+
+
+def test_a_setting_that_is_deleted_without_compaction_does_not_return_with_it():
+    record, tombstones = TopicRecord("a/b/c", 1, ()), "delete.retention.ms"
+    steps = [(CLEANUP, "compact"), (tombstones, "1"), (CLEANUP, "delete"), (tombstones, None), (CLEANUP, "compact")]
+    for name, value in steps:
+        asked = {"name": name, "config_operation": SET if value else DELETE, "value": value}
+        record = with_kafka_settings(with_changes(record, [asked], {}), {name})
+    assert rules_of(record, {}).compaction.tombstone_retention_us == DAY_US

@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from dataclasses import replace
 
 from magnetar.broker.tier.service import TierService
-from magnetar.catalog.compaction import check_compactable, check_lags, is_only_requested
+from magnetar.catalog.compaction import check_compactable, check_lags, is_only_requested, with_operator_values
 from magnetar.catalog.errors import namespace_name, operation_refused, topic_name
 from magnetar.catalog.placement import bookies_needed, check_placement, placement_for
 from magnetar.catalog.policy import DEFAULT, InvalidPolicy, changed, check, default_of, resolved, why_never_offloaded
@@ -122,7 +122,11 @@ class PolicyAdmin:
             return scopes[scope]
 
         async def change_topic(current: TopicRecord) -> TopicRecord:
-            return replace(current, policy=await change(current.policy, current))
+            after = replace(current, policy=await change(current.policy, current))
+            geo = self._topics.geo.of_topic(topic)
+            if current.geo.is_linked and geo is not None and not geo.is_primary:
+                return after  # The Kafka settings follow those of the primary.
+            return with_operator_values(after, values.keeping, unset)
 
         if dry_run or (values == Policy() and not unset):
             await change(scopes[scope], record)

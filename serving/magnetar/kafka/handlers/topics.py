@@ -12,12 +12,14 @@ from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
 from dataclasses import replace
 from typing import TYPE_CHECKING
 
-from magnetar.catalog.compaction import CLEANUP, check_lags, compaction_after, with_kafka_settings
+from magnetar.catalog.compaction import CLEANUP, check_lags, compaction_after, requested_cleanup, with_kafka_settings
 from magnetar.catalog.errors import rpc_error_of, topic_not_found
 from magnetar.catalog.partitions import PARTITIONS_MAX, Partitions, partition_shards, with_partitions
 from magnetar.catalog.policy import TIME_MAX_US, InvalidPolicy, policy_of, rules_of
 from magnetar.kafka.handlers.metadata import MetadataHandler
 from magnetar.kafka.partitions.configs import (
+    RETENTION_BYTES,
+    RETENTION_MS,
     TIERING_SETTINGS,
     InvalidSetting,
     SettingChange,
@@ -41,7 +43,7 @@ from magnetar.kafka.protocol.apis import RULES, ApiKey, Handlers, KafkaRequest, 
 from magnetar.kafka.protocol.errors import ErrorCode
 from magnetar.kafka.protocol.slices import in_slices
 from magnetar.metadata.model.levels import COMPACTION
-from magnetar.metadata.model.records import TieringPolicy, TopicPurpose, TopicRecord
+from magnetar.metadata.model.records import Cleanup, Policy, TieringPolicy, TopicPurpose, TopicRecord
 from magnetar.node.authorization import Rule
 from magnetar.node.rpc import RpcError
 from magnetar.runtime.bounded import bounded_map
@@ -69,6 +71,9 @@ _ERRORS = {
     common_pb2.ERROR_REASON_REFUSED: ErrorCode.POLICY_VIOLATION,
 }
 """The error codes for permanent failures. Clients retry after all other errors."""
+
+Changes = Sequence[tuple[str, int, str | None]]
+"""The name, the SettingChange and the value of each change to a topic's settings."""
 
 
 class TopicProblem(Exception):
@@ -227,10 +232,8 @@ class TopicRequests:
             is_planned = request.body["validate_only"]
 
             async def altered_record(before: TopicRecord) -> TopicRecord:
-                after, named = change(before, asked["configs"]), {one["name"] for one in asked["configs"]}
-                applied = policy_of(before, self._topics.policies.known).keeping
-                if after.policy != before.policy and limits_only_size(applied):
-                    after = change(_without_age_limit(before), asked["configs"])
+                after = change(before, asked["configs"], self._topics.policies.known)
+                named = {one["name"] for one in asked["configs"]}
                 await self._topics.check_kafka_allowed(before.topic)
                 named |= dict(before.kafka_settings).keys() - dict(after.kafka_settings).keys()
                 compacted = self._compacted(after, named)
@@ -380,32 +383,57 @@ def _check_count(count: int) -> None:
         raise TopicProblem(ErrorCode.INVALID_PARTITIONS, problem)
 
 
-def with_changes(record: TopicRecord, asked: Sequence[Message]) -> TopicRecord:
+def with_changes(record: TopicRecord, asked: Sequence[Message], policies: Mapping[str, Policy]) -> TopicRecord:
     """Returns the topic record after a client has changed some of its settings. Raises InvalidSetting."""
-    return _altered(record, [(one["name"], one["config_operation"], one["value"]) for one in asked])
+    return _altered(record, [(one["name"], one["config_operation"], one["value"]) for one in asked], policies)
 
 
-def with_settings(record: TopicRecord, asked: Sequence[Message]) -> TopicRecord:
+def with_settings(record: TopicRecord, asked: Sequence[Message], policies: Mapping[str, Policy]) -> TopicRecord:
     """Returns the topic record with these settings, and all others reset to defaults. Raises InvalidSetting."""
     named = {one["name"] for one in asked}
     others = [(name, int(SettingChange.DELETE), None) for name, _ in record.kafka_settings if name not in named]
-    return _altered(record, [*others, *((one["name"], int(SettingChange.SET), one["value"]) for one in asked)])
+    return _altered(
+        record, [*others, *((one["name"], int(SettingChange.SET), one["value"]) for one in asked)], policies
+    )
 
 
-def _altered(record: TopicRecord, changes: Sequence[tuple[str, int, str | None]]) -> TopicRecord:
+def _altered(record: TopicRecord, changes: Changes, policies: Mapping[str, Policy]) -> TopicRecord:
+    """Applies the changes, and decides whether the topic gets Kafka's rule for the age of messages.
+
+    That rule is 7 days by default, and also applies without subscriptions. A topic that has a native retention time
+    gets it only if the client changes that time.
+    """
+    was, after = policy_of(record, policies).keeping, _with_retention(record, changes)
+    names = {name for name, _, _ in changes}
+    has_no_limit = was.cleanup is Cleanup.COMPACT_DELETE and not was.retention_us
+    if after.policy != record.policy and (limits_only_size(was) or (has_no_limit and RETENTION_BYTES in names)):
+        after = _with_retention(_without_age_limit(record), changes)
+    applied, settings = policy_of(after, policies).keeping, dict(after.kafka_settings)
+    if after.policy != record.policy:
+        is_exact = RETENTION_MS in names or not (was.retention_us and applied.retention_us)
+    elif forbids_deletion(settings):
+        is_exact = RETENTION_MS in names
+    else:  # Otherwise the end of compaction would delete all acknowledged messages at once.
+        ends_compaction = was.compacts and CLEANUP in names and requested_cleanup(settings) is None
+        is_exact = ends_compaction and not (applied.retention_us or applied.retention_bytes)
+    return replace(after, exact_retention=record.exact_retention or is_exact)
+
+
+def _with_retention(record: TopicRecord, changes: Changes) -> TopicRecord:
     """Applies the changes to the settings as the client sees them, which include an operator's changes."""
     stored, names, own = dict(record.kafka_settings), [name for name, _, _ in changes], record.policy.keeping
     before = with_cleanup(stored, own) if CLEANUP in (*stored, *names) else stored
     settings = altered(before, changes)
-    if len({forbids_deletion(one) for one in (stored, before, settings)}) > 1:
+    keeps_all = CLEANUP in names and forbids_deletion(settings) and requested_cleanup(settings) is None
+    if keeps_all or len({forbids_deletion(one) for one in (stored, before, settings)}) > 1:
         # The policy's limits are derived from the settings again, which would forget those of the operator.
+        removed = {RETENTION_MS: not own.retention_us, RETENTION_BYTES: own.retention_bytes is None}
+        before = {name: value for name, value in before.items() if not removed.get(name)}
         before = before | overridden_retention(stored, own) | overridden_retention(before, own)
         settings = altered(before, changes)
     after = replace(record, kafka_settings=tuple(sorted(settings.items())))
-    keeping = retention_after(record.policy.keeping, before, settings, names)
-    if keeping == record.policy.keeping:
-        return after
-    return replace(after, policy=replace(record.policy, keeping=keeping), exact_retention=True)
+    keeping = retention_after(own, before, settings, (RETENTION_MS, RETENTION_BYTES) if keeps_all else names)
+    return replace(after, policy=replace(record.policy, keeping=keeping))
 
 
 def _without_age_limit(record: TopicRecord) -> TopicRecord:
