@@ -231,6 +231,9 @@ async def test_a_full_disk_refuses_changes_until_there_is_space_again(server: Me
     with pytest.raises(grpc.aio.AioRpcError, match="mvcc: database space exceeded") as caught:
         await put(ask, b"b", bytes(100_000))
     assert caught.value.code() is grpc.StatusCode.RESOURCE_EXHAUSTED
+    transaction = pb.TxnRequest(success=[{"put": {"key": b"b", "value": bytes(100_000)}}])
+    with pytest.raises(grpc.aio.AioRpcError, match="mvcc: database space exceeded"):
+        await ask("KV/Txn", transaction, pb.TxnResponse)
     assert await keys(ask) == [b"a"]
     await execute(server, "PRAGMA max_page_count = 100000")
     assert await put(ask, b"b", bytes(100_000)) == 3

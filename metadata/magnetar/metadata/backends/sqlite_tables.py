@@ -316,11 +316,14 @@ class Tables:
         try:
             yield
         except BaseException:
-            self._connection.execute("ROLLBACK TO request")
+            # On a full disk, SQLite may have rolled back the whole transaction, which removes the savepoint.
+            if self._connection.in_transaction:
+                self._connection.execute("ROLLBACK TO request")
             del self._changes[before:]
             raise
         finally:
-            self._connection.execute("RELEASE request")
+            if self._connection.in_transaction:
+                self._connection.execute("RELEASE request")
 
     def put(self, key: bytes, value: bytes, lease_id: int = 0) -> Version | None:
         """Writes a key and returns its previous version. The lease must exist."""
