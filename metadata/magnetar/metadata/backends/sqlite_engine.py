@@ -28,6 +28,7 @@ import structlog
 
 from magnetar.metadata.backends.disk_reserve import DiskReserve
 from magnetar.metadata.backends.leases import TICK_S, LeaseTable
+from magnetar.metadata.backends.revision_file import RevisionFile
 from magnetar.metadata.backends.sqlite_tables import Revision, Tables
 from magnetar.metadata.store import MetadataError, MetadataUnavailable
 from magnetar.runtime.files import sync_directory
@@ -98,6 +99,7 @@ class SqliteEngine:
         self._requests: queue.SimpleQueue[_Request | None] = queue.SimpleQueue()
         self._waiting = 0
         self._reserve = DiskReserve(self.path)
+        self._revision_file = RevisionFile(self.path)
         self._broken = ""
         self._broke = asyncio.Event()
         self._closed = False
@@ -292,6 +294,7 @@ class SqliteEngine:
                 f"path=`{self.path}` error=`{error}`"
             ) from error
         try:
+            self._revision_file.check(tables.cluster_id, tables.revision)
             sync_directory(self.path.parent)
             tables.begin()
             if drop_leases:
@@ -304,6 +307,9 @@ class SqliteEngine:
             self._listener.start(oldest, tables.revision)
             for revision in tables.revisions(oldest):
                 self._listener.append(revision)
+        except MetadataError:
+            tables.close()
+            raise
         except (sqlite3.Error, OSError) as error:
             tables.close()
             raise MetadataError(f"cannot read the metadata database: path=`{self.path}` error=`{error}`") from error
@@ -326,6 +332,7 @@ class SqliteEngine:
             tables.close()
         except sqlite3.Error as error:
             log.warning("the metadata database did not close cleanly", path=str(self.path), error=str(error))
+        self._revision_file.close()
 
     def _call_loop(self, function: Callable[..., object], *arguments: object) -> bool:
         """Schedules a call in the event loop.
@@ -391,6 +398,8 @@ class SqliteEngine:
         if writes:
             tables.sweep()
             tables.commit()
+        if revisions:
+            self._revision_file.write(tables.cluster_id, tables.revision)
         return revisions
 
     def _after_error(self, tables: Tables, error: sqlite3.Error) -> str:
