@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import csv
 import io
+import tarfile
 from itertools import pairwise
 
 import pytest
@@ -233,3 +234,14 @@ def test_a_long_number_in_a_key_is_not_rounded() -> None:
     assert keys(b'{"k": %s}\n{"k": 1.50, "v": %s}' % (long, long), Format.jsonl, "k") == [long, b"1.5"]
     with pytest.raises(MalformedInput, match="would be rounded"):
         keys(b'{"k": [%s]}' % long, Format.jsonl, "k")
+
+
+@pytest.mark.parametrize(("mode", "layout"), [("w", tarfile.PAX_FORMAT), ("w:gz", tarfile.GNU_FORMAT)])
+def test_a_tar_archive_is_not_read_as_a_table(mode: str, layout: int) -> None:
+    packed, member = io.BytesIO(), tarfile.TarInfo("table.csv")
+    member.size = 8
+    with tarfile.open(fileobj=packed, mode=mode, format=layout) as archive:
+        archive.addfile(member, io.BytesIO(b"a,b\n1,2\n"))
+    for cuts in ([], list(range(300))):
+        with pytest.raises(MalformedInput, match="tar archive"):
+            read(packed.getvalue(), Format.csv, cuts=cuts)

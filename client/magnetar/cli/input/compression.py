@@ -38,6 +38,9 @@ OTHERS = {
     b"PAR1\x15": "a Parquet file: convert it to CSV or JSON lines",
 }
 MAGIC = (GZIP, ZSTD, *ZSTD_SKIPPABLE, *OTHERS)
+TAR = (b"ustar\0", b"ustar  \0")
+TAR_MAGIC_OFFSET = 257
+TAR_HEADER_BYTES = 512
 
 
 class _Packed(Protocol):
@@ -55,6 +58,7 @@ class Unpacker:
     def __init__(self) -> None:
         self.kind: str | None = None
         self._first = b""
+        self._first_unpacked = b""
         self._packed: _Packed | None = None
 
     def feed(self, data: bytes) -> Iterator[bytes]:
@@ -64,10 +68,11 @@ class Unpacker:
             if any(magic.startswith(data) and magic != data for magic in MAGIC):
                 return
             self._begin()
-        if self._packed is None:
-            yield data
-        else:
-            yield from self._packed.feed(data)
+        for block in [data] if self._packed is None else self._packed.feed(data):
+            self._first_unpacked += block[: TAR_HEADER_BYTES - len(self._first_unpacked)]
+            if self._first_unpacked.startswith(TAR, TAR_MAGIC_OFFSET):
+                raise MalformedInput("this is a tar archive: unpack it, or send the output of `tar -xOf FILE`")
+            yield block
 
     def end(self) -> Iterator[bytes]:
         if self.kind is None:
