@@ -10,6 +10,7 @@ from magnetar.client._schema.json_input import json_converter
 TEXT = """
 syntax = "proto3";
 import "google/protobuf/any.proto";
+import "google/protobuf/duration.proto";
 import "google/protobuf/struct.proto";
 import "google/protobuf/timestamp.proto";
 import "google/protobuf/wrappers.proto";
@@ -23,6 +24,8 @@ message M {
   google.protobuf.Int64Value boxed = 7;
   google.protobuf.Any any = 8;
   google.protobuf.Timestamp at = 9;
+  google.protobuf.Duration took = 10;
+  map<int32, string> names = 11;
 }
 enum Kind { A = 0; B = 1; }
 """
@@ -44,6 +47,9 @@ def convert():
         ('{"kind": %s, "at": "2030-01-01T00:00:00Z"}', ["1", '"B"'], "1.5"),
         ('{"rate": %s}', ["0.1", '"-Infinity"', '"NaN"'], '"1e60"'),
         ('{"an_id": 1, "anId": %s}', ["1"], "2"),
+        ('{"took": %s}', ['"3s"', '"-0.000000005s"', '"1.5000000000s"', "null"], '"1.5e-05s"'),
+        ('{"any": {"@type": "x/google.protobuf.Duration", "value": "%s"}}', ["1.5s"], "1.0000000004s"),
+        ('{"names": {"1": "a", "%s": "b"}}', ["-1", "02"], "01"),
     ],
 )
 def test_json_that_the_parser_would_change_is_rejected(convert, template, kept, changed):

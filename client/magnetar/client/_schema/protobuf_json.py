@@ -16,8 +16,11 @@ from magnetar.client._schema.differences import BadValue, changed, shown
 from magnetar.client._schema.protobuf_values import WRAPPERS, is_map
 
 _ANY = "google.protobuf.Any"
+_DURATION = "google.protobuf.Duration"
 _UNTYPED = frozenset(f"google.protobuf.{name}" for name in ("Struct", "Value", "ListValue"))
 _BASE64 = re.compile(r"[A-Za-z0-9+/_-]*=*")
+_NANOSECONDS = re.compile(r"[^.]*(?:\.[0-9]{0,9}0*)?s")
+"""The parser reads the fraction of a duration by itself, so 1.5e-05s would become 1.000005s."""
 _FLOAT_OVERFLOW = 2**128 - 2**103
 _DOUBLE_OVERFLOW = 2**1024 - 2**970
 
@@ -28,9 +31,13 @@ def check_message(value: Any, descriptor: Any, pool: Any) -> None:
         _check_untyped(value)
     elif descriptor.full_name in WRAPPERS:
         _check_value(value, descriptor.fields[0], pool)
+    elif descriptor.full_name == _DURATION:
+        if not _NANOSECONDS.fullmatch(value):
+            raise BadValue(f"expected seconds with at most 9 decimal places and no exponent, got {shown(value)}")
     elif descriptor.full_name == _ANY and value:
         inner = pool.FindMessageTypeByName(value["@type"].rpartition("/")[2])
-        check_message(value["value"] if inner.full_name in (_ANY, *_UNTYPED, *WRAPPERS) else value, inner, pool)
+        is_wrapped = inner.full_name in (_ANY, _DURATION, *_UNTYPED, *WRAPPERS)
+        check_message(value["value"] if is_wrapped else value, inner, pool)
     elif isinstance(value, dict):
         fields = {**descriptor.fields_by_name, **{field.json_name: field for field in descriptor.fields}}
         if descriptor.extension_ranges:
@@ -50,8 +57,12 @@ def _check_field(value: Any, field: Any, pool: Any) -> None:
     if value is None:
         return
     if is_map(field):
+        key_field = field.message_type.fields_by_name["key"]
+        is_numeric = key_field.type not in (field.TYPE_STRING, field.TYPE_BOOL)
+        if is_numeric and len(set(map(Decimal, value))) < len(value):
+            raise BadValue("two keys of the map are the same number")
         for key, part in value.items():
-            _check_value(key, field.message_type.fields_by_name["key"], pool)
+            _check_value(key, key_field, pool)
             _check_value(part, field.message_type.fields_by_name["value"], pool)
     else:
         for part in value if field.is_repeated else [value]:
