@@ -13,12 +13,15 @@ import pytest
 from prometheus_client import CollectorRegistry
 
 from magnetar.bookie.storage.cookies import BookieStartError, establish_identity, repair_identity
+from magnetar.cli.admin.backup import restore as restore_command
 from magnetar.metadata.backends.etcd import EtcdMetadata
 from magnetar.metadata.cluster.backup import SESSIONS_FROM, SKIP_AGAIN_US, SMALL_IDS_SKIPPED, BackupUnusable, restored
 from magnetar.metadata.cluster.backup_task import BackupError, back_up, check_backup, only_cluster, restore
 from magnetar.metadata.cluster.feature_level import raise_level, read_level
 from magnetar.metadata.cluster.ids import BLOCK_SIZE, IdBlocks
 from magnetar.metadata.cluster.instance import cluster_instance
+from magnetar.metadata.model.access_codec import encode_mode
+from magnetar.metadata.model.access_records import AccessMode
 from magnetar.metadata.model.codec import (
     decode_cookie,
     decode_counter,
@@ -328,3 +331,31 @@ async def test_a_bookie_whose_disk_was_being_replaced_during_the_backup_keeps_it
     await repair_identity(new, KEYS, "bookie7")
     with pytest.raises(BookieStartError, match="obsolete"):
         await establish_identity(directory.crash(), new, KEYS, "bookie7")
+
+
+@pytest.mark.parametrize(
+    ("records", "mode"),
+    [
+        ({}, ""),
+        ({KEYS.access_mode(): encode_mode(AccessMode.OFF)}, ""),
+        ({KEYS.token("a1"): b""}, "off"),
+        ({KEYS.grant("ann", "public/default/t", "s"): b""}, "off"),
+        ({KEYS.access_mode(): encode_mode(AccessMode.OBSERVE)}, "observe"),
+        ({KEYS.token("a1"): b"", KEYS.access_mode(): encode_mode(AccessMode.ENFORCE)}, ""),
+        ({KEYS.token("a1"): b"", KEYS.access_mode(): b"\xff"}, ""),
+    ],
+)
+async def test_a_restore_warns_if_access_control_is_not_enforced(stores, tmp_path, monkeypatch, capsys, records, mode):
+    old, new = stores
+    await fill(old)
+    for key, value in records.items():
+        await old.txn([], [Put(key, value)])
+    file, loop = await copied(old, tmp_path / "backup"), asyncio.get_running_loop()
+    monkeypatch.setattr(
+        "magnetar.roles.metadata_backup._run",
+        lambda url, tls_dir, work: asyncio.run_coroutine_threadsafe(work(new), loop).result(),
+    )
+    for dry_run in (True, False):
+        await asyncio.to_thread(restore_command, file, dry_run=dry_run)
+        notes = " ".join(capsys.readouterr().err.split())
+        assert f"access mode `{mode}`" in notes if mode else "access mode" not in notes

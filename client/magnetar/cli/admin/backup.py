@@ -128,6 +128,12 @@ def restore(
         if found.tier_url:
             note("magnetar: tiering is paused: unless this is a rehearsal, run `magnetar tier resume --take-over`")
     _warn_of_archives(found)
+    if found.unenforced_mode is not None:
+        note(
+            "magnetar: warning: the restored cluster will have the backup's access mode "
+            f"`{found.unenforced_mode.value}`, so every client may do everything: to apply tokens and grants, run "
+            "`magnetar access mode enforce` before clients can reach the brokers"
+        )
 
 
 def _warn_of_archives(found: Backup) -> None:

@@ -40,6 +40,8 @@ from magnetar.metadata.cluster.backup import (
     skips,
 )
 from magnetar.metadata.cluster.backup_archives import ArchiveCatchUp, unknown_archives
+from magnetar.metadata.model.access_codec import decode_mode
+from magnetar.metadata.model.access_records import AccessMode
 from magnetar.metadata.model.codec import (
     DamagedRecord,
     decode_bookie,
@@ -98,6 +100,7 @@ class Backup:
         tier_url: The URL of the restored cluster's object store, or "" if it has none.
         damaged_archives: The topics for which a restore found missing or damaged objects.
         unknown_archives: The topics with archived shards that the backup does not know.
+        unenforced_mode: The access mode, if the file was read and has access control that is set up but not enforced.
     """
 
     header: BackupHeader
@@ -107,6 +110,7 @@ class Backup:
     tier_url: str = ""
     damaged_archives: tuple[str, ...] = ()
     unknown_archives: tuple[str, ...] = ()
+    unenforced_mode: AccessMode | None = None
 
 
 async def only_cluster(store: MetadataStore) -> str:
@@ -452,6 +456,7 @@ def _read(file: Path, now_us: int = 0, more_skips: int = 0) -> _Contents:
         skipped = skips(header, now_us) + more_skips
         early, count = first_records(keyspace, skipped), 0
         bookies: list[str] = []
+        stored_mode, has_rights = b"", False
         tier, topics, compacted = TierRecord(), set[tuple[str, int]](), set[str]()
         for record in parse_records(keyspace, lines):
             count += 1
@@ -467,9 +472,23 @@ def _read(file: Path, now_us: int = 0, more_skips: int = 0) -> _Contents:
                     compacted.add(topic.topic)
             elif key == keyspace.tier():
                 tier = parse_record(TierRecord, value)
+            elif key == keyspace.access_mode():
+                stored_mode = value
+            elif key.startswith(keyspace.access_prefix()):
+                has_rights = True
     if keyspace.instance() not in early:
         raise BackupUnusable("the backup lacks the id of its cluster: use another backup")
-    return _Contents(Backup(header, count, _size_bytes(file)), early, tuple(bookies), tier, topics, compacted, skipped)
+    backup = Backup(header, count, _size_bytes(file), unenforced_mode=_unenforced(stored_mode, has_rights=has_rights))
+    return _Contents(backup, early, tuple(bookies), tier, topics, compacted, skipped)
+
+
+def _unenforced(stored_mode: bytes, *, has_rights: bool) -> AccessMode | None:
+    """Returns the mode, unless access control is enforced or unused. `has_rights` means that tokens or grants exist."""
+    try:
+        mode = decode_mode(stored_mode)
+    except DamagedRecord:
+        return None  # Servers enforce access control if they cannot read the mode.
+    return mode if mode is AccessMode.OBSERVE or (mode is AccessMode.OFF and has_rights) else None
 
 
 @contextmanager
