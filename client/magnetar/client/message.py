@@ -395,7 +395,7 @@ class MessageBatch(Generic[ValueT_co]):
 
     def __reduce__(self) -> tuple[object, ...]:
         values = self.topic, self.shard, self._data, self.first_offset, self.publish_time_us
-        return unpickled, (*values, self.chosen, self._redeliveries), {"cursor_version": self.cursor_version}
+        return unpickled, (*values, self.chosen, self._redeliveries), self._pickled_state()
 
     def __len__(self) -> int:
         return self._length
@@ -624,6 +624,10 @@ class MessageBatch(Generic[ValueT_co]):
         some._inherit(self)
         return some
 
+    def _pickled_state(self) -> dict[str, int]:
+        """Returns the attributes with which the ids of an unpickled batch name their delivery."""
+        return {"cursor_version": self.cursor_version, "generation": self.generation}
+
     def _inherit(self, whole: MessageBatch) -> None:
         self.decode, self.cursor_version = whole.decode, whole.cursor_version
         self.is_key_ordered, self.excused = whole.is_key_ordered, whole.excused
@@ -709,7 +713,7 @@ class BatchOfOne(MessageBatch):
         return (
             unpickled_one,
             (*values, self.redelivery_count(0), self.deleted[0]),
-            {"cursor_version": self.cursor_version},
+            self._pickled_state(),
         )
 
     @cached_property

@@ -11,7 +11,7 @@ from typing import Any
 
 from magnetar.client.errors import InvalidArgument
 
-_ID = re.compile(r"([0-9]{1,20}):([0-9]{1,20}|-)(?:@([0-9a-f]{14}))?")
+_ID = re.compile(r"([0-9]{1,20}):([0-9]{1,20}|-)(?:@([0-9a-f]{14})(?:\.([0-9]{1,20}))?)?")
 _END = 1 << 64
 """The exclusive upper bound of shard ids and offsets in the wire format."""
 
@@ -31,8 +31,9 @@ class MessageId(_Received):
 
     Ids from the same shard can be ordered. Ordering ids from different shards raises TypeError.
 
-    The id of a message from a stream consumer also remembers its delivery, so acknowledging it after a seek has no
-    effect. `str(id)` names only the position, so store `id.receipt` if you acknowledge from text.
+    The id of a message from a stream consumer also remembers its delivery, so acknowledging it after a seek or a
+    failed transaction has no effect. `str(id)` names only the position, so store `id.receipt` if you acknowledge from
+    text.
 
     Attributes:
         shard: The shard id.
@@ -50,13 +51,15 @@ class MessageId(_Received):
         if max(shard, offset or 0) >= _END:
             raise InvalidArgument(f"a message id must look like 'shard:offset', such as 3:1200 (id=`{text}`)")
         if match and match[3] and offset is not None:
-            return received_id(shard, offset, int(match[3], 16))
+            return received_id(shard, offset, int(match[3], 16), int(match[4] or 0))
         return cls(shard, offset)
 
     @property
     def receipt(self) -> str:
         """The id as text that also names its delivery by a stream consumer. `ack` and `parse` accept it."""
-        return f"{self}@{version:014x}" if (version := cursor_version_of(self)) else str(self)
+        if not (version := cursor_version_of(self)):
+            return str(self)
+        return f"{self}@{version:014x}" + (f".{generation}" if (generation := generation_of(self)) else "")
 
     def __str__(self) -> str:
         return f"{self.shard}:{'-' if self.offset is None else self.offset}"
@@ -92,7 +95,7 @@ def received_id(shard: int, offset: int, cursor_version: int, generation: int | 
 
 
 def generation_of(id: MessageId) -> int | None:
-    """Returns the generation of the fetcher that delivered the message. Text, copies and pickles do not keep it."""
+    """Returns the generation of the fetcher that delivered the message, or None if it is unknown."""
     return getattr(id, "_generation", None)
 
 
@@ -103,15 +106,15 @@ def cursor_version_of(id: MessageId) -> int:
 
 def _get_state(id: MessageId) -> list[Any]:
     version = cursor_version_of(id)
-    return [id.shard, id.offset, version] if version else [id.shard, id.offset]
+    return [id.shard, id.offset, version, generation_of(id)] if version else [id.shard, id.offset]
 
 
 def _set_state(id: MessageId, state: list[Any]) -> None:
-    for name, value in zip(("shard", "offset", "_cursor_version"), state, strict=False):
+    for name, value in zip(("shard", "offset", "_cursor_version", "_generation"), state, strict=False):
         object.__setattr__(id, name, value)
 
 
-# Pickles and copies keep the version, and older clients ignore it. The methods are assigned here because `dataclass`
+# Pickles and copies keep the delivery, and older clients ignore it. The methods are assigned here because `dataclass`
 # replaces those in the body of the class in early releases of Python 3.11.
 MessageId.__getstate__ = _get_state  # type: ignore[method-assign, assignment]
 MessageId.__setstate__ = _set_state  # type: ignore[attr-defined]

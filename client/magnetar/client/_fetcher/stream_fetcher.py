@@ -47,7 +47,8 @@ class StreamFetcher(SubscriptionFetcher):
         self._release_ends: asyncio.TimerHandle | None = None
         """The deadline timer for releasing the shard, set while another consumer waits for it."""
         self._ambiguous_end = 0
-        """The end of the offsets that the application received before the last seek, or 0 after the warning."""
+        """The end of the offsets that the application received before it started over, or 0 after the warning."""
+        self._has_warned = False
         self._restart_generation = 0
         """The generation that began when a transaction last failed."""
 
@@ -58,12 +59,13 @@ class StreamFetcher(SubscriptionFetcher):
             self._ambiguous_end = self._progress.given_max
 
     def warn_if_ambiguous(self, offset: int) -> None:
-        """Warns once per seek about an acknowledgement by position that may be meant for a delivery before the seek."""
+        """Warns about an acknowledgement by position that may be meant for an earlier delivery."""
         if offset < min(self._ambiguous_end, self._progress.given):
-            self._ambiguous_end = 0
+            self._ambiguous_end, self._has_warned = 0, True
             log.warning(
-                "this id may be from before a seek, but it acknowledges the messages that were received again: store "
-                "message.id.receipt instead of str(message.id) (topic=`%s` subscription=`%s` id=`%s:%s`)",
+                "this id may be from before a seek or a failed transaction, but it acknowledges the messages that were "
+                "received again: store message.id.receipt instead of str(message.id) "
+                "(topic=`%s` subscription=`%s` id=`%s:%s`)",
                 self.topic, self._core.subscription, self.shard_id, offset,
             )  # fmt: skip
 
@@ -172,11 +174,15 @@ class StreamFetcher(SubscriptionFetcher):
         """Returns whether the id is known to come from a delivery that a failed transaction has made void."""
         if not self._restart_generation or (generation := generation_of(id)) is None:
             return False
-        return generation < self._restart_generation and cursor_version_of(id) == self.cursor_version
+        # A generation that this fetcher has not reached comes from an earlier consumer.
+        is_current = self._restart_generation <= generation <= self.generation
+        return not is_current and cursor_version_of(id) == self.cursor_version
 
     def start_over(self) -> None:
         """Delivers again everything that is not acknowledged, because a transaction has failed."""
         if not self._dead and self._finish is None and not self._progress.is_moving:
+            if not self._has_warned:  # Transactions can fail often, and one warning is enough.
+                self._ambiguous_end = self._progress.given_max
             self._forget(self._progress.start_over())
             self._restart_generation = self.generation
             self._open_again("a transaction has failed")
