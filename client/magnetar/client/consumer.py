@@ -11,10 +11,10 @@ import signal
 import time
 from collections.abc import AsyncIterator, Callable, Coroutine, Mapping, Sequence
 from datetime import timedelta
-from functools import partial
+from functools import partial, wraps
 from threading import get_ident
 from types import TracebackType
-from typing import Any, Generic, Self
+from typing import Any, Generic, Self, TypeVar, cast
 
 from magnetar.client._consumer.core import ConsumerCore, SingleTopic
 from magnetar.client._consumer.multi_topic import consumer_of_topics
@@ -466,6 +466,24 @@ class StreamConsumer(Consumer[ValueT_co]):
             await super().close()
 
 
+_MethodT = TypeVar("_MethodT", bound=Callable[..., Acknowledgement])
+
+
+def _nacks_if_unseen(method: _MethodT) -> _MethodT:
+    """Applies `_nack_if_unseen` to a method's errors, including a TypeError that is raised before its body runs."""
+
+    @wraps(method)
+    def guarded(self: QueueConsumer, *arguments: object, **options: object) -> Acknowledgement:
+        try:
+            return method(self, *arguments, **options)
+        except Exception as error:
+            for argument in (*arguments, *options.values()):
+                self._nack_if_unseen(argument, error)
+            raise
+
+    return cast(_MethodT, guarded)
+
+
 class QueueConsumer(Consumer[ValueT_co]):
     """A consumer of a queue subscription: each message goes to one consumer and is acknowledged individually. Create it
     with `Client.queue_consumer`, and use it with `async with`.
@@ -500,7 +518,7 @@ class QueueConsumer(Consumer[ValueT_co]):
         """Calls `handle(message)` for each message, until `stop` is called or the process receives a stop signal.
 
         A message is acknowledged when the handler returns. If the handler raises, the exception is logged and the
-        message is redelivered.
+        message is redelivered. If it returns a `concurrent.futures.Future`, the outcome of that future counts.
 
         When this method returns, the acknowledgements are durable. If the cluster does not confirm them within the
         client's timeout, closing the consumer waits for them again and then raises an error.
@@ -529,6 +547,7 @@ class QueueConsumer(Consumer[ValueT_co]):
         self.stop()
         await super().close()
 
+    @_nacks_if_unseen
     def nack(self, messages: Message | MessageBatch, delay: Duration | None = None) -> Acknowledgement:
         """Negatively acknowledges messages, so that they are redelivered to this or another consumer after a delay.
 
@@ -543,27 +562,20 @@ class QueueConsumer(Consumer[ValueT_co]):
             InvalidArgument: An argument is invalid.
             OrderRefused: The cluster's feature level does not allow delays yet.
         """
-        try:
-            delay_s = None if delay is None else delay_in_s(delay)
-            if (
-                self._core.failure is not None
-                or self._lifetime.over is not None
-                or get_ident() != self._time_slice.thread
-            ):
-                self._core.check_usable(outages=False)
-            if not isinstance(messages, Message | MessageBatch):
-                raise InvalidArgument(f"nack() takes a Message or a MessageBatch (type=`{type(messages).__name__}`)")
-            if isinstance(messages, Message):
-                nacked = self._source(messages.batch).nack(messages.batch, messages.index, delay_s, NACKED)
-                messages.batch._note_returned(messages.index)
-            else:
-                nacked = self._queue_source(messages).nack_batch(messages, delay_s, NACKED)
-                messages._note_returned()
-        except MagnetarError as error:
-            self._nack_if_unseen(messages, error)
-            raise
+        delay_s = None if delay is None else delay_in_s(delay)
+        if self._core.failure is not None or self._lifetime.over is not None or get_ident() != self._time_slice.thread:
+            self._core.check_usable(outages=False)
+        if not isinstance(messages, Message | MessageBatch):
+            raise InvalidArgument(f"nack() takes a Message or a MessageBatch (type=`{type(messages).__name__}`)")
+        if isinstance(messages, Message):
+            nacked = self._source(messages.batch).nack(messages.batch, messages.index, delay_s, NACKED)
+            messages.batch._note_returned(messages.index)
+        else:
+            nacked = self._queue_source(messages).nack_batch(messages, delay_s, NACKED)
+            messages._note_returned()
         return Acknowledgement(nacked)
 
+    @_nacks_if_unseen
     def postpone(self, messages: Message | MessageBatch, delay: Duration) -> Acknowledgement:
         """Asks the broker to redeliver messages after a delay. Unlike `nack`, this does not count as a failed attempt.
 
@@ -581,25 +593,20 @@ class QueueConsumer(Consumer[ValueT_co]):
             InvalidArgument: An argument is invalid.
             OrderRefused: The cluster's feature level does not allow delays yet.
         """
-        try:
-            delay_s = delay_in_s(delay)
-            self._core.check_usable(outages=False)
-            if not isinstance(messages, Message | MessageBatch):
-                raise InvalidArgument(
-                    f"postpone() takes a Message or a MessageBatch (type=`{type(messages).__name__}`)"
-                )
-            batch = (
-                messages.batch.part(messages.index, messages.index + 1) if isinstance(messages, Message) else messages
-            )
-            postponed = self._queue_source(batch).postpone(batch, delay_s)
-            batch._note_returned()
-        except MagnetarError as error:
-            self._nack_if_unseen(messages, error)
-            raise
+        delay_s = delay_in_s(delay)
+        self._core.check_usable(outages=False)
+        if not isinstance(messages, Message | MessageBatch):
+            raise InvalidArgument(f"postpone() takes a Message or a MessageBatch (type=`{type(messages).__name__}`)")
+        batch = messages.batch.part(messages.index, messages.index + 1) if isinstance(messages, Message) else messages
+        postponed = self._queue_source(batch).postpone(batch, delay_s)
+        batch._note_returned()
         return Acknowledgement(postponed)
 
+    @_nacks_if_unseen
     def dead_letter(self, message: Message, reason: str | BaseException = "") -> Acknowledgement:
         """Moves a message to the consumer's dead letter topic, so that it is not redelivered.
+
+        This also works after a nack or a failed transaction, but the message may then be redelivered in the meantime.
 
         Args:
             message: The message.
@@ -611,25 +618,22 @@ class QueueConsumer(Consumer[ValueT_co]):
         Raises:
             InvalidArgument: The consumer was created without `dead_letter`.
         """
-        try:
-            self._core.check_usable(outages=False)
-            if not isinstance(message, Message):
-                raise InvalidArgument(f"dead_letter() takes a Message (type=`{type(message).__name__}`)")
-            if not isinstance(reason, str | BaseException):
-                raise InvalidArgument(f"the reason must be a str or an exception (type=`{type(reason).__name__}`)")
-            source = self._queue_source(message.batch)
-            letters = source.letters
-            if letters is None:
-                raise InvalidArgument("this consumer has no dead letter topic: create it with dead_letter=DeadLetter()")
-            text = reason_of(reason) if isinstance(reason, BaseException) else reason
-            _, stored = letters.give_up_one(source, message.batch, message.index, text)
-            message.batch._note_returned(message.index)
-        except MagnetarError as error:
-            self._nack_if_unseen(message, error)
-            raise
+        self._core.check_usable(outages=False)
+        if not isinstance(message, Message):
+            raise InvalidArgument(f"dead_letter() takes a Message (type=`{type(message).__name__}`)")
+        if not isinstance(reason, str | BaseException):
+            raise InvalidArgument(f"the reason must be a str or an exception (type=`{type(reason).__name__}`)")
+        source = self._queue_source(message.batch)
+        letters = source.letters
+        if letters is None:
+            raise InvalidArgument("this consumer has no dead letter topic: create it with dead_letter=DeadLetter()")
+        text = reason_of(reason) if isinstance(reason, BaseException) else reason
+        is_returned = source.is_returned(message.batch, message.index)
+        _, stored = letters.give_up_one(source, message.batch, message.index, text, is_returned=is_returned)
+        message.batch._note_returned(message.index)
         return Acknowledgement(stored)
 
-    def _nack_if_unseen(self, messages: object, error: MagnetarError) -> None:
+    def _nack_if_unseen(self, messages: object, error: Exception) -> None:
         """Nacks the messages of a refused call if that call was a callback of the event loop.
 
         A handler in a thread makes such calls with `call_soon_threadsafe`. It never sees the error, so it would return

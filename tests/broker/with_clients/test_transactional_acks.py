@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import asyncio
+import copy
+import pickle
 from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack, suppress
 
@@ -10,6 +12,7 @@ import pytest
 
 from magnetar.client import (
     EARLIEST,
+    LATEST,
     Backoff,
     Client,
     DeadLetter,
@@ -305,3 +308,52 @@ async def test_a_block_that_ends_during_the_commit_leaves_its_message_to_the_tra
     else:
         await waiting.abort()
         assert await payloads(consumer, 1) == [b"0"]
+
+
+async def test_every_kept_form_of_an_id_names_its_delivery(client, consume):
+    def forms(message: Message) -> list:
+        id, whole, alone = pickle.loads(pickle.dumps((message.id, message, message.copy())))
+        return [copy.copy(message.id), copy.deepcopy(message.id), id, whole.id, alone.id, message.id.receipt]
+
+    consumer, outdated = await consume("stream"), []
+    async with client.producer(TOPIC) as producer:
+        await producer.send_many([b"3", b"4", b"5"], ["k"] * 3)
+    for _ in range(2):
+        *_, last = await take(consumer, 6)
+        outdated += forms(last)
+        await fail_with(client, last)
+    messages = await take(consumer, 6)
+    for id in outdated:
+        await consumer.ack(id)
+    assert await backlog(client) == 6
+    for index, message in enumerate(messages):
+        await consumer.ack(forms(message)[index])
+        assert await backlog(client) == 5 - index
+
+
+async def test_a_position_acknowledges_only_what_was_received_again_and_warns(client, consume, caplog):
+    consumer = await consume("stream")
+    *_, last = await take(consumer, 3)
+    await fail_with(client, last)
+    for _ in range(3):
+        await consumer.ack(str(last.id))
+        assert await backlog(client) == 3
+        await take(consumer)
+    await consumer.ack(str(last.id))
+    assert await backlog(client) == 0
+    assert caplog.text.count("message.id.receipt") == 1
+
+
+@pytest.mark.parametrize("kind", ["queue", "key-ordered"])
+@pytest.mark.parametrize("how", ["abort", "transaction", "exception"])
+async def test_a_returned_message_can_still_become_a_dead_letter(client, consume, kind, how):
+    consumer = await consume(kind, dead_letter=DeadLetter(topic=f"{TOPIC}.letters"))
+    *others, message = await take(consumer, 3)
+    for other in others:
+        await consumer.ack(other)
+    await (fail_with(client, message) if how == "abort" else give_back(how, client, consumer, message))
+    for _ in range(2):
+        await consumer.dead_letter(message, "invalid")
+        assert await backlog(client) == 0
+    async with client.reader(f"{TOPIC}.letters", stop=LATEST) as letters:
+        assert [(one.payload, one.properties["dead-letter.reason"]) async for one in letters] == [(b"2", "invalid")]

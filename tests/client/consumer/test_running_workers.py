@@ -7,6 +7,8 @@ import os
 import signal
 import threading
 from collections.abc import AsyncIterator, Iterator
+from concurrent.futures import Future
+from functools import partial
 
 import pytest
 
@@ -494,3 +496,50 @@ async def test_a_handler_may_return_an_async_generator_that_it_has_started(clien
 
     await queue.run(handle, stop_on=())
     assert len(shard.subscriptions["w"].acked) == 1
+
+
+@pytest.mark.parametrize("is_async", [False, True])
+@pytest.mark.parametrize("outcome", ["result", "cancelled", "pending", KeyError, StopIteration, KeyboardInterrupt])
+async def test_a_returned_future_decides_the_outcome(client, queue, shard, outcome, is_async) -> None:
+    await send(client, b"0")
+    loop = asyncio.get_running_loop()
+
+    class EndsWhenAwaited(Future):
+        def add_done_callback(self, callback) -> None:
+            super().add_done_callback(callback)
+            ends = {"result": partial(self.set_result, 1), "cancelled": self.cancel, "pending": self.done}
+            loop.call_soon(ends.get(outcome) or partial(self.set_exception, outcome()))
+
+    def handle(message: Message) -> Future:
+        loop.call_soon_threadsafe(queue.stop)
+        return work
+
+    async def handle_async(message: Message) -> Future:
+        return handle(message)
+
+    work = EndsWhenAwaited()
+    await queue.run(handle_async if is_async else handle, stop_on=(), grace=0.01 if outcome == "pending" else 3600)
+    assert len(shard.subscriptions["w"].acked) == (outcome == "result")
+    assert work.done() == (outcome != "pending")
+
+
+@pytest.mark.parametrize(
+    "call",
+    [
+        lambda queue, message: partial(queue.postpone, message),
+        lambda queue, message: partial(queue.nack, messages=message.batch, seconds=1),
+        lambda queue, message: partial(queue.dead_letter, message, "invalid", 1),
+    ],
+)
+async def test_wrong_arguments_in_a_callback_keep_the_message(client, queue, shard, monkeypatch, call) -> None:
+    await send(client, b"0")
+    loop, reported = asyncio.get_running_loop(), []
+    monkeypatch.setattr(loop, "call_exception_handler", lambda context: reported.append(type(context.get("exception"))))
+
+    def handle(message: Message) -> None:
+        loop.call_soon_threadsafe(queue.stop)
+        loop.call_soon_threadsafe(call(queue, message))
+
+    await queue.run(handle, stop_on=())
+    assert TypeError in reported
+    assert not shard.subscriptions["w"].acked

@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Awaitable, Callable, Coroutine, Hashable
-from concurrent.futures import ThreadPoolExecutor
+from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import suppress
 from contextvars import copy_context
 from dis import opname
@@ -249,14 +249,33 @@ class WorkerTask:
         if isawaitable(result):
             result = await (result if self._core.run_in_loop is None else _with_posted_calls(result))
         if result is not None:
-            _check_started(result)
+            _check_started(await self._result_of(result) if isinstance(result, Future) else result)
+
+    async def _result_of(self, work: Future[object]) -> object:
+        """Waits for a future that the handler has returned, as `lambda message: pool.submit(handle, message)` does.
+
+        Like a thread, the future is never cancelled: it belongs to the application, and messages may share it.
+        """
+        loop, task, ended = asyncio.get_running_loop(), asyncio.current_task(), asyncio.Event()
+
+        def notify(_: Future[object]) -> None:
+            with suppress(RuntimeError):  # The loop is closed.
+                loop.call_soon_threadsafe(ended.set)
+
+        work.add_done_callback(notify)
+        self._in_threads.add(task)
+        try:
+            await ended.wait()
+        finally:
+            self._in_threads.discard(task)
+        return _call_for_loop(work.result)
 
     async def _call_in_thread(self, message: Message) -> object:
         """Calls a plain function. It may return a coroutine, as `lambda message: handle(message, db)` does."""
         loop, task = asyncio.get_running_loop(), asyncio.current_task()
         self._in_threads.add(task)
         try:
-            running = loop.run_in_executor(self._threads, copy_context().run, self._handle_in_thread, message)
+            running = loop.run_in_executor(self._threads, copy_context().run, _call_for_loop, self._handle, message)
             if running.done():
                 await asyncio.sleep(0)  # A nack that the handler has passed to the loop must precede the ack.
             result = await running
@@ -266,14 +285,6 @@ class WorkerTask:
             result.close()
             raise TimeoutError("the ack timeout expired before the handler's coroutine started")
         return result
-
-    def _handle_in_thread(self, message: Message) -> object:
-        try:
-            return self._handle(message)
-        except (StopIteration, GeneratorExit, KeyboardInterrupt) as error:
-            # An asyncio future does not accept StopIteration, and GeneratorExit and KeyboardInterrupt would stop the
-            # event loop.
-            raise RuntimeError(f"the handler raised {type(error).__name__}") from error
 
     def _failed(self, message: Message, error: BaseException) -> None:
         source = message.batch.source
@@ -344,6 +355,16 @@ class WorkerTask:
             self._core.release([message for message, _ in self._tasks.values()])
         if self._threads is not None:
             self._threads.shutdown(wait=False, cancel_futures=True)
+
+
+def _call_for_loop(function: Callable[..., object], *arguments: object) -> object:
+    """Calls a function, and replaces the exceptions that must not pass from another thread to the event loop."""
+    try:
+        return function(*arguments)
+    except (StopIteration, GeneratorExit, KeyboardInterrupt) as error:
+        # An asyncio future does not accept StopIteration, and GeneratorExit and KeyboardInterrupt would stop the
+        # event loop.
+        raise RuntimeError(f"the handler raised {type(error).__name__}") from error
 
 
 async def _with_posted_calls(handling: Awaitable[object]) -> object:

@@ -212,11 +212,14 @@ class DeadLetters:
         return nacked, [self._copy(source, batch, index, reason, counted=counted) for index in places]
 
     def give_up_one(
-        self, source: LetterSource, batch: MessageBatch, index: int, reason: str
+        self, source: LetterSource, batch: MessageBatch, index: int, reason: str, *, is_returned: bool = False
     ) -> tuple[Completion, Completion]:
-        """Like `give_up` for one message of a batch. The batch is decoded only once for all its messages."""
+        """Like `give_up` for one message of a batch. The batch is decoded only once for all its messages.
+
+        `is_returned` says that the message is already nacked, so that only steps 2 and 3 remain.
+        """
         nacked, held = source.set_aside_one(batch, index, self._delay_s)
-        if held:
+        if held or is_returned:
             return nacked, self._copy(source, batch, index, reason, counted=True)
         return nacked, self._copies.get(source.attempt(batch.offsets[index]), nacked)
 

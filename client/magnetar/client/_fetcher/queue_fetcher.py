@@ -143,6 +143,10 @@ class QueueFetcher(SubscriptionFetcher):
             return False
         return batch.hold.has(batch.indices[index], batch.redelivery_count(index))
 
+    def is_returned(self, batch: MessageBatch, index: int) -> bool:
+        """Returns whether the application has given back this delivery, and no seek has made it void."""
+        return batch.generation == self.generation and batch.indices[index] in (batch.returned or ())
+
     def pause_all(self, messages: Iterable[tuple[MessageBatch, int]]) -> None:
         """Stops the ack timeouts of these messages, if they have any."""
 
