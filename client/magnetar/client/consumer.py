@@ -336,7 +336,12 @@ class Consumer(Receiver[ValueT_co]):
             f"ack() takes a Message, a MessageBatch or a MessageId (type=`{type(messages).__name__}`)"
         )
 
-    def _ack_up_to(self, id: MessageId) -> Completion:
+    def _ack_id(self, id: MessageId | str, unreceived: Sequence[Message]) -> Acknowledgement:
+        """Like `ack`, for a call that another thread made before it had received the messages in `unreceived`."""
+        self._core.check_usable(outages=False)
+        return Acknowledgement(self._ack_up_to(parsed_id(id), unreceived))
+
+    def _ack_up_to(self, id: MessageId, unreceived: Sequence[Message] = ()) -> Completion:
         fetcher = self._core.fetcher_of(id.shard)
         if id.offset is None or (fetcher is None and not self._core.may_have_had(id.shard)):
             raise InvalidArgument(f"this is not the id of a message of this topic (topic=`{self.topic}` id=`{id}`)")
@@ -350,7 +355,7 @@ class Consumer(Receiver[ValueT_co]):
             return nothing_to_do()
         if fetcher.generation and any(
             message.batch.source is fetcher and message.batch.offsets[message.index] <= id.offset
-            for message in self._core.created_messages()
+            for message in (*unreceived, *self._core.created_messages())
         ):
             return nothing_to_do()  # The message was received before a seek and will be redelivered.
         if isinstance(fetcher, StreamFetcher):

@@ -716,6 +716,9 @@ class _Consumer(_Receiver[ConsumerT, ValueT_co]):
         Returns:
             A future that completes when the acknowledgement is durable.
         """
+        if isinstance(messages, MessageId | str):
+            # The application may receive the fetched messages before the loop handles this call.
+            return self._post(partial(self._inner._ack_id, messages, self._queue.fetched.copy()))
         return self._post(lambda: self._inner.ack(messages))
 
     def stop(self) -> None:

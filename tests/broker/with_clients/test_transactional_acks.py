@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import copy
 import pickle
+import threading
 from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack, suppress
 
@@ -20,6 +21,7 @@ from magnetar.client import (
     TransactionAborted,
     TransactionConflict,
     connect,
+    sync,
 )
 from testing.broker_world import PATIENCE_S, TOPIC, eventually
 from testing.open_transaction import OpenTransaction, publish_aborted
@@ -357,3 +359,26 @@ async def test_a_returned_message_can_still_become_a_dead_letter(client, consume
         assert await backlog(client) == 0
     async with client.reader(f"{TOPIC}.letters", stop=LATEST) as letters:
         assert [(one.payload, one.properties["dead-letter.reason"]) async for one in letters] == [(b"2", "invalid")]
+
+
+async def test_a_blocking_ack_of_a_position_ignores_what_is_received_after_the_call(broker, client):
+    def work() -> None:
+        with (
+            sync.connect(broker.address, timeout=PATIENCE_S) as blocking,
+            blocking.stream_consumer(TOPIC, subscription="s", start=EARLIEST) as consumer,
+        ):
+            _, old = next(consumer), next(consumer)
+            with suppress(KeyError), blocking.transaction() as tx:
+                tx.ack(old)
+                raise KeyError
+            next(consumer)
+            assert consumer._queue.fetched
+            received = threading.Event()
+            consumer._portal().post(lambda: received.wait(PATIENCE_S))
+            acknowledged = consumer.ack(str(old.id))
+            next(consumer)
+            received.set()
+            acknowledged.result()
+
+    await asyncio.to_thread(work)
+    assert await backlog(client) == 3
