@@ -128,6 +128,10 @@ def restore(
         if found.tier_url:
             note("magnetar: tiering is paused: unless this is a rehearsal, run `magnetar tier resume --take-over`")
     _warn_of_archives(found)
+    _warn_of_access(found)
+
+
+def _warn_of_access(found: Backup) -> None:
     if found.unenforced_mode is not None:
         note(
             "magnetar: warning: the restored cluster will have the backup's access mode "
