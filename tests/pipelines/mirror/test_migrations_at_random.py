@@ -190,12 +190,15 @@ def work_amid_kills(application, copies, chance):
             process.wait()
 
 
-@pytest.mark.timeout(ROUNDS * 3 * RUN_S)
-@pytest.mark.parametrize(
+ON_EACH_SEED = pytest.mark.parametrize(
     ("postgres", "seed"),
     [(("debian", "newest")[seed % 2], seed) for seed in range(FIRST, FIRST + SEEDS)],
     indirect=["postgres"],
 )
+
+
+@pytest.mark.timeout(ROUNDS * 3 * RUN_S)
+@ON_EACH_SEED
 async def test_each_copy_equals_its_table_or_stops_with_a_clear_error(shop, server, tmp_path, seed):
     chance = random.Random(seed)
     application = Application(shop, chance)
@@ -214,3 +217,51 @@ async def test_each_copy_equals_its_table_or_stops_with_a_clear_error(shop, serv
             assert table_of(copies.rows(kind)) == table_of(copies.in_postgres("t")), kind
     assert not [one for one in await shop.client.admin.topics.list() if shop.topic in one and one.endswith(".dead")]
     shop.sql("UPDATE t SET k2 = k2", "DELETE FROM t")
+
+
+PARTITIONED = "PARTITION BY RANGE (id); CREATE TABLE part PARTITION OF t FOR VALUES FROM (0) TO (100)"
+DETOURS = {
+    "columns": [
+        "ALTER TABLE t ADD y int; UPDATE t SET y = {n}; ALTER TABLE t DROP y; ALTER TABLE t ADD y int",
+        "ALTER TYPE e RENAME VALUE 'a' TO 'z'; UPDATE t SET n = {n}; ALTER TYPE e RENAME VALUE 'z' TO 'a'",
+        "ALTER TABLE t DROP CONSTRAINT t_pkey; UPDATE t SET n = {n}; ALTER TABLE t ADD PRIMARY KEY (id)",
+        "ALTER TABLE t ADD g int GENERATED ALWAYS AS (id) STORED; MIRROR; ALTER TABLE t ALTER g DROP EXPRESSION",
+    ],
+    "partitions": [
+        "ALTER TABLE t DETACH PARTITION part; UPDATE part SET n = {n}; "
+        "ALTER TABLE t ATTACH PARTITION part FOR VALUES FROM (0) TO (100)",
+        "CREATE TABLE brief PARTITION OF t DEFAULT; INSERT INTO t VALUES ({n}); DROP TABLE brief",
+    ],
+    "schema": [
+        "ALTER TABLE t SET UNLOGGED; UPDATE t SET n = {n}; ALTER TABLE t SET LOGGED",
+        "ALTER TABLE t SET SCHEMA public; UPDATE public.t SET n = {n}; ALTER TABLE public.t SET SCHEMA {schema}",
+        "ALTER PUBLICATION {slot} DROP TABLES IN SCHEMA {schema}; UPDATE t SET n = {n}; "
+        "ALTER PUBLICATION {slot} ADD TABLES IN SCHEMA {schema}",
+    ],
+}
+"""Migrations whose outcome does not show that rows have changed. The mirror runs only after them, and at MIRROR."""
+
+
+@pytest.mark.timeout(3 * RUN_S)
+@ON_EACH_SEED
+async def test_a_stopped_mirror_misses_no_migration_that_was_undone(shop, seed):
+    chance, is_partitioned = random.Random(seed), seed % 4 in (0, 1)
+    shop.sql(
+        "CREATE TYPE e AS ENUM ('a')",
+        f"CREATE TABLE t (id int PRIMARY KEY, n int, v e DEFAULT 'a') {PARTITIONED * is_partitioned}",
+        "INSERT INTO t VALUES (99)",
+    )
+    detours = DETOURS["columns"] + DETOURS["partitions"] * is_partitioned
+    if seed % 4 == 2:  # The trigger cannot take a table without a key out of such a publication.
+        shop.sql(f"CREATE PUBLICATION {shop.slot} FOR TABLES IN SCHEMA {shop.name}")
+        detours = [one for one in detours if "t_pkey" not in one] + DETOURS["schema"]
+    writes = ["INSERT INTO t VALUES ({}) ON CONFLICT (id) DO UPDATE SET n = 0", "DELETE FROM t WHERE id = {}"]
+    await shop.run()
+    for n, detour in enumerate(chance.sample(detours, len(detours)), 100):
+        before, after = (chance.choice(writes).format(chance.randrange(3)) for _ in range(2))
+        role = f"SET session_replication_role = {chance.choice(['origin', 'replica'])}"
+        statements = f"{before}; {detour}; {after}".format(n=n, schema=shop.name, slot=shop.slot)
+        for some in statements.split("; MIRROR; "):
+            shop.sql(role, *chance.choice([[some], some.split("; ")]))
+            await shop.run()
+        assert await shop.is_equal(), statements

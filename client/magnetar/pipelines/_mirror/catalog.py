@@ -78,7 +78,12 @@ _TYPES = """WITH RECURSIVE resolved(number, depth, type, modifier, is_array) AS 
 
 HISTORY = f"""
 {_TYPES}
-SELECT relnatts, concat(attachments, ' ', (SELECT count(*) FROM pg_attribute WHERE attrelid = c.oid AND attisdropped)),
+SELECT relnatts, concat(attachments, ' ', (SELECT count(*) FROM pg_attribute WHERE attrelid = c.oid AND attisdropped),
+    (SELECT concat(' ', c.relfilenode, ' ', d.xmin, ' ', s.oid) FROM pg_publication p
+       LEFT JOIN pg_publication_namespace s ON (pnpubid, pnnspid) = (p.oid, c.relnamespace)
+       LEFT JOIN pg_depend d ON (classid, objid, refclassid) = (c.tableoid, c.oid, 'pg_namespace'::regclass)
+     WHERE pubname = %(publication)s
+       AND NOT EXISTS (SELECT FROM pg_publication_rel WHERE (prpubid, prrelid) = (p.oid, c.oid)))),
   array_to_string(ARRAY(
     SELECT left(md5(string_agg(e.xmin::text, ' ' ORDER BY e.oid)), 16) FROM tree JOIN pg_enum e ON enumtypid = type
     GROUP BY number ORDER BY number), ' '),
@@ -88,7 +93,11 @@ FROM pg_class c, LATERAL (
   FROM pg_partition_tree(c.oid) t JOIN pg_inherits i ON inhrelid = t.relid WHERE t.level > 0
 ) attached WHERE c.oid = %(oid)s
 """
-"""Returns the fields of a table's `History`, and the ids of its partitions."""
+"""Returns the fields of a table's `History`, and the ids of its partitions.
+
+A table that a publication includes without listing it leaves that publication while it is unlogged or in another
+schema. The only traces are a new file, or a new version of its dependency on the schema.
+"""
 
 COLUMNS = f"""
 {_TYPES}, digests AS (

@@ -123,7 +123,7 @@ class Database:
         _refuse(facts.problems(await self._parts(oid)), facts.name)
         columns = tuple(Column(*row) for row in await self._rows(catalog.COLUMNS, oid=oid))
         table = Table(oid, facts.name, is_partitioned, tuple(facts.key), columns, file, lineage)
-        [[*history, partitions]] = await self._rows(catalog.HISTORY, oid=oid)
+        [[*history, partitions]] = await self._rows(catalog.HISTORY, oid=oid, publication=self.name)
         table = table._replace(history=History(*history), partitions=frozenset(partitions))
         return FoundTable(table, (schema, plain), facts)
 

@@ -46,7 +46,7 @@ class History(NamedTuple):
 
     Attributes:
         column_count: The number of columns, including generated and dropped ones.
-        changes: Differs after a column was dropped or a partition was attached.
+        changes: Differs after a column was dropped, a partition was attached, or the table may have been unpublished.
         enums: A digest for each column with enums, which differs even after a label got its former name back.
     """
 
