@@ -207,3 +207,43 @@ def test_every_file_that_a_write_adds_to_a_local_lake_is_synced(tmp_path, monkey
     added = set((tmp_path / kind).rglob("*")) - before
     assert added
     assert not [path for file in added for path in (file, file.parent) if path.stat().st_ino not in synced]
+
+
+def secured(postgres, database, command):
+    """Returns a sink with the rows 1 and 2, whose role may use a command only on rows other than 1."""
+    with suppress(psycopg.errors.DuplicateObject):
+        database.execute("CREATE ROLE limited LOGIN")
+    database.execute(f"""
+        CREATE TABLE t (id int PRIMARY KEY, n int); INSERT INTO t VALUES (1), (2); GRANT ALL ON t TO limited;
+        GRANT ALL ON SCHEMA public TO limited; ALTER TABLE t ENABLE ROW LEVEL SECURITY;
+        CREATE POLICY anyone ON t USING (true); CREATE POLICY other ON t AS RESTRICTIVE TO postgres USING (false);
+        CREATE POLICY own ON t AS RESTRICTIVE FOR {command} TO limited USING ((SELECT t.id <> 1))""")
+    return Postgres(f"{postgres.dsn} user=limited", "t", key="id")
+
+
+def test_the_deletion_of_a_hidden_row_is_not_skipped(postgres, database):
+    write(sink := secured(postgres, database, "SELECT"), {"id": 3, "n": 0}, 3, 2)
+    for changes in ([1], [{"id": 1, "n": 0}, 1]):
+        with pytest.raises(SinkRejected, match="row-level security"):
+            write(sink, *changes)
+    database.execute("DROP POLICY own ON t")
+    write(sink, 1, 4)
+    assert database.execute("TABLE t").fetchall() == []
+
+
+@pytest.mark.parametrize(
+    "keeping",
+    [
+        "CREATE RULE keep AS ON DELETE TO t WHERE old.id = 2 DO INSTEAD NOTHING",
+        """CREATE FUNCTION keep() RETURNS trigger LANGUAGE plpgsql AS 'BEGIN RETURN NULL; END';
+        CREATE TRIGGER keep BEFORE DELETE ON t FOR EACH ROW EXECUTE FUNCTION keep()""",
+    ],
+    ids=["rule", "trigger"],
+)
+def test_a_rule_or_trigger_may_keep_a_deleted_row_but_a_policy_may_not(postgres, database, keeping):
+    sink = secured(postgres, database, "DELETE")
+    database.execute(keeping)
+    write(sink, 2, 4)
+    with pytest.raises(SinkRejected, match="row-level security prevents"):
+        write(sink, 1)
+    assert database.execute("SELECT id FROM t ORDER BY 1").fetchall() == [(1,), (2,)]
