@@ -3,6 +3,9 @@
 from __future__ import annotations
 
 import hashlib
+from collections import Counter
+from datetime import datetime, timedelta
+from zoneinfo import ZoneInfo
 
 import pytest
 
@@ -85,3 +88,29 @@ def test_the_first_deletion_that_matches_no_row_is_reported():
     queries.handle(topic, [InputRow(b'{"id": 4}', "user-4"), InputRow(b"", "user-4"), InputRow(b"", "user-5")])
     [report] = reports
     assert "the message key must be the value of its column id" in report
+
+
+def test_keys_that_have_one_text_in_json_are_refused():
+    pipeline = Pipeline("p")
+    pipeline.each("events", to="found", name="f")(lambda row: {"all": [{1: "a", row["v"]: "b"}]})
+    assert run(pipeline, {"events": [{"v": "2"}]}) == {"found": [{"all": [{"1": "a", "2": "b"}]}]}
+    with pytest.raises(StepFailed, match="two keys"):
+        run(pipeline, {"events": [{"v": "1"}]})
+    for value in ("1", True):
+        with pytest.raises(StepFailed, match="keys"):
+            selected("map([to_json(1), to_json(v)], [1, 2])", [value])
+
+
+def test_state_keeps_a_counter_and_a_time_zone():
+    pipeline, first = Pipeline("p"), datetime(2025, 3, 28, 2, 30, tzinfo=ZoneInfo("Europe/Berlin"))
+
+    @pipeline.each("events", to="found")
+    def daily(row, state):
+        state.setdefault("sold", Counter()).update(row)
+        state["due"] = state.get("due", first) + timedelta(days=1)
+        return dict(state)
+
+    assert run(pipeline, {"events": [{"tea": 2}] * 3})["found"][-1] == {
+        "sold": {"tea": 6},
+        "due": "2025-03-31T00:30:00Z",
+    }

@@ -23,6 +23,7 @@ from magnetar.pipelines._model.json_values import (
     DELETIONS,
     DecimalFromText,
     LongNumber,
+    check_keys,
     key_text,
     object_of,
     text_of,
@@ -294,6 +295,7 @@ def _results(step: EachStep, row: InputRow, returned: Any, targets: Targets) -> 
     rows = [one for one in found if isinstance(one, dict)]
     encoded = iter([step_result(to_json(one), _key(step.key, one, row), row.event_time_us) for one in rows])
     if rows:
+        check_keys(rows)
         targets.check(step.target, rows)
         targets.note_keys(step, row.key, rows)
     return [next(encoded) if isinstance(one, dict) else targets.deletion(step, one.key, row) for one in found]

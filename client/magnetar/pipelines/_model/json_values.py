@@ -11,7 +11,7 @@ from __future__ import annotations
 import json
 import math
 import re
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from datetime import UTC, date, datetime, time, timedelta
 from decimal import Decimal
 from typing import Any
@@ -29,6 +29,8 @@ DECIMAL_TEXT = re.compile(r"-?(0|[1-9][0-9]*)(\.[0-9]+)?(E[+-][0-9]+)?")
 """The text that Python writes for a finite Decimal. Other text, such as 00501, is not taken for a decimal."""
 
 NOT_FINITE = {"NaN": math.nan, "Infinity": math.inf, "-Infinity": -math.inf}
+
+_CONTAINERS = (dict, list, tuple)
 
 
 class LongNumber(Decimal):
@@ -104,6 +106,29 @@ def to_json(value: Any) -> bytes:
         except UnicodeEncodeError:
             raise _invalid_unicode(value) from None
     return encoded if len(encoded) <= VALUE_BYTES_MAX else limited(encoded)
+
+
+def check_keys(value: Any) -> None:
+    """Raises ValueError if two keys of a dict have the same text in JSON, at any depth of a dict, list or tuple."""
+    if isinstance(value, dict):
+        for key in value:
+            if key.__class__ is not str:
+                check_distinct(value)
+                break
+        value = value.values()
+    for one in value:
+        if isinstance(one, _CONTAINERS):
+            check_keys(one)
+
+
+def check_distinct(keys: Iterable[Any]) -> None:
+    """Raises ValueError if two keys have the same text in JSON, as 1 and "1" do."""
+    seen = set[str]()
+    for key in keys:
+        name = key if isinstance(key, str) else str(key) if type(key) is int else json_text(key).strip('"')
+        if name in seen:
+            raise ValueError(f"two keys of an object are both {shown(name)} in JSON: give all keys one type")
+        seen.add(name)
 
 
 def _invalid_unicode(value: Any) -> ValueError:

@@ -1,7 +1,8 @@
 """Encodes the values of a function's `state` so that the function reads back what it stored.
 
 A value that JSON can hold is stored as JSON. Any other value is stored as the byte TAGGED, followed by JSON in which
-every container and every scalar of another type is a pair of a tag and its content.
+every container and every scalar of another type is a pair of a tag and its content. A third item marks a Counter,
+or names the time zone of a datetime. Earlier versions ignore it.
 
 Pure: this module does no I/O.
 """
@@ -9,11 +10,13 @@ Pure: this module does no I/O.
 from __future__ import annotations
 
 import json
+from collections import Counter
 from collections.abc import Callable, Mapping
 from datetime import date, datetime, time, timedelta
 from decimal import Decimal
 from typing import Any
 from uuid import UUID
+from zoneinfo import ZoneInfo
 
 from magnetar.client._schema.nanoseconds import parse_timestamp
 from magnetar.pipelines._model.json_values import limited, shown
@@ -36,7 +39,7 @@ def decode_value(stored: bytes) -> Any:
 
 def _is_json(value: Any) -> bool:
     if isinstance(value, dict):
-        if not {*map(type, value)} <= {str}:
+        if isinstance(value, Counter) or not {*map(type, value)} <= {str}:
             return False
         value = value.values()
     elif not isinstance(value, list):
@@ -48,12 +51,16 @@ def _tagged(value: Any) -> Any:
     match value:
         case None | str() | int() | float():
             return value
+        case Counter():  # Its `update` adds, whereas that of a dict replaces.
+            return [*_tagged(dict(value)), "counter"]
         case dict():
             return ["dict", [[_tagged(key), _tagged(one)] for key, one in value.items()]]
         case list() | tuple():
             return ["list" if isinstance(value, list) else "tuple", list(map(_tagged, value))]
         case set() | frozenset():  # Sorted, so that an unchanged set is not stored again.
             return ["set" if isinstance(value, set) else "frozenset", sorted(map(_tagged, value), key=_encode)]
+        case datetime(tzinfo=ZoneInfo(key=str(zone))):  # With only its offset, adding days would miss clock changes.
+            return ["datetime", value.isoformat(), zone]
         case datetime():
             return ["datetime", value.isoformat()]
         case date() | time():
@@ -68,7 +75,22 @@ def _tagged(value: Any) -> Any:
 
 
 def _untagged(value: Any) -> Any:
-    return _READERS[value[0]](value[1]) if isinstance(value, list) else value
+    if not isinstance(value, list):
+        return value
+    found = _READERS[value[0]](value[1])
+    if len(value) == 2:
+        return found
+    return Counter(found) if value[0] == "dict" else _in_zone(found, value[2])
+
+
+def _in_zone(value: datetime, name: str) -> datetime:
+    """Keeps the local time if the zone still has this offset for it, and otherwise the moment."""
+    try:
+        zone = ZoneInfo(name)
+    except KeyError:  # `state.get` would take this error for a missing key.
+        raise ValueError(f"`state` has a time in the unknown zone {name}: install the package tzdata") from None
+    local = (value.replace(tzinfo=zone, fold=fold) for fold in (0, 1))
+    return next((one for one in local if one.utcoffset() == value.utcoffset()), None) or value.astimezone(zone)
 
 
 _READERS: Mapping[str, Callable[[Any], Any]] = {

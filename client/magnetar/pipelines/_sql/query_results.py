@@ -16,7 +16,7 @@ from duckdb.sqltypes import DuckDBPyType
 
 from magnetar.client._schema.nanoseconds import with_nanoseconds
 from magnetar.pipelines._model.functions import StepResult, step_result
-from magnetar.pipelines._model.json_values import from_json, key_text, to_json
+from magnetar.pipelines._model.json_values import check_distinct, from_json, key_text, to_json
 from magnetar.pipelines._model.steps import SqlStep
 from magnetar.pipelines._model.value_types import (
     BIGINT,
@@ -167,6 +167,8 @@ def _value_converter(type: DuckDBPyType) -> _Convert | None:
         return lambda value: _duration(*value)
     found = [_converter(one) for _, one in _children(type)]
     parts = [one or _unchanged for one in found]
+    if type.id == "map" and str(_children(type)[0][1]) == "JSON":
+        return lambda pairs: _with_json_keys([(parts[0](key), parts[1](value)) for key, value in pairs])
     if type.id == "map":
         return lambda pairs: {parts[0](key): parts[1](value) for key, value in pairs}
     if not any(found) or type.id == "union":
@@ -174,6 +176,13 @@ def _value_converter(type: DuckDBPyType) -> _Convert | None:
     if type.id in ("list", "array"):
         return lambda items: list(map(parts[0], items))
     return lambda fields: {name: one(value) for one, (name, value) in zip(parts, fields.items(), strict=True)}
+
+
+def _with_json_keys(pairs: Sequence[tuple[Any, Any]]) -> dict[Any, Any]:
+    check_distinct(key for key, _ in pairs)
+    if len(found := dict(pairs)) < len(pairs):
+        raise ValueError("a map has keys that count as equal, such as 1 and true")
+    return found
 
 
 def _unchanged(value: Any) -> Any:
