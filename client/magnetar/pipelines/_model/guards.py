@@ -41,6 +41,8 @@ class RequiredText(NamedTuple):
             value, unpadded = applied(self.calls, value), applied(self.calls, value.rstrip(" "))
             if value == unpadded:
                 return True
+            if value.rstrip(" ") != unpadded:
+                return False
         texts = map(json_text, self._parts(value, keys)) if self.is_json else [value]
         return all(re.fullmatch(self.pattern, one, re.DOTALL) for one in texts)
 

@@ -43,7 +43,13 @@ _ONE_SPELLING = {
 _PADDED = re.compile(r"character(\(\d+\))?|bpchar")
 """The original types whose text ends in spaces that are not part of the value."""
 
-_READS_END = re.compile(r"len|(char(acter)?_)?length|right|reverse|ends_with|suffix|\|\||md5|lpad|repeat|string_agg")
+_KEEPS_PADDING = re.compile(r"concat(_ws)?|format|printf")
+_MATCHES = re.compile(r"!?~~\*?|(not_)?i?like_escape|regexp_full_match")
+"""PostgreSQL passes the padding of a column to these two kinds of functions too."""
+
+_SEARCHES = re.compile(r"starts_with|prefix|\^@|contains|instr|strpos|position")
+_SKIPS_SPACES = re.compile(r"\w*INT(EGER)?|DECIMAL|DOUBLE|FLOAT|DATE|TIMESTAMP")
+_ANY_TEXT, _UNPADDED = ".*", r".*(?<! )"
 _LIKE = re.compile(r"!?~~\*?")
 
 _DIGESTS = re.compile(r"md5\w*|sha\d+|hash")
@@ -102,7 +108,9 @@ def source_types(connection: duckdb.DuckDBPyConnection, query: str, inputs: Sequ
     """Returns the original type of each result column that passes on the text of such a type."""
     fields = [one for one in _opaque(inputs) if one.field.type == VARCHAR]
     results = _traced(connection, query, inputs, fields)[1]
-    passed = sorted((name, one.field) for name, value in results.items() for one in value if one.place == ())
+    passed = sorted(
+        (name, one.field) for name, value in results.items() for one in value if one.place == () and not one.calls
+    )
     return {name: fields[at].field.shape.source_type for name, at in passed}
 
 
@@ -142,7 +150,8 @@ def _text_fault(one: _Opaque, use: Use, fields: Sequence[_Opaque]) -> str | None
     """Returns what is wrong with a use of a value's text. Text functions are allowed, because they can parse it."""
     type = one.field.shape.source_type
     if _PADDED.fullmatch(type):
-        return "take the spaces that pad its values for text" if _reads_padding(one, use, fields) else None
+        is_safe = not use.origin.calls and _harmless_padding(one, use, fields) == _ANY_TEXT
+        return None if is_safe else "take the spaces that pad its values for text"
     if use.kind == "order":
         return "order its values as text, in which 9 is above 100"
     if use.kind == "equality" and (_SPELLED.match(type) or (_NUMBERS.match(type) and not _is_alike(one, use, fields))):
@@ -152,21 +161,42 @@ def _text_fault(one: _Opaque, use: Use, fields: Sequence[_Opaque]) -> str | None
     return "round its values" if _places(use) is not None and not type.endswith(",0)") else None
 
 
-def _reads_padding(one: _Opaque, use: Use, fields: Sequence[_Opaque]) -> bool:
-    if use.kind != "call":
-        return bool(use.texts) or (use.kind == "equality" and not _is_alike(one, use, fields))
-    # PostgreSQL's LIKE sees the padding of a column too, but the result of a function has none there.
-    is_anchored = _LIKE.fullmatch(use.detail) and not all(text.endswith("%") for text in use.texts)
-    return bool(_READS_END.fullmatch(use.detail) or (use.origin.calls and is_anchored))
+def _harmless_padding(one: _Opaque, use: Use, fields: Sequence[_Opaque]) -> str:
+    """Returns a pattern for the values with which a use has PostgreSQL's result. By default, they have no padding."""
+    match use.kind:
+        case "literal":  # Its equality is a use too.
+            return _ANY_TEXT
+        case "equality" | "order" if use.texts:
+            exact = [] if use.origin.calls else [re.escape(text) for text in use.texts]
+            trimmed = "|".join(re.escape(text.rstrip(" ")) for text in use.texts)
+            return "|".join([*exact, rf"(?!({trimmed}) *\Z).*"])
+        case "equality" | "order" if _is_alike(one, use, fields) and one.field.shape.source_type != "bpchar":
+            return _ANY_TEXT
+        case "cast" if _SKIPS_SPACES.fullmatch(json.loads(use.detail)["id"]):
+            return _ANY_TEXT
+        case "call" | "argument" if not use.origin.calls and _receives_padding(use):
+            return _ANY_TEXT
+        case "call" if not use.others:
+            return _harmless_in_call(use.detail, use.texts)
+    return _UNPADDED
 
 
-def _harmless_padding(use: Use) -> str:
-    """Returns a pattern for the values whose padding does not change the result of a use."""
-    texts = "|".join(map(re.escape, use.texts))
-    if use.kind == "call" and _LIKE.fullmatch(use.detail):
-        like = f"(?{'i' * use.detail.endswith('*')}:{texts.replace('%', '.*').replace('_', '.')})"
-        return rf".*(?<! )|(?!{like} *\Z).*"
-    return rf"(?!({texts}) +\Z).*" if use.texts and use.kind != "call" else r".*(?<! )"
+def _receives_padding(use: Use) -> bool:
+    """Returns whether a function is meant to see the padding. A Python function does, as it does in `each`."""
+    is_matched = use.kind == "call" and _MATCHES.fullmatch(use.detail)
+    return bool(is_matched or _KEEPS_PADDING.fullmatch(use.detail) or use.detail not in function_names())
+
+
+def _harmless_in_call(name: str, texts: Sequence[str]) -> str:
+    """Does the work of `_harmless_padding` for a function whose other arguments are these constants."""
+    if name in ("trim", "rtrim") and all(" " in text for text in texts):
+        return _ANY_TEXT
+    if _SEARCHES.fullmatch(name) and not texts[0].endswith(" "):
+        return _ANY_TEXT
+    if _LIKE.fullmatch(name) and not texts[0].rstrip("%").endswith((" ", "_")):
+        like = re.escape(texts[0]).replace("%", ".*").replace("_", ".")
+        return _ANY_TEXT if texts[0].endswith("%") else rf"(?!(?{'i' * name.endswith('*')}:{like}) +\Z).*"
+    return _UNPADDED
 
 
 def _is_alike(one: _Opaque, use: Use, fields: Sequence[_Opaque]) -> bool:
@@ -178,7 +208,7 @@ def _is_alike(one: _Opaque, use: Use, fields: Sequence[_Opaque]) -> bool:
 def _harmless_text(one: _Opaque, use: Use, fields: Sequence[_Opaque]) -> str | None:
     """Returns a pattern for the values with which a refused use is right, or None if there are no such values."""
     if _PADDED.fullmatch(one.field.shape.source_type) and not use.origin.is_json:
-        return _harmless_padding(use)
+        return _harmless_padding(one, use, fields)
     if one.field.is_inferred or one.may_be_decimal or None in use.origin.keys or not _is_alike(one, use, fields):
         return None
     if use.origin.is_json:  # Only a string has a text of its own, which differs from its JSON text.

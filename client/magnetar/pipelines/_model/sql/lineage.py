@@ -2,7 +2,7 @@
 
 DuckDB's binder has resolved all aliases, subqueries, macros and implicit casts in the plan. An operation counts as a
 use unless it is known to only pass a value on, so a function that a later version of DuckDB adds is a use too. The
-result of an explicit cast or of `->>` is an ordinary value, and is not followed.
+result of an explicit cast or of `->>` is an ordinary value, and is not followed, unless it may still have padding.
 
 Pure: this module does no I/O.
 """
@@ -56,6 +56,7 @@ class Origin(NamedTuple):
         is_json: Whether DuckDB has it as JSON, as opposed to VARCHAR.
         is_part: Whether it was extracted as JSON, by keys or by positions in lists.
         calls: The functions that were applied to a padded field. None for a field without padding.
+        alternatives: The texts that the value may have instead of a padded field. None stands for any text.
     """
 
     field: int
@@ -64,10 +65,11 @@ class Origin(NamedTuple):
     keys: tuple[str | None, ...] = ()
     is_part: bool = False
     calls: tuple[TextCall, ...] | None = None
+    alternatives: frozenset[str | None] = frozenset()
 
 
 Value: TypeAlias = frozenset[Origin]
-Kind: TypeAlias = Literal["order", "equality", "literal", "mix", "cast", "call"]
+Kind: TypeAlias = Literal["order", "equality", "literal", "mix", "cast", "call", "argument", "result"]
 
 _NONE: Value = frozenset()
 _PARSED = Origin(-1, None, is_json=False)
@@ -79,10 +81,12 @@ class Use(NamedTuple):
 
     Attributes:
         kind: `literal` is an equality with constant text, `mix` combines JSON with text that is parsed for the purpose,
-            `cast` is an implicit cast, and `call` is any other function.
+            `cast` is an implicit cast, and `call` is any other function. A padded field also has `cast` for an explicit
+            cast, `argument` where it is not the first operand of a call, and `result` in a computed result column.
         detail: The text of a literal, the serialised type of a cast, or the name of a function.
         others: The fields in all operands of an equality, with None for an operand that has no field. An ordering has
-            only that None, for which a constant JSON string does not count.
+            only that None, for which a constant JSON string does not count, and the padded fields. A call on a padded
+            field has None unless all other operands are constant text.
         bounds: The constant numbers that the result of a cast is compared with.
         texts: The other operands of an equality, an ordering or a call, if all of them are constant text.
     """
@@ -111,7 +115,8 @@ def uses_in(plan: Node, tables: Mapping[str, Mapping[str, Value]]) -> tuple[list
     """Returns the uses and the result columns of a query with marked casts. `tables` has each table's columns."""
     tracer = _Tracer(tables)
     results = tracer.columns(plan)
-    return tracer.uses, results
+    computed = [Use(one, "result") for value in results for one in sorted(value, key=str) if one.calls]
+    return [*tracer.uses, *computed], results
 
 
 class _Tracer:
@@ -173,7 +178,7 @@ class _Tracer:
                 pairs = list(zip(*inputs, strict=False))
                 for pair in pairs if kind != "UNION" or not operator["setop_all"] else ():
                     self._equate(pair)
-                return list(map(self._merged, pairs))
+                return [_or_texts(self._merged(pair), [None for one in pair if not one]) for pair in pairs]
         return row if inputs else [_NONE] * len(operator.get("chunk_types", [None]))
 
     def _scan(self, operator: Node, row: list[Value]) -> list[Value]:
@@ -237,9 +242,7 @@ class _Tracer:
         children = node.get("children") or ([node["child"]] if "child" in node else [])
         if _name(node) in ("array_extract", "list_extract") and _name(children[0]) == "string_split":
             operands = [*children[0]["children"], children[1]]  # The macro split_part expands to this.
-            values = [self._value(one, row) for one in operands]
-            self._apply("string_split", operands, values)
-            return _with_call(values[0], "split_part", operands[1:])
+            return self._apply("split_part", operands, [self._value(one, row) for one in operands])
         others = [one for one in children if _number(one) is None]
         if _COMPARING.fullmatch(_name(node)) and [*map(_name, others)] == ["__cast"] and len(children) > 1:
             bounds = tuple(number for one in children if (number := _number(one)) is not None)
@@ -260,6 +263,10 @@ class _Tracer:
             while _name(operand) == "__cast":
                 [operand] = operand["children"]
             found = self._value(operand, row)
+            if (padded := _padded(found)) and not _has_json(node["return_type"]):
+                if node["return_type"]["id"] == "VARCHAR" == operand["return_type"]["id"]:
+                    return _with_call(padded, "cast", ())
+                self._use(padded, "cast", json.dumps(node["return_type"]))
             if node["return_type"]["id"] != "VARCHAR" == operand["return_type"]["id"]:  # This takes a document apart.
                 found = _extracted(found, None)
             return frozenset(
@@ -267,7 +274,12 @@ class _Tracer:
             )
         for one in checks:
             self._value(one["when_expr"], row)
-        return self._merged([self._value(one, row) for one in (*(c["then_expr"] for c in checks), node["else_expr"])])
+        branches = [*(one["then_expr"] for one in checks), node["else_expr"]]
+        return self._one_of(branches, [self._value(one, row) for one in branches])
+
+    def _one_of(self, branches: Sequence[Node], values: Sequence[Value]) -> Value:
+        plain = (one for one, value in zip(branches, values, strict=True) if not value and _may_have_value(one))
+        return _or_texts(self._merged(values), map(_literal, plain))
 
     def _implicit_cast(self, cast: Node, value: Value, bounds: tuple[Decimal, ...] = ()) -> Value:
         source, target = cast["children"][0].get("return_type"), cast["return_type"]
@@ -305,7 +317,10 @@ class _Tracer:
     def _apply(self, name: str, children: Sequence[Node], values: list[Value]) -> Value:
         """Records the uses of a function or comparison, and returns what its result may contain."""
         if _PARSING.fullmatch(name):
+            self._use(frozenset(one for value in values for one in value if one.calls), "result")
             return _NONE
+        if name == "OPERATOR_COALESCE":
+            return self._one_of(children, values)
         if _BY_ORDER.fullmatch(name):
             self._use(values[1], "order")
             return values[0]
@@ -315,14 +330,21 @@ class _Tracer:
         if _ORDERING.fullmatch(name):
             pairs = zip(children, values, strict=True)
             is_alike = all(value or re.fullmatch(ORDERED_STRING, _literal(one) or "") for one, value in pairs)
-            self._use(merged, "order", others=frozenset([] if is_alike else [None]), texts=texts)
+            padded = _padded(merged)
+            is_alike = is_alike and have_one_width([one.calls or () for one in padded])
+            others: list[int | None] = [one.field for one in padded] if is_alike else [None]
+            self._use(merged, "order", others=frozenset(others), texts=texts)
         elif _EQUATING.fullmatch(name) or (name == "contains" and type == "LIST"):
             self._equate(values, texts)
             for text in filter(None, map(_literal, children)):
                 self._use(merged, "literal", text)
         elif not (_PASSING.fullmatch(name) or (name in _OF_LISTS and type == "LIST")):
-            self._use(merged, "call", name, texts=texts)
-            return _with_call(values[0], name, children[1:])
+            self._use(merged - _padded(merged), "call", name, texts=texts)
+            self._use(_padded(_NONE.union(*values[1:])), "argument", name)
+            if not (followed := _with_call(values[0], name, children[1:])):
+                others = [] if len(texts) == len(children) - 1 else [None]
+                self._use(_padded(values[0]), "call", name, frozenset(others), texts=texts)
+            return followed
         return _anywhere(merged) if re.search("^struct_|^row$|entries|zip", name) else merged
 
     def _merged(self, values: Iterable[Value]) -> Value:
@@ -336,6 +358,9 @@ class _Tracer:
         if not have_one_width([one.calls or () for one in merged]):
             fields.add(None)
         self._use(merged, "equality", others=frozenset(fields.union(one.field for one in merged)), texts=texts)
+        for one in () if texts else sorted(merged, key=str):
+            for text in one.alternatives:
+                self.uses.append(Use(one, "equality", others=frozenset([None]), texts=() if text is None else (text,)))
 
     def _use(
         self,
@@ -349,9 +374,26 @@ class _Tracer:
         self.uses += [Use(one, kind, detail, others, bounds, texts) for one in sorted(value - {_PARSED}, key=str)]
 
 
+def _padded(value: Value) -> Value:
+    return frozenset(one for one in value if one.calls is not None and not one.is_json)
+
+
+def _or_texts(value: Value, texts: Iterable[str | None]) -> Value:
+    if not (padded := _padded(value)):
+        return value
+    added = frozenset(texts)
+    return (value - padded) | {one._replace(alternatives=one.alternatives | added) for one in padded}
+
+
+def _may_have_value(node: Node) -> bool:
+    if _name(node) == "__cast":
+        return _may_have_value(node["children"][0])
+    return _literal(node) is not None or _name(node) not in ("VALUE_CONSTANT", "error")
+
+
 def _with_call(value: Value, name: str, arguments: Sequence[Node]) -> Value:
     """Returns the padded fields whose padding may remain in the result of a function."""
-    padded = [one for one in value if one.calls is not None and not one.is_json]
+    padded = _padded(value)
     if not padded or (call := text_call(name, list(map(_constant, arguments)))) is None:
         return _NONE
     return frozenset(one._replace(calls=(*(one.calls or ()), call)) for one in padded)

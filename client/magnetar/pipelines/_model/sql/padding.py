@@ -12,6 +12,7 @@ from collections.abc import Callable, Mapping, Sequence
 from typing import NamedTuple
 
 _FUNCTIONS: Mapping[tuple[str, int], Callable[..., str]] = {
+    ("cast", 0): str,
     ("upper", 0): str.upper,
     ("lower", 0): str.lower,
     ("ltrim", 0): lambda text: text.lstrip(" "),
@@ -46,5 +47,5 @@ def applied(calls: Sequence[TextCall], text: str) -> str:
 
 def have_one_width(operands: Sequence[Sequence[TextCall]]) -> bool:
     """Returns whether values of one width still have one width after each operand's calls."""
-    cuts = {tuple(one for one in calls if one.name not in ("upper", "lower")) for calls in operands}
+    cuts = {tuple(one for one in calls if one.name not in ("cast", "upper", "lower")) for calls in operands}
     return len(cuts) <= 1 and all(one.name in ("left", "substring") for calls in cuts for one in calls)
