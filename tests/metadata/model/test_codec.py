@@ -281,7 +281,7 @@ def test_every_codec_is_in_this_test() -> None:
     parts |= {"TimestampBounds", "Archive", "TieringPolicy", "AtOffsets", "CompactionState", "TombstoneMark"}
     parts |= {"Reshard", "ReshardedShard", "Scaling", "ScalingPolicy", "RetentionPolicy", "PlacementPolicy", "Replicas"}
     parts |= {"CopyOperation", "ShardOperation"}  # of which each Operation is one
-    parts |= {"Exclusivity", "GeoPolicy", "TopicLink", "GeoSubscription", "Exchange", "RestoredEnd"}
+    parts |= {"Exclusivity", "GeoPolicy", "TopicLink", "GeoSubscription", "Exchange", "RestoredEnd", "LostTail"}
     kinds = {name for name, value in vars(records).items() if isinstance(value, type) and is_dataclass(value)} - parts
     assert len(kinds) == len(set(CODECS) - {"page", "moves", "counter", "text"})
 
