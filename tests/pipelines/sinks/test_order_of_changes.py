@@ -221,14 +221,11 @@ def secured(postgres, database, command):
     return Postgres(f"{postgres.dsn} user=limited", "t", key="id")
 
 
-def test_the_deletion_of_a_hidden_row_is_not_skipped(postgres, database):
-    write(sink := secured(postgres, database, "SELECT"), {"id": 3, "n": 0}, 3, 2)
-    for changes in ([1], [{"id": 1, "n": 0}, 1]):
-        with pytest.raises(SinkRejected, match="row-level security"):
-            write(sink, *changes)
-    database.execute("DROP POLICY own ON t")
-    write(sink, 1, 4)
-    assert database.execute("TABLE t").fetchall() == []
+def test_a_role_changes_only_the_rows_that_it_can_see(postgres, database):
+    write(sink := secured(postgres, database, "SELECT"), 1, 2, 4)
+    with pytest.raises(SinkRejected, match="row-level security"):
+        write(sink, {"id": 1, "n": 0})
+    assert database.execute("TABLE t").fetchall() == [(1, None)]
 
 
 @pytest.mark.parametrize(

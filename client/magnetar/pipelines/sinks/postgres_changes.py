@@ -65,13 +65,13 @@ SELECT concat_ws(' AND ',
         ELSE '((' || coalesce(string_agg(test, ') OR (') FILTER (WHERE polpermissive), 'false') || '))' END,
     string_agg('(' || test || ')', ' AND ') FILTER (WHERE NOT polpermissive AND test <> 'true'))
 FROM pg_policy, pg_get_expr(polqual, polrelid) test
-WHERE polrelid = to_regclass($1) AND polcmd::text IN ('*', $2)
+WHERE polrelid = to_regclass($1) AND polcmd::text IN ('*', 'd')
     AND EXISTS (SELECT FROM unnest(polroles) id WHERE CASE id WHEN 0 THEN true ELSE pg_has_role(id, 'USAGE') END)
 HAVING row_security_active(to_regclass($1)) AND NOT EXISTS (
     SELECT FROM pg_rewrite WHERE ev_class = to_regclass($1) AND ev_type = '4' AND is_instead AND ev_qual::text = '<>'
         AND ev_enabled <> 'D')
 """
-"""Returns the condition under which the role may read (r) or delete (d) a row, unless a rule replaces each DELETE."""
+"""Returns the condition under which the role may delete a row, unless a rule replaces each DELETE."""
 
 _PREVENTED = "row-level security prevents a deletion: add a policy FOR DELETE"
 
@@ -94,19 +94,16 @@ class TableChanges:
         """Applies the changes in an order that is right for the table. See `ordering.py`."""
         import psycopg
 
-        if may_hide := bool(len(changes.deleted) and self._policy("r")):
-            self._check_visible(changes)
-        elif self._is_plain:
+        if self._is_plain:
             self._apply_net_effect(changes)
             return
         if not changes.key:
             self._apply(changes, Order.NET_EFFECT)
             return
         [(has_side_effects,)] = self._database.execute(_HAS_SIDE_EFFECTS, (self._table,))
-        fastest = Order.RUNS if may_hide else Order.NET_EFFECT
         try:
             with self._database.transaction():
-                self._apply(changes, Order.ONE_BY_ONE if has_side_effects else fastest)
+                self._apply(changes, Order.ONE_BY_ONE if has_side_effects else Order.NET_EFFECT)
         except psycopg.IntegrityError:
             self._apply(changes, Order.RUNS)
 
@@ -140,29 +137,14 @@ class TableChanges:
         if self._database.execute(query).fetchall():
             raise SinkRejected(f"{self._target}: {_PREVENTED}")
 
-    def _policy(self, command: str) -> str | None:
+    def _policy(self) -> str | None:
         """Returns the condition from `_POLICIES`, or None if it holds for all rows."""
-        found = self._database.execute(_POLICIES, (self._table, command)).fetchone()
+        found = self._database.execute(_POLICIES, (self._table,)).fetchone()
         return None if found is None or found[0] == "true" else str(found[0])
-
-    def _check_visible(self, changes: Changes) -> None:
-        """Raises RowsRejected for a deletion that may be of a hidden row, which the role cannot tell from no row.
-
-        A key that the write also stores needs no check, because PostgreSQL refuses to replace a hidden row.
-        """
-        assert changes.history is not None
-        keys, execute = self._staged("_magnetar_unseen", changes.deleted), self._database.execute
-        execute(delete_keys(keys, self._table, changes.key))
-        if len(rows := changes.history.rows):
-            execute(delete_keys(keys, self._staged("_magnetar_written", rows.select(changes.key)), changes.key))
-        if execute(f"SELECT 1 FROM {keys} LIMIT 1").fetchall():
-            raise RowsRejected(
-                f"{self._target}: row-level security may hide the row of a deletion: let the role see all rows"
-            )
 
     def _deletion_check(self, changes: Changes, within: str) -> str:
         """Returns the PL/pgSQL that tests the policies before a step, where a remaining row would prove nothing."""
-        policy, key = self._policy("d") if len(changes.deleted) else None, quoted_list(changes.key)
+        policy, key = self._policy() if len(changes.deleted) else None, quoted_list(changes.key)
         if policy is None or self._database.execute(_MAY_IGNORE_DELETIONS, (self._table,)).fetchall():
             return ""
         return f"""
