@@ -6,12 +6,11 @@ Pure: this module does no I/O.
 from __future__ import annotations
 
 import re
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from decimal import Context, Decimal
 from typing import Any, NamedTuple
 
 from magnetar.pipelines._model.json_values import LongNumber, json_text
-from magnetar.pipelines._model.sql.padding import TextCall, applied
 
 _INTEGER_DIGITS_MAX = 400
 
@@ -34,11 +33,13 @@ class RequiredText(NamedTuple):
     refusal: str
     is_json: bool
     has_items: bool
-    calls: tuple[TextCall, ...] = ()
+    calls: tuple[Callable[[str], str], ...] = ()
 
     def accepts(self, value: Any, keys: Sequence[str | None]) -> bool:
         if self.calls:
-            value, unpadded = applied(self.calls, value), applied(self.calls, value.rstrip(" "))
+            unpadded = value.rstrip(" ")
+            for call in self.calls:
+                value, unpadded = call(value), call(unpadded)
             if value == unpadded:
                 return True
             if value.rstrip(" ") != unpadded:

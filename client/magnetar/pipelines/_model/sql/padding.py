@@ -32,17 +32,14 @@ class TextCall(NamedTuple):
     name: str
     arguments: tuple[str | int, ...]
 
+    def __call__(self, text: str) -> str:
+        return _FUNCTIONS[self.name, len(self.arguments)](text, *self.arguments)
+
 
 def text_call(name: str, arguments: Sequence[str | int | None]) -> TextCall | None:
-    """Returns the call if `applied` can evaluate it. None stands for an argument that is not constant."""
+    """Returns the call if it can be evaluated here. None stands for an argument that is not constant."""
     name, known = _ALIASES.get(name, name), tuple(one for one in arguments if one is not None)
     return TextCall(name, known) if None not in arguments and (name, len(known)) in _FUNCTIONS else None
-
-
-def applied(calls: Sequence[TextCall], text: str) -> str:
-    for name, arguments in calls:
-        text = _FUNCTIONS[name, len(arguments)](text, *arguments)
-    return text
 
 
 def have_one_width(operands: Sequence[Sequence[TextCall]]) -> bool:
