@@ -93,11 +93,17 @@ async def test_one_that_was_published_before_the_call_was_interrupted_is_stored_
     await received(client, "q", 2)
 
 
-async def test_a_skipped_one_is_published_after_a_seek_back(client: Client) -> None:
+@pytest.mark.parametrize("recreates", [False, True])
+async def test_a_skipped_one_is_published_after_a_seek_back(client: Client, recreates: bool) -> None:
     await fail(client, b"1", b"2")
+    await client.admin.topics.policy(DEAD, retention="1d")
     await client.admin.subscriptions.skip(DEAD, "redrive", count=1)
     await client.admin.topics.redrive(DEAD)
-    await client.admin.subscriptions.seek(DEAD, "redrive", EARLIEST)
+    if recreates:
+        await client.admin.subscriptions.delete(DEAD, "redrive")
+        await client.admin.subscriptions.create(DEAD, "redrive", start=EARLIEST)
+    else:
+        await client.admin.subscriptions.seek(DEAD, "redrive", EARLIEST)
     assert (await client.admin.topics.redrive(DEAD, count=1)).messages == 1
     async with client.reader("jobs", start=EARLIEST, stop=LATEST) as reader:
         assert [message.payload async for message in reader] == [b"1", b"2", b"2", b"1"]

@@ -6,7 +6,7 @@
 3. A named producer uses the dead letters' offsets as sequence numbers. Brokers discard a sequence number that they have
    already stored, so each dead letter is stored once in each target, even if the redrive is interrupted and restarted.
    The name changes after a restore or an accepted loss, because new dead letters then reuse the offsets of lost ones.
-   It also changes after a seek, which can return to dead letters that were skipped.
+   It also changes after a seek and with a new subscription, because both can return to dead letters that were skipped.
 4. A dead letter is acknowledged once it is stored in the target. The first failure stops the redrive, and no later dead
    letter is acknowledged.
 """
@@ -163,11 +163,10 @@ class Redriving:
         """Publishes and acknowledges the messages. Raises the first failure."""
         sent: list[tuple[Message, _Target, Receipt | None]] = []
         failure: MagnetarError | None = None
-        positions = {one.shard_id: one.seek_counts[1] for one in topic_consumer_of(consumer).subscription_fetchers}
         for message in messages:
             try:
                 target = self._target_of(message)
-                producer = await self._producer(target, message.id.shard, positions.get(message.id.shard, 0))
+                producer = await self._producer(target, message.id.shard, message.batch.cursor_version)
                 sent.append((message, target, None if self._dry_run else _send(producer, message)))
             except MagnetarError as error:
                 failure = _explained(message, error)
@@ -202,13 +201,13 @@ class Redriving:
             )
         return _Target(topic, subscription)
 
-    async def _producer(self, target: _Target, shard: int, positions: int) -> Producer:
+    async def _producer(self, target: _Target, shard: int, cursor_version: int) -> Producer:
         """Returns the producer for this source shard and target. Raises TopicNotFound or SubscriptionNotFound.
 
         Args:
-            positions: A counter that grows with each seek, restore and accepted loss of the shard.
+            cursor_version: Changes with the subscription, and with each seek, restore and accepted loss of the shard.
         """
-        source = f"{shard}-{positions}" if positions else str(shard)
+        source = f"{shard}-{cursor_version:x}"
         producer = self._producers.get((target, source))
         if producer is None:
             try:
