@@ -8,6 +8,7 @@ import pytest
 
 from magnetar.broker.topics.schedules import refused_messages
 from magnetar.metadata.model.records import LinkState
+from magnetar.shard.scheduling.scheduler_task import SchedulerTask
 from testing.broker_world import eventually
 from testing.geo_admin import call, paired, refused, topic_when
 from testing.geo_links import copied, numbers
@@ -22,7 +23,7 @@ from testing.geo_subscriptions import (
     schedule,
     switch,
 )
-from testing.geo_world import TOPIC, Regions, Site
+from testing.geo_world import NAMESPACE, TOPIC, Regions, Site
 from testing.tier_world import DAY_US
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("prompt_reports")]
@@ -170,3 +171,20 @@ async def test_reseeding_a_stopped_schedule_needs_consent_even_if_it_retains_not
     await linked.west.broker.topics.mark_diverged(LATER)
     assert "cancelled only in this copy" in await refused(linked.west, "ReseedTopic", topic=TOPIC)
     await call(linked.west, "ReseedTopic", topic=TOPIC, accept_loss=True)
+
+
+async def test_a_cancellation_removes_the_copy_from_a_move_that_a_failover_interrupted(linked: Regions) -> None:
+    east, west = linked.east, linked.west
+    ids = await schedule(east, 0, 1)
+    await (await east.client()).admin.geo.wait(NAMESPACE)
+    await waits_for(west, 0, 1)
+    Held(east, "ReportAcks")
+    [shard] = east.broker.served.of_topic(LATER)
+    task = shard.work.find(SchedulerTask)
+    await eventually(lambda: task._core is not None)
+    await task._reclaim()
+    await waits_for(west, 0, 0, 1, 1)
+    linked.cut()
+    await fail_over(west)
+    assert await cancel(west, ids[0])
+    assert await backlog(west, "schedule", LATER) == [1, 1]

@@ -143,10 +143,20 @@ class MessageAdmin:
         if name == LINK and part.ranges and not part.dry_run and self._geo().keeps_identity():
             end = max(one.end_offset for one in part.ranges)
             await self._topics.change(shard.topic, lambda record: with_gap(record, shard.shard_id, end))
+        if name == SCHEDULE_SUBSCRIPTION and not part.dry_run:
+            await self._cancel_moved_copies(shard, part)
         response = await _skip(shard, name, part)
         if response.messages and not part.dry_run and SchedulerTask in shard.work:
             await self._geo().subscriptions.share_cancellation(shard)
         return response
+
+    async def _cancel_moved_copies(self, shard: ServedShard, part: pb.SkipMessagesRequest) -> None:
+        """Cancels what an interrupted move has left of one message. The original goes last, so a retry finds it."""
+        role, scheduler = self._topics.geo.of_topic(shard.topic), shard.work.find(SchedulerTask)
+        is_single = [one.end_offset - one.first_offset for one in part.ranges] == [1]
+        if is_single and scheduler is not None and role is not None and role.is_failover:
+            for offset in await scheduler.moved_copies(part.ranges[0].first_offset):
+                await _skip(shard, SCHEDULE_SUBSCRIPTION, pb.SkipMessagesRequest(offset=offset))
 
     async def _was_never_scheduled(self, topic: str, request: pb.SkipMessagesRequest) -> bool:
         """Returns whether the request tries to cancel a scheduled message that was published directly to its topic.

@@ -33,6 +33,7 @@ from magnetar.managed_log.log import ManagedLog
 from magnetar.managed_log.segments.gaps import gaps_in
 from magnetar.metadata.store import MetadataUnavailable
 from magnetar.runtime.shielding import shield
+from magnetar.shard.scheduling.moved_copies import MovedCopies
 from magnetar.shard.scheduling.order_groups import OrderGroups, group_of
 from magnetar.shard.scheduling.scheduled_batch import ScheduledBatch, copy_for, still_scheduled
 from magnetar.shard.scheduling.scheduler import (
@@ -173,6 +174,7 @@ class SchedulerTask(ShardWork):
         self._producer = f"{PRODUCER_PREFIX}{shard_log.shard_id}"
         self._core: Scheduler | None = None
         self._groups = OrderGroups()
+        self._moved = MovedCopies(shard_log.record.topic, shard_log.shard_id)
         self._may_move = may_move
         self._wait_for_pending = wait_for_pending
         self._move_at_us = 0
@@ -442,6 +444,18 @@ class SchedulerTask(ShardWork):
             await self._publish(moved, to_itself=True)
         finally:
             self._moving = None
+
+    async def moved_copies(self, offset: int) -> list[int]:
+        """Returns the offsets to which the peer has moved this message. The first call reads all waiting messages."""
+        cursor, moved, end = self._log.cursors[SCHEDULE_SUBSCRIPTION], self._moved, self._log.stable_offset
+        if offset >= end or not (found := await self._find(BitMap64([offset]), EVER_US)):
+            return []
+        while newer := await self._waiting_from(moved.end_offset):
+            moved.add(newer)
+            if cursor.next_unacked(moved.end_offset) >= end:
+                break
+            await asyncio.sleep(0)
+        return moved.of(found[offset])
 
     async def _index(self, end_offset: int) -> bool:
         """Adds more messages to their groups. Returns whether all below the offset are added."""
