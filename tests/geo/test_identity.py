@@ -237,3 +237,16 @@ async def test_a_periodic_message_that_is_open_in_both_clusters_is_stored_once(
     for day in (1, 2):
         await publish_for(regions.west, day)
     assert [one.payload for one in await messages(regions.west)] == [b"east 1 ", b"west 2 "]
+
+
+async def test_a_waiting_copy_without_its_original_id_is_not_reported_as_absent(linked: Regions) -> None:
+    west = linked.west
+    west.broker.geo._receiver._keeps_identity = lambda: False
+    [id] = await schedule(linked.east, 0)
+    await switch(linked.east)
+    with pytest.raises(OrderRefused, match="copy without its original id"):
+        await cancel(west, id)
+    subscriptions = (await west.client()).admin.subscriptions
+    [copy] = await subscriptions.peek(LATER, "schedule")
+    await subscriptions.skip(LATER, "schedule", id=copy.message.id)
+    assert not await cancel(west, id)

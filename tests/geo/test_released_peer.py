@@ -92,6 +92,8 @@ def test_replication_works_in_both_directions_at_each_step_of_an_upgrade(
         east.admin.topics.create("jobs")
         east.admin.topics.policy("jobs", retention="1d", ttl="1d")
         east.admin.subscriptions.create("jobs", "workers", type="queue", start=EARLIEST)
+        east.admin.topics.create("prices")
+        east.admin.topics.policy("prices", cleanup="compact")
         first = east.work(1)
 
         east.kill()

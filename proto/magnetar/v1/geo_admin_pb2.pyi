@@ -127,24 +127,28 @@ class ConfigureGeoResponse(_message.Message):
     def __init__(self, record: _Optional[_Union[_geo_pb2.GeoNamespaceRecord, _Mapping]] = ...) -> None: ...
 
 class SwitchPrimaryRequest(_message.Message):
-    __slots__ = ("namespace", "to", "timeout_ms", "dry_run")
+    __slots__ = ("namespace", "to", "timeout_ms", "dry_run", "can_compare")
     NAMESPACE_FIELD_NUMBER: _ClassVar[int]
     TO_FIELD_NUMBER: _ClassVar[int]
     TIMEOUT_MS_FIELD_NUMBER: _ClassVar[int]
     DRY_RUN_FIELD_NUMBER: _ClassVar[int]
+    CAN_COMPARE_FIELD_NUMBER: _ClassVar[int]
     namespace: str
     to: str
     timeout_ms: int
     dry_run: bool
-    def __init__(self, namespace: _Optional[str] = ..., to: _Optional[str] = ..., timeout_ms: _Optional[int] = ..., dry_run: bool = ...) -> None: ...
+    can_compare: bool
+    def __init__(self, namespace: _Optional[str] = ..., to: _Optional[str] = ..., timeout_ms: _Optional[int] = ..., dry_run: bool = ..., can_compare: bool = ...) -> None: ...
 
 class SwitchPrimaryResponse(_message.Message):
-    __slots__ = ("record", "warnings")
+    __slots__ = ("record", "warnings", "topics_to_compare")
     RECORD_FIELD_NUMBER: _ClassVar[int]
     WARNINGS_FIELD_NUMBER: _ClassVar[int]
+    TOPICS_TO_COMPARE_FIELD_NUMBER: _ClassVar[int]
     record: _geo_pb2.GeoNamespaceRecord
     warnings: _containers.RepeatedScalarFieldContainer[str]
-    def __init__(self, record: _Optional[_Union[_geo_pb2.GeoNamespaceRecord, _Mapping]] = ..., warnings: _Optional[_Iterable[str]] = ...) -> None: ...
+    topics_to_compare: _containers.RepeatedScalarFieldContainer[str]
+    def __init__(self, record: _Optional[_Union[_geo_pb2.GeoNamespaceRecord, _Mapping]] = ..., warnings: _Optional[_Iterable[str]] = ..., topics_to_compare: _Optional[_Iterable[str]] = ...) -> None: ...
 
 class DrainShardRequest(_message.Message):
     __slots__ = ("topic", "shard_id", "step")
@@ -237,7 +241,7 @@ class OriginalId(_message.Message):
     def __init__(self, shard_id: _Optional[int] = ..., offset: _Optional[int] = ..., local_shard_id: _Optional[int] = ...) -> None: ...
 
 class ActOnShardResponse(_message.Message):
-    __slots__ = ("is_sealed", "start_offset", "end_offset", "is_confirmed", "is_finished", "copy_offset", "has_finished_copy", "is_local_waiting", "is_local_copy")
+    __slots__ = ("is_sealed", "start_offset", "end_offset", "is_confirmed", "is_finished", "copy_offset", "has_finished_copy", "is_local_waiting", "is_local_copy", "has_unidentified_copy")
     IS_SEALED_FIELD_NUMBER: _ClassVar[int]
     START_OFFSET_FIELD_NUMBER: _ClassVar[int]
     END_OFFSET_FIELD_NUMBER: _ClassVar[int]
@@ -247,6 +251,7 @@ class ActOnShardResponse(_message.Message):
     HAS_FINISHED_COPY_FIELD_NUMBER: _ClassVar[int]
     IS_LOCAL_WAITING_FIELD_NUMBER: _ClassVar[int]
     IS_LOCAL_COPY_FIELD_NUMBER: _ClassVar[int]
+    HAS_UNIDENTIFIED_COPY_FIELD_NUMBER: _ClassVar[int]
     is_sealed: bool
     start_offset: int
     end_offset: int
@@ -256,7 +261,8 @@ class ActOnShardResponse(_message.Message):
     has_finished_copy: bool
     is_local_waiting: bool
     is_local_copy: bool
-    def __init__(self, is_sealed: bool = ..., start_offset: _Optional[int] = ..., end_offset: _Optional[int] = ..., is_confirmed: bool = ..., is_finished: bool = ..., copy_offset: _Optional[int] = ..., has_finished_copy: bool = ..., is_local_waiting: bool = ..., is_local_copy: bool = ...) -> None: ...
+    has_unidentified_copy: bool
+    def __init__(self, is_sealed: bool = ..., start_offset: _Optional[int] = ..., end_offset: _Optional[int] = ..., is_confirmed: bool = ..., is_finished: bool = ..., copy_offset: _Optional[int] = ..., has_finished_copy: bool = ..., is_local_waiting: bool = ..., is_local_copy: bool = ..., has_unidentified_copy: bool = ...) -> None: ...
 
 class ListGeoRequest(_message.Message):
     __slots__ = ()

@@ -401,14 +401,16 @@ class DescribeStandbyRequest(_message.Message):
     def __init__(self, namespace: _Optional[str] = ..., sender: _Optional[_Union[GeoSender, _Mapping]] = ..., needs_all_sent: bool = ...) -> None: ...
 
 class DescribeStandbyResponse(_message.Message):
-    __slots__ = ("problem", "enforces_access", "permissions")
+    __slots__ = ("problem", "enforces_access", "permissions", "is_inspectable")
     PROBLEM_FIELD_NUMBER: _ClassVar[int]
     ENFORCES_ACCESS_FIELD_NUMBER: _ClassVar[int]
     PERMISSIONS_FIELD_NUMBER: _ClassVar[int]
+    IS_INSPECTABLE_FIELD_NUMBER: _ClassVar[int]
     problem: str
     enforces_access: bool
     permissions: _containers.RepeatedScalarFieldContainer[str]
-    def __init__(self, problem: _Optional[str] = ..., enforces_access: bool = ..., permissions: _Optional[_Iterable[str]] = ...) -> None: ...
+    is_inspectable: bool
+    def __init__(self, problem: _Optional[str] = ..., enforces_access: bool = ..., permissions: _Optional[_Iterable[str]] = ..., is_inspectable: bool = ...) -> None: ...
 
 class SyncSubscriptionsRequest(_message.Message):
     __slots__ = ("topic", "sender", "origin", "target_origin", "listed_after", "listed_before", "subscriptions", "removed")

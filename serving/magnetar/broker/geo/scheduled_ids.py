@@ -30,7 +30,9 @@ async def find_copy(shard: ServedShard, id: OriginalId) -> ActOnShardResponse:
     if cursor is None:
         return ActOnShardResponse()
     found = ActOnShardResponse(copy_offset=await _copy_offset(shard, original, cursor.next_unacked))
-    if id.local_shard_id and not found.HasField("copy_offset"):
+    if not id.local_shard_id and not found.HasField("copy_offset"):
+        found.has_unidentified_copy = await _copy_offset(shard, (0, id.offset), cursor.next_unacked) is not None
+    if (id.local_shard_id or found.has_unidentified_copy) and not found.HasField("copy_offset"):
         found.has_finished_copy = await _copy_offset(shard, original, lambda offset: offset) is not None
     if id.local_shard_id == shard.shard_id:
         found.is_local_waiting = id.offset < shard.log.end_offset and not cursor.is_acked(id.offset)
@@ -73,9 +75,16 @@ def chosen(topic: str, named: MessageId, found: list[tuple[int, ActOnShardRespon
     may_hit_other = may_hit_other or any(one.is_local_copy for _, one in found)
     candidates = {*copies, *([named] if is_local or not copies else [])}
     if len(candidates) > 1 or (may_hit_other and named not in copies):
-        raise operation_refused(
-            "both clusters may have issued this id, so nothing was cancelled: find the message with `magnetar "
-            f"subscriptions peek {topic} {SCHEDULE_SUBSCRIPTION}`, and cancel it with `magnetar subscriptions skip` "
-            f"(id=`{named[0]}:{named[1]}`)"
-        )
+        raise _not_cancelled("both clusters may have issued this id", topic, named)
+    is_known = is_local or bool(copies) or any(one.has_finished_copy for _, one in found)
+    if not is_known and any(one.has_unidentified_copy for _, one in found):
+        # The copy may come from another shard with the same offset, so cancelling it could hit another message.
+        raise _not_cancelled("the message may be waiting as a copy without its original id", topic, named)
     return candidates.pop()
+
+
+def _not_cancelled(cause: str, topic: str, id: MessageId) -> Exception:
+    return operation_refused(
+        f"{cause}, so nothing was cancelled: find the message with `magnetar subscriptions peek {topic} "
+        f"{SCHEDULE_SUBSCRIPTION}`, and cancel it with `magnetar subscriptions skip` (id=`{id[0]}:{id[1]}`)"
+    )

@@ -2,6 +2,7 @@
 
 1. The broker that gets the request checks that the standby is nearly up to date, and stores the phase DRAINING with a
    deadline. The elected broker takes all further steps, and its successor takes them again from the start.
+   Comparing the keys of compacted topics can take longer than a call, so the client does that before it asks again.
 2. The schedulers and the coordinators of Kafka groups stop. They go first, because they publish and acknowledge.
 3. The owner of each shard stops its producers and replicated consumers, and stores what it has accepted. A later owner,
    and the owner of a new shard, reads the phase before it serves a client.
@@ -39,7 +40,7 @@ from magnetar.metadata.cluster.linearizable import compare_with_present
 from magnetar.metadata.model.codec import decode_topic
 from magnetar.metadata.model.geo_codec import namespace_to_message
 from magnetar.metadata.model.geo_records import GeoMode, GeoNamespace, GeoPhase
-from magnetar.metadata.model.records import LinkState, TopicRecord
+from magnetar.metadata.model.records import Cleanup, LinkState, TopicRecord
 from magnetar.node.authorization import Rule
 from magnetar.node.declarations import Changes, rpc
 from magnetar.node.rpc import Context, RpcError, invalid_argument
@@ -119,7 +120,14 @@ class Switching:
         if not enabled(namespace, record).is_primary or record.phase is GeoPhase.DRAINING:
             return pb.SwitchPrimaryResponse(record=namespace_to_message(record))
         with refusing_without_peer():
-            warnings = await self._check(record)
+            warnings, is_inspectable = await self._check(record)
+        if request.can_compare and (compacted := await self._compacted(namespace)):
+            if is_inspectable:
+                return pb.SwitchPrimaryResponse(record=namespace_to_message(record), topics_to_compare=compacted)
+            warnings.append(
+                f"it was not checked that {record.peer} has all keys of {shown(compacted)}: that needs feature level 8 "
+                "in both clusters"
+            )
 
         def draining(current: GeoNamespace | None) -> GeoNamespace:
             if current is None or terms.state_of(current) != terms.state_of(record) or not current.is_primary:
@@ -132,8 +140,11 @@ class Switching:
         begun = record if request.dry_run else (await self._records.change(namespace, draining)).record
         return pb.SwitchPrimaryResponse(record=namespace_to_message(begun), warnings=warnings)
 
-    async def _check(self, record: GeoNamespace) -> list[str]:
-        """Returns warnings. Raises RpcError if the switch could not finish soon, or would skip messages."""
+    async def _check(self, record: GeoNamespace) -> tuple[list[str], bool]:
+        """Returns warnings, and whether both copies can be inspected.
+
+        Raises RpcError if the switch could not finish soon, or would skip messages.
+        """
         namespace = record.namespace
         await self._definitions.check_original(namespace)
         if record.is_paused:
@@ -158,7 +169,12 @@ class Switching:
             )
         peer = await self._parts.connections.peer_of(record)
         warnings += await self._definitions.topics.id_warnings(namespace, peer)
-        return [*await self._definitions.policies.warnings(namespace, peer), *warnings]
+        warnings = [*await self._definitions.policies.warnings(namespace, peer), *warnings]
+        return warnings, standby.is_inspectable and self._parts.keeps_identity()
+
+    async def _compacted(self, namespace: str) -> list[str]:
+        """Returns the replicated topics whose keys never expire."""
+        return [one.topic for one in await self._replicated(namespace) if one.policy.keeping.cleanup is Cleanup.COMPACT]
 
     async def _why_not_ready(self, namespace: str, step: pb.DrainStep) -> str:
         topics = await self._replicated(namespace)
@@ -183,6 +199,7 @@ class Switching:
             problem=await self._why_not_ready(namespace, step),
             enforces_access=self._parts.access.is_enforced,
             permissions=self._permissions(namespace),
+            is_inspectable=self._parts.keeps_identity(),
         )
 
     def _permissions(self, namespace: str) -> list[str]:
