@@ -17,6 +17,9 @@ from magnetar.v1 import metadata_pb2
 
 T = TypeVar("T")
 
+EPOCHS_SKIPPED = 1 << 20
+"""A restore adds a multiple of this to the layout epoch of every topic. A later restore leads to a higher epoch."""
+
 
 class Edge(Enum):
     """The ends of a topic, as the constants EARLIEST and LATEST."""

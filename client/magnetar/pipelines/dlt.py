@@ -25,10 +25,9 @@ from dlt.destinations.file_batching import JsonlFileBatchIterator, ParquetFileBa
 
 from magnetar.client import InvalidArgument, Message, MessageTooLarge, Schema
 from magnetar.client.message import from_microseconds
-from magnetar.client.positions import EARLIEST, LATEST, Start
+from magnetar.client.positions import EARLIEST, EPOCHS_SKIPPED, LATEST, Start
 from magnetar.client.sync import Client, connect
 from magnetar.pipelines._model.json_values import nearest_float
-from magnetar.pipelines._runtime.restores import EPOCHS_SKIPPED
 from magnetar.pipelines._runtime.rows import row_of
 
 __all__ = ["rows", "topics"]

@@ -12,6 +12,7 @@ import json
 from collections.abc import Callable, Mapping
 
 from magnetar.client.message import from_microseconds
+from magnetar.client.positions import EPOCHS_SKIPPED
 from magnetar.pipelines._model.functions import StepFailed
 from magnetar.pipelines._runtime.sink_writer import dead_letter_topic
 from magnetar.pipelines._state.checkpoint import StateRow
@@ -19,8 +20,6 @@ from magnetar.pipelines._state.outbox import last_number, set_last_number
 from magnetar.pipelines._state.store import PipelineState
 from magnetar.pipelines.pipeline import Pipeline
 
-EPOCHS_SKIPPED = 1 << 20
-"""A restore adds a multiple of this to the layout epoch of every topic. A later restore leads to a higher epoch."""
 NUMBERS_SKIPPED = 1 << 40
 
 CLOCK_SKEW_US = 2_000_000
