@@ -64,7 +64,7 @@ class Chores:
 
     async def prepare(self, client: Client) -> None:
         await client.admin.topics.create(TOPIC)
-        await client.admin.topics.policy(TOPIC, retention="forever")  # Only WORK holds the redriven messages.
+        await client.admin.topics.policy(TOPIC, retention="3650d")  # Only WORK holds the redriven messages.
         for name in (WORK, BYSTANDER, HOLD):
             await client.admin.subscriptions.create(TOPIC, name, type="queue", start=EARLIEST)
         async with self.consumer(client):  # It creates the dead letter topic.
