@@ -102,7 +102,8 @@ class ResultNumbers:
 
     def advance(self, writer: str, after: int, last: int) -> bool:
         """Sets a writer's number to `last` if it is `after`, and returns whether it was."""
-        self._insert(writer, 0)
+        if not after:
+            self._insert(writer, 0)
         statement = (
             f"UPDATE {self._table} SET number = $1 WHERE writer = $2 AND target = $3 AND number = $4 RETURNING 1"
         )
