@@ -9,7 +9,7 @@ Pure: this module does no I/O.
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
-from typing import NamedTuple
+from dataclasses import dataclass
 
 _FUNCTIONS: Mapping[tuple[str, int], Callable[..., str]] = {
     ("cast", 0): str,
@@ -26,7 +26,8 @@ _FUNCTIONS: Mapping[tuple[str, int], Callable[..., str]] = {
 _ALIASES = {"ucase": "upper", "lcase": "lower", "substr": "substring"}
 
 
-class TextCall(NamedTuple):
+@dataclass(frozen=True, slots=True, order=True)
+class TextCall:
     """A function, and the constant arguments that follow its text."""
 
     name: str
