@@ -180,9 +180,15 @@ class Sites:
         self.switches += self.primary != site
         return self.primary != site
 
-    async def switch(self) -> None:
+    async def switch(self, consume=None) -> None:
+        """`consume` lets the consumers catch up, which protects a subscription that has just become replicated."""
+
         async def obstacle() -> str:
-            return "" if await self.try_switch(SWITCH_S) else f"no switch succeeds: {self.refusal or 'it timed out'}"
+            if await self.try_switch(SWITCH_S):
+                return ""
+            if consume is not None and "are unprotected" in self.refusal:
+                await consume()
+            return f"no switch succeeds: {self.refusal or 'it timed out'}"
 
         await self.agreed()
         await self.until(obstacle)

@@ -215,7 +215,7 @@ class Rejoin(Transition):
         await asyncio.sleep(COPIED_S * (3 if self.run.has_part("resting", False) else self.rng.random()))
         await standby.call(self._delete_former_copies)
         await sites.until(self.repair)
-        await sites.switch()
+        await sites.switch(self.shared.drain_all)
         await self.use_primary()
 
     async def _expire_tombstones(self, primary: Site) -> None:
