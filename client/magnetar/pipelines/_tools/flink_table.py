@@ -16,7 +16,7 @@ from magnetar.pipelines._tools.flink_json import FlinkColumns, json_columns
 
 
 def flink_table(topic: EngineTopic, time: str | None, kafka: str, registry: str = "", *, by_key: bool = False) -> str:
-    """Returns the statement for a topic, followed by that of a view if the table's rows are not yet the final ones.
+    """Returns the statements that create a table for a topic, and a view if the rows must be filtered or checked.
 
     Args:
         time: The column that holds the event time, or None to use the time of the message.
