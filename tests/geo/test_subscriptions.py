@@ -47,6 +47,7 @@ def separate_policies(monkeypatch: pytest.MonkeyPatch) -> None:
     """Keeps the standby from taking over the primary's policy, which would race with a test that sets both."""
     follow = "magnetar.broker.geo.control.namespace_policies.NamespacePolicies.follow"
     monkeypatch.setattr(follow, lambda *_: asyncio.sleep(0))
+    monkeypatch.setattr("magnetar.broker.geo.control.topics._following", lambda record, *_: record)
 
 
 async def unprotected(site: Site) -> list[str]:
@@ -329,6 +330,7 @@ async def test_a_subscription_becomes_replicated_while_its_shard_is_being_opened
 async def test_a_local_subscription_of_the_standby_is_never_replaced(regions: Regions) -> None:
     await link_topic(regions)
     await select(regions.west, "")
+    await regions.west.broker.geo.control.definitions.sync_topics(NAMESPACE, [TOPIC])
     await (await regions.west.client()).admin.subscriptions.create(TOPIC, BILLING)
     await (await regions.east.client()).admin.subscriptions.create(TOPIC, BILLING)
     await publish(regions.east, range(3))
