@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import signal
+import statistics
 import subprocess
 
 import pytest
@@ -16,6 +17,7 @@ PAUSE_S = 30.0
 QUIET_S = 10.0
 """Long enough for a 99.9th percentile that 30 s can be compared with."""
 
+INTERVAL_S = 2.0
 ASKING_S = 10.0
 
 WORSE_AT_MOST = 2.0
@@ -48,7 +50,17 @@ def test_sigstop_of_a_bookie_is_hidden_by_the_others(cluster: Cluster, load: Loa
     pause_s = load.history.longest_pause(*stopped)
     assert pause_s < GOES_ON_S
     print(f"p99.9 of publishing: quiet {before.p999:.0f} ms, a bookie stopped {meanwhile.p999:.0f} ms")
-    assert meanwhile.p999 <= WORSE_AT_MOST * before.p999
+    assert typical_tail_ms(load, *stopped) <= WORSE_AT_MOST * typical_tail_ms(load, *quiet)
+
+
+def typical_tail_ms(load: Load, begin: float, end: float) -> float:
+    """Returns the median of the 99.9th percentiles of short intervals.
+
+    More than a thousandth of a run's messages are in flight at once, so one slow fsync decides the percentile of a
+    whole run. `GOES_ON_S` limits such a single pause.
+    """
+    starts = [begin + number * INTERVAL_S for number in range(int((end - begin) / INTERVAL_S))]
+    return statistics.median(load.history.latencies(start, start + INTERVAL_S).p999 for start in starts)
 
 
 @on(("etcd", 4), long=[("server", 3)])
