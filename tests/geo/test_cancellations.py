@@ -8,7 +8,6 @@ import pytest
 
 from magnetar.broker.topics.schedules import refused_messages
 from magnetar.metadata.model.records import LinkState
-from magnetar.shard.scheduling.scheduler_task import SchedulerTask
 from testing.broker_world import eventually
 from testing.geo_admin import call, paired, refused, topic_when
 from testing.geo_links import copied, numbers
@@ -24,6 +23,7 @@ from testing.geo_subscriptions import (
     switch,
 )
 from testing.geo_world import NAMESPACE, TOPIC, Regions, Site
+from testing.sparse_schedules import resume_move, rewrite
 from testing.tier_world import DAY_US
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("prompt_reports")]
@@ -180,11 +180,46 @@ async def test_a_cancellation_removes_the_copy_from_a_move_that_a_failover_inter
     await waits_for(west, 0, 1)
     Held(east, "ReportAcks")
     [shard] = east.broker.served.of_topic(LATER)
-    task = shard.work.find(SchedulerTask)
-    await eventually(lambda: task._core is not None)
-    await task._reclaim()
+    await resume_move(shard, [0, 1])
     await waits_for(west, 0, 0, 1, 1)
     linked.cut()
     await fail_over(west)
     assert await cancel(west, ids[0])
     assert await backlog(west, "schedule", LATER) == [1, 1]
+
+
+async def test_an_id_cancels_its_message_after_both_clusters_have_rewritten_the_schedule(
+    linked: Regions, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    east, west = linked.east, linked.west
+    ids = await schedule(east, *range(4))
+    await waits_for(west, *range(4))
+    assert await cancel(east, ids[1])
+    await waits_for(west, 0, 2, 3)
+    for site in (east, west):
+        [shard] = site.broker.served.of_topic(LATER)
+        assert await rewrite(shard, monkeypatch) == [1]
+        assert not (await (await site.client()).admin.geo.verify(NAMESPACE)).differences
+    linked.cut()
+    await fail_over(west)
+    assert [await cancel(west, id) for id in ids[1:3]] == [False, True]
+    linked.cut(False)
+    await waits_for(east, 0, 3)
+
+
+async def test_a_rewrite_keeps_the_cancellations_that_a_former_peer_lacks(
+    linked: Regions, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    east, west = linked.east, linked.west
+    ids = await schedule(east, 0, 1)
+    await switch(east)
+    ids += await schedule(west, 2)
+    await waits_for(east, 0, 1, 2)
+    await call(west, "DisableGeo")
+    await unlinked(west, east)
+    [shard] = west.broker.served.of_topic(LATER)
+    await eventually(lambda: len(shard.log.cursors) == 1)
+    assert [await cancel(west, id) for id in ids[1:]] == [True, True]
+    assert await rewrite(shard, monkeypatch) == [2]
+    await call(west, "EnableGeo", peer="east", merge=True)
+    await waits_for(east, 0)

@@ -12,6 +12,7 @@ from magnetar.broker.compaction.older_values import OlderValues
 from magnetar.broker.geo import terms
 from magnetar.managed_log.cursors.transactions import TransactionTable
 from magnetar.shard.geo import cancellations, identity
+from magnetar.shard.scheduling.finished_messages import FinishedMessages
 from magnetar.shard.subscriptions.backlog_size import BacklogSize
 from magnetar.shard.subscriptions.ttl import Expiry
 from magnetar.wire.names import retains_messages
@@ -37,6 +38,10 @@ def copy_has_a_local_id() -> None:
     identity.identified = lambda pieces, *_: iter(pieces)
 
 
+def rewrite_removes_waiting_messages() -> None:
+    FinishedMessages.survivors = lambda _, batch: bytes(batch.count)
+
+
 def cancellation_is_an_acknowledgement() -> None:
     cancellations.are_final = lambda _: False
 
@@ -58,6 +63,7 @@ PLANTS: dict[str, Callable[[], None]] = {
     "each cluster drops by itself": each_cluster_drops,
     "TTL restarts on arrival": ttl_restarts_on_arrival,
     "copy has a local id": copy_has_a_local_id,
+    "rewrite removes waiting messages": rewrite_removes_waiting_messages,
     "cancellation is an ordinary acknowledgement": cancellation_is_an_acknowledgement,
     "unsent tombstone expires unnoticed": unsent_tombstone_expires_unnoticed,
     "quota counts aborted messages": quota_counts_aborted_messages,

@@ -17,11 +17,11 @@ EARLY_US = 500_000
 def list_published_before_it_is_stored() -> None:
     """The next owner does not know which of its messages have which numbers."""
 
-    async def planted(self: SchedulerTask, messages: Sequence[ScheduledMessage], *, to_itself: bool = False) -> None:
+    async def planted(self: SchedulerTask, messages: Sequence[ScheduledMessage]) -> None:
         cursor = self._log.cursors[SCHEDULE_SUBSCRIPTION]
         offsets = [message.offset for message in messages]
         if messages:
-            listed = cursor.outgoing.followed_by(offsets, self._now_us(), to_itself=to_itself)
+            listed = cursor.outgoing.followed_by(offsets, self._now_us())
             await self._publish_stored(listed, messages)
 
     SchedulerTask._publish = planted  # type: ignore[method-assign]
@@ -31,7 +31,7 @@ def new_owner_numbers_the_list_again() -> None:
     publish_again = SchedulerTask._publish_again
 
     async def planted(self: SchedulerTask, outgoing: OutgoingList) -> None:
-        await publish_again(self, outgoing.followed_by(outgoing.offsets, self._now_us(), to_itself=outgoing.to_itself))
+        await publish_again(self, outgoing.followed_by(outgoing.offsets, self._now_us()))
 
     SchedulerTask._publish_again = planted  # type: ignore[method-assign]
 

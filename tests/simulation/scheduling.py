@@ -22,7 +22,7 @@ from magnetar.client import EARLIEST, LATEST, MagnetarError, Message, Producer
 from magnetar.client.client import Client
 from magnetar.metadata.cluster.feature_level import raise_level
 from magnetar.metadata.model.levels import NEWEST_LEVEL
-from magnetar.shard.scheduling import scheduler_task
+from magnetar.shard.scheduling import finished_messages
 
 REMINDERS = "public/default/reminders"
 PAUSE_S = 0.3
@@ -121,10 +121,10 @@ class Scheduling:
 
 
 class OrderedScheduling(Scheduling):
-    """Gives many messages the same key and due time, while the schedule moves messages and is split."""
+    """Gives many messages the same key and due time, while the schedule is rewritten and split."""
 
     def __init__(self, world: World, seed: int) -> None:
-        scheduler_task.SPARSE, scheduler_task.SPARSE_BYTES_MIN, scheduler_task.MOVE_AGAIN_US = 1, 0, 1_000_000
+        finished_messages.SPARSE, finished_messages.SPARSE_BYTES_MIN = 1, 0
         super().__init__(world, seed)
 
     async def _send(self, client: Client, producer: Producer, payload: bytes) -> None:

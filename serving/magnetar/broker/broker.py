@@ -401,7 +401,15 @@ class Broker:
         self.idle_shards = IdleShards(self.served, self.ownership, parts, self.metrics)
         self.delay_limit = DelayLimit(self.served)
         self.deletions = TopicDeletions(self.topics, self.served, rng)
-        self.schedules = Schedules(self.served, self.ownership, self.view, self.topics, now_us, self._owners.describe)
+        self.schedules = Schedules(
+            self.served,
+            self.ownership,
+            self.view,
+            self.topics,
+            now_us,
+            self._owners.describe,
+            lambda: IDENTITY in self.features,
+        )
         self.transactions = Transactions(self, store, keyspace, registry, self.clock.now_us, rng)
         self._resolver = Resolver(
             self.topics,

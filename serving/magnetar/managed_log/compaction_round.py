@@ -13,16 +13,19 @@
 5. `compacted_to` advances only after all segments are done. A round that is interrupted starts again at step 1.
 
 A batch that cannot be decoded may hold any key, so the round fails at such a batch.
+
+A *removal* takes steps 3 to 5 for the messages that a feature of the shard has chosen, regardless of their keys.
 """
 
 from __future__ import annotations
 
 import asyncio
 import time
+from abc import ABC, abstractmethod
 from collections.abc import AsyncIterator, Callable, Sequence
 from dataclasses import replace
 from functools import partial
-from typing import TypeVar
+from typing import Protocol, TypeVar
 
 from magnetar.ledger.writer_task import WriterTask
 from magnetar.managed_log.deletion import fitting
@@ -62,65 +65,50 @@ INLINE_MESSAGES_MAX = 2_000
 T = TypeVar("T")
 
 
-class Round:
-    """The steps of a round. `purged_to` is the offset below which tombstones are removed."""
+class Removable(Protocol):
+    """Chooses acknowledged messages that a log removes although it cannot be trimmed up to them."""
 
-    def __init__(
-        self,
-        shard: OwnedShard,
-        reads: SegmentReads,
-        trimmer: Trimmer,
-        rules: CompactionRules,
-        keys: KeyMap,
-        purged_to: int = 0,
-    ) -> None:
+    def is_due(self, floor: int, end_offset: int, size_bytes: int) -> bool:
+        """Returns whether a removal is worth its cost, given the part of the log that cannot be trimmed."""
+
+    def choose(self, first_offset: int, end_offset: int) -> None:
+        """Chooses the messages of the next removal from this range."""
+
+    def survivors(self, batch: EntryBatch) -> bytes | None:
+        """Returns a byte for each message, 1 if it stays, or None if the batch loses nothing. May run in a thread."""
+
+    def may_remove(self) -> bool:
+        """Returns False if a cursor needs one of the chosen messages again."""
+
+    def removed(self) -> None:
+        """Notes that the removal is complete."""
+
+
+class Rewrite(ABC):
+    """Replaces segments with segments that lack some messages (steps 3 and 4). A subclass chooses the messages."""
+
+    def __init__(self, shard: OwnedShard, reads: SegmentReads, trimmer: Trimmer, purged_to: int = 0) -> None:
         self._shard = shard
         self._reads = reads
         self._trimmer = trimmer
-        self._rules = rules
-        self._keys = keys
         self._purged_to = purged_to
         self._loop = asyncio.get_running_loop()
         self._pause_s = 0.0
         self._has_survivors = False
 
-    async def free_keys(self) -> None:
-        """Empties the map without blocking the event loop."""
-        for part in self._keys.parts:
-            if part:
-                part.clear()
-                await asyncio.sleep(0)
+    @abstractmethod
+    def _end_offset(self) -> int:
+        """Returns the offset from which all messages stay."""
 
-    async def finish(self, time_us: Callable[[], int]) -> None:
-        """Records that the mapped messages are compacted (step 5)."""
-        await self._shard.change(partial(self._finish, time_us))
+    @abstractmethod
+    def _survivors(self, batch: EntryBatch) -> bytes | None:
+        """Returns a byte for each message, 1 if it stays, or None if the batch loses nothing."""
 
-    def _finish(self, time_us: Callable[[], int], record: ShardRecord) -> ShardChange:
-        marked_us = time_us() if self._keys.has_tombstones else 0
-        state = after_round(record.compaction, self._keys.end_offset, self._purged_to, marked_us, self._rules)
-        return ShardChange(replace(record, compaction=state))
+    @abstractmethod
+    def _may_remove_below(self, offset: int, record: ShardRecord) -> bool:
+        """Returns whether the choice is still valid when the transaction is built."""
 
     # --- reading ---
-
-    async def map_keys(self, horizon: int) -> None:
-        """Adds the dirty messages below the horizon to the map (step 1)."""
-        keys = self._keys
-        keys.end_offset = max(keys.end_offset, self._shard.record.start_offset)
-        async for entry in self._entries(keys.end_offset, horizon):
-            for batch in entry.batches:
-                if batch.end_offset > horizon or len(keys) >= self._shard.settings.compaction_keys:
-                    return
-                if batch.end_offset > keys.end_offset:
-                    await self._process(batch, keys.add)
-            keys.end_offset = max(keys.end_offset, min(entry.end_offset, horizon))
-
-    async def expired_tombstones(self) -> Tombstones:
-        """Returns the keys of the tombstones that the round is going to remove."""
-        found = Tombstones(self._keys.salt)
-        async for entry in self._entries(self._shard.record.start_offset, self._purged_to):
-            for batch in entry.batches:
-                await self._process(batch, found.add)
-        return found
 
     async def _entries(self, offset: int, end: int) -> AsyncIterator[StoredEntry]:
         """Yields the entries that hold these offsets, which must be in closed segments, without aborted batches.
@@ -160,8 +148,8 @@ class Round:
     # --- rewriting ---
 
     async def rewrite_all(self) -> None:
-        """Removes the messages that the map supersedes (steps 3 and 4)."""
-        offset, end = 0, self._keys.end_offset
+        """Removes the chosen messages."""
+        offset, end = 0, self._end_offset()
         while (offset := max(offset, self._shard.record.start_offset)) < end:
             page, segments = await self._list_with(offset)
             rules, settings = self._trimmer.rules, self._shard.settings
@@ -178,7 +166,7 @@ class Round:
 
     def _mark_emptied(self, record: ShardRecord) -> ShardChange | None:
         """Lets trimming delete all segments of a sealed shard, so that the shard can leave the topic's layout."""
-        is_covered = bool(record.segments) and record.segments[-1].end_offset <= self._keys.end_offset
+        is_covered = bool(record.segments) and record.segments[-1].end_offset <= self._end_offset()
         if record.state is not ShardState.SEALED or not is_covered or record.compaction.is_emptied:
             return None
         return ShardChange(replace(record, compaction=replace(record.compaction, is_emptied=True)))
@@ -200,16 +188,15 @@ class Round:
     async def _loses_messages(self, segment: Segment) -> bool:
         if self._trimmer.transactions.has_stored_aborted(segment.first_offset, segment.end_offset):
             return True
-        survivors = partial(self._keys.survivors, purged_to=self._purged_to)
-        async for entry in self._entries(segment.first_offset, min(segment.end_offset, self._keys.end_offset)):
+        async for entry in self._entries(segment.first_offset, min(segment.end_offset, self._end_offset())):
             for batch in entry.batches:
-                if await self._process(batch, survivors) is not None:
+                if await self._process(batch, self._survivors) is not None:
                     return True
                 self._has_survivors = True
         return False
 
     def _compacted(self, batch: EntryBatch) -> list[EntryBatch]:
-        mask = self._keys.survivors(batch, self._purged_to)
+        mask = self._survivors(batch)
         return [batch] if mask is None else keep_messages(batch, mask)
 
     async def _rewrite(
@@ -268,7 +255,7 @@ class Round:
     ) -> ShardChange | None:
         """Builds the transaction of step 4, or returns None if the rewrite must be discarded."""
         new, state = joined(group, closed.ledger_id, closed.length), record.compaction
-        if not self._may_remove_below(min(new.end_offset, self._keys.end_offset), record):
+        if not self._may_remove_below(min(new.end_offset, self._end_offset()), record):
             return None
         # Only trimming can have changed the page since it was read.
         current = record.segments if page is None else [s for s in listed if s.first_offset >= record.start_offset]
@@ -286,11 +273,99 @@ class Round:
         pages = () if page is None else ((page, segments),)
         return ShardChange(after, put_ledgers=(closed,), delete_ledgers=tuple(old), put_pages=pages)
 
+
+class Round(Rewrite):
+    """The steps of a round. `purged_to` is the offset below which tombstones are removed."""
+
+    def __init__(
+        self,
+        shard: OwnedShard,
+        reads: SegmentReads,
+        trimmer: Trimmer,
+        rules: CompactionRules,
+        keys: KeyMap,
+        purged_to: int = 0,
+    ) -> None:
+        super().__init__(shard, reads, trimmer, purged_to)
+        self._rules = rules
+        self._keys = keys
+
+    async def free_keys(self) -> None:
+        """Empties the map without blocking the event loop."""
+        for part in self._keys.parts:
+            if part:
+                part.clear()
+                await asyncio.sleep(0)
+
+    async def finish(self, time_us: Callable[[], int]) -> None:
+        """Records that the mapped messages are compacted (step 5)."""
+        await self._shard.change(partial(self._finish, time_us))
+
+    def _finish(self, time_us: Callable[[], int], record: ShardRecord) -> ShardChange:
+        marked_us = time_us() if self._keys.has_tombstones else 0
+        state = after_round(record.compaction, self._keys.end_offset, self._purged_to, marked_us, self._rules)
+        return ShardChange(replace(record, compaction=state))
+
+    async def map_keys(self, horizon: int) -> None:
+        """Adds the dirty messages below the horizon to the map (step 1)."""
+        keys = self._keys
+        keys.end_offset = max(keys.end_offset, self._shard.record.start_offset)
+        async for entry in self._entries(keys.end_offset, horizon):
+            for batch in entry.batches:
+                if batch.end_offset > horizon or len(keys) >= self._shard.settings.compaction_keys:
+                    return
+                if batch.end_offset > keys.end_offset:
+                    await self._process(batch, keys.add)
+            keys.end_offset = max(keys.end_offset, min(entry.end_offset, horizon))
+
+    async def expired_tombstones(self) -> Tombstones:
+        """Returns the keys of the tombstones that the round is going to remove."""
+        found = Tombstones(self._keys.salt)
+        async for entry in self._entries(self._shard.record.start_offset, self._purged_to):
+            for batch in entry.batches:
+                await self._process(batch, found.add)
+        return found
+
+    def _end_offset(self) -> int:
+        return self._keys.end_offset
+
+    def _survivors(self, batch: EntryBatch) -> bytes | None:
+        return self._keys.survivors(batch, self._purged_to)
+
     def _may_remove_below(self, offset: int, record: ShardRecord) -> bool:
         trimmer = self._trimmer
         floor = trimmer.floor
         is_allowed = trimmer.may_trim and trimmer.rules.compaction == self._rules
         return is_allowed and not record.archive and (floor is None or floor >= offset)
+
+
+class Removal(Rewrite):
+    """Removes the messages that `removable` has chosen below the horizon."""
+
+    def __init__(
+        self, shard: OwnedShard, reads: SegmentReads, trimmer: Trimmer, removable: Removable, horizon: int
+    ) -> None:
+        super().__init__(shard, reads, trimmer)
+        self._removable = removable
+        self._horizon = horizon
+
+    async def finish(self) -> None:
+        """Advances `compacted_to`, so that the log forgets the aborted messages, which are removed too."""
+        await self._shard.change(self._finish)
+        self._removable.removed()
+
+    def _finish(self, record: ShardRecord) -> ShardChange:
+        compacted_to = max(record.compaction.compacted_to, self._horizon)
+        return ShardChange(replace(record, compaction=replace(record.compaction, compacted_to=compacted_to)))
+
+    def _end_offset(self) -> int:
+        return self._horizon
+
+    def _survivors(self, batch: EntryBatch) -> bytes | None:
+        return self._removable.survivors(batch)
+
+    def _may_remove_below(self, offset: int, record: ShardRecord) -> bool:
+        return self._trimmer.may_trim and not record.archive and self._removable.may_remove()
 
 
 def _link(ledger: LedgerRecord, record: ShardRecord) -> ShardChange:

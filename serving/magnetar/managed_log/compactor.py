@@ -14,14 +14,16 @@ from __future__ import annotations
 import asyncio
 import math
 import os
+from collections.abc import Awaitable, Callable
 from dataclasses import replace
+from functools import partial
 
 import structlog
 
 from magnetar.ledger.errors import LedgerError
 from magnetar.managed_log.active_segment import ActiveSegment
 from magnetar.managed_log.appender import Appender
-from magnetar.managed_log.compaction_round import WRITE_S, Round
+from magnetar.managed_log.compaction_round import WRITE_S, Removable, Removal, Rewrite, Round
 from magnetar.managed_log.cursor_ledger import CursorLedger
 from magnetar.managed_log.errors import CompactionBlocked, CompactionWaits, OffsetTrimmed, ReadFailed
 from magnetar.managed_log.owned_shard import OwnedShard
@@ -246,12 +248,15 @@ class Compactor:
         if self._shard.record.compaction.is_emptied:
             return
         is_requested = not self.has_reached(self._requested_to) and not self._unfinished
-        interval_s = self._shard.settings.compaction_interval_s * min(2**self._unfinished, PAUSES_MAX)
-        if self._loop.time() < self._began_s + interval_s and not is_requested:
+        if self._is_pausing() and not is_requested:
             return
         wants_round = self._wants_round(rules, self._acknowledged_end)
         if wants_round or self._wants_cleanup(rules) or self._may_have_rolled(rules):
-            self._task = self._shard.spawn(self._run)
+            self._task = self._shard.spawn(partial(self._run, self._compact_if_due))
+
+    def _is_pausing(self) -> bool:
+        interval_s: float = self._shard.settings.compaction_interval_s * min(2**self._unfinished, PAUSES_MAX)
+        return self._loop.time() < self._began_s + interval_s
 
     def _may_have_rolled(self, rules: CompactionRules) -> bool:
         if rules.active is None or self._compacted_to >= self._appender.end_offset:
@@ -286,10 +291,10 @@ class Compactor:
             return False
         return 0 < self._bytes_above(self._chain.start_offset) <= EMPTY_BYTES_MAX
 
-    async def _run(self) -> None:
+    async def _run(self, work: Callable[[], Awaitable[None]]) -> None:
         self._began_s = self._loop.time()
         try:
-            await self._compact_if_due()
+            await work()
             self._failures, self._unfinished, self._problem = 0, 0, ""
         except _FAILURES as error:
             self._unfinished = min(self._unfinished + 1, PAUSES_MAX)
@@ -344,7 +349,7 @@ class Compactor:
         await one.finish(shard.now_us)
         self._has_read_sealed = is_sealed
 
-    async def _rewrite(self, one: Round) -> None:
+    async def _rewrite(self, one: Rewrite) -> None:
         async with self._rewriting:
             try:
                 await one.rewrite_all()
@@ -405,6 +410,29 @@ class Compactor:
         unfinished = self._shard.linked(record.compaction.next_ledger)
         after = replace(record, compaction=replace(record.compaction, next_ledger=0))
         return ShardChange(after, delete_ledgers=unfinished)
+
+    # --- removals ---
+
+    def tick_removal(self, removable: Removable) -> None:
+        """Starts a removal in the background if one is due. Call this every few seconds."""
+        floor = self._trimmer.floor
+        if floor is None or self._task is not None or not self._trimmer.may_trim or self._is_pausing():
+            return
+        if removable.is_due(floor, self._trimmer.stable_offset, self._bytes_above(floor)):
+            self.is_due = True
+            self._task = self._shard.spawn(partial(self._run, partial(self._remove, removable)))
+
+    async def _remove(self, removable: Removable) -> None:
+        async with self._parts.turn:
+            horizon = await self._prepare(self._trimmer.stable_offset)
+            self._cursors.check_changeable()
+            removable.choose(self._chain.start_offset, horizon)
+            # The next owner would need the chosen messages if their acknowledgements were not durable.
+            async with asyncio.timeout(WRITE_S):
+                await shield(self._cursors.pending_write())
+            one = Removal(self._shard, self._reads, self._trimmer, removable, horizon)
+            await self._rewrite(one)
+            await one.finish()
 
     # --- drops ---
 

@@ -23,6 +23,7 @@ from types import MappingProxyType
 from magnetar.ledger.replication import Replication
 from magnetar.managed_log.appender import AppendedEntry, Appender, AppendEvents, PendingBatch, TaggedBatch, tags_among
 from magnetar.managed_log.closing import CLOSED
+from magnetar.managed_log.compaction_round import Removable
 from magnetar.managed_log.compactor import Compactor
 from magnetar.managed_log.cursor_ledger import CursorLedger, ProducerSnapshot
 from magnetar.managed_log.cursors.cursor import RANGE_MESSAGES_MAX, AckBeyondEnd, Cursor, InvalidAck
@@ -106,6 +107,7 @@ class ManagedLog:
             shard, self._chain, self._appender, self._cursors, self._reads, self.expiry_time_us, self.read
         )
         self.archive = LogArchive(shard, self._chain, cache, self._appender, self._reads, self.trimmer)
+        self.removable: Removable | None = None
         self._compactor: Compactor | None = None
         self._rewrites = shard.record.compaction.rewrites
         self._source = TieredReads(shard, self._reads, lambda: self.archive.offloader().reads)
@@ -675,6 +677,8 @@ class ManagedLog:
         finally:
             if self.released is None and (compactor := self.compactor) is not None:
                 compactor.tick()
+            elif self.released is None and self.removable is not None:
+                self._own_compactor().tick_removal(self.removable)
             self.archive.tick()
 
     async def store_exclusivity(self, exclusivity: Exclusivity) -> None:
@@ -817,6 +821,9 @@ class ManagedLog:
         """The log's compactor, or None if the topic is not compacted."""
         if self.keeping.compaction is None or self._shard.compaction is None:
             return None
+        return self._own_compactor()
+
+    def _own_compactor(self) -> Compactor:
         if self._compactor is None:
             parts = self._chain, self._appender, self._cursors, self._reads, self.trimmer
             self._compactor = Compactor(self._shard, *parts)

@@ -457,7 +457,7 @@ class ProduceSession:
             return
         verdict = shard.producers.decide(header, producer.epoch, producer.opening)
         if verdict is _APPEND:
-            refused = self._check_batch(shard, header, data)
+            refused = self._check_batch(shard, header)
             if refused is None and shard.log.keeping.compaction is not None:
                 refused = _check_keys(shard.topic, header, data)
             if tag and refused is None:
@@ -488,7 +488,7 @@ class ProduceSession:
         else:
             self._refuse(producer, _sequence_error(verdict, header), header)
 
-    def _check_batch(self, shard: ServedShard, header: BatchHeader, data: bytes) -> RpcError | None:
+    def _check_batch(self, shard: ServedShard, header: BatchHeader) -> RpcError | None:
         """Returns the error that prevents a correctly sequenced batch from being stored in this shard, or None."""
         if header.first_sequence <= header.previous:
             return malformed(
@@ -514,8 +514,6 @@ class ProduceSession:
                 f"the batch is too large: send smaller messages (bytes=`{header.length}` "
                 f"uncompressed=`{header.body_size}` messages=`{header.count}` max=`{limit}`)",
             )
-        if isinstance(scheduler, SchedulerTask) and (problem := scheduler.why_held_back(header, data)):
-            return RpcError(common_pb2.ERROR_REASON_QUOTA_EXCEEDED, problem, retry_after_ms=QUOTA_RETRY_MS)
         return None
 
     def _refuse(self, producer: OpenProducer, refused: RpcError, header: BatchHeader | None = None) -> None:

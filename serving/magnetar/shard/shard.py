@@ -406,7 +406,7 @@ class ServedShard(SubscribedShard):
                 self.pending.take(len(batch.data))
                 self._budget.take(len(batch.data))
                 self.log.append(batch)
-        await self.wait_for_pending()
+        await self._wait_for_pending()
         return plan.is_complete
 
     def _piece_stored(self, batch: PendingBatch, source: Source) -> None:
@@ -414,7 +414,7 @@ class ServedShard(SubscribedShard):
         if source.flags & PERIODIC and (sequence := periodic_sequence(self.topic, batch.data)):
             self.producers.stored_elsewhere(*sequence, self._now_us())
 
-    async def wait_for_pending(self) -> None:
+    async def _wait_for_pending(self) -> None:
         """Waits until the accepted batches are durable. Raises RpcError(NOT_OWNER) if the shard is released first."""
         is_durable: asyncio.Future[bool] = asyncio.get_running_loop().create_future()
         self.pending.when_released(lambda: is_durable.set_result(not self.released.is_set()))

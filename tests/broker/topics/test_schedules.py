@@ -36,15 +36,14 @@ from magnetar.client._producer.router import Router
 from magnetar.client._producer.scheduled import ScheduledSends
 from magnetar.client._transport.broker_error import BrokerError
 from magnetar.metadata.store import Delete
-from magnetar.placement.resharding import reshard_task
 from magnetar.placement.shard_table import ServingState
 from magnetar.roles.schedule_client import schedule_client
-from magnetar.shard.produce import ProduceSession
 from magnetar.shard.scheduling import scheduler_task
 from magnetar.shard.scheduling.scheduler import ScheduledMessage
 from magnetar.shard.scheduling.scheduler_task import SchedulerTask
 from magnetar.wire.names import DUE_PROPERTY
 from testing.broker_world import KEYSPACE, PATIENCE_S, Calls, Cluster, ProduceClient, batch, eventually, sampled
+from testing.sparse_schedules import resume_move, rewrite
 
 HOUR_US = 3600 * 1_000_000
 
@@ -314,92 +313,56 @@ async def test_after_all_brokers_have_stopped_schedules_need_no_client_to_go_on(
     await eventually(lambda: again.metrics.published_messages.value == 1)
 
 
-async def test_a_message_due_in_a_year_does_not_keep_all_that_were_published_meanwhile(
-    cluster: Cluster, broker: Broker, client: Client, reader: Reader, monkeypatch: pytest.MonkeyPatch
+@pytest.mark.parametrize("event", ["none", "split", "restart", "lost cursor"])
+async def test_a_sparse_schedule_frees_its_space_and_keeps_the_ids_and_the_order_of_its_messages(
+    cluster: Cluster, broker: Broker, client: Client, reader: Reader, monkeypatch: pytest.MonkeyPatch, event: str
 ) -> None:
-    monkeypatch.setattr(scheduler_task, "SPARSE_BYTES_MIN", 0)
-    async with client.producer("orders") as producer:
-        far = await producer.send(b"far", key="k", deliver_after=timedelta(days=360))
-        for _ in range(20):
-            await producer.send(b"near", deliver_after=timedelta(minutes=1))
-    cluster.ahead_us += HOUR_US
-    assert [(await reader.receive()).payload for _ in range(20)] == [b"near"] * 20
-    shard = broker.served.get(far.shard)
-    assert shard is not None
-    cursor = shard.log.cursors[SCHEDULE_SUBSCRIPTION]
-    await eventually(lambda: cursor.floor == 21)
-    assert shard.log.end_offset == 22
-    cluster.ahead_us += 360 * 24 * HOUR_US
-    last = await reader.receive()
-    assert (last.payload, last.key, last.properties) == (b"far", "k", {})
-
-
-@pytest.mark.parametrize("case", ["moved", "too many", "split"])
-async def test_a_sparse_schedule_keeps_the_order_of_a_key(
-    cluster: Cluster, broker: Broker, client: Client, reader: Reader, monkeypatch: pytest.MonkeyPatch, case: str
-) -> None:
-    monkeypatch.setattr(scheduler_task, "LIST_MESSAGES_MAX", 1)
-    if case == "too many":
-        monkeypatch.setattr("magnetar.shard.scheduling.order_groups.LIST_MESSAGES_MAX", 1)
-    due = datetime.now(UTC) + timedelta(days=1)
-    async with client.producer("orders") as producer:
-        first = await producer.send(b"1", key="k", deliver_at=due)
-        await asyncio.gather(*(producer.send(b"near", deliver_after="1h") for _ in range(30)))
-        if case == "split":
+    due = datetime.now(UTC) + timedelta(days=360)
+    async with client.producer("orders", compression="none") as producer:
+        sends = [
+            producer.send(bytes(1000), key="k", deliver_after="1h")
+            if number % 20
+            else producer.send(b"%d" % number, key="k", deliver_at=due)
+            for number in range(60)
+        ]
+        ids = (await asyncio.gather(*sends))[::20]
+        if event == "split":
             await client.admin.topics.split("orders.later")
-        await producer.send(b"2", key="k", deliver_at=due)
-    monkeypatch.setattr(scheduler_task, "SPARSE_BYTES_MIN", 0)
+        ids.append(await producer.send(b"60", key="k", deliver_at=due))
     cluster.ahead_us += 2 * HOUR_US
-    assert [(await reader.receive()).payload for _ in range(30)] == [b"near"] * 30
-    shard = await broker.shard("public/default/orders.later", first.shard)
-    cursor, task = shard.log.cursors[SCHEDULE_SUBSCRIPTION], shard.work.find(SchedulerTask)
-    await eventually(lambda: not cursor.outgoing.offsets and not task._wastes_space())
-    floor = cursor.floor
-    cluster.ahead_us += 24 * HOUR_US
-    assert [(await reader.receive()).payload for _ in range(2)] == [b"1", b"2"]
-    assert floor == (32 if case == "moved" else 0)
+    shard = await broker.shard("public/default/orders.later", ids[0].shard)
+    task = shard.work.find(SchedulerTask)
+    await eventually(lambda: task.messages <= len(ids))
+    await rewrite(shard, monkeypatch)
+    assert shard.log.backlog_bytes(0) < 5000
+    if event == "restart":
+        await broker.stop()
+        broker = await cluster.start_broker("broker1")
+    elif event == "lost cursor":
+        task.stop()
+        await shard.log.seek(SCHEDULE_SUBSCRIPTION, 0)
+        task.start()
+    async with connect(broker.address, timeout=PATIENCE_S) as other, other.producer("orders") as producer:
+        assert [one.message.id for one in await other.admin.subscriptions.peek("orders.later", "schedule")] == ids
+        assert await producer.cancel(ids.pop(1))
+        cluster.ahead_us += 360 * 24 * HOUR_US
+        async with other.reader("orders", start=EARLIEST) as again:
+            found = [await again.receive() for _ in range(60)][57:]
+    assert [(one.payload, one.key, one.properties) for one in found] == [(n, "k", {}) for n in (b"0", b"40", b"60")]
+    assert [one.original_id for one in found] == ids
 
 
-@pytest.mark.parametrize("case", ["same task", "restarted task", "split"])
-async def test_a_message_that_is_sent_during_a_move_does_not_overtake_its_group(
-    cluster: Cluster, broker: Broker, client: Client, reader: Reader, monkeypatch: pytest.MonkeyPatch, case: str
+async def test_a_move_that_an_older_version_has_begun_is_completed(
+    cluster: Cluster, broker: Broker, client: Client, reader: Reader
 ) -> None:
-    """The move is halted until the broker has responded to the competing request."""
-    send, halted, resumed = SchedulerTask._send, asyncio.Event(), asyncio.Event()
-
-    async def halting(task: SchedulerTask, topic: str, numbered: Any) -> Any:
-        if topic != task.source:
-            halted.set()
-            await resumed.wait()
-        return await send(task, topic, numbered)
-
-    def resume_at(owner: Any, name: str) -> None:
-        refuse = getattr(owner, name)
-        monkeypatch.setattr(owner, name, lambda *arguments: resumed.set() or refuse(*arguments))
-
-    monkeypatch.setattr(SchedulerTask, "_send", halting)
-    monkeypatch.setattr(scheduler_task, "SPARSE_BYTES_MIN", 0)
-    monkeypatch.setattr("magnetar.shard.produce.QUOTA_RETRY_MS", 10)
-    due = datetime.now(UTC) + timedelta(days=1)
     async with client.producer("orders") as producer:
-        first = await producer.send(b"1", key="k", deliver_at=due)
-        await asyncio.gather(*(producer.send(b"near", deliver_after="1h") for _ in range(20)))
-        cluster.ahead_us += 2 * HOUR_US
-        await halted.wait()
-        await producer.send(b"of another group", key="k", deliver_after="9d")
-        resume_at(ProduceSession, "_refuse")
-        resume_at(reshard_task, "_try_again")
-        if case == "restarted task":
-            task = broker.served.get(first.shard).work.find(SchedulerTask)
-            task.stop()
-            task.start()
-        elif case == "split":
-            await client.admin.topics.split("orders.later")
-        await producer.send(b"2", key="k", deliver_at=due)
-    resumed.set()
-    await eventually(lambda: broker.metrics.published_messages.value >= 44)
-    cluster.ahead_us += 24 * HOUR_US
-    assert [(await reader.receive()).payload for _ in range(22)][20:] == [b"1", b"2"]
+        id = await producer.send(b"far", key="k", deliver_after="1h")
+    await resume_move(shard := broker.served.get(id.shard), [0])
+    await eventually(lambda: shard.log.cursors[SCHEDULE_SUBSCRIPTION].floor == 1)
+    assert shard.log.end_offset == 2
+    cluster.ahead_us += 2 * HOUR_US
+    last = await reader.receive()
+    assert (last.payload, last.key, last.properties, last.original_id) == (b"far", "k", {}, id)
 
 
 async def test_metrics_count_scheduled_messages_and_show_how_late_they_are(

@@ -20,6 +20,7 @@ from magnetar.client import (
     SubscriptionNotFound,
     TopicNotFound,
 )
+from magnetar.shard.scheduling import finished_messages
 
 LATER = f"{TOPIC}.later"
 AHEAD_S = 10.0
@@ -33,6 +34,7 @@ class Schedules(TopicFeature):
 
     def attach(self) -> None:
         self._stored: list[tuple[Sent, str]] = []
+        finished_messages.SPARSE, finished_messages.SPARSE_BYTES_MIN = 1, 0  # Ids have to survive rewrites.
 
     @property
     def facts(self) -> str:

@@ -22,7 +22,7 @@ from magnetar.catalog.geo_records import namespace_of
 from magnetar.catalog.layout import shard_of
 from magnetar.catalog.topics import TopicCatalog
 from magnetar.metadata.cluster.shards import ShardNotFound
-from magnetar.metadata.model.geo_records import GeoMode, GeoPhase
+from magnetar.metadata.model.geo_records import GeoPhase
 from magnetar.metadata.model.records import TopicPurpose, TopicRecord
 from magnetar.metadata.store import MetadataError, MetadataUnavailable
 from magnetar.node.rpc import RpcError
@@ -31,7 +31,7 @@ from magnetar.placement.ownership import Ownership
 from magnetar.placement.served_shards import ServedShards
 from magnetar.placement.shard_table import ServingState
 from magnetar.runtime.bounded import bounded_map
-from magnetar.shard.scheduling.scheduler import ScheduledMessage
+from magnetar.shard.scheduling.finished_messages import FinishedMessages
 from magnetar.shard.scheduling.scheduler_task import EVER_US, Permit, SchedulerTask, ScheduleTarget
 from magnetar.shard.shard import ServedShard, ShardFeature
 from magnetar.shard.subscriptions.lineage import ancestors
@@ -49,6 +49,7 @@ class Schedules(ShardFeature):
 
     Args:
         describe: Asks the owner of a shard, and returns None if it does not respond.
+        may_rewrite: Returns whether the feature level allows a sparse schedule to be rewritten.
 
     Attributes:
         target: Publishes the messages that are due. If None, this broker leaves schedules untouched.
@@ -63,7 +64,9 @@ class Schedules(ShardFeature):
         topics: TopicCatalog,
         now_us: Callable[[], int],
         describe: Callable[[pb.DescribeShardRequest], Awaitable[pb.DescribeShardResponse | None]],
+        may_rewrite: Callable[[], bool],
     ) -> None:
+        self._may_rewrite = may_rewrite
         self._topics = topics
         self._geo = topics.geo
         self.exchange_term: Callable[[str], Awaitable[None]] | None = None
@@ -87,18 +90,11 @@ class Schedules(ShardFeature):
                 partial(self._permit, shard),
                 partial(self._prepare, shard),
                 partial(self._ask_ancestors, shard) if shard.log.record.parents else None,
-                may_move=partial(self._may_move, shard),
-                wait_for_pending=shard.wait_for_pending,
             )
+            shard.log.removable = FinishedMessages(lambda: shard.log.cursors, self._may_rewrite)
             shard.work.attach(task)
             shard.on_cursor.append(lambda _name: task.follow_permit())
             task.start()
-
-    def _may_move(self, shard: ServedShard, message: ScheduledMessage) -> bool:
-        """Returns false if a descendant or the peer can accept a later message with the same key and due time."""
-        role = self._geo.of_topic(shard.topic) if message.is_replicated else None
-        is_from_active_peer = role is not None and role.mode is GeoMode.ACTIVE_ACTIVE
-        return message.key is None or not (shard.is_sealed or shard.is_resharding or is_from_active_peer)
 
     async def _ask_ancestors(self, shard: ServedShard) -> int:
         """Returns a time before which no message of an ancestor is due, which is 0 while one does not respond."""

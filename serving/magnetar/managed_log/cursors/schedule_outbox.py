@@ -27,7 +27,7 @@ class OutgoingList:
 
     Attributes:
         offsets: The offsets of the messages. It is empty when everything is published.
-        to_itself: Whether the messages are republished to the end of the schedule, so that its log can be trimmed.
+        to_itself: Whether the messages are republished to the end of the schedule. Only older versions set it.
     """
 
     first_number: int
@@ -38,9 +38,9 @@ class OutgoingList:
     def next_number(self) -> int:
         return self.first_number + len(self.offsets)
 
-    def followed_by(self, offsets: Sequence[int], now_us: int, *, to_itself: bool = False) -> OutgoingList:
+    def followed_by(self, offsets: Sequence[int], now_us: int) -> OutgoingList:
         """Returns the next list, whose sequence numbers follow those of this list."""
-        return OutgoingList(max(self.next_number, now_us), tuple(offsets), to_itself)
+        return OutgoingList(max(self.next_number, now_us), tuple(offsets))
 
     def behind(self, number: int) -> OutgoingList:
         """Returns the part of the list after the message `number`. Used to skip a message that was rejected."""

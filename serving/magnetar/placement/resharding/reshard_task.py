@@ -53,7 +53,6 @@ from magnetar.runtime.tasks import TaskSet
 from magnetar.shard.metrics import BrokerMetrics
 from magnetar.shard.producers.inherited import ParentProducers
 from magnetar.shard.producers.slot_sample import SlotSample
-from magnetar.shard.scheduling.scheduler_task import SchedulerTask
 from magnetar.shard.shard import ServedShard
 from magnetar.shard.subscriptions.shard_subscriptions import Consumers
 from magnetar.v1 import common_pb2
@@ -351,8 +350,6 @@ class ReshardTask:
             if shard.is_resharding or self._hand_off_task.is_handing_off(shard.shard_id):
                 doing = "a split or merge" if shard.is_resharding else "a move"
                 raise _try_again(f"{doing} of shard {shard.shard_id} is in progress: try again")
-            if (scheduler := shard.work.find(SchedulerTask)) is not None and scheduler.is_moving:
-                raise _try_again(f"shard {shard.shard_id} is moving scheduled messages to free disk space: try again")
         for shard in parents:
             shard.is_resharding = True
         try:

@@ -1,5 +1,7 @@
 """Recognises the scheduled messages that the peer has moved to the end of its schedule.
 
+Only older versions move messages, in order to trim a sparse schedule.
+
 A move stores a copy and then acknowledges the original. If a failover comes between these steps, both are waiting at
 the new primary, and a cancellation of the original has to remove the copy too.
 

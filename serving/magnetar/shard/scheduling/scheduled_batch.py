@@ -75,6 +75,12 @@ class ScheduledBatch:
         ]
 
 
+def placeholders_in(batch: EntryBatch) -> BitMap64:
+    """Returns the offsets of the messages that were removed from the batch."""
+    mask = selection.to_mask(batch.present, batch.count) if batch.present else b""
+    return BitMap64(offset for offset, is_present in enumerate(mask, batch.first_offset) if not is_present)
+
+
 def due_time_in(batch: bytes, index: int) -> int:
     """Returns the due time of one message in a scheduled batch, or 0 if it has none. Raises MalformedBatch."""
     header = parse_header(batch, check=False)

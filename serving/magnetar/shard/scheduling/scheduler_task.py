@@ -17,7 +17,6 @@ import asyncio
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from contextlib import suppress
 from enum import Enum
-from itertools import takewhile
 from typing import Protocol
 
 import structlog
@@ -34,8 +33,7 @@ from magnetar.managed_log.segments.gaps import gaps_in
 from magnetar.metadata.store import MetadataUnavailable
 from magnetar.runtime.shielding import shield
 from magnetar.shard.scheduling.moved_copies import MovedCopies
-from magnetar.shard.scheduling.order_groups import OrderGroups, group_of
-from magnetar.shard.scheduling.scheduled_batch import ScheduledBatch, copy_for, still_scheduled
+from magnetar.shard.scheduling.scheduled_batch import ScheduledBatch, copy_for, placeholders_in, still_scheduled
 from magnetar.shard.scheduling.scheduler import (
     LIST_BYTES_MAX,
     PUT_OFF_US,
@@ -47,7 +45,6 @@ from magnetar.shard.scheduling.scheduler import (
     within,
 )
 from magnetar.shard.work import ShardWork
-from magnetar.wire.batch import BatchHeader
 from magnetar.wire.columns import MalformedBatch
 from magnetar.wire.entry import EntryBatch
 from magnetar.wire.replicated import is_replicated
@@ -66,18 +63,6 @@ RETRY_S = 1.0
 REFUSED_MAX = 1_000
 SCHEDULED_MAX = 1_000_000
 """Maximum number of scheduled messages per shard. At this limit, the shard rejects new messages."""
-
-SPARSE = 10
-SPARSE_BYTES_MIN = 1 << 30
-"""Thresholds for compacting the log, which cannot be trimmed beyond its oldest scheduled message.
-
-Compaction starts if the log from that message onward exceeds SPARSE_BYTES_MIN, and fewer than one in SPARSE of its
-messages are still scheduled. The oldest scheduled messages are then moved to the end of the log. They get new IDs but
-keep their original IDs. `order_groups.py` chooses them.
-"""
-
-MOVE_AGAIN_US = 60 * 1_000_000
-"""The pause after an attempt in which the oldest message could not move."""
 
 EVER_US = 1 << 63
 AWAKE_US = 600 * 1_000_000
@@ -141,8 +126,6 @@ class SchedulerTask(ShardWork):
         prepare: Is awaited before the task starts or resumes. It returns a function for the offset below which messages
             are *held*: the topic is no longer replicated, and the former primary publishes them.
         ask_ancestors: Returns the lowest `none_due_before_us` of the shard's ancestors.
-        may_move: Returns whether a message may move to the end of the log.
-        wait_for_pending: Waits until the batches that the shard has accepted are in the log.
 
     Attributes:
         source: The topic to which the messages are published.
@@ -157,9 +140,6 @@ class SchedulerTask(ShardWork):
         permit: Callable[[], Permit] = lambda: Permit.ALL,
         prepare: Callable[[], Awaitable[Callable[[], int]]] | None = None,
         ask_ancestors: Callable[[], Awaitable[int]] | None = None,
-        *,
-        may_move: Callable[[ScheduledMessage], bool],
-        wait_for_pending: Callable[[], Awaitable[None]],
     ) -> None:
         self._permit = permit
         self._prepare = prepare
@@ -173,13 +153,7 @@ class SchedulerTask(ShardWork):
         self._now_us = now_us
         self._producer = f"{PRODUCER_PREFIX}{shard_log.shard_id}"
         self._core: Scheduler | None = None
-        self._groups = OrderGroups()
         self._moved = MovedCopies(shard_log.record.topic, shard_log.shard_id)
-        self._may_move = may_move
-        self._wait_for_pending = wait_for_pending
-        self._move_at_us = 0
-        self._moving: set[int] | None = None
-        """The groups of the move in progress, if this run of the task has begun it."""
         self._refused: dict[int, str] = {}
         self._publishing: Sequence[ScheduledMessage] = ()
         self._woken = asyncio.Event()
@@ -285,7 +259,7 @@ class SchedulerTask(ShardWork):
     def why_full(self, producer_id: bytes) -> str:
         """Returns why this producer cannot schedule more messages here and how to fix that, or "" if it can.
 
-        The scheduler's own producer is never limited, because it only moves existing messages.
+        The scheduler's own producer is never limited, because it only completes a move of existing messages.
         """
         topic, messages = self._log.record.topic, self.messages
         cursor = self._log.cursors.get(SCHEDULE_SUBSCRIPTION)
@@ -299,25 +273,6 @@ class SchedulerTask(ShardWork):
             f"too many scheduled messages are waiting {where}: try again later, or {remedy} (topic=`{topic}` "
             f"shard=`{self._log.shard_id}` messages=`{messages}`)"
         )
-
-    @property
-    def is_moving(self) -> bool:
-        """Whether messages are moving to the end of the log. A former owner may have begun the move."""
-        cursor = self._log.cursors.get(SCHEDULE_SUBSCRIPTION)
-        is_listed = cursor is not None and cursor.outgoing.to_itself and bool(cursor.outgoing.offsets)
-        return self._moving is not None or (is_listed and self._permit() is not Permit.NOTHING)
-
-    def why_held_back(self, header: BatchHeader, data: bytes) -> str:
-        """Returns why a new batch has to wait for a move, which it could otherwise overtake, or ""."""
-        topic = self._log.record.topic
-        if not (header.keyed and self.is_moving) or header.producer_id == named_producer_id(topic, self._producer):
-            return ""
-        if self._moving is not None:
-            with suppress(MalformedBatch):
-                batch = ScheduledBatch(EntryBatch(0, header.count, data), BitMap64(range(header.count)))
-                if self._moving.isdisjoint(map(group_of, batch.messages(EVER_US))):
-                    return ""
-        return f"earlier scheduled messages are being moved to free disk space: try again (topic=`{topic}`)"
 
     # --- scheduling ---
 
@@ -339,9 +294,6 @@ class SchedulerTask(ShardWork):
                 case ReadAt(offset, alone):
                     await self._read(core, offset, alone=alone)
                     await asyncio.sleep(0)  # Let other tasks run, because a read from the cache does not suspend.
-                case None if self._wastes_space():
-                    await self._reclaim()
-                    await asyncio.sleep(0)
                 case None:
                     await self._wait(core)
 
@@ -373,6 +325,9 @@ class SchedulerTask(ShardWork):
         now_us = self._now_us()
         for batch in sorted(await self._batches(offset, alone=alone), key=lambda one: one.first_offset):
             wanted = core.take(batch.first_offset, batch.first_offset + batch.count)
+            if batch.present and (removed := wanted & placeholders_in(batch)):
+                self._acknowledge(removed)  # The cursor has lost their acknowledgements.
+                wanted -= removed
             if not wanted:
                 continue
             if not batch.batch:
@@ -392,17 +347,17 @@ class SchedulerTask(ShardWork):
             else:
                 core.ready(due)
 
-    async def _batches(self, offset: int, *, alone: bool = False, uncommitted: bool = False) -> list[EntryBatch]:
+    async def _batches(self, offset: int, *, alone: bool = False) -> list[EntryBatch]:
         """Returns the stored batches from this offset onward, or with `alone` only the batches of its entry.
 
-        Batches that were lost, trimmed or (unless `uncommitted` is set) aborted have no data.
+        Batches that were lost, trimmed, removed or aborted have no data.
         """
         while True:
             try:
                 if alone:
                     entries = [await self._log.read_entry(offset)]
                 else:
-                    entries = await self._log.read(offset, max_bytes=READ_BYTES_MAX, tail=True, uncommitted=uncommitted)
+                    entries = await self._log.read(offset, max_bytes=READ_BYTES_MAX, tail=True)
             except OffsetTrimmed as trimmed:
                 return [EntryBatch(offset, trimmed.start_offset - offset, b"", b"")]
             except ReadFailed as error:
@@ -414,36 +369,7 @@ class SchedulerTask(ShardWork):
                 EntryBatch(start, end - start, b"", b"") for start, end in sorted(gaps)
             ]
 
-    # --- reclaiming the space of published messages ---
-
-    def _wastes_space(self) -> bool:
-        """Returns whether the log is large but sparse, so that its oldest scheduled message prevents much trimming."""
-        floor = self._log.cursors[SCHEDULE_SUBSCRIPTION].floor
-        is_sparse = 0 < self.messages * SPARSE < self._log.end_offset - floor
-        may_move = self._now_us() >= self._move_at_us and self._held_below() <= floor < self._log.stable_offset
-        return is_sparse and may_move and self._log.backlog_bytes(floor) > SPARSE_BYTES_MIN
-
-    async def _reclaim(self) -> None:
-        """Takes one step towards moving the oldest messages. Steps are short, so that due messages are not delayed."""
-        if not await self._index(self._log.end_offset):
-            return
-        cursor = self._log.cursors[SCHEDULE_SUBSCRIPTION]
-        oldest = list(takewhile(self._may_move, await self._waiting_from(cursor.floor)))
-        self._moving = {group_of(message) for message in oldest if message.key is not None}
-        try:
-            await self._wait_for_pending()
-            end, is_indexed = self._log.end_offset, False
-            while not is_indexed:
-                is_indexed = await self._index(end)
-            offsets = self._groups.movable(oldest, cursor)
-            # A group stays while one of its messages is in or behind an open transaction.
-            found = await self._find(offsets, EVER_US) if offsets and offsets.max() < self._log.stable_offset else {}
-            if not found:
-                self._move_at_us = self._now_us() + MOVE_AGAIN_US
-            moved = [found[at] for at in sorted(found) if not cursor.is_acked(at) and self._may_move(found[at])]
-            await self._publish(moved, to_itself=True)
-        finally:
-            self._moving = None
+    # --- finding messages ---
 
     async def moved_copies(self, offset: int) -> list[int]:
         """Returns the offsets to which the peer has moved this message. The first call reads all waiting messages."""
@@ -457,32 +383,25 @@ class SchedulerTask(ShardWork):
             await asyncio.sleep(0)
         return moved.of(found[offset])
 
-    async def _index(self, end_offset: int) -> bool:
-        """Adds more messages to their groups. Returns whether all below the offset are added."""
-        cursor, groups = self._log.cursors[SCHEDULE_SUBSCRIPTION], self._groups
-        groups.add(newer := await self._waiting_from(groups.end_offset, uncommitted=True))
-        return not newer or cursor.next_unacked(groups.end_offset) >= end_offset
-
-    async def _waiting_from(self, offset: int, *, uncommitted: bool = False) -> list[ScheduledMessage]:
+    async def _waiting_from(self, offset: int) -> list[ScheduledMessage]:
         """Returns the next messages that are still scheduled, about as many as fit into one outgoing list."""
         cursor, scheduled = self._log.cursors[SCHEDULE_SUBSCRIPTION], BitMap64()
         first = max(offset, cursor.floor)
-        scheduled.add_range(first, max(first, self._log.end_offset if uncommitted else self._log.stable_offset))
+        scheduled.add_range(first, max(first, self._log.stable_offset))
         scheduled -= cursor.acked
         if not scheduled:
             return []
-        found = await self._find(scheduled[:LIST_MESSAGES_MAX], LIST_BYTES_MAX, uncommitted=uncommitted)
+        found = await self._find(scheduled[:LIST_MESSAGES_MAX], LIST_BYTES_MAX)
         return [found[at] for at in sorted(found)]
 
-    async def _find(
-        self, offsets: BitMap64, bytes_max: int, *, uncommitted: bool = False
-    ) -> dict[int, ScheduledMessage]:
+    async def _find(self, offsets: BitMap64, bytes_max: int) -> dict[int, ScheduledMessage]:
         """Returns the readable messages among `offsets`, lowest first, stopping once they reach `bytes_max`."""
         found: dict[int, ScheduledMessage] = {}
         while offsets and bytes_max > 0:
-            for batch in await self._batches(offsets.min(), uncommitted=uncommitted):
+            for batch in await self._batches(offsets.min()):
                 among = within(offsets, batch.first_offset, batch.first_offset + batch.count)
                 offsets -= among
+                among -= placeholders_in(batch)
                 if among and batch.batch and bytes_max > 0:
                     with suppress(MalformedBatch):
                         messages = ScheduledBatch(batch, among).messages(EVER_US)
@@ -492,14 +411,11 @@ class SchedulerTask(ShardWork):
 
     # --- publishing ---
 
-    async def _publish(self, messages: Sequence[ScheduledMessage], *, to_itself: bool = False) -> None:
-        """Stores the outgoing list and then publishes it.
-
-        With `to_itself`, the messages are appended to the schedule topic itself, where they continue to wait.
-        """
+    async def _publish(self, messages: Sequence[ScheduledMessage]) -> None:
+        """Stores the outgoing list and then publishes it."""
         cursor = self._log.cursors[SCHEDULE_SUBSCRIPTION]
         offsets = [message.offset for message in messages]
-        outgoing = cursor.outgoing.followed_by(offsets, self._now_us(), to_itself=to_itself)
+        outgoing = cursor.outgoing.followed_by(offsets, self._now_us())
         self._publishing = messages
         if messages:
             await shield(self._log.set_outgoing(SCHEDULE_SUBSCRIPTION, (), outgoing))
@@ -518,7 +434,7 @@ class SchedulerTask(ShardWork):
         cursor = self._log.cursors[SCHEDULE_SUBSCRIPTION]
         left = {numbers[m.offset]: m for m in messages if not cursor.is_acked(m.offset)}
         topic = self.source
-        if outgoing.to_itself:
+        if outgoing.to_itself:  # An older version has begun this move (see `moved_copies.py`).
             topic = self._log.record.topic
             left = {number: still_scheduled(message) for number, message in left.items()}
         schedule, shard_id = self._log.record.topic, self._log.shard_id
