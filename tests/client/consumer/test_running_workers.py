@@ -543,3 +543,22 @@ async def test_wrong_arguments_in_a_callback_keep_the_message(client, queue, sha
     await queue.run(handle, stop_on=())
     assert TypeError in reported
     assert not shard.subscriptions["w"].acked
+
+
+@pytest.mark.parametrize("wrap", [lambda task: task, asyncio.gather, lambda task: asyncio.sleep(0, task)])
+@pytest.mark.parametrize("outcome", ["result", "error", "pending"])
+async def test_a_returned_task_decides_the_outcome(client, queue, shard, outcome, wrap) -> None:
+    await send(client, b"0")
+
+    async def work() -> None:
+        queue.stop()
+        if outcome == "pending":
+            await asyncio.Event().wait()
+        if outcome == "error":
+            raise KeyError
+
+    async def handle(message: Message) -> object:
+        return asyncio.ensure_future(wrap(asyncio.create_task(work())))
+
+    await queue.run(handle, stop_on=(), grace=0.01 if outcome == "pending" else 3600)
+    assert len(shard.subscriptions["w"].acked) == (outcome == "result")

@@ -34,6 +34,7 @@ from magnetar.client._consumer.worker import LEFT_RUNNING, LEFT_RUNNING_MAX, Top
 from magnetar.client._core import hooks
 from magnetar.client._fetcher.ack_timeout_fetcher import AckTimeoutFetcher
 from magnetar.client._fetcher.queue_fetcher import QueueFetcher
+from magnetar.client._producer.receipts import Receipt
 from magnetar.client.errors import ClientClosed, InvalidArgument, MagnetarError
 from magnetar.client.message import Message
 from magnetar.client.message_id import MessageId
@@ -41,6 +42,7 @@ from magnetar.runtime.tasks import is_cancelled
 
 CONCURRENCY_MAX = 10_000
 GRACE_S_MAX = 86_400.0
+NESTED_FUTURES_MAX = 100
 
 CANCEL_S = 5.0
 """How long a cancelled handler has to finish. Its message is released in any case."""
@@ -247,9 +249,26 @@ class WorkerTask:
         else:
             result = await self._call_in_thread(message)
         if isawaitable(result):
-            result = await (result if self._core.run_in_loop is None else _with_posted_calls(result))
+            result = await self._in_order(result)
         if result is not None:
-            _check_started(await self._result_of(result) if isinstance(result, Future) else result)
+            _check_started(await self._final_result(result))
+
+    def _in_order(self, work: Awaitable[object]) -> Awaitable[object]:
+        return work if self._core.run_in_loop is None else _with_posted_calls(work)
+
+    async def _final_result(self, result: object) -> object:
+        """Waits for work that the handler has started and returned, and for any work that this work returns.
+
+        Other awaitables, such as the lazy query of an ORM, are mere values. Awaiting them would start something new.
+        """
+        for _ in range(NESTED_FUTURES_MAX):
+            if isinstance(result, Future):
+                result = await self._result_of(result)
+            elif isinstance(result, asyncio.Future | Receipt):
+                result = await self._in_order(result)
+            else:
+                return result
+        raise TypeError("the handler returned futures that keep returning other futures: await them in the handler")
 
     async def _result_of(self, work: Future[object]) -> object:
         """Waits for a future that the handler has returned, as `lambda message: pool.submit(handle, message)` does.
