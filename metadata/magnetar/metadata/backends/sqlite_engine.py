@@ -1,9 +1,9 @@
 """The SQLite engine behind the embedded store and the server: a thread that owns the tables, plus the leases.
 
-The thread takes all queued requests, runs them in arrival order, and commits them as one SQLite transaction with one
-sync. Then it responds to all of them. A hundred concurrent transactions therefore cost one sync, and each still sees
-the effects of the earlier ones. The event loop passes the changes to the `RevisionListener` after the commit and before
-the callers get their responses.
+The thread takes all queued requests, runs them in arrival order, and commits them as one SQLite transaction. It syncs
+the log and the revision file (`revision_file.py`), and then responds to all of them. A hundred concurrent transactions
+therefore cost two syncs, and each still sees the effects of the earlier ones. The event loop passes the changes to the
+`RevisionListener` after the commit and before the callers get their responses.
 
 On a full disk, the group of requests uses the reserved disk space (`disk_reserve.py`). Once the reserve is used up, the
 group fails, but the engine remains usable. After any other disk error the state of the database is unknown, because a
@@ -99,7 +99,7 @@ class SqliteEngine:
         self._requests: queue.SimpleQueue[_Request | None] = queue.SimpleQueue()
         self._waiting = 0
         self._reserve = DiskReserve(self.path)
-        self._revision_file = RevisionFile(self.path)
+        self._revision_file = RevisionFile(self.path, self._reserve)
         self._broken = ""
         self._broke = asyncio.Event()
         self._closed = False
@@ -303,6 +303,7 @@ class SqliteEngine:
             if serving:
                 tables.begin_term()
             tables.commit()
+            self._revision_file.write(tables.cluster_id, tables.revision)
             oldest = tables.first_of_newest(RECENT_VERSIONS_MAX)
             self._listener.start(oldest, tables.revision)
             for revision in tables.revisions(oldest):

@@ -180,6 +180,8 @@ class Tables:
         facts = {"format": FORMAT, "cluster_id": secrets.randbits(63), "member_id": secrets.randbits(63), "term": 0}
         if not tables:
             self._run_script(_SCHEMA, facts | {"revision": FIRST_REVISION, "compacted": -1, "next_lease": 1})
+            # Move the cluster id out of the log. Otherwise a database that has lost its log would look like a new one.
+            self._sync_log()
         elif tables == {"facts", "entries", "changes", "leases"}:
             self._run_script(_FROM_FORMAT_1.format(schema=_SCHEMA), facts)
         elif not {"facts", "versions", "leases"} <= tables:
