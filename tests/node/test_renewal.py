@@ -8,7 +8,7 @@ from ipaddress import ip_address
 import grpc
 import pytest
 from cryptography import x509
-from cryptography.hazmat.primitives.asymmetric import ec, ed25519
+from cryptography.hazmat.primitives.asymmetric import ec, ed25519, rsa
 from cryptography.hazmat.primitives.hashes import SHA256
 from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat
 from cryptography.x509.oid import ExtendedKeyUsageOID as Usage
@@ -163,10 +163,15 @@ async def test_an_open_connection_is_refused_once_its_ca_is_removed(tmp_path, is
     await server.stop(0)
 
 
-async def test_a_ca_that_is_renewed_with_another_spelling_of_its_name_stays_trusted(tmp_path):
-    own = ServerCertificate(install(tmp_path, [signed("b", ROOT)], ROOT), CollectorRegistry())
+@pytest.mark.parametrize("is_rsa", [False, True])
+@pytest.mark.parametrize("first_ca", [None, OTHER], ids=["first", "replacement"])
+async def test_a_ca_that_is_renewed_with_another_spelling_of_its_name_stays_trusted(tmp_path, first_ca, is_rsa):
+    ca = signed("root", is_ca=True, key=rsa.generate_private_key(65537, 2048)) if is_rsa else ROOT
+    own = ServerCertificate(install(tmp_path, [signed("b", first_ca or ca)], first_ca or ca), CollectorRegistry())
+    install(tmp_path, [signed("b", ca)], ca)
+    own.reload()
     server, address = await InternalPort("127.0.0.1:0", "127.0.0.1", own).serve([], certificates_only("magnetar"))
-    (tmp_path / "ca.crt").write_bytes(renewed := pem(signed("Root", is_ca=True, key=ROOT[1])))
+    (tmp_path / "ca.crt").write_bytes(renewed := pem(signed("Root", is_ca=True, key=ca[1])))
     own.reload()
     async with open_channel(address, tls=own.channel_tls()) as channel:
         call = channel.unary_unary("/grpc.health.v1.Health/Check")(b"", timeout=60, wait_for_ready=True)

@@ -11,7 +11,7 @@ from ipaddress import ip_address
 from cryptography import x509
 from cryptography.exceptions import InvalidSignature, UnsupportedAlgorithm
 from cryptography.hazmat.primitives import hashes, serialization
-from cryptography.hazmat.primitives.asymmetric import ec
+from cryptography.hazmat.primitives.asymmetric import ec, padding, rsa
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID, PublicKeyAlgorithmOID
 
 BACKDATED = timedelta(minutes=5)
@@ -109,9 +109,27 @@ def keeps_authorities(before: bytes, after: bytes) -> bool:
 def _issuer(certificate: x509.Certificate, candidates: Iterable[x509.Certificate]) -> x509.Certificate | None:
     for candidate in sorted(candidates, key=lambda one: one.not_valid_after_utc, reverse=True):
         with suppress(ValueError, TypeError, InvalidSignature, UnsupportedAlgorithm):
-            certificate.verify_directly_issued_by(candidate)
-            return candidate
+            if _folded(certificate.issuer) == _folded(candidate.subject):
+                _check_signature(certificate, candidate)
+                return candidate
     return None
+
+
+def _folded(name: x509.Name) -> list[set[tuple[x509.ObjectIdentifier, str]]]:
+    """Returns a name as TLS compares it: without its case, extra spaces and string types, which renewals can change."""
+    return [{(one.oid, " ".join(str(one.value).lower().split())) for one in part} for part in name.rdns]
+
+
+def _check_signature(certificate: x509.Certificate, issuer: x509.Certificate) -> None:
+    """Verifies the signature. `verify_directly_issued_by` is the last resort, as it compares names byte for byte."""
+    key, scheme = issuer.public_key(), certificate.signature_algorithm_parameters
+    signed, digest = (certificate.signature, certificate.tbs_certificate_bytes), certificate.signature_hash_algorithm
+    if isinstance(key, ec.EllipticCurvePublicKey) and isinstance(scheme, ec.ECDSA):
+        key.verify(*signed, scheme)
+    elif isinstance(key, rsa.RSAPublicKey) and isinstance(scheme, padding.PSS | padding.PKCS1v15) and digest:
+        key.verify(*signed, scheme, digest)
+    else:
+        certificate.verify_directly_issued_by(issuer)
 
 
 def names(facts: Facts, host: str) -> bool:

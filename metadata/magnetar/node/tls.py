@@ -123,7 +123,7 @@ class ServerCertificate:
         Expiry ends only an operator's access. If it ended the connections between servers, a late renewal would stop
         the whole cluster at once.
         """
-        # `trust_path` compares names more strictly than TLS does, so it is asked only if it has to be.
+        # The handshake's verdict holds until a CA is removed.
         if self._has_removed_ca and not _is_trusted(caller.certificates, self._loaded.channel_tls.roots):
             return "the CA of this connection's certificate is no longer in ca.crt: connect with a new certificate"
         if caller.principal not in SERVER_ROLES and _expiry(caller.certificates) < _now():
