@@ -90,9 +90,13 @@ def test_generated_values_are_accepted_exactly_if_they_are_valid_json_for_the_sc
         (r"^[^\P{Letter}x]\P{N}$", "é!", "x!"),
         (r"^[\p{Nd}-x]\[\p{Sc}$", "-[€", "a[€"),
         (r"^\\p{L}$", r"\p{L}", "a"),
+        (r"^\p{Cased_Letter}\p{Currency_Symbol}\P{ASCII}$", "a€é", "中€é"),
+        (r"^(?<twice>.)\k<twice>(?<!b)[(?<a>]$", "aa<", "aaP"),
+        (r"^[\u{1F600}-\u{1F602}]\cJ[^][]?$", "😁\n\n", "a\n\n"),
+        (r"^[^]a][]b](?P<c>c)\Z", "x]c", "]]c"),
     ],
 )
-def test_a_pattern_can_name_unicode_categories(pattern, valid, invalid):
+def test_a_pattern_can_use_the_syntax_of_ecmascript(pattern, valid, invalid):
     named = {"default": {"pattern": pattern}, "0": {"const": {"pattern": pattern}}}
     values = Codec(Schema.json(json.dumps({"properties": named})))
     values.write({"default": valid, "0": {"pattern": pattern}})

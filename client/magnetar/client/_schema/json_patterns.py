@@ -1,4 +1,6 @@
-r"""Translates the Unicode categories in the patterns of a JSON Schema, such as `\p{L}`, which Python's `re` lacks.
+r"""Translates the ECMA-262 syntax in the patterns of a JSON Schema that Python's `re` lacks, such as `\p{L}`.
+
+A pattern that is valid in Python keeps its Python meaning, because released programs rely on it.
 
 Pure: this module does no I/O.
 """
@@ -8,6 +10,7 @@ from __future__ import annotations
 import re
 import sys
 import unicodedata
+from contextlib import suppress
 from functools import cache
 from itertools import groupby
 from typing import Any
@@ -15,19 +18,24 @@ from typing import Any
 _SCHEMAS_BY_NAME = ("properties", "patternProperties", "$defs", "definitions", "dependentSchemas", "dependencies")
 _VALUES = ("const", "enum", "default", "examples")
 _LONG_NAMES = {
-    "Letter": "L",
-    "Uppercase_Letter": "Lu",
-    "Lowercase_Letter": "Ll",
-    "Mark": "M",
-    "Number": "N",
-    "Decimal_Number": "Nd",
-    "Punctuation": "P",
-    "Symbol": "S",
-    "Separator": "Z",
-    "Other": "C",
-}
-_ESCAPE = re.compile(r"\\(?P<sign>[pP])\{(?:gc=|General_Category=)?(?P<name>\w+)\}|\\.", re.DOTALL)
-_ESCAPE_OR_CLASS = re.compile(rf"{_ESCAPE.pattern}|\[(?:\\.|[^\\\]])*\]", re.DOTALL)
+    "Letter": "L", "Cased_Letter": "LC", "Uppercase_Letter": "Lu", "Lowercase_Letter": "Ll", "Titlecase_Letter": "Lt",
+    "Modifier_Letter": "Lm", "Other_Letter": "Lo", "Mark": "M", "Combining_Mark": "M", "Nonspacing_Mark": "Mn",
+    "Spacing_Mark": "Mc", "Enclosing_Mark": "Me", "Number": "N", "Decimal_Number": "Nd", "digit": "Nd",
+    "Letter_Number": "Nl", "Other_Number": "No", "Punctuation": "P", "punct": "P", "Connector_Punctuation": "Pc",
+    "Dash_Punctuation": "Pd", "Open_Punctuation": "Ps", "Close_Punctuation": "Pe", "Initial_Punctuation": "Pi",
+    "Final_Punctuation": "Pf", "Other_Punctuation": "Po", "Symbol": "S", "Math_Symbol": "Sm", "Currency_Symbol": "Sc",
+    "Modifier_Symbol": "Sk", "Other_Symbol": "So", "Separator": "Z", "Space_Separator": "Zs", "Line_Separator": "Zl",
+    "Paragraph_Separator": "Zp", "Other": "C", "Control": "Cc", "cntrl": "Cc", "Format": "Cf", "Surrogate": "Cs",
+    "Private_Use": "Co", "Unassigned": "Cn",
+}  # fmt: skip
+_EQUIVALENTS = {"[^]": r"[\s\S]", "[]": r"[^\s\S]", "(?<": "(?P<"}
+_RANGES = {r"\p{ASCII}": r"\x00-\x7f", r"\P{ASCII}": r"\x80-\U0010ffff", r"\p{Any}": r"\x00-\U0010ffff"}
+_ESCAPE = re.compile(
+    r"\\(?P<sign>[pP])\{(?:gc=|General_Category=)?(?P<name>\w+)\}"
+    r"|\\u\{(?P<code>[0-9a-fA-F]{1,8})\}|\\c(?P<control>[a-zA-Z])|\\.",
+    re.DOTALL,
+)
+_TOKEN = re.compile(rf"\\k<(?P<group>\w+)>|{_ESCAPE.pattern}|\[(?:\\.|[^\\\]])*\]|\(\?<(?=\w+>)", re.DOTALL)
 
 
 class _Translated(str):
@@ -58,20 +66,35 @@ def with_python_patterns(schema: Any) -> Any:
 
 
 def _translated(pattern: str) -> str:
-    def replaced(match: re.Match[str]) -> str:
-        return _ESCAPE.sub(_ranges, f"[{match[0]}]" if match["name"] else match[0])
-
-    found = _Translated(_ESCAPE_OR_CLASS.sub(replaced, pattern))
+    with suppress(re.error, OverflowError):
+        re.compile(pattern)
+        return pattern
+    found = _Translated(_TOKEN.sub(_python_token, pattern))
     found.original = pattern
-    return pattern if found == pattern else found
+    return found
+
+
+def _python_token(token: re.Match[str]) -> str:
+    if token["group"]:
+        return f"(?P={token['group']})"
+    return _EQUIVALENTS.get(token[0]) or _ESCAPE.sub(_python_escape, f"[{token[0]}]" if token["name"] else token[0])
+
+
+def _python_escape(escape: re.Match[str]) -> str:
+    if escape["code"]:
+        return rf"\U{escape['code']:0>8}"
+    if escape["control"]:
+        return rf"\x{ord(escape['control']) % 32:02x}"
+    return (_RANGES.get(escape[0]) or _ranges(escape)) if escape["name"] else escape[0]
 
 
 def _ranges(escape: re.Match[str]) -> str:
-    """Returns the contents of a character class for a category, and any other escape unchanged."""
+    """Returns the contents of a character class for a category, and any other property unchanged."""
     name = _LONG_NAMES.get(escape["name"], escape["name"])
-    if not name or not any(category.startswith(name) for category, _, _ in _categories()):
+    prefixes = ("Lu", "Ll", "Lt") if name == "LC" else (name,)
+    if not any(category.startswith(prefixes) for category, _, _ in _categories()):
         return escape[0]
-    groups = groupby(_categories(), lambda run: run[0].startswith(name))
+    groups = groupby(_categories(), lambda run: run[0].startswith(prefixes))
     chosen = [list(runs) for is_member, runs in groups if is_member == (escape["sign"] == "p")]
     return "".join(rf"\U{runs[0][1]:08x}-\U{runs[-1][2]:08x}" for runs in chosen)
 
