@@ -250,11 +250,12 @@ def test_files_that_were_joined_are_read_as_one() -> None:
     assert read(lines + lines, format=Format.jsonl)[0] == [line.encode() for line in LINES.splitlines()] * 2
 
 
-def test_rows_of_a_table_without_a_header_are_sent_also_if_they_are_like_the_first() -> None:
+def test_rows_that_are_like_the_first_are_reported_with_the_format_that_sends_them() -> None:
     payloads, remarks = read_with_remarks(b"login,ok\nlogin,ok\nlogout,ok\nlogin,ok\n")
-    assert payloads == [b"login,ok", b"logout,ok", b"login,ok"]
+    assert payloads == [b"logout,ok"]
     assert remarks == (
-        "the header is in line 1: login, ok; 2 rows identical to the header, as in concatenated files: sent as messages"
+        "the header is in line 1: login, ok; 2 rows identical to the header, as in concatenated files: not sent; "
+        "use --format lines if there is no header"
     )
     assert read_with_remarks(b"word\nword\n")[0] == [b"word"], "a value may be the name of its only column"
 
@@ -333,8 +334,8 @@ def test_the_separators_of_other_dialects_are_values():
     assert objects(b"a,b\n|,;\n,\n") == [{"a": "|", "b": ";"}]
 
 
-@pytest.mark.parametrize("options", [{"sent_as": SentAs.json}, {"key_column": "id"}])
-@pytest.mark.parametrize("header", ["name,id,city", '"id","city"'])
+@pytest.mark.parametrize("options", [{}, {"sent_as": SentAs.json}, {"key_column": "id"}])
+@pytest.mark.parametrize("header", ["name,id,city", "id;name;city", '"id","city"'])
 def test_a_joined_file_with_other_columns_is_refused(header, options):
     data = f"{TABLE}{header}\n".encode()
     with pytest.raises(MalformedInput, match="line 5 looks like a header with other columns than line 1"):
@@ -344,3 +345,29 @@ def test_a_joined_file_with_other_columns_is_refused(header, options):
 
 def test_a_repeated_header_may_be_quoted_differently():
     assert objects(TABLE.encode() + FORMS["every value in quotes"], key_column="id") == OBJECTS * 2
+
+
+@pytest.mark.parametrize("options", [{}, {"sent_as": SentAs.json}, {"key_column": "id"}, {"header_line": 1}])
+@pytest.mark.parametrize("header", ["id,name,city", '\ufeff"id","name","city"', "id, name, City\r"])
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-16"])
+def test_a_repeated_header_is_never_sent(header, options, encoding):
+    data = (TABLE + TABLE.replace("id,name,city", header)).encode(encoding)
+    assert read(data, 7, **options)[0] == read(TABLE.encode(), **options)[0] * 2
+
+
+@pytest.mark.parametrize("text", [TABLE.rstrip() + TABLE, f"{TABLE.rstrip()}\ufeff{TABLE}", f"{TABLE}age,{TABLE}"])
+def test_a_header_after_other_text_in_its_line_is_refused(text):
+    with pytest.raises(MalformedInput, match="send each file separately"):
+        read(text.encode())
+
+
+def test_a_byte_order_mark_settles_whether_a_line_is_a_header():
+    assert read("word\na\n\ufeffword\nb\n".encode())[0] == [b"a", b"b"]
+    assert "line 3 was sent, although" in read_with_remarks(b"word\na\nword\nb\n")[1]
+    with pytest.raises(MalformedInput, match="other columns"):
+        read(f"{TABLE}\ufeffname,id,city\n".encode(), header_line=1)
+
+
+@pytest.mark.parametrize("data", [b"0,1\n0,1\n1,0", b",a,b\n0,b,a", b"A,B\na,b", b"a,b,c\na,b,a"])
+def test_data_that_resembles_the_header_is_sent(data):
+    assert read(data)[0] == data.splitlines()[1:]

@@ -2,9 +2,8 @@
 
 - lines: A row is the text between two line endings, and may be empty.
 - csv: A row may span lines inside a quoted field. Rows without a value are skipped, as are the header found by
-  `table.py` and everything above it. If a key column was named, a later row that is identical to the header is skipped
-  too, because it is the header of a concatenated file. Without a key column such a row is kept, because the file may
-  have no header at all. A later header with other column positions is an error, if the positions matter.
+  `table.py` and everything above it. A later row that repeats the header is skipped too, and a header with other
+  columns is an error (`later_headers.py`).
 - jsonl: A row is a line with a JSON value. Blank lines are skipped.
 
 A byte order mark at the start of a row is removed, because concatenated files have marks in the middle. A line ends
@@ -22,6 +21,7 @@ from collections.abc import Iterable, Iterator
 from decimal import Decimal
 
 from magnetar.cli.input.errors import MalformedInput
+from magnetar.cli.input.later_headers import LaterHeaders
 from magnetar.cli.input.table import FENCE, IS_FENCE, UNKNOWN, Header, HeaderSearch
 
 ROW_BYTES_MAX = 16 << 20
@@ -56,13 +56,13 @@ class Rows:
     Attributes:
         header: The header of a CSV file, once it has been found.
         second_header: The line number of the first message, if its key equals the name of the key column.
-        repeated_headers: The number of rows identical to the header.
+        later_headers: The check for the headers of concatenated files, once the first header has been found.
         objects_in_first: The number of objects in the first JSON value, if that is an array of objects.
         failure: The reason why nothing can be read after the rows that were returned last.
         line: The number of the last complete line.
         any_key: Whether any message had a key.
         has_added_line_feeds: Whether a line feed was added after each carriage return of the input.
-        _names: The column names, if rows are checked for being another header.
+        _has_mark: Whether the current CSV row began with a byte order mark.
         _any_row: Whether a row after the header, or a JSON value, has been seen.
         _rest: The current incomplete line.
         _pending: The lines of an incomplete CSV row. `_pending_bytes` is their total size.
@@ -80,14 +80,14 @@ class Rows:
     ) -> None:
         self.header: Header | None = None
         self.second_header: int | None = None
-        self.repeated_headers = 0
+        self.later_headers: LaterHeaders | None = None
         self.objects_in_first = 0
         self.failure: MalformedInput | None = None
         self.line = 0
         self.any_key = False
         self.has_added_line_feeds = False
         self._blank = BLANK + UNKNOWN.separators
-        self._names: frozenset[bytes] = frozenset()
+        self._has_mark = False
         self._format = format
         self._key_column = key_column
         self._sent_as = sent_as
@@ -126,13 +126,9 @@ class Rows:
                 yield number, row, self._json_key(number, row)
         else:
             for number, row in self._csv_rows(lines):
-                if self.header is None:
+                if self.header is None or self.later_headers is None:
                     self._look_for_header(number, row)
-                else:
-                    if row == self.header.row or (self._names and self._is_header(self.header, number, row)):
-                        self.repeated_headers += 1
-                        if self.header.key_index is not None:
-                            continue
+                elif not self.later_headers.skips(number, row, has_mark=self._has_mark):
                     key = None if self._key_column is None else self.header.key_of(number, row)
                     if not self._any_row:
                         self._any_row = True
@@ -183,6 +179,7 @@ class Rows:
         for line in lines:
             self.line += 1
             if not self._pending:
+                self._has_mark = line.startswith(codecs.BOM_UTF8)
                 line = line.removeprefix(codecs.BOM_UTF8)
             if not self._pending and b'"' not in line:
                 row = line
@@ -212,8 +209,7 @@ class Rows:
         if self.header is None:
             return
         self._blank = BLANK + self.header.dialect.separators
-        if self._search.line is None and (self._key_column is not None or self._sent_as is SentAs.json):
-            self._names = frozenset(name.encode() for name in self.header.names)
+        self.later_headers = LaterHeaders(self.header, row, is_line_given=self._search.line is not None)
         if self._sent_as is SentAs.json:
             names = [name for name in self.header.names if name]
             twice = next((name for name in names if names.count(name) > 1), None)
@@ -221,20 +217,6 @@ class Rows:
                 raise MalformedInput(
                     f"line {number}: two columns have the name {twice!r}; --as json needs unique names"
                 )
-
-    def _is_header(self, header: Header, number: int, row: bytes) -> bool:
-        """Returns whether a row has the header's names. Raises MalformedInput if they are in other columns."""
-        if row.partition(header.dialect.separators)[0].strip(b' "') not in self._names:
-            return False
-        values = header.dialect.split(row)
-        if len(set(values) - {b""}) < 2 or not self._names.issuperset(values):
-            return False
-        if values != [name.encode() for name in header.names]:
-            raise MalformedInput(
-                f"line {number} looks like a header with other columns than line {header.line}: send each file "
-                f"separately, or use --header {header.line} if the line is data"
-            )
-        return True
 
     def _json_rows(self, lines: Iterable[bytes]) -> Iterator[tuple[int, bytes]]:
         for line in lines:

@@ -118,18 +118,12 @@ UNKNOWN = Dialect(b"".join(SEPARATORS))
 
 @dataclass(frozen=True, slots=True)
 class Header:
-    """The header of a CSV file.
-
-    Attributes:
-        row: The raw header row. None if there is only one column, because a data row may then equal the header and must
-            not be skipped as a repeated header.
-    """
+    """The header of a CSV file."""
 
     line: int
     dialect: Dialect
     names: Sequence[str]
     key_index: int | None = None
-    row: bytes | None = None
 
     def __str__(self) -> str:
         return f"the header is in line {self.line}: {_shown(self.names)}"
@@ -272,7 +266,7 @@ class HeaderSearch:
     def _header(self, line: int, row: bytes, separator: bytes) -> Header:
         dialect = Dialect(self.separator or separator)
         names = _names(dialect.split(row))
-        return Header(line, dialect, names, row=row if len(names) > 1 else None)
+        return Header(line, dialect, names)
 
     def _with_key(self, line: int, row: bytes) -> Header | None:
         """Returns the header if the row contains the key column's name and has more names than any row above it."""

@@ -130,10 +130,13 @@ class TextInput:
                 "warning: the input is not UTF-8, and its rows were sent byte for byte; this is deprecated, so name "
                 "the encoding, for example with --encoding cp1252"
             )
-        if self._rows.repeated_headers:
-            rows = number_of(self._rows.repeated_headers, "row")
-            sent = "sent as messages" if self._reading.key_column is None else "not sent"
-            found.append(f"{rows} identical to the header, as in concatenated files: {sent}")
+        later = self._rows.later_headers
+        if later is not None and later.repeated:
+            rows = number_of(later.repeated, "row")
+            remedy = "; use --format lines if there is no header" if self._reading.key_column is None else ""
+            found.append(f"{rows} identical to the header, as in concatenated files: not sent{remedy}")
+        if later is not None and later.first_doubtful not in (None, self._rows.second_header):
+            found.append(f"line {later.first_doubtful} was sent, although it looks like the header of another file")
         if self._reading.key_column is not None and not self._rows.any_key:
             found.append(f"no message has a key: {self._reading.key_column!r} has no value in any of them")
         return found
