@@ -23,6 +23,7 @@ from magnetar.node.tls import ServerCertificate
 from magnetar.roles.own_certificate import own_certificate
 from magnetar.roles.process import RoleError
 from magnetar.rpc.channel import open_channel
+from magnetar.rpc.renewed_roots import without_superseded
 
 
 def signed(name, issuer=None, *, is_ca=False, key=None, days=(-9, 30), usages=(Usage.SERVER_AUTH, Usage.CLIENT_AUTH)):
@@ -178,3 +179,22 @@ async def test_a_ca_that_is_renewed_with_another_spelling_of_its_name_stays_trus
         problem = await call.details()
     await server.stop(0)
     assert (own.channel_tls().roots, problem) == (renewed, "")
+
+
+@pytest.mark.parametrize("order", [1, -1])
+async def test_the_expired_certificate_of_a_renewed_ca_may_stay_in_the_file(tmp_path, order):
+    expired = signed("root", is_ca=True, key=ROOT[1], days=(-9, -1))
+    (install(tmp_path, [signed("b", ROOT)], ROOT) / "ca.crt").write_bytes(pem(*[expired, OTHER, ROOT][::order]))
+    own = ServerCertificate(tmp_path, CollectorRegistry())
+    server, address = await InternalPort("127.0.0.1:0", "127.0.0.1", own).serve([], certificates_only("magnetar"))
+    async with open_channel(address, tls=own.channel_tls()) as channel:
+        call = channel.unary_unary("/grpc.health.v1.Health/Check")(b"", timeout=60, wait_for_ready=True)
+        problem = await call.details()
+    await server.stop(0)
+    assert problem == ""
+
+
+def test_only_a_valid_certificate_with_the_same_name_and_key_supersedes_a_ca():
+    others = [("root", None, (-1, 99)), ("renamed", ROOT[1], (-1, 99)), ("root", ROOT[1], (1, 99))]
+    roots = pem(ROOT, ROOT, *(signed(name, is_ca=True, key=key, days=days) for name, key, days in others))
+    assert without_superseded(roots) == roots

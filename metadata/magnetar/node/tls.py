@@ -31,6 +31,7 @@ from magnetar.node.authorization import SERVER_ROLES, Caller, principal_of_certi
 from magnetar.node.certificates import Facts, facts_of, keeps_authorities, names, trust_path
 from magnetar.rpc.certificate_check import certificate_problems
 from magnetar.rpc.channel import ChannelTls, plain_pem
+from magnetar.rpc.renewed_roots import without_superseded
 
 CERTIFICATE_FILE = "tls.crt"
 KEY_FILE = "tls.key"
@@ -280,7 +281,9 @@ def _load(folder: Path) -> _Loaded:
     if _read(folder) != files:
         raise TlsError(f"the certificate files changed while they were being read (tls_dir=`{folder}`)")
     # gRPC aborts the process if it gets no root certificates.
-    configuration = grpc.ssl_server_certificate_configuration([(key, certificate)], ca or certificate)
+    configuration = grpc.ssl_server_certificate_configuration(
+        [(key, certificate)], without_superseded(ca) or certificate
+    )
     expires_first = min([facts, *trust_path(certificate, ca)], key=lambda one: one.ends)
     return _Loaded(files, facts, context, configuration, ChannelTls(ca, certificate, key), problems, expires_first)
 

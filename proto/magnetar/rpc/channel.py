@@ -10,6 +10,7 @@ import grpc
 import grpc.aio
 from google.protobuf.message import DecodeError
 
+from magnetar.rpc.renewed_roots import without_superseded
 from magnetar.v1 import common_pb2
 
 Options: TypeAlias = tuple[tuple[str, int | str], ...]
@@ -81,7 +82,7 @@ class ChannelTls:
 
     def credentials(self) -> grpc.ChannelCredentials:
         roots, key, certificate = map(plain_pem, (self.roots, self.key, self.certificate))
-        return grpc.ssl_channel_credentials(roots, key or None, certificate or None)
+        return grpc.ssl_channel_credentials(without_superseded(roots), key or None, certificate or None)
 
 
 def plain_pem(pem: bytes) -> bytes:
