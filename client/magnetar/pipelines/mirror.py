@@ -62,14 +62,9 @@ class PostgresMirror:
         Raises:
             InvalidArgument: An argument is not valid, or psycopg is not installed.
         """
-        if not re.fullmatch(r"[a-z][a-z0-9_]{0,49}", name):
-            raise InvalidArgument(
-                "the name of a mirror must have 1 to 50 lowercase letters, digits or `_`, and begin with a letter"
-            )
+        _check_usable(name)
         if isinstance(tables, str) or len(tables) > TABLES_MAX:
             raise InvalidArgument(f"tables must be a list of at most {TABLES_MAX} names")
-        if not find_spec("psycopg"):
-            raise InvalidArgument(f"a mirror needs psycopg: run {install_command('postgres')}")
         import psycopg
 
         from magnetar.pipelines._mirror.run import MirrorRun
@@ -81,6 +76,22 @@ class PostgresMirror:
                 "the database address is not valid: use one such as postgresql://ann@db.example/shop"
             ) from None
         self._run: MirrorRun = MirrorRun(client, name, dsn, tuple(tables), checked_namespace(namespace), report)
+
+    @staticmethod
+    def trigger_sql(name: str) -> str:
+        """Returns the SQL with which a superuser installs the event trigger of the mirror with this name.
+
+        The trigger keeps a table writable if it loses its key. A mirror installs it itself if its role may do that.
+
+        Raises:
+            InvalidArgument: The name is not valid, or psycopg is not installed.
+        """
+        _check_usable(name)
+        from magnetar.pipelines._mirror.database import LOCK_TIMEOUT_MS
+        from magnetar.pipelines._mirror.run import SLOT_PREFIX
+        from magnetar.pipelines._mirror.write_guard import create_statements
+
+        return f"BEGIN;{create_statements(SLOT_PREFIX + name, LOCK_TIMEOUT_MS)};\nCOMMIT;"
 
     async def check(self) -> dict[str, str]:
         """Checks the server and the tables, and changes nothing.
@@ -202,6 +213,15 @@ class PostgresMirror:
                     await run.client.admin.topics.delete(run.state_topic)
                 run.report_once(await database.drop_guard())
                 await database.drop_publication()
+
+
+def _check_usable(name: str) -> None:
+    if not re.fullmatch(r"[a-z][a-z0-9_]{0,49}", name):
+        raise InvalidArgument(
+            "the name of a mirror must have 1 to 50 lowercase letters, digits or `_`, and begin with a letter"
+        )
+    if not find_spec("psycopg"):
+        raise InvalidArgument(f"a mirror needs psycopg: run {install_command('postgres')}")
 
 
 def _is_outage(sqlstate: str | None) -> bool:

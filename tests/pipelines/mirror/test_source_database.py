@@ -5,6 +5,8 @@ from __future__ import annotations
 import asyncio
 import shutil
 import subprocess
+import sys
+from pathlib import Path
 
 import pytest
 from docs.manual import ROOT, blocks_of
@@ -12,6 +14,7 @@ from docs.manual import ROOT, blocks_of
 from magnetar.client import MagnetarError
 from magnetar.pipelines._mirror import topics
 from testing.mirrored_shop import ON_NEWEST, OPTIONS, create, eventually
+from testing.programs import run
 
 
 async def leftovers(shop):
@@ -112,6 +115,27 @@ async def test_an_ordinary_role_keeps_mirroring_a_table_whose_key_was_replaced(s
         "ALTER TABLE t DROP CONSTRAINT t_pkey; UPDATE t SET n = 1; ALTER TABLE t ADD PRIMARY KEY (id)",
     )
     assert (await shop.mirror(dsn=f"user={shop.name}").run(wait=False), await shop.is_equal()) == (2, True)
+
+
+async def test_a_superuser_installs_the_trigger_without_running_the_mirror(shop):
+    async def notices():
+        shop.reports.clear()
+        await shop.mirror(dsn=f"user={shop.name}").check()
+        await shop.mirror(dsn=f"user={shop.name}").run(wait=False)
+        return "\n".join(line for line in shop.reports if "the updates" in line)
+
+    create(shop)
+    shop.sql(f"CREATE ROLE {shop.name} LOGIN REPLICATION IN ROLE pg_read_all_data")
+    shop.sql(f"CREATE PUBLICATION {shop.slot} FOR TABLE t WITH (publish_via_partition_root)")
+    assert (await notices()).count("--print-trigger") == 2
+    command = ("mirror", "run", shop.name, "host=/nonexistent", "--table", "t", "--print-trigger")
+    shop.sql(await run(Path(sys.executable).with_name("magnetar"), *command, timeout_s=120))
+    shop.sql("ALTER TABLE t DROP CONSTRAINT t_pkey", "UPDATE t SET n = 1", "ALTER TABLE t ADD PRIMARY KEY (id)")
+    assert (await notices(), await shop.is_equal()) == ("", True)
+    shop.sql(f"ALTER PUBLICATION {shop.slot} ADD TABLES IN SCHEMA {shop.name}")
+    assert (await notices()).count("a whole schema") == 2
+    shop.sql(f'ALTER EVENT TRIGGER "{shop.slot}-key" DISABLE')
+    assert (await notices()).count("ENABLE ALWAYS") == 2
 
 
 async def test_neither_a_dry_run_nor_a_failed_first_run_leaves_anything(shop):

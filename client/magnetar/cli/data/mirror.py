@@ -19,6 +19,7 @@ from magnetar.cli.framework.command import (
     OutputOption,
     ServerOption,
     TimeoutOption,
+    fail_for,
     run_with_client,
 )
 from magnetar.cli.framework.output import emit_json, emit_table, note, number_of, printable
@@ -51,12 +52,18 @@ def run(
         int | None,
         typer.Option(min=0, max=65535, help="Serve /metrics on this port of 127.0.0.1. 0 picks a free port."),
     ] = None,
+    print_trigger: Annotated[
+        bool, typer.Option("--print-trigger", help="Only print the SQL of the event trigger, for a superuser to run.")
+    ] = False,
     dry_run: DryRunOption = False,
     output: OutputOption = Output.table,
     server: ServerOption = DEFAULT_SERVER,
     timeout: TimeoutOption = DEFAULT_TIMEOUT_S,
 ) -> None:
     """Publishes the rows of PostgreSQL tables, and then their changes until Ctrl-C. The next run resumes."""
+    if print_trigger:
+        _print_trigger(name, output)
+        return
     if dry_run:
         topics = run_with_client(server, timeout, lambda client: _mirror(client, name, dsn, table, namespace).check())
         if output is Output.json:
@@ -105,12 +112,29 @@ def delete(
         print(f"{'would delete' if dry_run else 'deleted'} the slot, the publication and the state of {name}")
 
 
-def _mirror(client: Client, name: str, dsn: str, tables: list[str], namespace: str) -> PostgresMirror:
+def _print_trigger(name: str, output: Output) -> None:
+    from magnetar.client import InvalidArgument
+
+    try:
+        sql = _mirror_class().trigger_sql(name)
+    except InvalidArgument as error:
+        fail_for(error)
+    if output is Output.json:
+        emit_json({"mirror": name, "sql": sql})
+    else:
+        print(sql)
+
+
+def _mirror_class() -> type[PostgresMirror]:
     if not find_spec("pyarrow"):
         raise CommandFailed(f"a mirror needs psycopg and pyarrow: run {install_command('postgres')}")
     from magnetar.pipelines import PostgresMirror
 
-    return PostgresMirror(client, name, dsn, tables, namespace=namespace, report=lambda text: note(printable(text)))
+    return PostgresMirror
+
+
+def _mirror(client: Client, name: str, dsn: str, tables: list[str], namespace: str) -> PostgresMirror:
+    return _mirror_class()(client, name, dsn, tables, namespace=namespace, report=lambda text: note(printable(text)))
 
 
 def _serve_metrics(mirror: PostgresMirror, port: int) -> str:

@@ -130,6 +130,12 @@ WHERE pubname = %(name)s
 """
 """Returns for each table of a publication whether all its changes are sent, with exactly the columns of a snapshot."""
 
+COVERS_UNLISTED = """
+SELECT 1 FROM pg_publication p
+WHERE pubname = %(name)s AND (puballtables OR EXISTS (SELECT FROM pg_publication_namespace WHERE pnpubid = p.oid))
+"""
+"""Returns a row if a publication includes tables that it does not list, which cannot be removed from it."""
+
 MEMBERS = """
 SELECT prrelid, prrelid::regclass::text, pg_has_role(pubowner, 'usage')
 FROM pg_publication_rel r JOIN pg_publication p ON p.oid = r.prpubid WHERE pubname = %(name)s

@@ -155,16 +155,19 @@ class Database:
             await self.check_publication(tables)
 
     async def guard_writes(self, *, dry_run: bool = False) -> list[str]:
-        """Creates the trigger of `write_guard.py` unless it exists. Returns a notice if the role may not do that."""
+        """Creates the trigger of `write_guard.py` unless it exists. Returns a notice if it is not in effect."""
         name = write_guard.guard_name(self.name)
         # A restore by an ordinary role brings back the schema without the trigger.
-        if not await self._rows("SELECT 1 FROM pg_event_trigger WHERE evtname = %(name)s", name=name):
+        query = "SELECT evtenabled IN ('O', 'A') FROM pg_event_trigger WHERE evtname = %(name)s"
+        if not (found := await self._rows(query, name=name)):
             try:
                 async with self._connection.transaction(force_rollback=dry_run):
                     await self._rows(write_guard.create_statements(self.name, LOCK_TIMEOUT_MS))
             except (psycopg.ProgrammingError, psycopg.NotSupportedError, psycopg.InternalError):
                 return [write_guard.UNGUARDED]  # Hosted servers refuse it in several ways.
-        return []
+        elif not found[0][0]:
+            return [write_guard.DISABLED.format(name)]
+        return [write_guard.UNLISTED] if await self._rows(catalog.COVERS_UNLISTED, name=self.name) else []
 
     async def drop_guard(self) -> list[str]:
         """Drops the trigger. Returns a notice if the role may not do that."""

@@ -13,6 +13,8 @@ from magnetar.client._core.names import full_topic
 from magnetar.pipelines._mirror.database import Database, FoundTable, open_connection
 from magnetar.pipelines._mirror.state import MirrorFailed
 
+SLOT_PREFIX = "magnetar_"
+
 
 @dataclass(slots=True)
 class Created:
@@ -55,7 +57,7 @@ class MirrorRun:
 
     @property
     def slot(self) -> str:
-        return f"magnetar_{self.name}"
+        return SLOT_PREFIX + self.name
 
     @property
     def state_topic(self) -> str:

@@ -17,7 +17,15 @@ from magnetar.pipelines._mirror.catalog import IDENTITY
 
 UNGUARDED = (
     "the role may not create an event trigger, so PostgreSQL will reject the updates of a table whose key is dropped "
-    "while the mirror is stopped: run the mirror once as a superuser"
+    "while the mirror is stopped: have a superuser run the SQL that `magnetar mirror run` prints with --print-trigger"
+)
+UNLISTED = (
+    "the publication covers all tables or a whole schema, so PostgreSQL rejects the updates of each such table that "
+    "lacks or loses its key: create the publication with FOR TABLE instead"
+)
+DISABLED = (
+    "the event trigger is disabled, so PostgreSQL will reject the updates of a table whose key is dropped while the "
+    'mirror is stopped: run as a superuser: ALTER EVENT TRIGGER "{}" ENABLE ALWAYS'
 )
 
 # This reads pg_inherits because pg_partition_tree would wait for the locks of unrelated migrations.
