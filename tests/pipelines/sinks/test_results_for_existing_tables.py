@@ -260,8 +260,11 @@ PARSED = {
     "point": (["1.50,2"], ["(9007199254740993,0)"]),
     "oid": (["4294967295", 7], ["-1", -1]),
     "jsonb": (['{"a": {"a": 1}}'], ['{"a": 1, "a": 2}', '[{"b": {"a": 1, "a": 1}}]']),
-    "isbn13": (["9780393040029"], []),
-    "hstore": (["a=>1.005, b=>1"], []),
+    "isbn13": (["9780393040029", "0-393-04002-X"], []),
+    "hstore": (["a=>1.005, b=>1"], ["a=>1, a=>2"]),
+    "bits4": (["0.1", "1.500000000000", "3e38", "0"], ["0.123456789", "16777217"]),
+    "bits8": (["0.30000000000000004"], ["0.12345678901234567891", "9007199254740993"]),
+    "geometry": (["POINT(0.1 0.10000000000000001)", "0101000000000000000000F03F"], ["POINT(9007199254740993 0)"]),
     "inet": (["10.0.0.1", "2001:0db8::0001"], []),
     "daterange": (["[2026-01-01,2026-01-02]", "empty", "(,)"], ["[2026-01-01 12:00,)"]),
     "tsmultirange": (['{[2026-01-01,2026-01-02), ["2026-02-01 12:00Z",)}'], ["{[2026-01-01 12:00+02,)}"]),
@@ -270,11 +273,24 @@ PARSED = {
 """For each type, the values that fit and the values that PostgreSQL would change."""
 
 
+def base_type(name, parsed_as, printed_as):
+    """Returns the statements for a type like those of extensions. A float that is printed as an integer is binary."""
+    return [
+        f"CREATE TYPE {name}",
+        f"CREATE FUNCTION {name}_in(cstring) RETURNS {name} LANGUAGE internal STRICT AS '{parsed_as}in'",
+        f"CREATE FUNCTION {name}_out({name}) RETURNS cstring LANGUAGE internal STRICT AS '{printed_as}out'",
+        f"CREATE TYPE {name} (INPUT = {name}_in, OUTPUT = {name}_out, LIKE = {parsed_as})",
+    ]
+
+
 @pytest.mark.system
 @pytest.mark.parametrize("target", ["postgres"], indirect=True)
 async def test_postgres_does_not_round_the_parts_of_composite_and_extension_types(target):
     target.execute(
         *(f"CREATE EXTENSION {name}" for name in ("seg", "cube", "isn", "hstore")),
+        *base_type("bits4", "float4", "int4"),
+        *base_type("bits8", "float8", "int8"),
+        *base_type("geometry", "text", "bytea"),
         "CREATE DOMAIN cents AS numeric(9,2)",
         "CREATE TYPE price AS (amount cents, unit varchar(4))",
         "CREATE TYPE visit AS (paid price, day date, seen timestamp(0), ratio real, is_new boolean)",

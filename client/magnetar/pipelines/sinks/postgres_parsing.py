@@ -2,18 +2,29 @@
 
 Composites, ranges, arrays and domains are taken apart until only base types remain. A built-in base type is compared
 with a type of the same kind that has no limits. Nothing is known about the type of an extension, so its value is parsed
-and printed again. The value counts as changed if one of its numbers has been replaced by a nearby number.
+and printed again. The value counts as changed if one of its numbers has been replaced by a nearby number. If a
+number is not printed at all, as in a binary form, the type must store another value when its last digit changes.
 """
 
 from __future__ import annotations
 
+import math
 import re
-from collections.abc import Sequence
-from decimal import Decimal
+from collections.abc import Iterator, Sequence
+from decimal import MAX_PREC, Context, Decimal
 from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
     import psycopg
+
+PROBED_NUMBERS_MAX = 8
+"""How many numbers of a value are varied. These are the longest ones, which a type would round first."""
+
+_FIRST_EXTENSION_OID = 16384
+_POSTGIS = ("geometry", "geography")
+"""These types store doubles. Their numbers are not varied, because that would make most polygons invalid."""
+
+_UNROUNDED = Context(prec=MAX_PREC)
 
 _TYPE = """
 SELECT typtype, format_type(oid, $2), format_type(oid, NULL), typbasetype, typtypmod, typrelid,
@@ -84,7 +95,17 @@ def _changed(database: psycopg.Connection[Any], type: int, modifier: int, texts:
         [(subtype,)] = database.execute(_SUBTYPE, (str(type),))
         bounds = [part for text in texts for part in _parts(_PART, text.strip()) if part]
         return _changed(database, subtype, -1, [one for bound in bounds if (one := bound.lstrip("{[( "))])
-    return None if kind == "e" or name in _EXACT else _changed_scalar(database, name, declared, texts)
+    if kind == "e" or name in _EXACT:
+        return None
+    if name.rpartition(".")[2] in _POSTGIS:
+        return next((text for text in texts if not _has_only_doubles(text)), None)
+    if name in _UNCHANGED:
+        return _changed_scalar(database, name, declared, texts)
+    printed = database.execute(f"SELECT v, v::{declared}::text FROM unnest($1::text[]) v", (texts,)).fetchall()
+    rounded = next((text for text, stored in printed if _is_rounded(text, stored)), None)
+    if rounded is not None or type < _FIRST_EXTENSION_OID:
+        return rounded
+    return _first_alike(database, declared, [(text, one) for text, kept in printed for one in _variants(text, kept)])
 
 
 def _items(database: psycopg.Connection[Any], name: str, texts: list[str]) -> list[str]:
@@ -108,9 +129,6 @@ def _parts(pattern: re.Pattern[str], text: str) -> list[str | None]:
 
 
 def _changed_scalar(database: psycopg.Connection[Any], name: str, declared: str, texts: list[str]) -> str | None:
-    if name not in _UNCHANGED:
-        printed = database.execute(f"SELECT v, v::{declared}::text FROM unnest($1::text[]) v", (texts,))
-        return next((text for text, stored in printed if _is_rounded(text, stored)), None)
     if name.startswith(("date", "time", "interval")):
         ignores_offset = name == "date" or "without" in name
         for text in texts:
@@ -137,3 +155,46 @@ def _is_near(old: Decimal, new: Decimal) -> bool:
     places, new_places = (-int(one.as_tuple().exponent) for one in (old, new))
     distance = abs(old - new)
     return distance <= old / 1000 or (places > max(new_places, 0) and distance < Decimal(1).scaleb(-new_places))
+
+
+def _has_only_doubles(text: str) -> bool:
+    """Returns whether a double can hold each number of a geometry. Hexadecimal text contains the doubles themselves."""
+    return ("(" not in text and "[" not in text) or all(_is_double(Decimal(one)) for one in _NUMBER.findall(text))
+
+
+def _is_double(number: Decimal) -> bool:
+    """Returns whether a number is a double, printed in its shortest form or with more digits."""
+    places = len(number.normalize(_UNROUNDED).as_tuple().digits) - 1
+    return number == Decimal(repr(float(number))) or number == Decimal(f"{float(number):.{places}e}")
+
+
+def _variants(text: str, stored: str) -> Iterator[str]:
+    """Yields copies of a text in which a number that the stored text lacks is slightly smaller or larger."""
+    if text == stored or re.sub(r"[^0-9.]", "", text) == re.sub(r"[^0-9.]", "", stored):
+        return
+    kept = {Decimal(one) for one in _NUMBER.findall(stored)}
+    missing = [one for one in _NUMBER.finditer(text) if Decimal(one[0]) and Decimal(one[0]) not in kept]
+    for found in sorted(missing, key=lambda one: -len(f"{Decimal(one[0]):f}"))[:PROBED_NUMBERS_MAX]:
+        number = Decimal(found[0]).normalize(_UNROUNDED)
+        for sign in (-1, 1):
+            other = _UNROUNDED.add(number, Decimal(sign).scaleb(int(number.as_tuple().exponent)))
+            if float(other) == float(number) and _is_double(number):  # The 17th digit is finer than a double.
+                other = Decimal(repr(math.nextafter(float(number), sign * math.inf)))
+            yield f"{text[: found.start()]}{other:f}{text[found.end() :]}"
+
+
+def _first_alike(database: psycopg.Connection[Any], declared: str, pairs: Sequence[tuple[str, str]]) -> str | None:
+    """Returns a text that a type stores as the same value as its variant. A variant that is invalid differs."""
+    import psycopg
+
+    if not pairs:
+        return None
+    query = f"SELECT v FROM unnest($1::text[], $2::text[]) p(v, w) WHERE v::{declared}::text = w::{declared}::text"
+    try:
+        with database.transaction():
+            found = database.execute(f"{query} LIMIT 1", [*map(list, zip(*pairs, strict=True))]).fetchone()
+    except (psycopg.DataError, psycopg.InternalError, psycopg.errors.SyntaxError):
+        if not (half := len(pairs) // 2):
+            return None
+        return _first_alike(database, declared, pairs[:half]) or _first_alike(database, declared, pairs[half:])
+    return None if found is None else str(found[0])
