@@ -6,6 +6,7 @@ import io
 import itertools
 import json
 import math
+import pickle
 import struct
 import warnings
 from datetime import UTC, date, datetime, time, timedelta, timezone, tzinfo
@@ -282,6 +283,14 @@ def test_a_whole_decimal_in_a_union_does_not_become_a_time(logical):
 def test_durations_of_avro_are_written_without_calendar_months():
     values = codec({"type": "fixed", "name": "Took", "size": 12, "logicalType": "duration"})
     assert struct.unpack("<III", values.write(timedelta(days=365, seconds=1.5))) == (0, 365, 1500)
+
+
+def test_durations_of_avro_keep_their_months():
+    values = codec({"type": "fixed", "name": "Took", "size": 12, "logicalType": "duration"})
+    took, day = values.read(struct.pack("<III", 1, 15, 0)), timedelta(days=1)
+    assert (took, took.months, took.rest) == (45 * day, 1, 15 * day)  # Earlier releases wrote 45 days like this.
+    derived = [pickle.loads(pickle.dumps(took)), day + took, 2 * took - day, abs(day - took)]
+    assert [struct.unpack("<III", values.write(one))[:2] for one in derived] == [(1, 15), (1, 16), (2, 29), (1, 14)]
 
 
 # A consumer with another version of the schema.

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import pickle
+import struct
 from datetime import UTC, datetime, timedelta, timezone
 from decimal import Decimal
 from itertools import count
@@ -22,6 +23,7 @@ from magnetar.pipelines import Pipeline
 from magnetar.pipelines._model.binary_unions import with_tags
 from magnetar.pipelines._model.columns import find_columns, to_rows
 from magnetar.pipelines._model.row_group import RowGroup
+from magnetar.pipelines._model.state_values import decode_value, encode_value
 from magnetar.pipelines._runtime.samples import sample_of
 from magnetar.pipelines._tools.dry_run import DryRun
 from testing.forked_standalone import standalone
@@ -185,6 +187,16 @@ async def test_nanoseconds_and_durations_of_avro_arrive(server):
     schema = avro(seen={"type": "long", "logicalType": "timestamp-nanos"}, took=duration)
     sample = await published(server, schema, [{"seen": 1746100800123456789, "took": timedelta(seconds=90)}])
     assert results(sample) == [[{"seen": 1746100800123456789, "took": "0:01:30"}]] * 3
+
+
+@pytest.mark.process
+async def test_durations_of_avro_keep_their_months_in_steps_and_state(server):
+    schema = avro(took={"type": "fixed", "name": "Took", "size": 12, "logicalType": "duration"})
+    sample = await published(server, schema, [struct.pack("<III", 1, 2, 3000)])
+    stored = results(sample, function=lambda row: decode_value(encode_value(row)))
+    assert stored == [[{"took": "1 month 2 days 0:00:03"}]] * 3
+    query = "SELECT DATE '2025-02-01' + took::INTERVAL AS due FROM rows"
+    assert results(sample, query)[0] == [{"due": "2025-03-03T00:00:03Z"}]
 
 
 @pytest.mark.process

@@ -20,6 +20,7 @@ from numbers import Integral, Number
 from typing import Any, NamedTuple, TypeAlias
 from uuid import UUID
 
+from magnetar.client._schema.avro_duration import prepare_duration
 from magnetar.client._schema.avro_limits import DECIMAL_BYTES_MAX
 from magnetar.client._schema.differences import BadValue, changed, is_same_instant, shown
 from magnetar.client._schema.nanoseconds import finer_digits, parse_timestamp
@@ -94,7 +95,7 @@ class AvroEncoder:
 
     def __init__(self, schema: Any, named: Mapping[str, Any], fastavro: Any, *, from_json: bool = False) -> None:
         self._named = named
-        self._logical_writers = {**fastavro.write.LOGICAL_WRITERS, "fixed-duration": _duration}
+        self._logical_writers = {**fastavro.write.LOGICAL_WRITERS, "fixed-duration": prepare_duration}
         self._logical_readers = fastavro.read.LOGICAL_READERS
         self._from_json = from_json
         self._records: dict[str, Write] = {}
@@ -440,13 +441,6 @@ def _logical(schema: dict[str, Any], write_raw: Write, prepare: Any, read: Any) 
             raise changed(value, stored, f"match the precision and time zone of the type {name}")
 
     return write
-
-
-def _duration(value: Any, schema: Any) -> Any:
-    """Converts a timedelta to days and milliseconds. fastavro would write every 30 days as a calendar month."""
-    if not isinstance(value, timedelta):
-        return value
-    return struct.pack("<III", 0, value.days, value.seconds * 1000 + value.microseconds // 1000)
 
 
 def _check_decimal(raw: bytes, precision: int) -> None:

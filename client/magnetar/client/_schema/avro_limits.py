@@ -13,22 +13,29 @@ import math
 from collections.abc import Mapping
 from typing import Any
 
+from magnetar.client._schema.avro_duration import read_duration
+
 DEPTH_MAX = 200
 """The maximum nesting depth for which the compiled reader is used."""
 
+DURATION = "magnetar-duration"
 DECIMAL = "magnetar-decimal"
 DECIMAL_BYTES_MAX = 4096
 """The maximum size of a decimal number, which allows nearly 10,000 digits."""
 
 
 def with_limits(text: str, readers: dict[str, Any]) -> Any:
-    """Returns a fastavro schema whose decimals use a size-limited reader, and registers that reader in `readers`."""
+    """Returns a fastavro schema with size-limited decimals and exact durations, and adds their readers to `readers`."""
     for kind in ("bytes", "fixed"):
         readers.setdefault(f"{kind}-{DECIMAL}", _limited(readers[f"{kind}-decimal"]))
+    if "fixed-duration" in readers:  # With older versions of fastavro, programs get the 12 bytes.
+        readers.setdefault(f"fixed-{DURATION}", read_duration)
     return json.loads(text, object_hook=_renamed)
 
 
 def _renamed(part: dict[str, Any]) -> dict[str, Any]:
+    if part.get("logicalType") == "duration" and part.get("type") == "fixed":
+        return {**part, "logicalType": DURATION}
     is_decimal = part.get("logicalType") == "decimal" and part.get("type") in ("bytes", "fixed")
     return {**part, "logicalType": DECIMAL} if is_decimal else part
 

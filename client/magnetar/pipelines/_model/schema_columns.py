@@ -15,6 +15,7 @@ from typing import Any, NamedTuple
 
 import pyarrow as pa
 
+from magnetar.client._schema.avro_duration import read_duration
 from magnetar.client.schema import DECIMAL_TITLE, Schema
 from magnetar.pipelines._model.evolution.mirrored import TABLE
 from magnetar.pipelines._model.protobuf_columns import ProtobufTypes
@@ -258,7 +259,7 @@ def _scalar_default(schema: Mapping[str, Any], value: Any) -> Any:
         data = value.encode("latin-1")
         if logical == "decimal":
             return Decimal(f"{int.from_bytes(data, signed=True)}e-{schema.get('scale', 0)}")
-        return data
+        return read_duration(data) if (kind, logical) == ("fixed", "duration") else data
     type = _AVRO_LOGICAL.get(f"{kind}-{logical}", NULL)
     if type == DATE:
         return date(1970, 1, 1) + timedelta(days=value)

@@ -2,7 +2,7 @@
 
 A value that JSON can hold is stored as JSON. Any other value is stored as the byte TAGGED, followed by JSON in which
 every container and every scalar of another type is a pair of a tag and its content. A third item marks a Counter,
-or names the time zone of a datetime. Earlier versions ignore it.
+names the time zone of a datetime, or counts the months within a timedelta. Earlier versions ignore it.
 
 Pure: this module does no I/O.
 """
@@ -18,6 +18,7 @@ from typing import Any
 from uuid import UUID
 from zoneinfo import ZoneInfo
 
+from magnetar.client._schema.avro_duration import MonthDuration
 from magnetar.client._schema.nanoseconds import parse_timestamp
 from magnetar.pipelines._model.json_values import limited, shown
 
@@ -65,6 +66,8 @@ def _tagged(value: Any) -> Any:
             return ["datetime", value.isoformat()]
         case date() | time():
             return ["date" if isinstance(value, date) else "time", value.isoformat()]
+        case MonthDuration():
+            return ["timedelta", [value.days, value.seconds, value.microseconds], value.months]
         case timedelta():
             return ["timedelta", [value.days, value.seconds, value.microseconds]]
         case Decimal() | UUID():
@@ -79,6 +82,10 @@ def _untagged(value: Any) -> Any:
         return value
     found = _READERS[value[0]](value[1])
     if len(value) == 2:
+        return found
+    if value[0] == "timedelta":
+        found = MonthDuration(*value[1])
+        found.months = value[2]
         return found
     return Counter(found) if value[0] == "dict" else _in_zone(found, value[2])
 

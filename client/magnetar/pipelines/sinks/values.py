@@ -24,6 +24,7 @@ from uuid import UUID
 
 import pyarrow as pa
 
+from magnetar.client._schema.avro_duration import split_months
 from magnetar.pipelines.sinks.column_types import is_json, is_list, matching_names
 
 Converter = Callable[[Any], Any]
@@ -309,7 +310,8 @@ def to_text(value: Any) -> str:
         case pa.MonthDayNano():
             return _interval_text(*value)
         case timedelta():
-            return _interval_text(0, value.days, (value.seconds * 1_000_000 + value.microseconds) * 1000)
+            months, rest = split_months(value)
+            return _interval_text(months, rest.days, (rest.seconds * 1_000_000 + rest.microseconds) * 1000)
         case list() | dict():
             return _json(value)
     raise TypeError("the type is not supported")
